@@ -52,6 +52,9 @@ fn every_metric_arrives(kind: Kind) {
     the_consumers_are_away(&mut road);
     two_consumers_share_the_work(&mut road);
     the_queue_is_deleted_and_made_anew(&mut road);
+    if kind == Kind::RabbitMq {
+        a_quorum_queue_replaces_the_classic_one(&mut road);
+    }
     the_broker_restarts(&mut road);
     the_database_fails(&mut road);
 }
@@ -75,33 +78,25 @@ fn two_consumers_share_the_work(road: &mut Road) {
     });
 }
 
-/// The queue of a RabbitMQ is replaced by the steps of the manual: first the agent asks for a queue with other arguments,
-/// so its metrics wait. Without these steps, RabbitMQ before 4.4 confirms metrics although it has no queue.
+/// The link stays connected meanwhile. RabbitMQ before 4.4 confirms metrics although it has no queue.
 fn the_queue_is_deleted_and_made_anew(road: &mut Road) {
-    let other_arguments = match road.broker.kind() {
-        Kind::RabbitMq => Some("x-queue-type: quorum"),
-        // Its queues are quorum queues already.
-        Kind::RabbitMq4 => Some("x-max-length: 100000000, x-overflow: reject-publish"),
-        Kind::ActiveMq | Kind::Artemis => None,
-    };
-    if let Some(arguments) = other_arguments {
-        road.agent_wants_queue_with(arguments);
-        road.send();
-        until(LIMIT, "a link that the broker refuses", || {
-            let link = road.edge.status()["links"][0].clone();
-            when(link["state"] != "up" && road.edge.backlog("mq") > 0, link)
-        });
-        until(LIMIT, "an empty queue", || {
-            let queues = road.broker.control(&["list_queues", "name", "messages", "--quiet"]);
-            when(queues.contains(&format!("{}\t0\n", road.queue.trim_start_matches("/queue/"))), queues)
-        });
-    }
     road.stop_consumers();
     road.broker.delete_queue(&road.queue);
     road.send();
     road.handed_over();
     road.start_consumers();
     road.all_arrived();
+}
+
+/// The steps of the manual: first the agent asks for a queue of another type, so its metrics wait.
+fn a_quorum_queue_replaces_the_classic_one(road: &mut Road) {
+    road.agent_wants_queue_with("x-queue-type: quorum");
+    road.send();
+    until(LIMIT, "a link that the broker refuses", || {
+        let link = road.edge.status()["links"][0].clone();
+        when(link["state"] != "up" && road.edge.backlog("mq") > 0, link)
+    });
+    the_queue_is_deleted_and_made_anew(road);
 }
 
 fn the_broker_restarts(road: &mut Road) {
@@ -178,7 +173,7 @@ impl Road {
             assert!(consumer.terminate(LIMIT).success());
             consumer
         });
-        let points = Points::new(&format!("receipts.{kind}"), NAMES, 7 * STEP);
+        let points = Points::new(&format!("receipts.{kind}"), NAMES, 8 * STEP);
         Self {
             consumers,
             edge,

@@ -10,13 +10,16 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 use topology::model;
 
 use crate::batch::{Lane, Lease, Receipt};
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connected, Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::wire::{self, Encoded, WaitingNews};
+use declarations::Declarations;
 
+mod declarations;
 pub mod queue;
 
 /// How long closing the session may take.
@@ -82,6 +85,7 @@ fn knows_us(connected: &Connected) -> bool {
 pub struct StompSink<S> {
     connection: Connection<S>,
     settings: StompSinkSettings,
+    declarations: Option<Declarations>,
     /// Batches in flight, by the number in the `receipt` header of their SEND.
     in_flight: BTreeMap<u64, InFlight>,
     in_flight_bytes: usize,
@@ -114,6 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             settings.encoding = model::Encoding::Plain;
         }
         Self {
+            declarations: Declarations::of(connection.connected(), &settings.queue),
             connection,
             settings,
             in_flight: BTreeMap::new(),
@@ -123,6 +128,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             ended: None,
             progress_at: Instant::now(),
         }
+    }
+
+    /// Returns a token if this session declares the queue before each SEND. Once the token is cancelled, the caller should
+    /// go on in a new session.
+    pub fn declares_until(&self) -> Option<CancellationToken> {
+        self.declarations.as_ref().map(|declarations| declarations.used_up.clone())
     }
 
     /// Number of batches that were sent and whose result was not reported yet.
@@ -158,6 +169,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let usual = usual.into_iter().filter(|_| !self.settings.is_agent);
         // The first of repeated headers counts. So no configured header replaces one of ours, except the usual ones.
         let headers = own.into_iter().chain(wire).chain(broker).chain(usual);
+        if let Some(declarations) = &mut self.declarations {
+            declarations.put(&mut self.connection, &self.settings.queue, &self.settings.send_headers);
+        }
         self.connection.send(&self.settings.queue, headers, &encoded.body);
         self.settings.sends.notify_one();
         let body_bytes = encoded.body.len();

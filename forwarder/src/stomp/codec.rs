@@ -93,6 +93,12 @@ pub(super) fn put_begin(transaction: &str, out: &mut BytesMut) {
     out.put_u8(0);
 }
 
+/// Appends ABORT.
+pub(super) fn put_abort(transaction: &str, out: &mut BytesMut) {
+    put_content(ToServer::Abort { transaction: transaction.to_owned() }, out, |_| {});
+    out.put_u8(0);
+}
+
 /// Appends SUBSCRIBE with `ack:client-individual`.
 pub(super) fn put_subscribe<'a>(
     destination: &str,

@@ -133,9 +133,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue(|version, out| codec::put_send(destination, headers, body, version, out));
     }
 
-    /// Queues a BEGIN. If the session ends without a COMMIT, the upstream drops the SENDs of the transaction.
+    /// Queues a BEGIN.
     pub fn begin(&mut self, transaction: &str) {
         self.queue(|_, out| codec::put_begin(transaction, out.end()));
+    }
+
+    /// Queues an ABORT. The upstream drops the SENDs of the transaction.
+    pub fn abort(&mut self, transaction: &str) {
+        self.queue(|_, out| codec::put_abort(transaction, out.end()));
     }
 
     /// Queues a SUBSCRIBE with `ack:client-individual`.

@@ -8,11 +8,12 @@ use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::stomp::{ConnectError, StompEnd};
 use forwarder::{Connect, Transport};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use crate::links::failover::Failover;
 
-/// The queue is made again this long after a SEND. If somebody has deleted it meanwhile, RabbitMQ has dropped the metrics
-/// of this time. Each attempt costs RabbitMQ a connection of a second, and two lines in its log.
+/// If a session cannot declare the queue by itself, another one does so this long after a SEND.
+/// Each attempt costs RabbitMQ a connection of a second, and two lines in its log.
 const DECLARE_AFTER: Duration = Duration::from_secs(10);
 /// RabbitMQ never makes a queue with such a name.
 const READY_MADE: &str = "/amq/queue/";
@@ -23,6 +24,8 @@ pub(crate) struct StompUplink {
     sink: StompSinkSettings,
     /// Whether the last session was with a RabbitMQ.
     is_rabbitmq: bool,
+    /// See [`StompSink::declares_until`].
+    declares_until: Option<CancellationToken>,
 }
 
 /// Why there is no session that keeps metrics.
@@ -39,7 +42,7 @@ pub(crate) enum UplinkError {
 impl StompUplink {
     /// `upstream` has the endpoints to dial. `sink` tells how to send the batches.
     pub(crate) fn new(upstream: Failover, sink: StompSinkSettings) -> Self {
-        Self { upstream, sink, is_rabbitmq: false }
+        Self { upstream, sink, is_rabbitmq: false, declares_until: None }
     }
 
     /// Returns an error if RabbitMQ would drop all metrics, because nobody has made the queue.
@@ -61,9 +64,12 @@ impl StompUplink {
         }
     }
 
-    /// Makes the queue again if somebody deletes it while the link sends. Completes if RabbitMQ refuses the headers of the
-    /// link's SENDs, because the queue was made anew in another way. The next session then shows the reason.
+    /// Makes the queue again if somebody deletes it while the link sends. Completes if the link needs a new session: this
+    /// one has used up its declarations, or RabbitMQ refuses the link's headers because the queue was made in another way.
     async fn keep_queue(&self) {
+        if let Some(used_up) = &self.declares_until {
+            return used_up.cancelled().await;
+        }
         if !self.is_rabbitmq || self.sink.queue.starts_with(READY_MADE) {
             return pending().await;
         }
@@ -91,7 +97,9 @@ impl Connect for StompUplink {
             self.upstream.move_on();
             return Err(error);
         }
-        Ok(StompSink::new(connection, self.sink.clone()))
+        let sink = StompSink::new(connection, self.sink.clone());
+        self.declares_until = sink.declares_until();
+        Ok(sink)
     }
 
     fn stopped_confirming(&mut self) {

@@ -1,8 +1,8 @@
 //! Makes sure that RabbitMQ has the queue that a link sends to.
 //!
 //! RabbitMQ confirms a message for a queue that does not exist, and drops it. It makes the queue of `/queue/NAME` at the
-//! first SEND of a session and never again in that session. It never makes the queue of `/amq/queue/NAME`. So both
-//! functions here use up a session of their own.
+//! first SEND of a session and never again in that session. It never makes the queue of `/amq/queue/NAME`. So
+//! [`declare`] and [`find`] use up a session of their own.
 
 use std::time::Duration;
 
@@ -26,15 +26,24 @@ pub async fn declare<S: AsyncRead + AsyncWrite + Unpin>(
     destination: &str,
     headers: &[(String, String)],
 ) -> Result<(), StompEnd> {
-    let own = [("persistent", "true"), ("transaction", TRANSACTION)];
-    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    connection.begin(TRANSACTION);
-    // RabbitMQ makes the queue when it reads the SEND. The message ends with the session, because no COMMIT follows.
-    connection.send(destination, own.into_iter().chain(headers), &Bytes::new());
+    put_declaration(&mut connection, destination, headers);
     match timeout(REFUSED_WITHIN, connection.next()).await {
         Ok(Err(end)) => Err(end),
         Ok(Ok(_)) | Err(_) => connection.close(CLOSE_TIMEOUT).await,
     }
+}
+
+/// Queues a SEND in a transaction that is aborted. RabbitMQ makes the queue when it reads the SEND.
+pub(super) fn put_declaration<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: &mut Connection<S>,
+    destination: &str,
+    headers: &[(String, String)],
+) {
+    let own = [("persistent", "true"), ("transaction", TRANSACTION)];
+    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    connection.begin(TRANSACTION);
+    connection.send(destination, own.into_iter().chain(headers), &Bytes::new());
+    connection.abort(TRANSACTION);
 }
 
 /// The answer about a queue of `/amq/queue/`.
@@ -87,6 +96,7 @@ mod tests {
                 );
                 assert_eq!((send.command(), send.header("destination")), ("SEND", Some("/queue/graphite")));
                 assert_eq!(send.header("x-queue-type"), Some("quorum"));
+                assert_eq!(peer.frame().await.unwrap().command(), "ABORT");
                 if !is_refused {
                     assert_eq!(peer.frame().await.unwrap().command(), "DISCONNECT");
                 }

@@ -1,0 +1,96 @@
+//! Makes RabbitMQ declare the queue before each SEND of a session.
+//!
+//! RabbitMQ before 4.4 confirms a message for a queue that does not exist, and drops it. Its STOMP plugin declares
+//! each name only once in a session. But the broker removes CR and LF from a name when it declares the queue. So the
+//! name with other line ends behind it is new to the plugin, and the same queue to the broker. A SEND to that name
+//! declares the queue, and an aborted transaction keeps its message from being published.
+//!
+//! The broker handles the frames of a session in order. So the queue is there for the next SEND, or the session ends
+//! with an ERROR. This takes no round trip.
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+
+use super::queue::put_declaration;
+use crate::stomp::{Connected, Connection, Version};
+
+/// The plugin keeps each name in memory until the session ends. So a new session follows after this many.
+const NAMES_MAX: u64 = 10_000;
+
+/// The declarations of one session.
+pub(super) struct Declarations {
+    count: u64,
+    /// Is cancelled after [`NAMES_MAX`] declarations.
+    pub(super) used_up: CancellationToken,
+}
+
+impl Declarations {
+    /// Returns `None` unless the upstream is known to remove line ends. Any other broker might make a queue for each name.
+    pub(super) fn of(connected: &Connected, destination: &str) -> Option<Self> {
+        let mut numbers = connected.server.as_deref()?.strip_prefix("RabbitMQ/")?.split('.');
+        let version: (u32, u32) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
+        let is_queue = destination.starts_with("/queue/") || !destination.contains('/');
+        let applies = ((3, 7)..(4, 4)).contains(&version) && connected.version == Version::V1_2 && is_queue;
+        applies.then(|| Self { count: 0, used_up: CancellationToken::new() })
+    }
+
+    /// Queues the frames that declare the queue once more. `headers` are those of the link's SENDs.
+    pub(super) fn put<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        connection: &mut Connection<S>,
+        destination: &str,
+        headers: &[(String, String)],
+    ) {
+        put_declaration(connection, &self.next_name(destination), headers);
+    }
+
+    fn next_name(&mut self, destination: &str) -> String {
+        self.count += 1;
+        if self.count == NAMES_MAX {
+            self.used_up.cancel();
+        }
+        let line_ends = format!("{:b}", self.count).replace('0', "\r").replace('1', "\n");
+        format!("{destination}{line_ends}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+    use crate::stomp::peer::session;
+
+    async fn declarations(server: &str, destination: &str) -> Option<Declarations> {
+        let (connection, _peer) = session(&format!("CONNECTED\nversion:1.2\n{server}\n\n\0")).await;
+        Declarations::of(connection.connected(), destination)
+    }
+
+    #[tokio::test]
+    async fn only_a_broker_that_removes_line_ends_gets_them() {
+        for (server, destination, expected) in [
+            ("server:RabbitMQ/3.10.8", "/queue/graphite", true),
+            ("server:RabbitMQ/4.3.5", "graphite", true),
+            ("server:RabbitMQ/4.3.5", "/amq/queue/graphite", false),
+            ("server:RabbitMQ/4.3.5", "/exchange/graphite", false),
+            ("server:RabbitMQ/4.4.0", "/queue/graphite", false),
+            ("server:ActiveMQ/5.17.2", "/queue/graphite", false),
+            ("session:nameless", "/queue/graphite", false),
+        ] {
+            assert_eq!(declarations(server, destination).await.is_some(), expected, "{server} {destination}");
+        }
+    }
+
+    #[tokio::test]
+    async fn each_name_is_new_until_the_session_is_used_up() {
+        let mut declarations = declarations("server:RabbitMQ/4.0.5", "a").await.unwrap();
+        let mut names = HashSet::from(["a".to_owned()]);
+        for _ in 0..NAMES_MAX {
+            assert!(!declarations.used_up.is_cancelled());
+            let name = declarations.next_name("a");
+            assert_eq!(name.replace(['\r', '\n'], ""), "a");
+            assert!(names.insert(name));
+        }
+        assert!(declarations.used_up.is_cancelled());
+    }
+}

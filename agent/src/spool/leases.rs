@@ -172,9 +172,10 @@ impl LinkLeases {
         self.newest_lane
     }
 
-    /// Whether a batch is no longer fresh.
-    pub(super) fn is_old(&self, key: LeaseKey) -> bool {
-        row_of(key) <= self.table.lock().border
+    /// Whether a batch was leased as a fresh one, and belongs to the backlog by now.
+    pub(super) fn has_grown_old(&self, key: LeaseKey) -> bool {
+        let (table, first) = (self.table.lock(), row_of(key));
+        first <= table.border && table.out.get(&first).is_some_and(|rows| rows.lane == Lane::Fresh)
     }
 
     /// Whether the link keeps strict order and an earlier batch waits again.
@@ -240,7 +241,7 @@ impl LinkLeases {
         self.wake();
     }
 
-    pub(super) fn is_backlog_stranded(&self) -> bool {
+    fn is_backlog_stranded(&self) -> bool {
         self.is_backlog_stranded.load(Ordering::Relaxed)
     }
 
@@ -318,7 +319,7 @@ impl LinkLeases {
 
     /// Notes that row `row`, which is set aside, is leased again.
     pub(super) fn lease_again(&self, row: i64) {
-        self.table.lock().out.insert(row, LeasedRows { last: row, lane: self.newest_lane });
+        self.table.lock().out.insert(row, LeasedRows { last: row, lane: Lane::Backlog });
     }
 
     /// Makes rows available that were set aside. Each is leased alone. A row that is leased now stays leased.

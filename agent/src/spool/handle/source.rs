@@ -106,10 +106,7 @@ impl Source for SpoolSource {
             }
             while let Some(lease) = self.ready.pop_front() {
                 // A fresh batch that has waited here for too long goes on in the backlog lane.
-                if self.lane == Lane::Backlog
-                    || !self.leases.is_old(lease.key())
-                    || self.leases.is_backlog_stranded()
-                {
+                if !self.leases.has_grown_old(lease.key()) {
                     return Ok(lease);
                 }
             }

@@ -81,6 +81,21 @@ async fn set_aside_batches_are_retried_after_a_restart_and_after_a_lost_session(
     }
 }
 
+/// The batch is old by then, but only the connection for fresh batches is open.
+#[tokio::test]
+async fn a_link_with_two_lanes_retries_set_aside_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    set_aside(&mut Spool::open(config(dir.path()), 0).unwrap(), "a 1 1\n", "loop");
+    let mut spool = Spool::open(lanes::with_lanes(dir.path()), 0).unwrap();
+    spool.links[0].retries.tried("loop", tokio::time::Instant::now() - MINUTE * 10);
+    with_spool_thread(spool, async |handle| {
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
+        let lease = tokio::time::timeout(MINUTE, source.lease()).await.expect("no batch is retried");
+        assert_eq!(lines_of(&lease.unwrap()), "a 1 1\n");
+    })
+    .await;
+}
+
 /// Every set-aside batch gets its turn. Once one is delivered, the others are sent again. Batches that are
 /// refused again stay set aside.
 #[tokio::test(start_paused = true)]

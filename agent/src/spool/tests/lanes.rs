@@ -14,7 +14,7 @@ use super::peer_batches::peer_batch;
 use super::*;
 use crate::spool::leases::key_of;
 
-fn with_lanes(dir: &Path) -> SpoolConfig {
+pub(super) fn with_lanes(dir: &Path) -> SpoolConfig {
     let mut config = config(dir);
     config.links[0].fresh_first = true;
     config

@@ -324,6 +324,7 @@ impl LinkLeases {
 
     /// Makes rows available that were set aside. Each is leased alone. A row that is leased now stays leased.
     pub(super) fn wait_again(&self, rows: &[i64]) {
+        self.committed(rows.iter().copied().max().unwrap_or(0));
         let rows: Vec<i64> = rows.iter().copied().filter(|&row| !self.is_out(row)).collect();
         let alone = |row| (row, LeasedRows { last: row, lane: Lane::Backlog });
         self.table.lock().given_back.extend(rows.into_iter().map(alone));

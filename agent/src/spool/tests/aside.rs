@@ -96,6 +96,27 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
     .await;
 }
 
+/// A move makes the link look for its batches again, up to the last one that it knows of.
+#[test]
+fn retried_batches_are_found_after_a_move_of_older_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = faults::two_links(dir.path());
+    config.link_sets[0].links = vec![0];
+    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    change::append_many(&mut spool, 0..1, 1);
+    set_aside(&mut spool, "a 1 1\n", "loop");
+    drop(spool);
+    let mut spool = Spool::open(config, 0).unwrap();
+    change::change(&mut spool, change::all_of("eu", ChangeAction::Retry));
+    change::change(&mut spool, change::all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
+    while spool.can_lease(0, Lane::Backlog) {
+        let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
+        answer(&mut spool, &leased, &Verdict::Delivered);
+    }
+    spool.look_after(0, || false).expect("the file is healthy");
+    assert_eq!(counters(&spool), (0, 0, 2));
+}
+
 /// Every set-aside batch gets its turn. Once one is delivered, the others are sent again. Batches that are
 /// refused again stay set aside.
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use forwarder::Lease;
 use proptest::prelude::*;
 use tokio::time::timeout;
 
-use super::change::{all_of, change};
+use super::change::{all_of, append_many, change};
 use super::faults::{append_now, two_links};
 use super::hold::holding;
 use super::peer_batches::peer_batch;
@@ -203,6 +203,13 @@ enum Operation {
     Confirm(usize),
     GiveBack(usize),
     Rest(usize),
+    SetAside(usize),
+    /// Everything that is set aside waits again.
+    Retry,
+    /// A batch comes for another link.
+    AppendElsewhere,
+    /// All batches of the other link move to this one.
+    Move,
     /// Everything that was confirmed is sent again.
     Replay,
     /// This part of the batches is no longer fresh.
@@ -220,6 +227,10 @@ fn operation() -> impl Strategy<Value = Operation> {
         2 => (0..4_usize).prop_map(Operation::GiveBack),
         1 => (0..4_usize).prop_map(Operation::Rest),
         2 => (0.0..1.0).prop_map(Operation::GrowOld),
+        2 => (0..2_usize).prop_map(Operation::SetAside),
+        2 => Just(Operation::Retry),
+        2 => Just(Operation::AppendElsewhere),
+        2 => Just(Operation::Move),
         1 => Just(Operation::Reopen),
         2 => Just(Operation::Replay),
     ]
@@ -231,9 +242,12 @@ proptest! {
     #[test]
     fn every_batch_is_leased_once_and_comes_through(operations in prop::collection::vec(operation(), 1..80)) {
         let dir = tempfile::tempdir().unwrap();
-        let config = holding(with_lanes(dir.path()));
+        let mut config = holding(two_links(dir.path()));
+        config.links[0].fresh_first = true;
+        config.link_sets[0].links = vec![0];
         let mut spool = Spool::open(config.clone(), 0).unwrap();
         let (mut next, mut waiting, mut held) = (0, BTreeSet::new(), BTreeSet::new());
+        let (mut aside, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
         let mut out = Vec::<(i64, String)>::new();
         for operation in operations {
             match operation {
@@ -264,6 +278,26 @@ proptest! {
                     let rows = spool.links[0].leases.end(key_of(first)).unwrap();
                     spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
                     held.extend(lines.split_inclusive('\n').map(str::to_owned));
+                }
+                Operation::SetAside(nth) if nth < out.len() => {
+                    let (first, lines) = out.remove(nth);
+                    let rows = spool.links[0].leases.end(key_of(first)).unwrap();
+                    let verdict = Verdict::SetAside("loop".to_owned());
+                    spool.transact(|transaction| transaction.settle(0, rows, &verdict)).unwrap();
+                    aside.extend(lines.split_inclusive('\n').map(str::to_owned));
+                }
+                Operation::Retry => {
+                    change(&mut spool, all_of("eu", ChangeAction::Retry));
+                    waiting.append(&mut aside);
+                }
+                Operation::AppendElsewhere => {
+                    append_many(&mut spool, next..next + 1, 1);
+                    elsewhere.insert(line(next));
+                    next += 1;
+                }
+                Operation::Move => {
+                    change(&mut spool, all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
+                    waiting.append(&mut elsewhere);
                 }
                 Operation::Replay => {
                     let action = ChangeAction::Replay { confirmed_ms: 0..=i64::MAX, pattern: None };

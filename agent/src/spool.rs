@@ -353,6 +353,15 @@ impl Spool {
         Ok(leased)
     }
 
+    /// Lets the batches that have waited for too long go on as backlog. Call it about once a second.
+    fn move_borders(&mut self) {
+        let (freshness, now) = (&mut self.upkeep.freshness, tokio::time::Instant::now());
+        freshness.note(self.records.next_id - 1, now);
+        for SpoolLink { leases, .. } in &self.links {
+            leases.grow_old(freshness.border(leases.last_committed(), now));
+        }
+    }
+
     /// Forgets the recent batches in memory. The next leases are read from the file, as after an idle second.
     pub fn forget_recent(&mut self) {
         self.in_memory.recent = RecentBatches::default();
@@ -522,7 +531,10 @@ impl Spool {
         for (link, SpoolLink { row, leases, .. }) in self.config.links.iter().zip(&self.links) {
             for known in report.links.iter_mut().filter(|known| known.name == link.name) {
                 known.resting_batches = leases.resting().len();
-                known.fresh_oldest_ms = report::fresh_oldest_ms(&self.db, *row, leases)?;
+                // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
+                let stuck_ms = known.oldest_ms.max(known.confirmed_ms).unwrap_or(i64::MAX);
+                let fresh_ms = report::fresh_oldest_ms(&self.db, *row, leases)?;
+                known.fresh_oldest_ms = fresh_ms.map(|ms| stuck_ms.clamp(ms.saturating_sub(60_000), ms));
             }
         }
         let (queues, full) = (self.config.queues.iter(), self.full_queues());

@@ -186,6 +186,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
     async fn send(&mut self, lease: Lease) -> Result<(), End> {
         let key = lease.key();
         self.flight.insert(key);
+        self.window.sent(self.flight.len());
         if let Err(end) = self.sink.send(lease).await {
             self.flight.remove(&key);
             return Err(end.into());

@@ -43,8 +43,8 @@ impl BacklogSender {
         let [fresh, backlog] = Lane::ALL.map(|lane| self.source(lane));
         let watch = self.watch.for_backlog();
         tokio::try_join!(
-            self.send(fresh, None, SendWindow::new(), &self.watch, &stop),
-            self.send(backlog, Some(needed), SendWindow::behind_fresh(), &watch, &stop),
+            self.send(fresh, None, SendWindow::of_lane(Lane::Fresh), &self.watch, &stop),
+            self.send(backlog, Some(needed), SendWindow::of_lane(Lane::Backlog), &watch, &stop),
         )?;
         Ok(())
     }

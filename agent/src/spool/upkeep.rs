@@ -252,9 +252,7 @@ impl Spool {
             self.disk.is_full = false;
             self.log_room();
         }
-        if let Some(row) = self.upkeep.freshness.note(self.records.next_id - 1, Instant::now()) {
-            self.links.iter().for_each(|link| link.leases.grow_old(row));
-        }
+        self.move_borders();
         self.put_back_if_gone(now_ms)?;
         self.find_hidden_batches()?;
         self.look_after_set_aside(now_ms)?;

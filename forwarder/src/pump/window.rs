@@ -12,6 +12,7 @@ mod gentle;
 
 use std::time::Duration;
 
+use crate::batch::Lane;
 use crate::sink::SinkEnd;
 use gentle::GentleWindow;
 pub(super) use gentle::Quickest;
@@ -30,7 +31,7 @@ const FRUITLESS_MAX: u32 = 3;
 pub struct SendWindow {
     /// The sink finds out by itself which batch may be at fault, as the Graphite pool does.
     is_sinks_own: bool,
-    /// Holds the batches of a backlog back for fresh ones.
+    /// Keeps the way free for fresh batches.
     gentle: Option<GentleWindow>,
     width: usize,
     /// Number of batches that still go one at a time.
@@ -67,9 +68,9 @@ impl SendWindow {
         }
     }
 
-    /// The window for the backlog of a link whose fresh batches take the same way.
-    pub fn behind_fresh() -> Self {
-        Self { gentle: Some(GentleWindow::default()), ..Self::new() }
+    /// The window for a lane of a link that sends fresh batches first.
+    pub fn of_lane(lane: Lane) -> Self {
+        Self { gentle: Some(GentleWindow::new(lane)), ..Self::new() }
     }
 
     /// The window for a sink with several connections, such as the Graphite pool. Only the
@@ -87,6 +88,11 @@ impl SendWindow {
     pub fn size(&self) -> usize {
         let width = if self.alone > 0 { 1 } else { self.width };
         self.gentle.as_ref().map_or(width, |gentle| width.min(gentle.width()))
+    }
+
+    /// Records that a batch was sent, so that this many are in flight.
+    pub fn sent(&mut self, in_flight: usize) {
+        self.gentle.iter_mut().for_each(|gentle| gentle.sent(in_flight));
     }
 
     /// Records that the next hop confirmed a batch, this long after it was sent.

@@ -1,28 +1,37 @@
 //! Remembers which rows were committed when, to tell fresh batches from a backlog. Pure: the caller passes
 //! the time.
+//!
+//! A link that keeps up sends a batch at once. So a batch that still waits after a few seconds is backlog, and newer
+//! ones pass it. Only the last batch of a link stays fresh for longer. It holds up nobody, and the link's first
+//! connection needs a batch to find out whether the next hop takes any.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a batch is fresh. So the last minute before a link returns is fresh, too.
-const FRESH_FOR: Duration = Duration::from_secs(60);
-/// The time between two marks.
-const MARKS_APART: Duration = Duration::from_secs(1);
+/// How long a batch is fresh at least. With one mark a second, it is fresh for two to three seconds.
+const FRESH_FOR: Duration = Duration::from_millis(1500);
+/// How long the last batch of a link is fresh.
+const LAST_FRESH_FOR: Duration = Duration::from_secs(60);
 
 /// The last row at each of the past seconds.
 #[derive(Debug, Default)]
 pub(crate) struct Freshness(VecDeque<(Instant, i64)>);
 
 impl Freshness {
-    /// Notes the last row that is there now. Returns the last row that is no longer fresh, if there is a new one.
-    pub(crate) fn note(&mut self, last_row: i64, now: Instant) -> Option<i64> {
-        if self.0.back().is_none_or(|&(at, _)| now >= at + MARKS_APART) {
-            self.0.push_back((now, last_row));
+    /// Notes the last row that is there now. Call it about once a second.
+    pub(crate) fn note(&mut self, last_row: i64, now: Instant) {
+        self.0.push_back((now, last_row));
+        while self.0.get(1).is_some_and(|&(at, _)| now >= at + LAST_FRESH_FOR) {
+            self.0.pop_front();
         }
-        let old = self.0.iter().take_while(|&&(at, _)| now >= at + FRESH_FOR).count();
-        self.0.drain(..old).next_back().map(|(_, row)| row)
+    }
+
+    /// The last row of the backlog, for a link whose last batch is in row `last_of_link`.
+    pub(crate) fn border(&self, last_of_link: i64, now: Instant) -> i64 {
+        let last_before = |age| self.0.iter().rfind(|&&(at, _)| now >= at + age).map_or(0, |&(_, row)| row);
+        last_before(FRESH_FOR).min(last_of_link - 1).max(last_before(LAST_FRESH_FOR))
     }
 }
 
@@ -31,14 +40,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_fresh_for_a_minute() {
+    fn a_row_is_fresh_for_seconds_and_the_last_one_for_a_minute() {
         let (mut freshness, begin) = (Freshness::default(), Instant::now());
-        for second in 0..200 {
-            let old = freshness.note(second, begin + Duration::from_secs(second.unsigned_abs()));
-            assert_eq!(old, (second >= 60).then_some(second - 60));
+        for second in 1..200_i64 {
+            let now = begin + Duration::from_secs(second.unsigned_abs());
+            freshness.note(second, now);
+            assert_eq!(freshness.border(second, now), (second - 2).max(0));
+            assert_eq!(freshness.border(1, now) >= 1, second > 60);
         }
         // A machine that slept for an hour has nothing fresh left.
-        assert_eq!(freshness.note(200, begin + Duration::from_secs(3600)), Some(199));
-        assert_eq!(freshness.0.len(), 1);
+        let now = begin + Duration::from_secs(3600);
+        freshness.note(199, now);
+        assert_eq!((freshness.border(199, now), freshness.0.len()), (199, 2));
     }
 }

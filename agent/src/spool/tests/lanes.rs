@@ -55,6 +55,20 @@ fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
     assert_eq!(lines(&mut spool, Lane::Backlog), line(1) + &line(2) + &line(3));
 }
 
+#[tokio::test(start_paused = true)]
+async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    for second in 0..20 {
+        append_many(&mut spool, second..second + 1, 0);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        spool.look_after(0, || false).unwrap();
+    }
+    assert_eq!(spool.report().unwrap().links[0].fresh_oldest_ms, Some(0), "the gauge shows the outage");
+    assert_eq!(lines(&mut spool, Lane::Fresh), line(18) + &line(19));
+    assert_eq!(lines(&mut spool, Lane::Backlog), (0..18).map(line).collect::<String>());
+}
+
 /// Subscribers ask for both lanes. If both had the same batches, some would go out twice, and not in order.
 #[test]
 fn in_strict_order_nothing_waits_in_the_fresh_lane() {

@@ -1,4 +1,4 @@
-//! Limits the backlog that is in flight, so that fresh batches on the same way do not queue behind it. Pure.
+//! Limits the batches that a lane has in flight, so that newer ones on the same way do not queue behind them. Pure.
 //!
 //! The next hop confirms a batch sooner if fewer others wait there or on the way. So the window grows while
 //! receipts come about as soon as the quickest ones, and shrinks once they come later. A batch that is in flight alone
@@ -7,10 +7,8 @@
 
 use std::time::Duration;
 
-/// Receipts may come later than the quickest one by this much. That keeps the way busy.
-const QUEUED_MAX: Duration = Duration::from_millis(200);
-/// The batches in flight at the start.
-const WIDTH_FIRST: usize = 4;
+use crate::batch::Lane;
+
 /// The quickest receipt is forgotten slowly, because the way may have become longer.
 const MEMORY: u32 = 1024;
 /// The usual time of a batch alone is a mean over about so many receipts.
@@ -35,10 +33,15 @@ impl Quickest {
     }
 }
 
-/// The window for the batches of a backlog.
+/// The window for the batches of one lane.
 #[derive(Debug, Clone)]
 pub(super) struct GentleWindow {
     width: usize,
+    /// The batches in flight when the last one was sent. The window grows to twice as many at most, because quick
+    /// receipts for a trickle do not tell how much the way carries.
+    in_flight: usize,
+    /// Receipts may come later than the quickest one by this much. That keeps the way busy.
+    queued_max: Duration,
     quickest: Quickest,
     /// How long receipts usually took while batches went alone. It falls to the quickest as slowly as that one rises.
     alone: Duration,
@@ -48,19 +51,29 @@ pub(super) struct GentleWindow {
     receipts: usize,
 }
 
-impl Default for GentleWindow {
-    fn default() -> Self {
+impl GentleWindow {
+    pub(super) fn new(lane: Lane) -> Self {
+        // The backlog gives way first.
+        let (width, queued_max) = match lane {
+            Lane::Fresh => (32, Duration::from_millis(800)),
+            Lane::Backlog => (4, Duration::from_millis(200)),
+        };
         Self {
-            width: WIDTH_FIRST,
+            width,
+            in_flight: 0,
+            queued_max,
             quickest: Quickest::default(),
             alone: Duration::ZERO,
             has_shrunk: false,
             receipts: 0,
         }
     }
-}
 
-impl GentleWindow {
+    /// Records that a batch was sent, so that this many are in flight.
+    pub(super) fn sent(&mut self, in_flight: usize) {
+        self.in_flight = in_flight;
+    }
+
     pub(super) fn width(&self) -> usize {
         self.width
     }
@@ -74,13 +87,13 @@ impl GentleWindow {
             self.alone - self.alone.saturating_sub(quickest) / MEMORY
         };
         self.receipts += 1;
-        if since_sent > quickest.max(self.alone) + QUEUED_MAX {
+        if since_sent > quickest.max(self.alone) + self.queued_max {
             // The receipts of one round tell of the same queue.
             if self.receipts >= self.width {
                 self.has_shrunk = true;
                 self.set_width(self.width / 4 * 3);
             }
-        } else if !self.has_shrunk || self.receipts >= self.width {
+        } else if self.width < 2 * self.in_flight && (!self.has_shrunk || self.receipts >= self.width) {
             self.set_width(self.width + 1);
         }
     }
@@ -105,6 +118,7 @@ mod tests {
             while in_flight.len() < window.width() {
                 free_at = free_at.max(now) + each;
                 in_flight.push_back((now, free_at + trip));
+                window.sent(in_flight.len());
             }
             let Some((sent, receipt)) = in_flight.pop_front() else { break };
             now = receipt;
@@ -117,7 +131,7 @@ mod tests {
     #[test]
     fn a_slow_way_is_kept_busy_without_a_long_queue() {
         let (each, trip) = (Duration::from_millis(50), Duration::from_millis(100));
-        let mut window = GentleWindow::default();
+        let mut window = GentleWindow::new(Lane::Backlog);
         let arrived = carry(&mut window, each, trip, 60);
         assert!(arrived >= 60 * 20 * 95 / 100, "{arrived}");
         assert!(each * u32::try_from(window.width()).unwrap() < Duration::from_millis(600), "{window:?}");
@@ -126,9 +140,10 @@ mod tests {
     /// One fsync covers all batches that arrived before it. One in ten is quick.
     #[test]
     fn a_disk_with_uneven_fsyncs_is_not_taken_for_a_queue() {
-        let (mut window, mut arrived, mut in_flight) = (GentleWindow::default(), 0, 0);
+        let (mut window, mut arrived, mut in_flight) = (GentleWindow::new(Lane::Backlog), 0, 0);
         for fsync in 0..600 {
             let took = Duration::from_millis(if fsync % 10 == 0 { 5 } else { 400 });
+            window.sent(window.width());
             (0..std::mem::replace(&mut in_flight, window.width())).for_each(|_| {
                 window.confirmed(took);
                 arrived += usize::from(fsync >= 300);
@@ -138,8 +153,21 @@ mod tests {
     }
 
     #[test]
+    fn a_trickle_does_not_open_the_window_for_a_burst() {
+        let mut window = GentleWindow::new(Lane::Fresh);
+        for _ in 0..1000 {
+            window.confirmed(Duration::from_millis(100));
+            window.sent(1);
+        }
+        assert_eq!(window.width(), 32);
+        let each = Duration::from_millis(20);
+        assert!(carry(&mut window, each, Duration::from_millis(100), 20) > 950);
+        assert!(each * u32::try_from(window.width()).unwrap() < Duration::from_secs(1), "{window:?}");
+    }
+
+    #[test]
     fn a_quick_way_gets_a_wide_window() {
-        let mut window = GentleWindow::default();
+        let mut window = GentleWindow::new(Lane::Backlog);
         carry(&mut window, Duration::from_micros(100), Duration::from_millis(90), 3);
         assert!(window.width() > 1000, "{window:?}");
     }

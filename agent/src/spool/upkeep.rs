@@ -5,6 +5,7 @@ pub(super) mod aside;
 pub(super) mod expiry;
 pub(super) mod hold;
 
+use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::time::Duration;
@@ -46,6 +47,8 @@ const GROWTH_CLAIMED_BYTES: u64 = 8 * 1024 * 1024;
 pub(super) struct Upkeep {
     pub(super) freshness: Freshness,
     pub(super) clock_jumps: ClockJumps,
+    /// By link, the row after which the search for expired batches goes on.
+    pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,
     /// Whether a transaction was committed since the last one.
     pub(super) was_used: bool,

@@ -194,28 +194,6 @@ pub(crate) fn next_waiting(db: &Connection, link: i64, after: i64) -> Result<Opt
     db.prepare_cached(sql)?.query_row([link, after], |row| row.get(0)).optional()
 }
 
-/// The oldest batches that wait for `link`, were accepted before `before_ms` according to a clock that has not
-/// jumped since, and are not `leased`.
-pub(crate) fn expired(
-    db: &Connection,
-    link: i64,
-    before_ms: i64,
-    at_most: usize,
-    is_leased: impl Fn(i64) -> bool,
-) -> Result<Vec<i64>, rusqlite::Error> {
-    // The oldest batches come first. So the search ends at the first one that is young enough.
-    let mut waiting = db.prepare_cached(
-        "SELECT batch.id, accepted_last_ms FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-         WHERE delivery.link = ?1 AND delivery.state = 0 AND delivery.batch > (SELECT clock_jump FROM owner)
-         ORDER BY delivery.batch",
-    )?;
-    let waiting = waiting.query_map([link], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
-    let is_expired =
-        |row: &Result<(i64, i64), _>| row.as_ref().map_or(true, |(_, last_ms)| *last_ms < before_ms);
-    let ids = waiting.take_while(is_expired).map(|row| row.map(|(id, _)| id));
-    ids.filter(|id| !id.as_ref().is_ok_and(|&id| is_leased(id))).take(at_most).collect()
-}
-
 /// Notes that the clock has jumped after batch `last`.
 pub(crate) fn note_clock_jump(db: &Connection, last: i64) -> Result<(), rusqlite::Error> {
     db.execute("UPDATE owner SET clock_jump = ?1", [last]).map(drop)

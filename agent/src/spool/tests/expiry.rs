@@ -9,8 +9,8 @@ use super::*;
 const MINUTE_MS: i64 = 60_000;
 
 /// A link that went down while it drained a backlog still holds leases on the oldest batches.
-#[test]
-fn batches_behind_many_leased_ones_expire() {
+#[tokio::test(start_paused = true)]
+async fn batches_behind_many_leased_ones_expire() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(60));
@@ -37,4 +37,36 @@ fn later_batches_expire_although_the_clock_jumped_before_them() {
     append_many(&mut spool, 0..3, 0);
     spool.drop_expired(2 * MINUTE_MS).unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 0);
+}
+
+/// Fills a spool whose `max_age` is ten minutes. Each batch has the minute in which it was accepted, and that of its
+/// timestamp. Returns the batches that still wait after a restart in minute 100.
+fn left_of(batches: &[(i64, i64)]) -> i64 {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
+    config.links[0].max_age = Some(Duration::from_secs(600));
+    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let compressors = seal::CompressorPool::default();
+    let mut sealed = batches.iter().map(|(accepted, timestamp)| {
+        let accepted_ms = (accepted * MINUTE_MS, accepted * MINUTE_MS);
+        compressors.seal(RawBatch { accepted_ms, timestamps: (0, timestamp * 60), ..raw("a 1 1\n") }, 0)
+    });
+    spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
+    drop(spool);
+    let mut spool = Spool::open(config, 100 * MINUTE_MS).unwrap();
+    (0..20).for_each(|_| spool.drop_expired(100 * MINUTE_MS).unwrap());
+    spool.report().unwrap().links[0].backlog.batches
+}
+
+#[test]
+fn young_metrics_stay_although_a_wrong_clock_accepted_them() {
+    assert_eq!(left_of(&[(5, 99)]), 1, "the clock was behind");
+    assert_eq!(left_of(&[(99, 5)]), 1, "a producer sends old values");
+    assert_eq!(left_of(&[(5, 5), (5, 9999)]), 0);
+}
+
+#[test]
+fn old_batches_expire_behind_younger_ones() {
+    let (young, old) = (&[(99, 99); 1500][..], &[(5, 5)][..]);
+    assert_eq!(left_of(&[young, old, young, old].concat()), 3000);
 }

@@ -1,19 +1,32 @@
 //! Drops batches that have waited longer than the `max_age` of their link.
 //!
 //! The age of a batch is only known while the clock is right. If the clock jumps, the batches from before the
-//! jump may have wrong times, so they never expire.
+//! jump may have wrong times, so they never expire. The agent does not see a correction of its clock between two starts,
+//! nor the clock of the agent that took a batch in. So a batch also stays while the timestamp of one of its lines is young.
+//!
+//! Old batches usually come first. But one from another agent may lie anywhere, so a slow sweep looks at all of them.
 
 use std::time::Duration;
 
+use rusqlite::params;
 use tokio::time::Instant;
 
 use crate::spool::{DropReason, Spool, SpoolError, SpoolLink, tables::schema};
 
 /// The clock has jumped if it differs from the time that has passed by more than this.
 const JUMP: Duration = Duration::from_secs(60);
-/// Batches that one transaction drops.
-const DROPPED_AT_ONCE: usize = 200;
-/// The spool drops batches for no longer than this in a second.
+/// Batches that one slice looks at. One transaction drops the expired ones.
+const SLICE: usize = 200;
+/// The sweep of a link pauses for a second after this many slices without an expired batch.
+const SWEPT_SLICES: usize = 10;
+/// The batches after a row that wait for a link, and whether they are from before `?3`. `?4` is the latest timestamp
+/// that counts, because a line from the future would keep its batch for ever.
+const FIND: &str = "
+    SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?3 / 1000 + 1 AND ?4
+    FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+    WHERE delivery.link = ?1 AND delivery.state = 0 AND delivery.batch > max(?2, (SELECT clock_jump FROM owner))
+    ORDER BY delivery.batch LIMIT ?5";
+/// The spool drops batches of a link for about this long in a second.
 const DROPS_FOR: Duration = Duration::from_millis(20);
 
 /// Notices jumps of the clock. Pure: the caller passes both times.
@@ -29,36 +42,70 @@ impl ClockJumps {
     }
 }
 
+/// The search for the expired batches of one link, in one second.
+struct Sweep {
+    link: usize,
+    /// Batches from before this time are expired.
+    before_ms: i64,
+    now_ms: i64,
+    until: Instant,
+    /// The last row that was looked at. It is 0 at the start, and again at the end of the backlog.
+    after: i64,
+}
+
 impl Spool {
     /// Drops the batches that are too old for their link. Call it about once a second.
     pub(crate) fn drop_expired(&mut self, now_ms: i64) -> Result<(), SpoolError> {
         if self.upkeep.clock_jumps.has_jumped(Instant::now(), now_ms) {
             schema::note_clock_jump(&self.db, self.records.next_id - 1)?;
         }
-        let until = Instant::now() + DROPS_FOR;
         for link in 0..self.links.len() {
             let Some(max_age) = self.config.links[link].max_age else { continue };
             let before_ms = now_ms.saturating_sub(i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX));
-            while Instant::now() < until && self.drop_some_expired(link, before_ms, now_ms)? {}
+            let swept = self.upkeep.swept_for_expired.get(&link).copied().unwrap_or(0);
+            let mut sweep = Sweep { link, before_ms, now_ms, until: Instant::now() + DROPS_FOR, after: 0 };
+            self.sweep(&mut sweep, 1)?;
+            if sweep.after > 0 {
+                sweep.after = sweep.after.max(swept);
+                self.sweep(&mut sweep, SWEPT_SLICES)?;
+            }
+            self.upkeep.swept_for_expired.insert(link, sweep.after);
         }
         Ok(())
     }
 
-    /// Drops the next batches that were accepted before `before_ms`. Returns whether there may be more.
-    fn drop_some_expired(&mut self, link: usize, before_ms: i64, now_ms: i64) -> Result<bool, SpoolError> {
-        let SpoolLink { row, leases, .. } = &self.links[link];
-        let row = *row;
-        let expired = schema::expired(&self.db, row, before_ms, DROPPED_AT_ONCE, |id| leases.is_out(id))?;
-        if expired.is_empty() {
-            return Ok(false);
+    /// Drops expired batches until the backlog ends, the time is up, or so many slices had none.
+    fn sweep(&mut self, sweep: &mut Sweep, mut young_slices: usize) -> Result<(), SpoolError> {
+        loop {
+            young_slices -= usize::from(!self.sweep_slice(sweep)?);
+            if young_slices == 0 || sweep.after == 0 || Instant::now() >= sweep.until {
+                return Ok(());
+            }
         }
-        self.transact(|transaction| {
-            expired.iter().try_for_each(|&id| {
-                transaction.drop_delivery(row, id, DropReason::Expired, now_ms)?;
-                transaction.release_batches(id, id)
-            })
-        })?;
-        Ok(expired.len() == DROPPED_AT_ONCE)
+    }
+
+    /// Drops the expired batches of the next slice, except leased ones. Returns whether any were expired.
+    fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
+        let SpoolLink { row, ref leases, .. } = self.links[sweep.link];
+        let latest = sweep.now_ms / 1000 + JUMP.as_secs().cast_signed();
+        let values = params![row, sweep.after, sweep.before_ms, latest, SLICE];
+        let found: Vec<(i64, bool)> = self
+            .db
+            .prepare_cached(FIND)?
+            .query_map(values, |row| row.try_into())?
+            .collect::<Result<_, _>>()?;
+        sweep.after = found.get(SLICE - 1).map_or(0, |&(id, _)| id);
+        let mut expired = found.iter().filter(|(_, is_expired)| *is_expired).map(|&(id, _)| id);
+        let dropped: Vec<i64> = expired.clone().filter(|&id| !leases.is_out(id)).collect();
+        if !dropped.is_empty() {
+            self.transact(|transaction| {
+                dropped.iter().try_for_each(|&id| {
+                    transaction.drop_delivery(row, id, DropReason::Expired, sweep.now_ms)?;
+                    transaction.release_batches(id, id)
+                })
+            })?;
+        }
+        Ok(expired.next().is_some())
     }
 }
 

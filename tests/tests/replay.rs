@@ -127,6 +127,13 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     assert!(replay(&[]).0);
     has(&hub, SUBSCRIBERS, "backlog", 10_000);
     has(&from, "hub", "held", 5_000);
+    let (is_done, twice) = replay(&[]);
+    assert!(
+        is_done && twice.starts_with("5,000 metrics are left out") && twice.contains("--again"),
+        "{twice}"
+    );
+    let (_, again) = replay(&["--again", "--dry-run"]);
+    assert!(again.starts_with("5,000 metrics in "), "{again}");
     let (_, done) = replay(&["--link", "hub", "--match", "again.host0007.*"]);
     assert!(done.ends_with("done: 50 metrics\n"), "{done}");
     has(&hub, SUBSCRIBERS, "backlog", 10_050);

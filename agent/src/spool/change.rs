@@ -51,6 +51,9 @@ pub enum ChangeAction {
         confirmed_ms: RangeInclusive<i64>,
         /// Only metrics whose names match this pattern.
         pattern: Option<String>,
+        /// Leave out the batches that another replay sent in that time.
+        #[serde(default)]
+        only_once: bool,
     },
 }
 
@@ -171,6 +174,8 @@ struct FoundDelivery {
     accepted_ms: (i64, i64),
     /// When the next hop confirmed it, if the link holds it.
     confirmed_ms: Option<i64>,
+    /// Whether a replay sent it. It counts as accepted at that time.
+    is_replayed: bool,
 }
 
 impl ChangeProgress {
@@ -294,7 +299,7 @@ impl Spool {
     ) -> Result<Vec<FoundDelivery>, SpoolError> {
         let (link, state) = list;
         let mut found = self.db.prepare_cached(
-            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms
+            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, reason IS 'replayed'
              FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
              WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
              ORDER BY delivery.batch LIMIT ?5",
@@ -302,7 +307,15 @@ impl Spool {
         let found = found.query_map(params![link, state, progress.after, progress.last, at_once], |row| {
             let accepted_ms = (row.get(2)?, row.get(3)?);
             let (batch, lines, confirmed_ms) = (row.get(0)?, row.get(1)?, row.get(4)?);
-            Ok(FoundDelivery { link, state, batch, lines, accepted_ms, confirmed_ms })
+            Ok(FoundDelivery {
+                link,
+                state,
+                batch,
+                lines,
+                accepted_ms,
+                confirmed_ms,
+                is_replayed: row.get(5)?,
+            })
         })?;
         Ok(found.collect::<Result<_, _>>()?)
     }

@@ -147,7 +147,7 @@ fn describe(touched: &Touched) -> String {
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }
 
-fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
+pub(super) fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
     match ask_agent(dir, &Request::Change(change.clone()))? {
         Some(touched) => Ok(touched),
         None => change_stopped(dir, change.clone()),

@@ -1,5 +1,6 @@
 //! `packetboat spool replay`: sends again what the next hop confirmed, for example after Graphite lost its disk.
 
+use std::io::{self, Write as _};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
@@ -9,8 +10,9 @@ use topology::model::Pattern;
 
 use crate::cli::Failure;
 use crate::cli::spool::SpoolArguments;
-use crate::cli::spool::change::change_any;
-use crate::spool::{ChangeAction, Inspection, Selection};
+use crate::cli::spool::change::{ask, change_any};
+use crate::figures::grouped;
+use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
@@ -32,6 +34,9 @@ pub(in crate::cli) struct ReplayArguments {
     /// Only over this link
     #[arg(long)]
     link: Option<String>,
+    /// Also send what an earlier replay has sent since --from
+    #[arg(long)]
+    again: bool,
     /// Only say what would be sent again
     #[arg(long)]
     dry_run: bool,
@@ -47,12 +52,35 @@ impl ReplayArguments {
             );
         }
         let pattern = self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned());
-        let replay = ChangeAction::Replay { confirmed_ms: from_ms..=to_ms, pattern };
-        let selection = Selection { link: self.link.clone(), ..Selection::default() };
-        if !change_any(&self.spool, selection, replay, "are sent again", self.dry_run)? {
+        // Without `--to`, the time includes the confirmations of an earlier run of the same command.
+        let only_once = !self.again && self.to.is_none() && pattern.is_none();
+        let replay = |only_once| ChangeAction::Replay {
+            confirmed_ms: from_ms..=to_ms,
+            pattern: pattern.clone(),
+            only_once,
+        };
+        let left_out = match only_once {
+            true => self.lines_of(replay(false))?.saturating_sub(self.lines_of(replay(true))?),
+            false => 0,
+        };
+        let is_sent =
+            change_any(&self.spool, self.selection(), replay(only_once), "are sent again", self.dry_run)?;
+        if left_out > 0 {
+            explain_left_out(left_out)?;
+        } else if !is_sent {
             self.explain_nothing()?;
         }
         Ok(())
+    }
+
+    fn selection(&self) -> Selection {
+        Selection { link: self.link.clone(), ..Selection::default() }
+    }
+
+    /// The number of metrics that a replay would send.
+    fn lines_of(&self, action: ChangeAction) -> Result<u64> {
+        let change = Change { selection: self.selection(), action, is_dry_run: true };
+        Ok(ask(&self.spool.dir, &change)?.iter().map(|touched| touched.lines).sum())
     }
 
     /// Fails with the reason why there is nothing to send again.
@@ -75,6 +103,11 @@ impl ReplayArguments {
         });
         bail!("there is nothing of that time to send again; {}", held.collect::<Vec<_>>().join(", "));
     }
+}
+
+fn explain_left_out(lines: u64) -> Result<()> {
+    let why = "an earlier replay sent them in that time; to send them once more, add --again";
+    Ok(writeln!(io::stdout(), "{} metrics are left out, because {why}", grouped(lines))?)
 }
 
 /// Parses a time. Returns ms since the Unix epoch.

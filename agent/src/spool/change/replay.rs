@@ -17,6 +17,7 @@ const CONFIRMED_LATER_MS: i64 = 1000;
 pub(super) struct Replay {
     confirmed_ms: RangeInclusive<i64>,
     pattern: Option<Pattern>,
+    only_once: bool,
     /// The numbers for the present link, once it has a batch to send again.
     numbers: Option<ReplayNumbers>,
 }
@@ -24,13 +25,19 @@ pub(super) struct Replay {
 impl Replay {
     /// The replay that `action` asks for, if it is one.
     pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
-        let ChangeAction::Replay { confirmed_ms, pattern } = action else { return Ok(None) };
+        let ChangeAction::Replay { confirmed_ms, pattern, only_once } = action else { return Ok(None) };
         let from_ms = confirmed_ms.start().saturating_sub(CONFIRMED_LATER_MS);
         Ok(Some(Self {
             confirmed_ms: from_ms..=*confirmed_ms.end(),
             pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
+            only_once: *only_once,
             numbers: None,
         }))
+    }
+
+    fn takes(&self, held: &FoundDelivery) -> bool {
+        let is_repeat = held.is_replayed && self.confirmed_ms.contains(&held.accepted_ms.0);
+        held.confirmed_ms.is_some_and(|at| self.confirmed_ms.contains(&at)) && !(self.only_once && is_repeat)
     }
 
     /// Whether it sends only some lines of a batch.
@@ -54,7 +61,7 @@ impl Spool {
         is_dry_run: bool,
         now_ms: i64,
     ) -> Result<(), SpoolError> {
-        found.retain(|found| found.confirmed_ms.is_some_and(|at| replay.confirmed_ms.contains(&at)));
+        found.retain(|found| replay.takes(found));
         let row = found.first().map(|first| first.link);
         let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
             // There is nothing, or the topology no longer has the link.

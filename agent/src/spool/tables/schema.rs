@@ -107,7 +107,8 @@ pub(crate) const DELETE_DELIVERIES: &str =
 /// Holds the batches that [`DELETE_DELIVERIES`] would delete. The link's last confirmation is theirs.
 pub(crate) const HOLD_DELIVERIES: &str = "
     UPDATE delivery
-    SET state = 2, reason = NULL, confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
+    SET state = 2, reason = iif(state = 0, reason, NULL),
+        confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
     WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";
 pub(crate) const SET_ASIDE: &str =
     "UPDATE delivery SET state = 1, reason = ?5 WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4";

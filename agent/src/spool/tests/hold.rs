@@ -37,7 +37,11 @@ pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) ->
 
 fn replay(spool: &mut Spool, confirmed_ms: (i64, i64), pattern: Option<&str>) -> Vec<Touched> {
     let (from_ms, to_ms) = confirmed_ms;
-    let action = ChangeAction::Replay { confirmed_ms: from_ms..=to_ms, pattern: pattern.map(str::to_owned) };
+    let action = ChangeAction::Replay {
+        confirmed_ms: from_ms..=to_ms,
+        pattern: pattern.map(str::to_owned),
+        only_once: false,
+    };
     let selection = Selection::default();
     let planned =
         change(spool, Change { selection: selection.clone(), action: action.clone(), is_dry_run: true });
@@ -88,7 +92,7 @@ fn an_interrupted_replay_goes_on_after_a_restart() {
     let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
     append_many(&mut spool, 0..450, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action = ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None };
+    let action = ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     assert!(spool.go_on(&mut progress, 0).unwrap());
@@ -145,7 +149,7 @@ fn replayed_batches_do_not_expire_at_once() {
     deliver(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 3..5, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    let action = ChangeAction::Replay { confirmed_ms: 0..=0, pattern: None };
+    let action = ChangeAction::Replay { confirmed_ms: 0..=0, pattern: None, only_once: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     while spool.go_on(&mut progress, HOUR_MS).unwrap() {}
@@ -345,7 +349,7 @@ fn a_full_spool_refuses_a_replay() {
     let mut spool = Spool::open(holding(small), 0).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action = ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None };
+    let action = ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     for number in 0.. {

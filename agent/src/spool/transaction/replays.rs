@@ -15,6 +15,8 @@ use crate::spool::tables::seen;
 use crate::spool::tables::tally::Account;
 use crate::spool::upkeep::hold::HeldLines;
 
+/// The `reason` of a delivery that a replay has added. It stays while the link holds the batch.
+const REPLAYED: &str = "replayed";
 /// Gives a batch a new number and a new time.
 const RENUMBER: &str = "
     UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
@@ -72,7 +74,7 @@ impl SpoolTransaction<'_> {
         };
         let (origin, identity, seq) = self.take_number(numbers)?;
         self.tx.prepare_cached(RENUMBER)?.execute(params![id, identity, seq, now_ms])?;
-        self.tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![row, WAITING, id, None::<&str>])?;
+        self.tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![row, WAITING, id, REPLAYED])?;
         for account in [Account::Accepted, Account::Backlog] {
             self.tallies.add(row, &origin, account, amount);
         }
@@ -97,8 +99,11 @@ impl SpoolTransaction<'_> {
         let (origin, identity, seq) = self.take_number(numbers)?;
         let (epoch, part_of) = (numbers.epoch, number.to_string());
         let (hops, part_of, lane) = (hops.as_deref(), Some(&*part_of), Lane::Backlog);
-        self.written.late.push(self.written.next_id..=self.written.next_id);
+        let copy = self.written.next_id;
+        self.written.late.push(copy..=copy);
         self.append_for(&[link], &sealed, RowLabel { identity, origin, epoch, seq, hops, part_of, lane })?;
+        let mark = "UPDATE delivery SET reason = ?3 WHERE link = ?1 AND state = 0 AND batch = ?2";
+        self.tx.prepare_cached(mark)?.execute(params![self.links[link].row, copy, REPLAYED])?;
         Ok(sealed.lines.into())
     }
 

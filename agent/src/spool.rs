@@ -61,7 +61,8 @@ pub use handle::source::SpoolSource;
 pub use handle::subscribers::{Delivery, SUBSCRIBER_RESTS, SubscriberGuard, Subscribers};
 pub use handle::{Entry, Slot, SpoolClosed, SpoolHandle, SpoolThread};
 pub use inspect::{
-    BatchFilter, DeadLetter, EpochNumbers, HeldTime, Inspection, NumberAccount, RestingBatch, StoredBatch,
+    BatchFilter, DeadLetter, EpochNumbers, EpochTimes, HeldTime, Inspection, NumberAccount, RestingBatch,
+    StoredBatch,
 };
 use leases::recent::RecentBatches;
 use leases::{LinkLeases, Span};
@@ -540,7 +541,9 @@ impl Spool {
         let (queues, full) = (self.config.queues.iter(), self.full_queues());
         let full_queues =
             queues.zip(&*full).filter(|(_, is_full)| **is_full).map(|(queue, _)| queue.name.clone());
+        let missing = |origin: &String| Ok((origin.clone(), self.records.seen.missing(&self.db, origin)?));
         Ok(Report {
+            missing: self.config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
             rejects_trimmed: self.records.dead_letters.trimmed,
             full_queues: full_queues.collect(),
             ..report

@@ -58,7 +58,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     let (second, silent) = ask_all(&mesh, arguments);
     unreachable.extend(silent);
     let comparison = Comparison { mesh: &mesh, first: &first, second: &second };
-    let audit = Audit { findings: comparison.findings(), origins: origins(&second), unreachable };
+    let audit = Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable };
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         serde_json::to_writer_pretty(&mut out, &audit)?;

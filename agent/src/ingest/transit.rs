@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::crc::crc32c;
 use forwarder::{Batch, Label, LogThrottle, Part};
 use memchr::memchr_iter;
 use parking_lot::Mutex;
@@ -99,6 +100,8 @@ impl Transit<'_> {
             let (hops, came_ms) = (hops.clone(), now_seconds * 1000);
             peer_batches.push(PeerBatch {
                 number,
+                content: crc32c(own),
+                accepted_ms: self.accepted_ms(),
                 sent_by,
                 is_expected,
                 lane: label.lane,

@@ -82,6 +82,7 @@ impl Backlogs {
 
     /// Returns the configuration of the spool that holds these backlogs.
     pub(crate) fn spool(&self, mesh: &Mesh, agent: &Agent) -> SpoolConfig {
+        let agents = mesh.agents.iter().map(|agent| agent.name.clone());
         SpoolConfig {
             dir: agent.spool.dir.clone(),
             node: agent.name.clone(),
@@ -89,6 +90,7 @@ impl Backlogs {
             links: self.all.iter().map(|backlog| backlog.link.clone()).collect(),
             link_sets: self.router.link_sets().to_vec(),
             gathered: mesh.complete_origins(&agent.name),
+            nodes: Some(agents.chain(mesh.brokers.iter().map(|broker| broker.name.clone())).collect()),
             max_size_bytes: agent.spool.max_size_bytes,
             when_full: agent.spool.when_full,
             is_from_file: false,

@@ -216,6 +216,7 @@ fn dead_letters(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
         links: Vec::new(),
         link_sets: vec![LinkSet::default()],
         gathered: Vec::new(),
+        nodes: None,
         max_size_bytes: Some(DEAD_LETTERS_BYTES_MAX),
         when_full: WhenFull::DropOldest,
         is_from_file: false,

@@ -21,6 +21,8 @@ pub struct SpoolConfig {
     /// The origins whose batches all come to this node. Only for these does a gap in the numbers mean that a
     /// batch is missing.
     pub gathered: Vec<String>,
+    /// The agents and brokers of the topology, if it is known. The spool forgets the records of other nodes.
+    pub nodes: Option<Vec<String>>,
     /// Limit on pages in use plus write-ahead log. `None` means 4 GiB, but at most
     /// half of the free disk space.
     pub max_size_bytes: Option<u64>,
@@ -88,6 +90,7 @@ impl SpoolConfig {
             links: vec![LinkConfig { name: "eu".to_owned(), ..LinkConfig::default() }],
             link_sets: vec![LinkSet { queue: 0, links: vec![0] }],
             gathered: vec!["web".to_owned()],
+            nodes: None,
             max_size_bytes: Some(64 << 20),
             when_full: WhenFull::Refuse,
             is_from_file: false,

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 
 use crate::spool::file::header::Header;
 use crate::spool::sqlite::{self, BUSY_TIMEOUT, is_disk_full, with_suffix};
-use crate::spool::{salvage, tables::schema};
+use crate::spool::{salvage, tables::migration, tables::schema};
 
 const DATABASE: &str = "spool.db";
 pub(super) const RESERVE: &str = "spool.reserve";
@@ -318,7 +318,7 @@ impl SpoolFile {
         self.database = OpenOptions::new().write(true).open(&path).ok();
         let mut db = Connection::open(&path)?;
         db.busy_timeout(BUSY_TIMEOUT)?;
-        schema::migrate(&mut db)?;
+        migration::migrate(&mut db)?;
         Ok(db)
     }
 
@@ -331,7 +331,7 @@ impl SpoolFile {
         }
         let make = || {
             let mut db = Connection::open(&new)?;
-            schema::migrate(&mut db)
+            migration::migrate(&mut db)
         };
         make().map_err(|cause| OpenError::sqlite(&new, cause))?;
         Ok(new)

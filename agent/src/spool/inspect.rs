@@ -17,10 +17,10 @@ use crate::spool::file::{self, OpenError};
 use crate::spool::report::{self, Amount, LinkReport};
 use crate::spool::{
     LinkConfig, LinkSet, Loss, Number, Outage, QueueConfig, Spool, SpoolConfig, SpoolError, SpoolLink,
-    tables::losses, tables::outages, tables::schema,
+    tables::losses, tables::migration, tables::outages, tables::schema,
 };
 
-pub use numbers::{EpochNumbers, NumberAccount};
+pub use numbers::{EpochNumbers, EpochTimes, NumberAccount};
 
 /// Rows that one read fetches.
 const SLICE: usize = 1000;
@@ -155,7 +155,11 @@ impl Inspection {
     fn read(path: PathBuf) -> Result<Self, OpenError> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         match Connection::open_with_flags(&path, flags) {
-            Ok(db) => Ok(Self { db, path }),
+            Ok(db) => {
+                // Damage may let this fail. Then each read reports the part that it cannot get.
+                drop(migration::read_as_present(&db));
+                Ok(Self { db, path })
+            }
             Err(cause) => Err(OpenError::Sqlite { path, cause }),
         }
     }
@@ -220,6 +224,7 @@ impl Inspection {
             links,
             link_sets,
             gathered: Vec::new(),
+            nodes: None,
             max_size_bytes: reserve.ok().map(|reserve| reserve.len() * 4),
             when_full: WhenFull::Refuse,
             is_from_file: true,

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use forwarder::{Epoch, Lane};
 
 use crate::spool::Sealed;
+use crate::spool::tables::seen::{AGAIN, VIA};
 
-/// The number that a batch got from its origin. Batches with the same number have the same content.
+/// The number that a batch got from its origin. Only a machine that returns to a snapshot with its memory gives
+/// a number twice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Number {
     /// The node that took the lines in.
@@ -30,6 +32,10 @@ impl fmt::Display for Number {
 pub struct PeerBatch {
     /// Its number.
     pub number: Number,
+    /// The CRC32C of its lines as they came, without compression.
+    pub content: u32,
+    /// When its first and its last line were accepted, in ms since the Unix epoch.
+    pub accepted_ms: (i64, i64),
     /// The node that sent it.
     pub sent_by: Arc<str>,
     /// Whether batches of its origin come through that node according to the topology.
@@ -75,9 +81,9 @@ impl PeerBatch {
     /// new route is not a duplicate, so it has records of its own.
     pub(super) fn records(&self, node: &str) -> (String, String) {
         let comes_back = self.hops.split(',').any(|hop| hop == node);
-        let again = if comes_back { "again " } else { "" };
+        let again = if comes_back { AGAIN } else { "" };
         let of_origin = format!("{again}{}", self.number.origin);
-        let of_bringer = format!("{again}via {}", self.sent_by);
+        let of_bringer = format!("{again}{VIA}{}", self.sent_by);
         if self.is_expected { (of_origin, of_bringer) } else { (of_bringer, of_origin) }
     }
 }

@@ -12,7 +12,7 @@ use crate::spool::file::limits::{SpoolLimits, Usage};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::LinkLeases;
 use crate::spool::tables::tally::NODE;
-use crate::spool::{DropReason, SpoolConfig, tables::schema, tables::seen};
+use crate::spool::{DropReason, SpoolConfig, tables::schema};
 
 /// A summary of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub struct Report {
     pub missing: BTreeMap<String, i64>,
     /// The database file, in bytes.
     pub file_bytes: u64,
-    /// Pages in use, in bytes.
+    /// Pages in use, in bytes, without the records of numbers.
     pub used_bytes: u64,
     /// The write-ahead log, in bytes.
     pub wal_bytes: u64,
@@ -146,16 +146,15 @@ pub(super) fn report(
     file_bytes: u64,
     is_full: bool,
 ) -> Result<Report, rusqlite::Error> {
-    let missing = |origin: &String| Ok((origin.clone(), seen::missing(db, origin)?));
     Ok(Report {
         accepted: amount(db, NODE, "accepted")?,
         dropped: dropped(db, NODE, &DropReason::OF_NODE)?,
         links: links(db, Some(config))?,
         rejects: rejects(db)?,
         rejects_trimmed: 0,
-        missing: config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
+        missing: BTreeMap::new(),
         file_bytes,
-        used_bytes: usage.pages_bytes,
+        used_bytes: usage.pages_bytes.saturating_sub(usage.records_bytes),
         wal_bytes: usage.wal_bytes,
         limit_bytes: limits.max_size_bytes,
         disk_room_bytes: disk_free_bytes(&config.dir)

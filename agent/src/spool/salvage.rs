@@ -25,6 +25,7 @@ use rusqlite::{Connection, OpenFlags, params};
 
 use crate::spool::salvage::balance::balance;
 use crate::spool::sqlite::{self, is_nonsense};
+use crate::spool::tables::migration;
 use crate::spool::tables::tally::Tallies;
 use batch::{Damaged, FoundBatch, is_only_held, read};
 pub(super) use beginning::{begin, has_tables, replaced_by};
@@ -42,7 +43,11 @@ fn open(path: &Path) -> Result<Connection, rusqlite::Error> {
     // page unreadable.
     match db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())) {
         Err(error) if sqlite::is_disk_full(&error) => Err(error),
-        _ => Ok(db),
+        _ => {
+            // Damage may let this fail. Then the salvage reads what it can.
+            drop(migration::read_as_present(&db));
+            Ok(db)
+        }
     }
 }
 

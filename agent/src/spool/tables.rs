@@ -2,9 +2,11 @@
 
 pub(super) mod dead_letters;
 pub(super) mod held;
+pub(super) mod identities;
 pub(super) mod leased_batch;
 pub(super) mod link_rows;
 pub(super) mod losses;
+pub(super) mod migration;
 pub(super) mod outages;
 pub(super) mod schema;
 pub(super) mod seen;

@@ -23,9 +23,11 @@ mod hold;
 mod lanes;
 mod links;
 mod losses;
+mod migration;
 mod model;
 mod peer_batches;
 mod recent;
+mod records;
 mod salvage;
 mod siblings;
 

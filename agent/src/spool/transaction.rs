@@ -19,7 +19,7 @@ use crate::spool::leases::recent::RecentBatch;
 use crate::spool::tables::dead_letters::DeadLetters;
 use crate::spool::tables::losses::Dropped;
 use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
-use crate::spool::tables::seen;
+use crate::spool::tables::seen::{self, Arrival};
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{
     Amount, DropReason, InputLoss, PeerBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs, Verdict,
@@ -110,6 +110,8 @@ struct Counted {
     origin: Arc<str>,
     epoch: Epoch,
     seqs: Vec<u64>,
+    /// When the first line was accepted.
+    first_ms: i64,
     amount: Amount,
 }
 
@@ -160,6 +162,10 @@ impl<'a> SpoolTransaction<'a> {
             self.ends.add(&format!("{}{origin}", seen::NUMBERED), epoch, first..next);
         }
         self.ends.write(self.tx, &mut self.records.seen)?;
+        // Only a transaction that appends has claimed disk space.
+        if self.written.appended_bytes > 0 {
+            self.records.seen.trim(self.tx)?;
+        }
         Ok(self.written)
     }
 
@@ -169,26 +175,29 @@ impl<'a> SpoolTransaction<'a> {
         self.append_own(sealed, None, None, Lane::Fresh)
     }
 
-    /// Appends a batch from another node, unless it came before.
+    /// Appends a batch from another node, unless it came before. If only its number came before, it gets a number of
+    /// this node, so that no later hop takes it for a duplicate.
     pub fn take(&mut self, peer_batch: &PeerBatch) -> Result<InsertOutcome, rusqlite::Error> {
-        let PeerBatch { number, hops, .. } = peer_batch;
+        let PeerBatch { number, hops, content, accepted_ms, .. } = peer_batch;
         let (record, earlier) = peer_batch.records(&self.config.node);
-        if seen::is_in(self.tx, &earlier, number)? || !self.records.seen.enter(self.tx, &record, number)? {
+        let arrival =
+            self.records.seen.enter(self.tx, [&record, &earlier], number, *content, *accepted_ms)?;
+        if arrival == Arrival::Duplicate {
             return Ok(InsertOutcome::Duplicate);
         }
         let (first, hops) = (self.written.next_id, Some(hops.as_str()));
         match &peer_batch.kept {
-            StoredAs::Whole(sealed) => {
+            StoredAs::Whole(sealed) if arrival == Arrival::New => {
                 let identity = Names::row_of(self.tx, &number.origin, number.epoch)?;
                 let origin = Arc::clone(&number.origin);
                 let (epoch, seq, lane) = (number.epoch, number.seq, peer_batch.lane);
                 let label = RowLabel { identity, origin, epoch, seq, hops, part_of: None, lane };
                 self.append_batch(sealed, label)?;
             }
-            StoredAs::Renumbered(pieces) => {
+            _ => {
                 self.ends.add(seen::RENUMBERED, number.epoch, [number.seq]);
                 let part_of = number.to_string();
-                for sealed in pieces {
+                for sealed in peer_batch.sealed() {
                     self.append_own(sealed, hops, Some(&part_of), peer_batch.lane)?;
                 }
                 if peer_batch.lost_lines > 0 {
@@ -327,14 +336,16 @@ impl<'a> SpoolTransaction<'a> {
         let from = if state == WAITING { Account::Backlog } else { Account::Aside };
         let to = if refusal.is_none() { Account::Delivered } else { Account::Aside };
         let holds = refusal.is_none() && self.config.links[link].hold.is_some();
-        for Counted { origin, epoch, seqs, amount, .. } in self.list_deliveries(row, state, first, last)? {
+        for Counted { origin, epoch, seqs, amount, first_ms, .. } in
+            self.list_deliveries(row, state, first, last)?
+        {
             self.tallies.transfer(row, &origin, from, to, amount);
             if holds {
                 self.tallies.add(row, &origin, Account::Held, amount);
             }
             if refusal.is_none() {
                 let record = format!("{}{}", seen::CONFIRMED, self.config.links[link].leads_to);
-                self.ends.add(&record, epoch, seqs);
+                self.ends.add_confirmed(record, epoch, seqs, first_ms);
             }
         }
         match refusal {
@@ -389,16 +400,17 @@ impl<'a> SpoolTransaction<'a> {
         let mut rows = statement.query(params![link, state, first, last])?;
         let mut counted: Vec<Counted> = Vec::new();
         while let Some(row) = rows.next()? {
-            let (identity, seq): (i64, u64) = (row.get(0)?, row.get(1)?);
+            let (identity, seq, first_ms): (i64, u64, i64) = (row.get(0)?, row.get(1)?, row.get(4)?);
             let amount = Amount { batches: 1, lines: row.get(2)?, bytes: row.get(3)? };
             match counted.last_mut().filter(|last| last.identity == identity) {
                 Some(last) => {
                     last.amount = last.amount.plus(amount);
                     last.seqs.push(seq);
+                    last.first_ms = last.first_ms.min(first_ms);
                 }
                 None => {
                     let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-                    counted.push(Counted { identity, origin, epoch, seqs: vec![seq], amount });
+                    counted.push(Counted { identity, origin, epoch, seqs: vec![seq], first_ms, amount });
                 }
             }
         }

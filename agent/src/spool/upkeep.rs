@@ -4,6 +4,7 @@
 pub(super) mod aside;
 pub(super) mod expiry;
 pub(super) mod hold;
+pub(super) mod records;
 
 use std::collections::HashMap;
 use std::fs;
@@ -50,6 +51,7 @@ pub(super) struct Upkeep {
     /// By link, the row after which the search for expired batches goes on.
     pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,
+    removed_nodes: records::RemovedNodes,
     /// Whether a transaction was committed since the last one.
     pub(super) was_used: bool,
 }
@@ -71,6 +73,7 @@ impl Spool {
             wal_bytes: self.disk.file.wal_bytes(),
             set_aside_bytes: schema::file_bytes(&self.db, Account::Aside)?,
             held_bytes: schema::file_bytes(&self.db, Account::Held)?,
+            records_bytes: self.records.seen.file_bytes(),
         })
     }
 
@@ -261,6 +264,7 @@ impl Spool {
         self.look_after_set_aside(now_ms)?;
         self.drop_expired(now_ms)?;
         self.look_after_held(now_ms)?;
+        self.look_after_records()?;
         let is_idle = !std::mem::take(&mut self.upkeep.was_used);
         if is_idle {
             self.forget_recent();

@@ -9,7 +9,7 @@ use topology::model::{Agent, Mesh};
 use super::number_set::NumberSet;
 use crate::figures::grouped;
 use crate::links::backlogs::Backlogs;
-use crate::spool::{CONFIRMED, DROPPED, FORGOTTEN, LOST, NUMBERED, NumberAccount, RENUMBERED};
+use crate::spool::{CONFIRMED, DROPPED, EpochNumbers, FORGOTTEN, LOST, NUMBERED, NumberAccount, RENUMBERED};
 
 /// The accounts of the agents that could be reached, by name.
 pub(super) type Accounts = BTreeMap<String, NumberAccount>;
@@ -86,16 +86,19 @@ impl Comparison<'_> {
             return finding;
         }
         let (receivers, are_all) = self.receivers(agent, to);
-        let taken = records(&receivers, Kind::Taken);
+        let taken = confirmed.found_in(records(&receivers, Kind::Taken));
         let missing = confirmed.without(&taken);
+        let too_old = too_old(&missing, account, &receivers);
+        let missing = missing.without(&too_old);
         let (why, forgotten) = match are_all {
-            true => ("not provable any more", forgotten(&receivers, Kind::Taken)),
+            true => ("not provable any more", missing.found_in(forgotten(&receivers, Kind::Taken))),
             false => ("not provable, because a node cannot be reached", missing.clone()),
         };
         (finding.not_provable, finding.unexplained) =
             (missing.common(&forgotten), missing.without(&forgotten));
         let parts = [
-            (&confirmed.common(&taken), "taken"),
+            (&taken, "taken"),
+            (&too_old, "older than the records there"),
             (&finding.not_provable, why),
             (&finding.unexplained, "UNEXPLAINED"),
         ];
@@ -155,16 +158,29 @@ impl Comparison<'_> {
     }
 }
 
+/// The `missing` numbers in epochs that a receiver may have forgotten. A hub with many neighbours remembers fewer epochs
+/// than each of them. A `sender` of an earlier release tells no times, so any of its epochs may be that old.
+fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&NumberAccount]) -> NumberSet {
+    let origins = origins([sender]);
+    missing.of_epochs(|epoch| {
+        let first_ms = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(i64::MIN);
+        let origin = origins.get(epoch).map(String::as_str);
+        receivers.iter().any(|receiver| receiver.forgotten_until_ms(epoch, origin) >= Some(first_ms))
+    })
+}
+
 /// Compares what an agent took in with what became of it.
 fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let [taken, numbered, left] =
-        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| records(&[account], kind));
-    let (came, kept) = (taken.and(&numbered), NumberSet::of([&account.kept]));
+        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| NumberSet::of(records(&[account], kind)));
+    let kept = NumberSet::of([&account.kept]);
+    // A batch may wait longer than the records remember its epoch.
+    let came = taken.and(&numbered).and(&kept);
     let dropped = NumberSet::of([DROPPED, LOST].into_iter().filter_map(|record| account.records.get(record)));
     let missing = came.without(&kept).without(&left);
     let (why, forgotten) = match account.is_salvaging {
         true => ("not provable until its damaged file is copied", missing.clone()),
-        false => ("not provable any more", forgotten(&[account], Kind::Left)),
+        false => ("not provable any more", NumberSet::of(forgotten(&[account], Kind::Left))),
     };
     let (not_provable, unexplained) = (missing.common(&forgotten), missing.without(&forgotten));
     let parts = [
@@ -179,9 +195,9 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
 }
 
 /// The origin of each epoch that an agent knows.
-pub(super) fn origins(accounts: &Accounts) -> BTreeMap<String, String> {
+pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
-    for (record, numbers) in accounts.values().flat_map(|account| &account.records) {
+    for (record, numbers) in accounts.into_iter().flat_map(|account| &account.records) {
         let name = record.strip_prefix(NUMBERED).or(record.strip_prefix("again ")).unwrap_or(record);
         if !name.contains(' ') {
             origins.extend(numbers.keys().map(|epoch| (epoch.clone(), name.to_owned())));
@@ -202,18 +218,18 @@ fn kind(record: &str) -> Option<Kind> {
     }
 }
 
-fn records(accounts: &[&NumberAccount], wanted: Kind) -> NumberSet {
+fn records<'a>(accounts: &[&'a NumberAccount], wanted: Kind) -> Vec<&'a EpochNumbers> {
     let all = accounts.iter().flat_map(|account| &account.records);
-    NumberSet::of(all.filter(|(record, _)| kind(record) == Some(wanted)).map(|(_, numbers)| numbers))
+    all.filter(|(record, _)| kind(record) == Some(wanted)).map(|(_, numbers)| numbers).collect()
 }
 
 /// The numbers up to which records of this kind have forgotten some. After damage that is all records.
-fn forgotten(accounts: &[&NumberAccount], wanted: Kind) -> NumberSet {
+fn forgotten<'a>(accounts: &[&'a NumberAccount], wanted: Kind) -> Vec<&'a EpochNumbers> {
     let is_wanted = |record: &str| {
         record.strip_prefix(FORGOTTEN).is_some_and(|record| record.is_empty() || kind(record) == Some(wanted))
     };
     let all = accounts.iter().flat_map(|account| &account.records);
-    NumberSet::of(all.filter(|(record, _)| is_wanted(record)).map(|(_, numbers)| numbers))
+    all.filter(|(record, _)| is_wanted(record)).map(|(_, numbers)| numbers).collect()
 }
 
 fn batches(count: u64) -> String {

@@ -67,5 +67,8 @@ pub(crate) fn mend(damaged: &Path, new: &Path) -> io::Result<()> {
     File::open(new)?.take(PAGE_BYTES).read_to_end(&mut page)?;
     // The number of pages. If it is 0, SQLite asks the file system.
     page[28..32].fill(0);
-    File::options().write(true).open(damaged)?.write_all_at(&page, 0)
+    let damaged = File::options().write(true).open(damaged)?;
+    // The file of an earlier release has fewer tables. SQLite reads nothing if a table begins beyond the end.
+    damaged.set_len(damaged.metadata()?.len().max(new.metadata()?.len()))?;
+    damaged.write_all_at(&page, 0)
 }

@@ -32,6 +32,8 @@ pub(crate) struct Usage {
     pub(crate) set_aside_bytes: u64,
     /// The part of `pages_bytes` that held batches take. They make room for others, so they never count.
     pub(crate) held_bytes: u64,
+    /// The part of `pages_bytes` that the records of numbers take. They have room of their own.
+    pub(crate) records_bytes: u64,
 }
 
 impl SpoolLimits {
@@ -88,14 +90,14 @@ impl SpoolLimits {
             // The next tick drops those beyond their room.
             WhenFull::DropOldest => usage.set_aside_bytes,
         };
-        usage.pages_bytes.saturating_sub(own_room + usage.held_bytes)
+        usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes)
     }
 
     /// Bytes of held batches to delete. An eighth of the limit stays free of them, so that they are gone before
     /// the spool needs their room.
     pub(crate) fn held_excess_bytes(&self, usage: Usage) -> u64 {
         let hold_up_to_bytes = self.close_at_bytes - self.max_size_bytes / 8;
-        usage.pages_bytes.saturating_sub(hold_up_to_bytes).min(usage.held_bytes)
+        usage.pages_bytes.saturating_sub(hold_up_to_bytes + usage.records_bytes).min(usage.held_bytes)
     }
 
     /// Room that set-aside batches have on top of the limit.

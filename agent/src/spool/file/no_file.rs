@@ -7,7 +7,7 @@ use crate::spool::file::SpoolFile;
 use crate::spool::file::limits::SpoolLimits;
 use crate::spool::file::opened::{OpenedSpool, draw_epoch};
 use crate::spool::file::reserve::{Reserve, disk_free_bytes};
-use crate::spool::{Disk, OpenError, Spool, SpoolConfig, SpoolError, tables::schema};
+use crate::spool::{Disk, OpenError, Spool, SpoolConfig, SpoolError, tables::migration};
 
 impl Spool {
     /// Like [`Spool::open`], but a full disk is no error. For a spool without links.
@@ -30,7 +30,7 @@ impl Spool {
         let limits = SpoolLimits::new(config.max_size_bytes, config.when_full, 0, 0);
         let reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
         let begun = Connection::open_in_memory().and_then(|mut db| {
-            schema::migrate(&mut db)?;
+            migration::migrate(&mut db)?;
             OpenedSpool::enter(db, &config, &limits, epoch)
         });
         let begun = begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))?;

@@ -58,7 +58,6 @@ impl OpenedSpool {
         epoch: Epoch,
     ) -> Result<Self, rusqlite::Error> {
         schema::set_up(&db, limits.log_bytes())?;
-        schema::check_tables(&db)?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         // Read every page of the tallies, so that damage is found while the file can still be replaced.
         tx.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))?;
@@ -82,7 +81,7 @@ impl OpenedSpool {
             || held::oldest(&tx, &schema::link_rows(&tx)?)?.is_some();
         let next_id = last_id + 1;
         schema::bound_clock_jump(&tx, last_id)?;
-        let seen = SeenBatches::count(&tx)?;
+        let seen = SeenBatches::count(&tx, limits.max_size_bytes)?;
         let dead_letters = DeadLetters::count(&tx, config, limits)?;
         tx.commit()?;
         rows.log(config);

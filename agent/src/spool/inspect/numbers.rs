@@ -18,6 +18,35 @@ pub struct NumberAccount {
     pub kept: EpochNumbers,
     /// Every record of the spool, by its name.
     pub records: BTreeMap<String, EpochNumbers>,
+    /// The times of each epoch of the records, by its public name.
+    #[serde(default)]
+    pub epochs: BTreeMap<String, EpochTimes>,
+    /// The origins of which the spool has forgotten whole epochs. No batch of these was accepted after this time, in ms by
+    /// the origin's clock. The empty name stands for all origins.
+    #[serde(default)]
+    pub forgotten_ms: BTreeMap<String, i64>,
+}
+
+/// The times of an epoch at one node, in ms by the clock of its origin.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct EpochTimes {
+    /// No batch in the records `confirmed by` was accepted earlier.
+    pub first_ms: Option<i64>,
+    /// The node may have taken and forgotten batches of the epoch that were accepted up to this time.
+    pub forgotten_ms: Option<i64>,
+}
+
+impl NumberAccount {
+    /// The time up to which the node may have taken batches of an epoch and forgotten them with the whole epoch.
+    pub fn forgotten_until_ms(&self, epoch: &str, origin: Option<&str>) -> Option<i64> {
+        match (self.epochs.get(epoch), origin) {
+            (Some(times), _) => times.forgotten_ms,
+            (None, Some(origin)) => {
+                self.forgotten_ms.get(origin).max(self.forgotten_ms.get(seen::ANY_ORIGIN)).copied()
+            }
+            (None, None) => self.forgotten_ms.values().max().copied(),
+        }
+    }
 }
 
 /// Batch numbers by the public name of their epoch.
@@ -60,7 +89,16 @@ impl Inspection {
         let identities = identities.query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?;
         let identities: HashMap<i64, Epoch> = identities.collect::<Result<_, _>>()?;
         let kept = collect(read.prepare("SELECT identity, seq FROM batch")?.query([])?)?;
+        let mut epochs =
+            read.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
+        let epochs = epochs.query_map([], |row| {
+            Ok((public(Epoch(row.get(0)?)), EpochTimes { first_ms: row.get(1)?, forgotten_ms: row.get(2)? }))
+        })?;
+        let mut forgotten = read.prepare("SELECT origin, until_ms FROM forgotten")?;
+        let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
         Ok(NumberAccount {
+            epochs: epochs.collect::<Result<_, _>>()?,
+            forgotten_ms: forgotten.collect::<Result<_, _>>()?,
             is_salvaging,
             kept: by_epoch(kept, |id: i64| identities.get(&id).copied()),
             records,

@@ -8,7 +8,7 @@ use rusqlite::{Connection, params};
 use super::ids::Ids;
 use super::open;
 use crate::spool::sqlite::{self, is_nonsense};
-use crate::spool::tables::schema;
+use crate::spool::tables::migration;
 use crate::spool::tables::seen::SeenBatches;
 
 /// Limit on the dead letters to copy, newest first. They must not keep the metrics waiting.
@@ -16,7 +16,7 @@ const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Whether SQLite finds the tables of the file `corrupt` as they were made. Its first page leads to them.
 pub(in crate::spool) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Error> {
-    match schema::check_tables(&open(corrupt)?) {
+    match migration::check_tables(&open(corrupt)?) {
         Err(error) if sqlite::is_disk_full(&error) => Err(error),
         checked => Ok(checked.is_ok()),
     }
@@ -36,7 +36,7 @@ pub(in crate::spool) fn begin(
     for table in ["queue", "identity", "link", "loss", "lost", "outage", "salvage"] {
         copy_table(&from, &tx, &format!("SELECT * FROM {table}"), table, usize::MAX)?;
     }
-    if !copy_table(&from, &tx, "SELECT * FROM seen", "seen", usize::MAX)? {
+    if !copy_records(&from, &tx)? {
         SeenBatches::forget_all(&tx)?;
     }
     if !copy_table(&from, &tx, "SELECT * FROM tally", "tally", usize::MAX)? {
@@ -62,6 +62,16 @@ pub(in crate::spool) fn begin(
         params![name, last],
     )?;
     tx.commit()
+}
+
+/// Copies the records of numbers. Returns false if some are lost. Lost contents only let duplicates pass.
+fn copy_records(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    if let Some(is_whole) = migration::copy_old_records(from, tx)? {
+        return Ok(is_whole);
+    }
+    let copy = |table| copy_table(from, tx, &format!("SELECT * FROM {table}"), table, usize::MAX);
+    copy("content")?;
+    Ok(copy("seen")? & copy("forgotten")? & !SeenBatches::delete_nonsense(tx)?)
 }
 
 /// The name under which the corrupt file is set aside. `replacement` takes the place of that file.

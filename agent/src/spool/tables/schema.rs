@@ -10,20 +10,15 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
 use crate::spool::file::limits::PAGE_BYTES;
+use crate::spool::tables::identities::IdentitySweep;
 use crate::spool::tables::tally::Account;
 
 /// `application_id` of a spool: "PKTB".
 pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
 /// The mark in the table `owner`.
 pub(crate) const MARK: [u8; 16] = 0xb7f0_4be1_6c1d_4f5e_9a31_d8c7_025f_e6a9_u128.to_be_bytes();
-/// The migration to each version. A new file runs all of them. An older file runs the ones that it lacks.
-const MIGRATIONS: [&str; 1] = [include_str!("schema.sql")];
 /// The version that this release writes.
-pub(crate) const VERSION: i32 = {
-    #[expect(clippy::cast_possible_truncation, reason = "a handful of migrations")]
-    let version = MIGRATIONS.len() as i32;
-    version
-};
+pub(crate) const VERSION: i32 = 2;
 
 /// A delivery that waits for its link.
 pub(crate) const WAITING: i64 = 0;
@@ -44,44 +39,8 @@ pub(crate) fn set_up(db: &Connection, log_bytes: u64) -> Result<(), rusqlite::Er
     db.pragma_update(None, "temp_store", "MEMORY")?;
     // Without this setting SQLite plans most statements again for each value that is bound to them.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-    db.set_prepared_statement_cache_capacity(64);
+    db.set_prepared_statement_cache_capacity(96);
     Ok(())
-}
-
-/// Migrates the file to [`VERSION`]. A new file gets `auto_vacuum` first, because that can only be chosen
-/// before the first table.
-pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
-    let version: i32 = db.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    if version == 0 {
-        db.pragma_update(None, "auto_vacuum", "INCREMENTAL")?;
-    }
-    let tx = db.transaction()?;
-    for migration in MIGRATIONS.iter().skip(usize::try_from(version).unwrap_or(0)) {
-        tx.execute_batch(&without_comments(migration))?;
-    }
-    tx.pragma_update(None, "application_id", APPLICATION_ID)?;
-    tx.pragma_update(None, "user_version", VERSION)?;
-    tx.commit()
-}
-
-/// Checks that `db` has the tables of this release. SQLite does not notice if damage has renamed a column.
-pub(crate) fn check_tables(db: &Connection) -> Result<(), rusqlite::Error> {
-    let tables = |db: &Connection| -> Result<Vec<String>, rusqlite::Error> {
-        let mut tables = db.prepare("SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL")?;
-        tables.query_map([], |row| row.get(0))?.collect()
-    };
-    let mut new = Connection::open_in_memory()?;
-    migrate(&mut new)?;
-    let found = tables(db)?;
-    let is_whole = tables(&new)?.iter().all(|table| found.contains(table));
-    if is_whole { Ok(()) } else { Err(corrupt("the list of tables is damaged")) }
-}
-
-/// SQLite stores each statement as it was written. Without comments, the whole schema fits into the first page of
-/// the file, which can be restored (see `file::header`).
-fn without_comments(sql: &str) -> String {
-    let lines = sql.lines().map(|line| line.split("--").next().unwrap_or_default().trim());
-    lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
 pub(crate) const INSERT_BATCH: &str = "
@@ -98,7 +57,7 @@ pub(crate) const READ_BATCH: &str =
 
 /// Lists the deliveries of a link within a range of batches, for the tallies and the records of numbers.
 pub(crate) const LIST_DELIVERIES: &str = "
-    SELECT batch.identity, batch.seq, batch.lines, batch.stored_bytes
+    SELECT batch.identity, batch.seq, batch.lines, batch.stored_bytes, batch.accepted_first_ms
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
     WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
     ORDER BY delivery.batch";
@@ -315,6 +274,7 @@ pub(crate) struct Names {
     /// The row for this start of this node.
     pub(crate) own: i64,
     known: HashMap<i64, OriginEpoch>,
+    sweep: IdentitySweep,
 }
 
 impl Names {
@@ -328,8 +288,7 @@ impl Names {
         epoch: Epoch,
     ) -> Result<Self, rusqlite::Error> {
         let queues = queues.map(|queue| queue_row(db, queue)).collect::<Result<_, _>>()?;
-        // It is slow to find the epochs that a backlog refers to. So they are deleted
-        // only if there is no batch.
+        // It is slow to find the epochs that a backlog refers to. With a backlog, `Self::sweep` deletes the others.
         db.execute(
             "DELETE FROM identity WHERE NOT EXISTS (SELECT 1 FROM batch) AND NOT EXISTS (SELECT 1 FROM salvage)",
             [],
@@ -339,7 +298,16 @@ impl Names {
         db.execute("INSERT OR IGNORE INTO identity (origin, epoch) VALUES (?1, ?2)", params![node, epoch.0])?;
         let own = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
         let own = db.query_row(own, params![node, epoch.0], |row| row.get(0))?;
-        Ok(Self { queues, own, known: HashMap::new() })
+        Ok(Self { queues, own, known: HashMap::new(), sweep: IdentitySweep::default() })
+    }
+
+    /// Takes a step to delete the identities that no batch refers to.
+    pub(crate) fn sweep(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        if self.sweep.step(db, self.own)? {
+            // New identities get the ids of the deleted ones.
+            self.known = HashMap::new();
+        }
+        Ok(())
     }
 
     /// The row of `identity` for a start of a node. It is created if there is none. It is not cached, because

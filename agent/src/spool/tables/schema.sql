@@ -1,5 +1,6 @@
--- The tables of a spool's file, version 1. The rows of `batch` are narrow. The bytes of a batch are in
--- `body`, so that counting never reads them.
+-- The tables of a spool's file, version 2. The rows of `batch` are narrow. The bytes of a batch are in
+-- `body`, so that counting never reads them. A change needs a new version and a step in `migration.rs`. A new
+-- table goes to the end.
 
 CREATE TABLE queue (
     id   INTEGER PRIMARY KEY,
@@ -43,7 +44,8 @@ CREATE TABLE link (
     name         TEXT NOT NULL UNIQUE,
     queue        TEXT NOT NULL, -- the queue that it carries: queue.name
     confirmed_ms INTEGER,       -- ms; the next hop's last confirmation, to about a second
-    declared     INTEGER NOT NULL -- 1: the topology had it at the last start
+    declared     INTEGER NOT NULL, -- 1: the topology had it at the last start
+    patterns     TEXT           -- the link's `match` at the last start; NULL if unknown
 ) STRICT;
 
 -- The batches that still have to go over a link, and those that it holds. A batch is deleted once it has no
@@ -99,15 +101,20 @@ CREATE TABLE outage (
 -- do not come through the node that sent the batch. Batches that passed this node before have the records
 -- `again ORIGIN` and `again via NODE`. The other records tell what became of the batches: see `tables/seen.rs`.
 -- A row has the numbers of one block, or all numbers of several blocks.
+-- The last four columns tell of the whole epoch. Its newest row has their present values.
 CREATE TABLE seen (
-    record   TEXT    NOT NULL,
-    epoch    BLOB    NOT NULL,
-    first    INTEGER NOT NULL, -- the first block. Block 1 has the numbers 1 to 4096
-    last     INTEGER NOT NULL, -- the last block
-    bits     BLOB    NOT NULL, -- one bit for each number; empty if the record has them all
-    checksum INTEGER NOT NULL, -- CRC32C of the three columns before. A row with another one does not count
-    grown    INTEGER NOT NULL, -- higher if it grew later
-    PRIMARY KEY (record, epoch, first)
+    epoch        BLOB    NOT NULL,
+    record       TEXT    NOT NULL,
+    first        INTEGER NOT NULL, -- the first block. Block 1 has the numbers 1 to 4096
+    last         INTEGER NOT NULL, -- the last block
+    bits         BLOB    NOT NULL, -- 512 bytes: one bit for each number; fewer: ranges; none: all numbers
+    checksum     INTEGER NOT NULL, -- CRC32C of the three columns before. A row with another one does not count
+    grown        INTEGER NOT NULL, -- higher if it grew later
+    source       TEXT    NOT NULL, -- the origin, or `via NODE`
+    first_ms     INTEGER,          -- bounds of the time in which the taken and the confirmed batches were accepted
+    last_ms      INTEGER,
+    forgotten_ms INTEGER,          -- forgotten.until_ms when the first row of the epoch was written
+    PRIMARY KEY (epoch, record, first)
 ) STRICT, WITHOUT ROWID;
 
 -- Batches that were in a damaged part of a file. If one comes again, it is no duplicate.
@@ -150,3 +157,18 @@ CREATE TABLE owner (
     clock_jump INTEGER NOT NULL -- the times of batches up to this one may be wrong, because the clock has jumped
 ) STRICT;
 INSERT INTO owner VALUES (x'b7f04be16c1d4f5e9a31d8c7025fe6a9', '', 0);
+
+-- The checksums of the lines of batches that were taken from other nodes.
+CREATE TABLE content (
+    epoch   BLOB    NOT NULL,
+    chunk   INTEGER NOT NULL, -- seq / 64
+    grown   INTEGER NOT NULL, -- the bytes that were ever added to the table when the row grew last
+    entries BLOB    NOT NULL, -- for each batch the lowest byte of its seq, and the CRC32C of its lines
+    PRIMARY KEY (epoch, chunk)
+) STRICT, WITHOUT ROWID;
+
+-- The origins of which `seen` has forgotten whole epochs. The empty name stands for all origins.
+CREATE TABLE forgotten (
+    origin   TEXT PRIMARY KEY,
+    until_ms INTEGER NOT NULL -- no batch of these epochs was accepted later
+) STRICT, WITHOUT ROWID;

@@ -1,28 +1,28 @@
 //! Records of batch numbers: which batches this node took from others and which it numbered itself, and what became of
 //! them. So no batch is taken twice, and `packetboat audit` can name a batch that is gone.
 //!
-//! Each node has a record of its own, so that no node can use up the numbers of others. The size of a record
-//! is bounded. It forgets the blocks that grew longest ago, so a duplicate of those may pass. A new batch
-//! never counts as a duplicate.
+//! Each node has a record of its own, so that no node can use up the numbers of others. A batch is a duplicate only if
+//! the spool knows both its number and its content (`contents`). So a new batch never counts as a duplicate.
+//!
+//! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not place the origin behind the sender.
+//! The sources share a bounded room, and each forgets its oldest rows (`bounds`). A duplicate of those passes.
 
 mod blocks;
-
-use std::collections::HashMap;
+mod bounds;
+mod contents;
+mod sources;
 
 use forwarder::Epoch;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::spool::Number;
 pub use blocks::Blocks;
+pub(crate) use bounds::{ANY_ORIGIN, epochs_max, latest_possible_ms, note_forgotten};
+use sources::Sources;
 
-/// The most rows of a record. An epoch without gaps has two. Behind a link with `match`, 4096 numbers are a row.
-const ROWS_MAX: i64 = 2048;
-/// Rows that remain after a record was cut. Many are deleted at once, because it takes
-/// some ms to find the oldest.
-const ROWS_KEPT: i64 = ROWS_MAX / 8 * 7;
 /// Epochs of an origin in which missing batches are counted: the present one, and the one
 /// whose backlog came before it.
-const EPOCHS_MISSED: i64 = 2;
+const EPOCHS_MISSED: usize = 2;
 
 /// The record of the batches that were dropped. No node has a name with a space.
 pub(crate) const DROPPED: &str = "dropped here";
@@ -30,173 +30,234 @@ pub(crate) const DROPPED: &str = "dropped here";
 pub(crate) const LOST: &str = "lost here";
 /// The record of the batches that went on under other numbers.
 pub(crate) const RENUMBERED: &str = "renumbered here";
+/// The record of the batches that a spool of version 1 took. Their content is unknown, so their number alone counts.
+pub(crate) const UNCHECKED: &str = "content unknown";
 /// Before the name of a node: the record of the numbers that it gave.
 pub(crate) const NUMBERED: &str = "numbered by ";
 /// Before the names of nodes: the record of the batches that one of them has confirmed.
 pub(crate) const CONFIRMED: &str = "confirmed by ";
 /// Before the name of a record: the numbers up to which it has forgotten some.
 pub(crate) const FORGOTTEN: &str = "forgotten from ";
+/// Before the name of a node: the record of the batches of unexpected origins that it sent.
+pub(crate) const VIA: &str = "via ";
+/// Before the name of a record: the batches that came back to this node.
+pub(crate) const AGAIN: &str = "again ";
+
+/// When the first and the last line of some batches were accepted, in ms by the clock of their origin.
+pub(crate) type AcceptedMs = (i64, i64);
+
+/// The relation of a batch from another node to those that came before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// Its number is new.
+    New,
+    /// Its number came before, with the same content.
+    Duplicate,
+    /// Its number came before, with another content or with one that is forgotten.
+    Reused,
+}
 
 /// Facts about the records that are kept in memory.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SeenBatches {
-    /// An upper bound for the number of rows in each record. Rows that were joined, or that a
-    /// failed transaction added, still count until the record is cut.
-    rows: HashMap<String, i64>,
+    sources: Sources,
+    /// The room of all records together.
+    room_bytes: u64,
     /// `seen.grown` of the row that grew last.
     last_growth: i64,
+    /// `content.grown` of the row that grew last.
+    content_growth: u64,
+}
+
+/// The source of the batches in `record`; `None` if the record does not tell where batches came from.
+pub(crate) fn source_of(record: &str) -> Option<&str> {
+    let name = record.strip_prefix(NUMBERED).or(record.strip_prefix(AGAIN)).unwrap_or(record);
+    (name.starts_with(VIA) || !name.contains(' ')).then_some(name)
+}
+
+/// The time that covers both times.
+pub(crate) fn spanned(one: Option<AcceptedMs>, other: Option<AcceptedMs>) -> Option<AcceptedMs> {
+    one.into_iter().chain(other).reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
 }
 
 impl SeenBatches {
-    /// Counts the rows in the file.
-    pub(crate) fn count(db: &Connection) -> Result<Self, rusqlite::Error> {
-        let mut seen = Self::default();
-        let mut statement = db.prepare("SELECT record, count(*), max(grown) FROM seen GROUP BY record")?;
-        let mut rows = statement.query([])?;
-        while let Some(row) = rows.next()? {
-            seen.rows.insert(row.get(0)?, row.get(1)?);
-            seen.last_growth = seen.last_growth.max(row.get(2)?);
-        }
-        Ok(seen)
+    /// Counts the rows in the file of a spool with this limit.
+    pub(crate) fn count(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
+        Ok(Self {
+            sources: Sources::read(db)?,
+            room_bytes: bounds::room_bytes(max_size_bytes),
+            last_growth: db.query_row("SELECT coalesce(max(grown), 0) FROM seen", [], |row| row.get(0))?,
+            content_growth: db
+                .query_row("SELECT coalesce(max(grown), 0) FROM content", [], |row| row.get(0))?,
+        })
     }
 
-    /// Adds `number` to `record`. Returns false if it is there already. Then its batch is a duplicate.
+    /// About the bytes of the file that the records take.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.sources.all().map(|(_, source)| source.bytes).sum()
+    }
+
+    /// Looks for a batch in both `records`, and adds it to the first unless it is a duplicate. `content` is the checksum
+    /// of its lines.
     pub(crate) fn enter(
         &mut self,
         tx: &Connection,
-        record: &str,
+        records: [&str; 2],
         number: &Number,
-    ) -> Result<bool, rusqlite::Error> {
-        Ok(self.add(tx, record, number.epoch, &[number.seq])? || was_lost(tx, number)?)
+        content: u32,
+        accepted_ms: AcceptedMs,
+    ) -> Result<Arrival, rusqlite::Error> {
+        let is_known = is_in(tx, records[0], number)? || is_in(tx, records[1], number)?;
+        let is_same = is_known && (contents::has(tx, number, content)? || is_in(tx, UNCHECKED, number)?);
+        if is_same && !was_lost(tx, number)? {
+            return Ok(Arrival::Duplicate);
+        }
+        self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_ms))?;
+        let bytes = contents::add(tx, number, content, self.content_growth)?;
+        self.content_growth += bytes;
+        self.sources.resize(number.epoch, 0, bytes);
+        Ok(if is_known && !is_same { Arrival::Reused } else { Arrival::New })
     }
 
-    /// Adds numbers of one epoch to `record`. Returns whether any of them is new. It is fastest if they are in order.
+    /// Adds numbers of one epoch to `record`. It is fastest if they are in order. The spool does not record what became
+    /// of the batches of a forgotten epoch.
     pub(crate) fn add(
         &mut self,
         tx: &Connection,
         record: &str,
         epoch: Epoch,
         seqs: &[u64],
-    ) -> Result<bool, rusqlite::Error> {
-        let mut is_any_new = false;
+        accepted_ms: Option<AcceptedMs>,
+    ) -> Result<(), rusqlite::Error> {
+        self.sources.meet(tx, epoch, source_of(record), accepted_ms)?;
         for seqs in seqs.chunk_by(|one, next| Blocks::of(*one) == Blocks::of(*next)) {
             let block = Blocks::of(seqs[0]);
-            let known = find(tx, record, epoch, block)?;
-            let is_known = known.is_some();
-            let mut blocks = known.unwrap_or_else(|| Blocks::empty(block));
+            let (mut blocks, mut replaced_bytes) =
+                find(tx, record, epoch, block)?.unwrap_or_else(|| (Blocks::empty(block), 0));
             if seqs.iter().filter(|seq| blocks.insert(**seq)).count() == 0 {
                 continue;
             }
-            is_any_new = true;
             if blocks.is_complete() {
-                blocks = join(tx, record, epoch, block)?;
+                let (joined, bytes) = join(tx, record, epoch, block)?;
+                (blocks, replaced_bytes) = (joined, replaced_bytes + bytes);
             }
-            self.write(tx, record, epoch, &blocks)?;
-            if !is_known {
-                self.bound(tx, record)?;
-            }
+            self.write(tx, record, epoch, &blocks, replaced_bytes)?;
         }
-        Ok(is_any_new)
+        Ok(())
     }
 
+    /// Adds whole blocks of one epoch to `record`.
+    pub(crate) fn add_blocks(
+        &mut self,
+        tx: &Connection,
+        record: &str,
+        epoch: Epoch,
+        blocks: &Blocks,
+        accepted_ms: AcceptedMs,
+    ) -> Result<(), rusqlite::Error> {
+        if blocks.is_complete() {
+            self.sources.meet(tx, epoch, source_of(record), Some(accepted_ms))?;
+            return self.write(tx, record, epoch, blocks, 0);
+        }
+        let seqs: Vec<u64> = blocks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
+        self.add(tx, record, epoch, &seqs, Some(accepted_ms))
+    }
+
+    /// Writes a row in the place of rows with `replaced_bytes`, unless its epoch is forgotten.
     fn write(
         &mut self,
         tx: &Connection,
         record: &str,
         epoch: Epoch,
         blocks: &Blocks,
+        replaced_bytes: u64,
     ) -> Result<(), rusqlite::Error> {
+        let Some(facts) = self.sources.facts_mut(epoch) else { return Ok(()) };
         self.last_growth += 1;
+        if record == &*facts.source {
+            facts.taken = self.last_growth;
+        }
         let (bits, checksum) = blocks.to_row();
+        let (first_ms, last_ms) = facts.accepted_ms.unzip();
         tx.prepare_cached(
-            "INSERT OR REPLACE INTO seen (record, epoch, first, last, bits, checksum, grown)
-             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
+            "INSERT OR REPLACE INTO seen VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
         )?
         .execute(params![
-            record,
             epoch.0,
+            record,
             blocks.first,
             blocks.last,
             bits,
             checksum,
-            self.last_growth
+            self.last_growth,
+            facts.source,
+            first_ms,
+            last_ms,
+            facts.forgotten_ms
         ])?;
+        let bytes = row_bytes(record.len() + bits.len() + facts.source.len());
+        self.sources.resize(epoch, replaced_bytes, bytes);
         Ok(())
     }
 
-    /// Counts a new row. If there may be too many, deletes those that grew longest ago, and notes for each epoch how
-    /// far they reached.
-    fn bound(&mut self, tx: &Connection, record: &str) -> Result<(), rusqlite::Error> {
-        let rows = match self.rows.get_mut(record) {
-            Some(rows) => rows,
-            None => self.rows.entry(record.to_owned()).or_default(),
-        };
-        *rows += 1;
-        if *rows <= ROWS_MAX {
-            return Ok(());
+    /// Counts the missing batches of `origin`. A batch is missing if others with lower and with higher numbers
+    /// have come. Only the latest epochs count, because gaps in earlier ones stay for ever and are known by then.
+    /// Reads the file only if the records of the origin have changed.
+    pub(crate) fn missing(&self, db: &Connection, origin: &str) -> Result<i64, rusqlite::Error> {
+        let Some(source) = self.sources.get(origin) else { return Ok(0) };
+        if let Some(missing) = source.missing.get() {
+            return Ok(missing);
         }
-        *rows = ROWS_KEPT;
-        let note = format!("{FORGOTTEN}{record}");
-        for (epoch, last) in delete_oldest(tx, record)? {
-            let before = find(tx, &note, epoch, 0)?.map_or(0, |before| before.last);
-            self.write(tx, &note, epoch, &Blocks::complete(0, last.max(before)))?;
+        let mut missing = 0_i64;
+        for epoch in self.sources.last_taken(source).into_iter().take(EPOCHS_MISSED) {
+            missing = missing.saturating_add_unsigned(gaps(db, origin, epoch)?);
         }
-        delete_oldest(tx, &note).map(drop)
-    }
-
-    /// Notes that a damaged file has lost a part of the records. Then nothing can be proven about the numbers up to now.
-    pub(crate) fn forget_all(tx: &Connection) -> Result<(), rusqlite::Error> {
-        let mut seen = Self::count(tx)?;
-        let mut last = tx.prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?;
-        let last = last.query_map([], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
-        for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
-            seen.write(tx, FORGOTTEN, epoch, &Blocks::complete(0, last))?;
-        }
-        Ok(())
+        source.missing.set(Some(missing));
+        Ok(missing)
     }
 }
 
-/// Deletes the rows of a record that grew longest ago, if it has more than [`ROWS_KEPT`]. Returns the last block that
-/// was deleted of each epoch.
-fn delete_oldest(tx: &Connection, record: &str) -> Result<Vec<(Epoch, u64)>, rusqlite::Error> {
-    let sql = "DELETE FROM seen WHERE record = ?1 AND grown <= (
-                   SELECT grown FROM seen WHERE record = ?1 ORDER BY grown DESC LIMIT 1 OFFSET ?2)
-               RETURNING epoch, last";
-    let mut delete = tx.prepare_cached(sql)?;
-    let deleted = delete
-        .query_map(params![record, ROWS_KEPT], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
-    let mut last_of: HashMap<Epoch, u64> = HashMap::new();
-    for row in deleted {
-        let (epoch, last) = row?;
-        let known = last_of.entry(epoch).or_default();
-        *known = last.max(*known);
-    }
-    Ok(last_of.into_iter().collect())
+/// Estimates the bytes of the file that a row of `seen` takes. Its texts and bits have `length` bytes. A third of each page
+/// may be empty.
+fn row_bytes(length: usize) -> u64 {
+    (length as u64 + 64) * 3 / 2
 }
 
-/// The row that has `block`, unless it is damaged.
-fn find(db: &Connection, record: &str, epoch: Epoch, block: u64) -> Result<Option<Blocks>, rusqlite::Error> {
+/// Reads `first`, `last`, `bits` and `checksum` from the beginning of a row. Returns `None` if they are damaged.
+pub(crate) fn read_blocks(row: &Row<'_>) -> Result<Option<Blocks>, rusqlite::Error> {
+    Ok(Blocks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
+}
+
+/// The row that has `block` and its size, unless it is damaged.
+fn find(
+    db: &Connection,
+    record: &str,
+    epoch: Epoch,
+    block: u64,
+) -> Result<Option<(Blocks, u64)>, rusqlite::Error> {
     let found = db
         .prepare_cached(
-            "SELECT first, last, bits, checksum FROM seen
+            "SELECT first, last, bits, checksum, length(record) + length(bits) + length(source) FROM seen
              WHERE record = ?1 AND epoch = ?2 AND first <= ?3 ORDER BY first DESC LIMIT 1",
         )?
         .query_row(params![record, epoch.0, block], |row| {
-            Ok(Blocks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
+            Ok(read_blocks(row)?.zip(Some(row_bytes(row.get(4)?))))
         })
         .optional()?;
-    Ok(found.flatten().filter(|blocks| blocks.last >= block))
+    Ok(found.flatten().filter(|(blocks, _)| blocks.last >= block))
 }
 
-/// Joins a complete block with complete ones before and after it, and deletes their rows.
-fn join(tx: &Connection, record: &str, epoch: Epoch, block: u64) -> Result<Blocks, rusqlite::Error> {
-    let before = find(tx, record, epoch, block.saturating_sub(1))?.filter(Blocks::is_complete);
-    let after = find(tx, record, epoch, block + 1)?.filter(Blocks::is_complete);
-    let first = before.map_or(block, |before| before.first);
-    let last = after.map_or(block, |after| after.last);
+/// Joins a complete block with complete ones before and after it, and deletes their rows. Also returns the size of these.
+fn join(tx: &Connection, record: &str, epoch: Epoch, block: u64) -> Result<(Blocks, u64), rusqlite::Error> {
+    let (mut first, mut last, mut bytes) = (block, block, 0);
+    for next in [block.saturating_sub(1), block + 1] {
+        if let Some((next, size)) = find(tx, record, epoch, next)?.filter(|(next, _)| next.is_complete()) {
+            (first, last, bytes) = (first.min(next.first), last.max(next.last), bytes + size);
+        }
+    }
     tx.prepare_cached("DELETE FROM seen WHERE record = ?1 AND epoch = ?2 AND first > ?3 AND first <= ?4")?
         .execute(params![record, epoch.0, first, last])?;
-    Ok(Blocks::complete(first, last))
+    Ok((Blocks::complete(first, last), bytes))
 }
 
 /// Calls `show` with the record, the epoch and the blocks of each row that is not damaged.
@@ -204,26 +265,20 @@ pub(crate) fn each_row(
     db: &Connection,
     mut show: impl FnMut(String, Epoch, Blocks),
 ) -> Result<(), rusqlite::Error> {
-    let sql = "SELECT record, epoch, first, last, bits, checksum FROM seen ORDER BY record, epoch, first";
-    let mut rows = db.prepare(sql)?;
-    let mut rows = rows.query([])?;
+    let mut rows =
+        db.prepare("SELECT first, last, bits, checksum, record, epoch FROM seen WHERE record <> ?1")?;
+    let mut rows = rows.query([UNCHECKED])?;
     while let Some(row) = rows.next()? {
-        let blocks = Blocks::from_row(row.get(2)?, row.get(3)?, row.get_ref(4)?.as_blob()?, row.get(5)?);
-        if let Some(blocks) = blocks {
-            show(row.get(0)?, Epoch(row.get(1)?), blocks);
+        if let Some(blocks) = read_blocks(row)? {
+            show(row.get(4)?, Epoch(row.get(5)?), blocks);
         }
     }
     Ok(())
 }
 
-/// Whether `number` is in `record`, and its batch was not lost since.
-pub(crate) fn is_in(db: &Connection, record: &str, number: &Number) -> Result<bool, rusqlite::Error> {
-    let blocks = find(db, record, number.epoch, Blocks::of(number.seq))?;
-    if !blocks.is_some_and(|blocks| blocks.contains(number.seq)) {
-        return Ok(false);
-    }
-    let lost = "SELECT NOT EXISTS (SELECT 1 FROM lost WHERE epoch = ?1 AND seq = ?2)";
-    db.prepare_cached(lost)?.query_row(params![number.epoch.0, number.seq], |row| row.get(0))
+fn is_in(db: &Connection, record: &str, number: &Number) -> Result<bool, rusqlite::Error> {
+    let found = find(db, record, number.epoch, Blocks::of(number.seq))?;
+    Ok(found.is_some_and(|(blocks, _)| blocks.contains(number.seq)))
 }
 
 /// Notes that a damaged file has lost a batch. The spool takes the batch if it comes again.
@@ -238,28 +293,18 @@ fn was_lost(tx: &Connection, number: &Number) -> Result<bool, rusqlite::Error> {
     Ok(tx.prepare_cached(sql)?.execute(params![number.epoch.0, number.seq])? > 0)
 }
 
-/// Counts the missing batches of `origin`. A batch is missing if others with lower and with higher numbers
-/// have come. Only the latest epochs count, because gaps in earlier ones stay for ever and are known by then.
-/// Reads at most [`ROWS_MAX`] rows.
-pub(crate) fn missing(db: &Connection, origin: &str) -> Result<i64, rusqlite::Error> {
-    let mut rows = db.prepare_cached(
-        "SELECT epoch, first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch IN (
-             SELECT epoch FROM seen WHERE record = ?1 GROUP BY epoch ORDER BY max(grown) DESC LIMIT ?2)
-         ORDER BY epoch, first",
-    )?;
-    let mut rows = rows.query(params![origin, EPOCHS_MISSED])?;
-    let (mut missing, mut before) = (0_u64, None);
-    while let Some(row) = rows.next()? {
-        let epoch: [u8; 16] = row.get(0)?;
-        let blocks = Blocks::from_row(row.get(1)?, row.get(2)?, row.get_ref(3)?.as_blob()?, row.get(4)?);
-        for (first, last) in blocks.iter().flat_map(Blocks::ranges) {
-            if let Some((_, end)) = before.filter(|(known, _)| *known == epoch) {
-                missing = missing.saturating_add(first.saturating_sub(end + 1));
-            }
-            before = Some((epoch, last));
+/// Counts the numbers of an epoch that `record` lacks between its lowest and its highest.
+fn gaps(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Error> {
+    let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 ORDER BY first";
+    let mut rows = db.prepare_cached(sql)?;
+    let (mut gaps, mut end) = (0_u64, None);
+    for blocks in rows.query_map(params![record, epoch.0], read_blocks)? {
+        for (first, last) in blocks?.iter().flat_map(Blocks::ranges) {
+            gaps = gaps.saturating_add(end.map_or(0, |end: u64| first.saturating_sub(end + 1)));
+            end = Some(last);
         }
     }
-    Ok(i64::try_from(missing).unwrap_or(i64::MAX))
+    Ok(gaps)
 }
 
 #[cfg(test)]

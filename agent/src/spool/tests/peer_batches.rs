@@ -8,6 +8,8 @@ pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
     let kept = if is_expected { StoredAs::Whole(sealed) } else { StoredAs::Renumbered(vec![sealed]) };
     PeerBatch {
         number,
+        content: 0,
+        accepted_ms: (0, 0),
         sent_by: sent_by.into(),
         is_expected,
         lane: Lane::Fresh,

@@ -5,23 +5,39 @@ use std::collections::BTreeMap;
 use forwarder::Epoch;
 use rusqlite::Connection;
 
-use crate::spool::tables::seen::SeenBatches;
+use crate::spool::tables::seen::{self, AcceptedMs, SeenBatches};
 
 /// The numbers that a transaction adds to the records of [`SeenBatches`], by record and epoch.
 #[derive(Debug, Default)]
-pub(super) struct BatchEnds(BTreeMap<(String, Epoch), Vec<u64>>);
+pub(super) struct BatchEnds(BTreeMap<(String, Epoch), Numbers>);
+
+#[derive(Debug, Default)]
+struct Numbers {
+    seqs: Vec<u64>,
+    accepted_ms: Option<AcceptedMs>,
+}
 
 impl BatchEnds {
     /// Adds numbers of one epoch to a record.
     pub(super) fn add(&mut self, record: &str, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
-        self.0.entry((record.to_owned(), epoch)).or_default().extend(seqs);
+        self.0.entry((record.to_owned(), epoch)).or_default().seqs.extend(seqs);
+    }
+
+    /// Adds numbers that a next hop has confirmed. The first of their lines was accepted at `first_ms`.
+    pub(super) fn add_confirmed(&mut self, record: String, epoch: Epoch, seqs: Vec<u64>, first_ms: i64) {
+        let numbers = self.0.entry((record, epoch)).or_default();
+        numbers.seqs.extend(seqs);
+        numbers.accepted_ms = seen::spanned(numbers.accepted_ms, Some((first_ms, first_ms)));
     }
 
     /// Writes the records within the transaction `tx`.
     pub(super) fn write(&mut self, tx: &Connection, seen: &mut SeenBatches) -> Result<(), rusqlite::Error> {
-        for ((record, epoch), seqs) in &mut self.0 {
+        let mut all: Vec<_> = self.0.iter_mut().collect();
+        // An epoch begins with the numbers that its source gave.
+        all.sort_by_key(|((record, _), _)| seen::source_of(record).is_none());
+        for ((record, epoch), Numbers { seqs, accepted_ms }) in all {
             seqs.sort_unstable();
-            seen.add(tx, record, *epoch, seqs)?;
+            seen.add(tx, record, *epoch, seqs, *accepted_ms)?;
         }
         Ok(())
     }

@@ -111,6 +111,7 @@ fn spool() -> (Spool, TempDir) {
         links: vec![LinkConfig { name: "eu".to_owned(), ..LinkConfig::default() }],
         link_sets: vec![LinkSet { queue: 0, links: vec![0] }],
         gathered: Vec::new(),
+        nodes: None,
         max_size_bytes: Some(64 << 20),
         when_full: WhenFull::Refuse,
         is_from_file: false,

@@ -1,7 +1,7 @@
 use topology::Topology;
 
 use super::*;
-use crate::spool::{Blocks, EpochNumbers};
+use crate::spool::{Blocks, EpochTimes};
 
 /// `us` leads to `eu`, which leads to `hub` and to a broker.
 const MESH: &str = "mesh: m
@@ -23,7 +23,7 @@ fn account<const N: usize>(
     records: [(&str, (String, Vec<Blocks>)); N],
 ) -> NumberAccount {
     let records = records.map(|(record, numbers)| (record.to_owned(), [numbers].into()));
-    NumberAccount { is_salvaging: false, kept: [kept].into(), records: records.into() }
+    NumberAccount { kept: [kept].into(), records: records.into(), ..NumberAccount::default() }
 }
 
 /// `us` has sent 1 to 9 to `eu`, which has passed them on.
@@ -102,6 +102,35 @@ fn forgotten_numbers_are_not_unexplained() {
 }
 
 #[test]
+fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
+    let is_too_old = |first_ms, origin: &str, is_known: bool| {
+        let mut accounts = healthy();
+        accounts
+            .get_mut("us")
+            .unwrap()
+            .epochs
+            .insert("us".to_owned(), EpochTimes { first_ms, forgotten_ms: None });
+        let mut eu =
+            NumberAccount { forgotten_ms: [(origin.to_owned(), 50)].into(), ..NumberAccount::default() };
+        eu.epochs.extend(is_known.then(|| ("us".to_owned(), EpochTimes::default())));
+        accounts.insert("eu".to_owned(), eu);
+        let found = found(&accounts);
+        assert_ne!(
+            found.contains("9 older than the records there"),
+            found.contains("9 UNEXPLAINED"),
+            "{found}"
+        );
+        !found.contains("UNEXPLAINED")
+    };
+    assert!(
+        is_too_old(Some(50), "us", false) && is_too_old(Some(50), "", false) && is_too_old(None, "us", false)
+    );
+    assert!(!is_too_old(Some(51), "us", false), "the next hop was restored from an older copy");
+    assert!(!is_too_old(Some(50), "other", false));
+    assert!(!is_too_old(Some(50), "us", true), "the next hop knew the epoch before it forgot any");
+}
+
+#[test]
 fn neighbours_tell_of_an_agent_that_cannot_be_reached() {
     let mut accounts = healthy();
     accounts.remove("eu");
@@ -130,5 +159,5 @@ fn while_a_damaged_file_is_copied_its_batches_are_not_provable() {
 
 #[test]
 fn an_epoch_has_the_origin_that_any_agent_knows() {
-    assert_eq!(origins(&healthy()), [("us".to_owned(), "us".to_owned())].into());
+    assert_eq!(origins(healthy().values()), [("us".to_owned(), "us".to_owned())].into());
 }

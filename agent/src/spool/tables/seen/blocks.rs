@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Numbers in a block.
 const BLOCK: u64 = 4096;
 const WORDS: usize = 64;
+const BITS_BYTES: usize = WORDS * 8;
 
 /// Consecutive blocks of numbers. Either all their numbers are in the set, or there is one block with one bit for each
 /// number.
@@ -37,18 +38,58 @@ impl Blocks {
         Self { first, last, bits: Vec::new() }
     }
 
-    /// Reads a row. Returns `None` if it is damaged.
-    pub(crate) fn from_row(first: u64, last: u64, bits: &[u8], checksum: u32) -> Option<Self> {
-        let words = bits.as_chunks::<8>().0;
-        let blocks = Self { first, last, bits: words.iter().map(|word| u64::from_le_bytes(*word)).collect() };
-        (blocks.checksum(bits) == checksum && (bits.is_empty() || words.len() == WORDS)).then_some(blocks)
+    /// The blocks with the numbers of `ranges`, which are in ascending order.
+    pub(crate) fn of_ranges(ranges: &[(u64, u64)]) -> Vec<Self> {
+        let mut all: Vec<Self> = Vec::new();
+        for &(mut seq, last) in ranges {
+            while seq <= last {
+                let block = Self::of(seq);
+                if seq % BLOCK == 1 && block <= last / BLOCK {
+                    all.push(Self::complete(block, last / BLOCK));
+                    seq = last / BLOCK * BLOCK + 1;
+                    continue;
+                }
+                let mut blocks =
+                    all.pop_if(|known| known.last == block).unwrap_or_else(|| Self::empty(block));
+                blocks.insert(seq);
+                all.push(blocks);
+                seq += 1;
+            }
+        }
+        all
     }
 
-    /// The columns `bits` and `checksum` of its row.
+    /// Reads a row. Returns `None` if it is damaged.
+    pub(crate) fn from_row(first: u64, last: u64, bytes: &[u8], checksum: u32) -> Option<Self> {
+        let bits = match bytes.len() {
+            0 | BITS_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
+            _ => bits_of_edges(bytes),
+        };
+        let blocks = Self { first, last, bits };
+        (blocks.checksum(bytes) == checksum).then_some(blocks)
+    }
+
+    /// The columns `bits` and `checksum` of its row. It has the edges of the ranges if they are shorter than the bits.
     pub(crate) fn to_row(&self) -> (Vec<u8>, u32) {
-        let bits: Vec<u8> = self.bits.iter().flat_map(|word| word.to_le_bytes()).collect();
-        let checksum = self.checksum(&bits);
-        (bits, checksum)
+        let mut bytes: Vec<u8> = self.edges().take(BITS_BYTES / 2).flat_map(u16::to_le_bytes).collect();
+        if matches!(bytes.len(), 0 | BITS_BYTES) {
+            bytes = self.bits.iter().flat_map(|word| word.to_le_bytes()).collect();
+        }
+        let checksum = self.checksum(&bytes);
+        (bytes, checksum)
+    }
+
+    /// The places of the bits that differ from the bit before. So a range begins at every other edge.
+    fn edges(&self) -> impl Iterator<Item = u16> {
+        let mut before = 0;
+        self.bits.iter().take(WORDS).zip(0_u16..).flat_map(move |(&word, index)| {
+            let mut edges = word ^ ((word << 1) | std::mem::replace(&mut before, word >> 63));
+            std::iter::from_fn(move || {
+                let bit = u16::try_from(edges.trailing_zeros()).ok()?;
+                edges &= edges.checked_sub(1)?;
+                Some(index * 64 + bit)
+            })
+        })
     }
 
     fn checksum(&self, bits: &[u8]) -> u32 {
@@ -80,16 +121,24 @@ impl Blocks {
         if self.bits.is_empty() {
             return vec![(start(self.first), self.last * BLOCK)];
         }
-        let candidates = start(self.first)..=self.first * BLOCK;
-        let mut ranges: Vec<(u64, u64)> = Vec::new();
-        for seq in candidates.filter(|seq| self.contains(*seq)) {
-            match ranges.last_mut() {
-                Some((_, last)) if *last + 1 == seq => *last = seq,
-                _ => ranges.push((seq, seq)),
-            }
-        }
-        ranges
+        let number = |place: u64| (self.first * BLOCK + place + 1).saturating_sub(BLOCK);
+        let edges: Vec<u64> = self.edges().map(u64::from).chain([BLOCK]).collect();
+        edges.as_chunks().0.iter().map(|&[begin, end]| (number(begin), number(end - 1))).collect()
     }
+}
+
+/// The inverse of [`Blocks::edges`].
+fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
+    let mut edges = bytes.as_chunks().0.iter().map(|edge| usize::from(u16::from_le_bytes(*edge))).peekable();
+    let mut word = 0_u64;
+    let next = |index| {
+        word = if word >> 63 == 0 { 0 } else { u64::MAX };
+        while let Some(edge) = edges.next_if(|edge| edge / 64 == index) {
+            word ^= u64::MAX << (edge % 64);
+        }
+        word
+    };
+    (0..WORDS).map(next).collect()
 }
 
 /// The word and the bit of a number.
@@ -121,6 +170,25 @@ mod tests {
         check(&[i64::MAX.unsigned_abs() - 1], &[(i64::MAX.unsigned_abs() - 1, i64::MAX.unsigned_abs() - 1)]);
         assert_eq!(Blocks::complete(1, 3).ranges(), [(1, 3 * 4096)]);
         assert_eq!(Blocks::complete(0, 1).ranges(), [(0, 4096)]);
+    }
+
+    #[test]
+    fn a_row_has_the_shorter_of_two_forms() {
+        for (count, bytes) in [(1, 4), (127, 508), (128, 512), (1000, 512)] {
+            let ranges: Vec<_> = (1..=count).map(|range| (3 * range, 3 * range + 1)).collect();
+            check(&ranges.iter().flat_map(|&(first, last)| first..=last).collect::<Vec<_>>(), &ranges);
+            assert_eq!(Blocks::of_ranges(&ranges)[0].to_row().0.len(), bytes);
+        }
+    }
+
+    #[test]
+    fn a_long_range_has_three_rows() {
+        let rows = Blocks::of_ranges(&[(2, 2), (7, (1 << 40) + 5)]);
+        let rows: Vec<_> = rows.iter().map(Blocks::ranges).collect();
+        assert_eq!(
+            rows,
+            [vec![(2, 2), (7, 4096)], vec![(4097, 1 << 40)], vec![((1 << 40) + 1, (1 << 40) + 5)]]
+        );
     }
 
     #[test]

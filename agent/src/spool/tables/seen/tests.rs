@@ -5,6 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+const MAX_SIZE: u64 = 1 << 20;
+
 struct Record {
     db: Connection,
     seen: SeenBatches,
@@ -18,17 +20,27 @@ impl Record {
     fn new() -> Self {
         let db = Connection::open_in_memory().unwrap();
         db.execute_batch(include_str!("../schema.sql")).unwrap();
-        Self { seen: SeenBatches::count(&db).unwrap(), db }
+        Self { seen: SeenBatches::count(&db, MAX_SIZE).unwrap(), db }
     }
 
     /// Whether the batch is new.
     fn enter(&mut self, record: &str, epoch: u8, seq: u64) -> bool {
-        let number = number(epoch, seq);
-        let was_in = is_in(&self.db, record, &number).unwrap();
-        let is_new = self.seen.enter(&self.db, record, &number).unwrap();
-        assert!(is_in(&self.db, record, &number).unwrap());
-        assert_ne!(was_in, is_new);
-        is_new
+        self.arrive(record, epoch, seq, 0) != Arrival::Duplicate
+    }
+
+    fn arrive(&mut self, record: &str, epoch: u8, seq: u64, content: u32) -> Arrival {
+        let arrival =
+            self.seen.enter(&self.db, [record, "via c"], &number(epoch, seq), content, (1, 2)).unwrap();
+        self.seen.trim(&self.db).unwrap();
+        arrival
+    }
+
+    /// Checks the pages that the records take against their room and against the estimate.
+    fn check_size(&self) {
+        let sql = "SELECT sum(pgsize) FROM dbstat WHERE name IN ('seen', 'content')";
+        let real: u64 = self.db.query_row(sql, [], |row| row.get(0)).unwrap();
+        let estimate = self.seen.file_bytes();
+        assert!(real <= MAX_SIZE / 8 && real <= estimate + 6 * 4096, "{real} bytes, estimated as {estimate}");
     }
 
     fn rows(&self, record: &str) -> i64 {
@@ -37,7 +49,7 @@ impl Record {
 
     /// Adds many numbers at once, as a confirmation does.
     fn add(&mut self, seqs: impl Iterator<Item = u64>) {
-        self.seen.add(&self.db, "a", Epoch([1; 16]), &seqs.collect::<Vec<u64>>()).unwrap();
+        self.seen.add(&self.db, "a", Epoch([1; 16]), &seqs.collect::<Vec<u64>>(), None).unwrap();
     }
 }
 
@@ -58,7 +70,10 @@ fn complete_blocks_share_a_row_in_any_order() {
             record.add((block - 1) * 4096 + 1..=block * 4096);
         }
         assert_eq!(record.rows("a"), 1, "{order:?}");
-        assert!(!record.enter("a", 1, 1) && !record.enter("a", 1, 3 * 4096), "{order:?}");
+        assert!(
+            [1, 3 * 4096].iter().all(|&seq| is_in(&record.db, "a", &number(1, seq)).unwrap()),
+            "{order:?}"
+        );
         assert!(record.enter("a", 1, 0) && record.enter("a", 1, 3 * 4096 + 1), "{order:?}");
     }
 }
@@ -79,8 +94,8 @@ fn gaps_in_the_last_two_epochs_count_as_missing() {
         for &seq in seqs {
             assert!(record.enter("a", epoch, seq));
         }
-        assert_eq!(missing(&record.db, "a").unwrap(), expected, "{seqs:?} of start {epoch}");
-        assert_eq!(missing(&record.db, "b").unwrap(), 0);
+        assert_eq!(record.seen.missing(&record.db, "a").unwrap(), expected, "{seqs:?} of start {epoch}");
+        assert_eq!(record.seen.missing(&record.db, "b").unwrap(), 0);
     };
     come(1, &[1, 9], 7);
     come(3, &[100], 7);
@@ -97,6 +112,7 @@ fn gaps_in_the_last_two_epochs_count_as_missing() {
 #[test]
 fn batches_that_arrive_late_are_remembered() {
     let mut record = Record::new();
+    record.seen = SeenBatches::count(&record.db, 16 << 20).unwrap();
     let late = 6_000;
     for seq in (late..late + 20_000).chain(0..late) {
         assert!(record.enter("a", 1, 2 * seq));
@@ -107,38 +123,60 @@ fn batches_that_arrive_late_are_remembered() {
     assert!(record.rows("a") <= 15, "4096 numbers share a row");
 }
 
-/// This also holds after a restart, and over all epochs of a node together.
+/// Behind a link with `match`, no block is ever complete.
 #[test]
-fn a_record_is_bounded_and_displaces_no_other() {
+fn a_busy_source_is_bounded_and_displaces_no_other() {
     let mut record = Record::new();
-    assert!(record.enter("b", 1, 1));
+    assert!(record.enter("b", 2, 1));
     for round in 0..3 {
-        for seq in 0..3_000 {
-            assert!(record.enter("a", u8::try_from(seq % 200).unwrap(), 4096 * (round * 3_000 + seq)));
-        }
-        record.seen = SeenBatches::count(&record.db).unwrap();
-        assert!(record.rows("a") <= ROWS_MAX + 1);
+        assert!((0..10_000).all(|seq| record.enter("a", 1, 29 * (round * 10_000 + seq))));
+        record.check_size();
+        let counted = SeenBatches::count(&record.db, MAX_SIZE).unwrap();
+        assert_eq!(counted.file_bytes(), record.seen.file_bytes());
+        record.seen = counted;
     }
-    assert!(!record.enter("b", 1, 1));
-    assert!(!record.enter("a", 199, 4096 * 8_999));
-    assert!(record.enter("a", 0, 0), "a duplicate may pass");
-    assert_eq!(record.rows(&format!("{FORGOTTEN}a")), 200, "the record knows what it has forgotten");
+    assert!(!record.enter("b", 2, 1));
+    assert!(!record.enter("a", 1, 29 * 29_999));
+    assert!(record.enter("a", 1, 0), "a duplicate may pass");
+    assert_eq!(record.rows(&format!("{FORGOTTEN}a")), 1, "the record knows what it has forgotten");
     assert_eq!(record.rows(&format!("{FORGOTTEN}b")), 0);
+}
+
+#[test]
+fn a_source_with_many_batches_in_flight_exceeds_its_share_for_a_while() {
+    let mut record = Record::new();
+    for source in 0..10 {
+        let name = format!("edge-{source}");
+        assert!((1..=3_000).all(|seq| record.enter(&name, source, seq)));
+        assert!(!(1..=3_000).any(|seq| record.enter(&name, source, seq)));
+    }
+    record.check_size();
+}
+
+#[test]
+fn a_number_with_other_lines_is_no_duplicate_however_old_it_is() {
+    let mut record = Record::new();
+    assert!((1..=20_000).all(|seq| record.enter("a", 1, seq)));
+    for seq in [1, 20_000] {
+        assert_eq!(record.arrive("a", 1, seq, 7), Arrival::Reused);
+        assert_eq!(record.arrive("a", 1, seq, 7), Arrival::Duplicate);
+    }
+    assert_eq!(record.arrive("a", 1, 20_000, 0), Arrival::Duplicate);
 }
 
 /// A full disk may fail thousands of transactions that would each add a row.
 #[test]
-fn failed_transactions_do_not_break_the_bound_of_a_record() {
+fn failed_transactions_neither_displace_rows_nor_break_the_bound() {
     let mut record = Record::new();
-    for _ in 0..ROWS_MAX {
+    assert!(record.enter("a", 0, 1));
+    for epoch in (1..=255).cycle().take(2_000) {
         record.db.execute_batch("BEGIN").unwrap();
-        assert!(record.enter("a", 1, 2));
+        assert!(record.enter("a", epoch, 2));
         record.db.execute_batch("ROLLBACK").unwrap();
     }
-    for seq in 5..5 + ROWS_MAX.unsigned_abs() {
-        assert!(record.enter("a", 1, 4096 * seq));
-    }
-    assert!(record.rows("a") <= ROWS_MAX);
+    assert!(!record.enter("a", 0, 1));
+    assert!((5..3_000).all(|seq| record.enter("a", 1, 4096 * seq)));
+    record.check_size();
 }
 
 proptest! {
@@ -149,7 +187,7 @@ proptest! {
             prop_assert_eq!(record.enter("a", 1, seq), set.insert(seq));
         }
         let gaps: u64 = set.iter().zip(set.iter().skip(1)).map(|(a, b)| b - a - 1).sum();
-        prop_assert_eq!(missing(&record.db, "a").unwrap().unsigned_abs(), gaps);
+        prop_assert_eq!(record.seen.missing(&record.db, "a").unwrap().unsigned_abs(), gaps);
     }
 }
 
@@ -167,7 +205,6 @@ fn a_lost_batch_is_taken_again() {
     let mut record = Record::new();
     assert!(record.enter("a", 1, 7));
     note_lost(&record.db, Epoch([1; 16]), 7).unwrap();
-    assert!(!is_in(&record.db, "a", &number(1, 7)).unwrap());
     assert!(record.enter("a", 1, 7));
     assert!(!record.enter("a", 1, 7));
 }

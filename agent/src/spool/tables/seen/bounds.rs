@@ -1,0 +1,294 @@
+//! Bounds all records together, and notes what they forget.
+//!
+//! Each source has the same share of the room, so a busy neighbour never displaces a silent one. The newest contents of all
+//! sources have room on top of that, because a neighbour with a backlog has many batches in flight.
+//!
+//! All records forget an old epoch at once, so they never disagree about it. One time for each origin is all that remains:
+//! no forgotten batch was accepted later. That time travels with the batches, so `packetboat audit` compares no two clocks.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use forwarder::Epoch;
+use rusqlite::{Connection, params};
+
+use super::sources::Source;
+use super::{Blocks, FORGOTTEN, SeenBatches, UNCHECKED, VIA, contents, find, row_bytes};
+
+const MIB: u64 = 1024 * 1024;
+const ROOM_BYTES_MAX: u64 = 64 * MIB;
+/// The room of the newest contents: about 250,000 batches. A lane has at most 51,200 in flight.
+const RECENT_BYTES_MAX: u64 = 2 * MIB;
+const SHARE_BYTES_MIN: u64 = 8 * 1024;
+/// It takes some ms to trim a source of this size.
+const SHARE_BYTES_MAX: u64 = 4 * MIB;
+/// The epochs of all sources together. `/numbers.json` lists each of them.
+const EPOCHS_IN_ALL: usize = 4096;
+/// The rows of `seen` of all sources together. Each has up to 1.4 kB in `/numbers.json`, and a command reads 64 MiB.
+const ROWS_IN_ALL: usize = 32 * 1024;
+/// The latest epochs of a source may forget single rows. Earlier ones are forgotten whole.
+const EPOCHS_LIVE: usize = 2;
+
+/// Stands for all origins in the table `forgotten`.
+pub(crate) const ANY_ORIGIN: &str = "";
+
+/// The room of the records in a spool with this limit.
+pub(super) fn room_bytes(max_size_bytes: u64) -> u64 {
+    ROOM_BYTES_MAX.min(max_size_bytes / 8)
+}
+
+/// The epochs that each of this many sources keeps.
+pub(crate) fn epochs_max(sources: usize) -> usize {
+    (EPOCHS_IN_ALL / sources.max(1)).clamp(4, 256)
+}
+
+/// The bounds of one source.
+#[derive(Debug, Clone, Copy)]
+struct Share {
+    epochs: usize,
+    rows: usize,
+    bytes: u64,
+    /// Contents stay until the contents of all sources have grown by this much.
+    recent_bytes: u64,
+}
+
+/// The key, the age and the size of a row of `seen` or `content`.
+pub(super) struct StoredRow {
+    epoch: Epoch,
+    /// Empty for a row of `content`.
+    pub(super) record: String,
+    first: u64,
+    last: u64,
+    pub(super) grown: i64,
+    pub(super) bytes: u64,
+}
+
+impl StoredRow {
+    /// The rows that `seen` has of these epochs, newest first.
+    pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+        let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
+                   FROM seen WHERE epoch = ?1";
+        Self::read(db, sql, epochs, row_bytes)
+    }
+
+    /// The rows that `content` has of these epochs, newest first.
+    pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+        let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
+        Self::read(db, sql, epochs, contents::row_bytes)
+    }
+
+    fn read(
+        db: &Connection,
+        sql: &str,
+        epochs: &[Epoch],
+        size: fn(usize) -> u64,
+    ) -> Result<Vec<Self>, rusqlite::Error> {
+        let (mut statement, mut all) = (db.prepare_cached(sql)?, Vec::new());
+        for &epoch in epochs {
+            let mut rows = statement.query([epoch.0])?;
+            while let Some(row) = rows.next()? {
+                let (record, first, last, grown) = (row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?);
+                all.push(Self { epoch, record, first, last, grown, bytes: size(row.get(4)?) });
+            }
+        }
+        all.sort_unstable_by_key(|row| Reverse(row.grown));
+        Ok(all)
+    }
+
+    /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
+    fn is_note(&self) -> bool {
+        self.record.starts_with(FORGOTTEN) && self.first == 0
+    }
+}
+
+impl SeenBatches {
+    fn share(&self) -> Share {
+        let (sources, recent_bytes) =
+            (self.sources.all().len().max(1), RECENT_BYTES_MAX.min(self.room_bytes / 4));
+        // A source is trimmed some time after its contents have stopped being recent.
+        let bytes = (self.room_bytes - 2 * recent_bytes) / sources as u64;
+        Share {
+            epochs: epochs_max(sources),
+            rows: (ROWS_IN_ALL / sources).clamp(16, 4096),
+            bytes: bytes.clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX),
+            recent_bytes,
+        }
+    }
+
+    /// The sources that exceed their share, unless trimming them again would gain little.
+    fn due(&self) -> impl Iterator<Item = (&Arc<str>, &Source)> {
+        let share = self.share();
+        self.sources.all().filter(move |(_, source)| {
+            let has_grown = source.bytes > source.trimmed_bytes + source.trimmed_bytes / 8;
+            let has_aged = self.content_growth - source.trimmed_at > share.recent_bytes / 2;
+            source.epochs.len() > share.epochs || source.bytes > share.bytes && (has_grown || has_aged)
+        })
+    }
+
+    /// Whether [`Self::trim`] has work to do.
+    pub(crate) fn is_trim_due(&self) -> bool {
+        self.due().next().is_some()
+    }
+
+    /// Trims the sources that exceed their share. Leaves some for the next call if there is much to read.
+    pub(crate) fn trim(&mut self, tx: &Connection) -> Result<(), rusqlite::Error> {
+        let (share, mut bytes) = (self.share(), 0);
+        let due = self.due().take_while(|(_, source)| {
+            bytes += source.bytes;
+            bytes - source.bytes < SHARE_BYTES_MAX
+        });
+        let due: Vec<_> = due.map(|(name, source)| (Arc::clone(name), source.epochs.clone())).collect();
+        for (name, epochs) in due {
+            // The sizes are counted again.
+            epochs.iter().for_each(|epoch| self.sources.resize(*epoch, u64::MAX, 0));
+            let epochs = self.trim_numbers(tx, &epochs, share)?;
+            let numbers_bytes = self.sources.get(&name).map_or(0, |source| source.bytes);
+            self.trim_contents(tx, &epochs, (share.bytes / 8 * 7).saturating_sub(numbers_bytes), share)?;
+            self.sources.trimmed(&name, self.content_growth);
+        }
+        Ok(())
+    }
+
+    /// Cuts the numbers of a source to half of its share. Returns the epochs that remain.
+    fn trim_numbers(
+        &mut self,
+        tx: &Connection,
+        epochs: &[Epoch],
+        share: Share,
+    ) -> Result<Vec<Epoch>, rusqlite::Error> {
+        let rows = StoredRow::numbers(tx, epochs)?;
+        let (mut kept, mut old, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for (place, row) in rows.iter().enumerate() {
+            self.sources.resize(row.epoch, 0, row.bytes);
+            if row.is_note() {
+                continue;
+            }
+            bytes += row.bytes;
+            if bytes > share.bytes / 2 || place >= share.rows {
+                old.push(row);
+            } else if !kept.contains(&row.epoch) {
+                kept.push(row.epoch);
+            }
+        }
+        // Several epochs go at once, so that not each start makes the spool read all rows.
+        kept.truncate(share.epochs - share.epochs / 8);
+        let live = kept[..EPOCHS_LIVE.min(kept.len())].to_vec();
+        kept.retain(|epoch| live.contains(epoch) || old.iter().all(|row| row.epoch != *epoch));
+        for epoch in epochs.iter().filter(|epoch| !kept.contains(epoch)) {
+            self.forget_epoch(tx, *epoch)?;
+        }
+        old.retain(|row| live.contains(&row.epoch));
+        self.forget_rows(tx, &old)?;
+        Ok(kept)
+    }
+
+    fn trim_contents(
+        &mut self,
+        tx: &Connection,
+        epochs: &[Epoch],
+        bytes_max: u64,
+        share: Share,
+    ) -> Result<(), rusqlite::Error> {
+        let mut delete = tx.prepare_cached("DELETE FROM content WHERE epoch = ?1 AND chunk = ?2")?;
+        let mut bytes = 0;
+        for row in StoredRow::contents(tx, epochs)? {
+            bytes += row.bytes;
+            if bytes <= bytes_max || row.grown.unsigned_abs() + share.recent_bytes > self.content_growth {
+                self.sources.resize(row.epoch, 0, row.bytes);
+            } else {
+                delete.execute(params![row.epoch.0, row.first])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes rows of `seen`, and notes for each record and epoch how far they reached.
+    fn forget_rows(&mut self, tx: &Connection, rows: &[&StoredRow]) -> Result<(), rusqlite::Error> {
+        let mut reached: BTreeMap<(&str, Epoch), u64> = BTreeMap::new();
+        for row in rows {
+            tx.prepare_cached("DELETE FROM seen WHERE epoch = ?1 AND record = ?2 AND first = ?3")?
+                .execute(params![row.epoch.0, row.record, row.first])?;
+            self.sources.resize(row.epoch, row.bytes, 0);
+            let last = reached.entry((row.record.trim_start_matches(FORGOTTEN), row.epoch)).or_default();
+            *last = row.last.max(*last);
+        }
+        for ((record, epoch), last) in reached.into_iter().filter(|((record, _), _)| *record != UNCHECKED) {
+            let note = format!("{FORGOTTEN}{record}");
+            let (before, bytes) =
+                find(tx, &note, epoch, 0)?.map_or((0, 0), |(note, bytes)| (note.last, bytes));
+            self.write(tx, &note, epoch, &Blocks::complete(0, last.max(before)), bytes)?;
+        }
+        Ok(())
+    }
+
+    fn forget_epoch(&mut self, tx: &Connection, epoch: Epoch) -> Result<(), rusqlite::Error> {
+        for sql in [
+            "DELETE FROM seen WHERE epoch = ?1",
+            "DELETE FROM content WHERE epoch = ?1",
+            "DELETE FROM lost WHERE epoch = ?1",
+        ] {
+            tx.prepare_cached(sql)?.execute([epoch.0])?;
+        }
+        let Some(facts) = self.sources.remove(epoch) else { return Ok(()) };
+        facts.accepted_ms.map_or(Ok(()), |(_, last_ms)| note_forgotten(tx, &facts.source, last_ms))
+    }
+
+    /// The sources that belong to none of `nodes`.
+    pub(crate) fn sources_besides(&self, nodes: &[String]) -> Vec<Arc<str>> {
+        let is_gone = |name: &&Arc<str>| !nodes.iter().any(|node| node == name.trim_start_matches(VIA));
+        self.sources.all().map(|(name, _)| name).filter(is_gone).cloned().collect()
+    }
+
+    /// Forgets everything of a source, also its name.
+    pub(crate) fn forget_source(&mut self, tx: &Connection, name: &str) -> Result<(), rusqlite::Error> {
+        for epoch in self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default() {
+            self.forget_epoch(tx, epoch)?;
+        }
+        if let Some(until_ms) = forgotten_ms(tx, name)? {
+            tx.execute("DELETE FROM forgotten WHERE origin = ?1", [name])?;
+            note_forgotten(tx, ANY_ORIGIN, until_ms)?;
+        }
+        Ok(())
+    }
+
+    /// Notes that a damaged file has lost a part of the records. Then nothing can be proven about the numbers up to now.
+    pub(crate) fn forget_all(tx: &Connection) -> Result<(), rusqlite::Error> {
+        tx.execute("DELETE FROM content WHERE epoch NOT IN (SELECT epoch FROM seen)", [])?;
+        let mut seen = Self::count(tx, u64::MAX)?;
+        let mut last = tx.prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?;
+        let last = last.query_map([], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
+        for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
+            seen.write(tx, FORGOTTEN, epoch, &Blocks::complete(0, last), 0)?;
+        }
+        note_forgotten(tx, ANY_ORIGIN, latest_possible_ms(tx)?)
+    }
+
+    /// Deletes the rows that a damaged file has given impossible values. Returns whether there were any.
+    pub(crate) fn delete_nonsense(tx: &Connection) -> Result<bool, rusqlite::Error> {
+        tx.execute("DELETE FROM content WHERE min(chunk, grown) < 0", [])?;
+        Ok(tx.execute("DELETE FROM seen WHERE min(first, last, checksum) < 0 OR length(epoch) <> 16", [])?
+            > 0)
+    }
+}
+
+/// Notes that the spool has forgotten batches of `source` that were accepted up to `until_ms`.
+pub(crate) fn note_forgotten(tx: &Connection, source: &str, until_ms: i64) -> Result<(), rusqlite::Error> {
+    let origin = if source.starts_with(VIA) { ANY_ORIGIN } else { source };
+    let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
+    tx.prepare_cached(sql)?.execute(params![origin, until_ms]).map(drop)
+}
+
+/// The time up to which the spool may have forgotten batches of `source`.
+pub(super) fn forgotten_ms(db: &Connection, source: &str) -> Result<Option<i64>, rusqlite::Error> {
+    if source.starts_with(VIA) {
+        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| row.get(0));
+    }
+    let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
+    latest.query_row([source, ANY_ORIGIN], |row| row.get(0))
+}
+
+/// Stands for the unknown time of a batch that came up to now. The clock of its origin may be an hour ahead.
+pub(crate) fn latest_possible_ms(db: &Connection) -> Result<i64, rusqlite::Error> {
+    db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0))
+}

@@ -1,0 +1,165 @@
+//! The sources and their epochs in memory, so that no commit and no report has to count rows.
+//!
+//! Only the file decides whether a batch is a duplicate. After a failed transaction the sizes here may be wrong until the
+//! source is trimmed.
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use forwarder::Epoch;
+use rusqlite::Connection;
+
+use super::bounds::{self, StoredRow};
+use super::{AcceptedMs, VIA};
+
+/// All sources that have records.
+#[derive(Debug, Default)]
+pub(super) struct Sources {
+    by_name: HashMap<Arc<str>, Source>,
+    epochs: HashMap<Epoch, EpochFacts>,
+}
+
+/// The records of one source.
+#[derive(Debug, Default)]
+pub(super) struct Source {
+    pub(super) epochs: Vec<Epoch>,
+    pub(super) bytes: u64,
+    /// Its bytes after it was trimmed last.
+    pub(super) trimmed_bytes: u64,
+    /// The growth of all contents at that time.
+    pub(super) trimmed_at: u64,
+    /// Its missing batches, if they were counted since the last change.
+    pub(super) missing: Cell<Option<i64>>,
+}
+
+/// The facts of an epoch. Each row of `seen` repeats them, so that a commit writes no page for them.
+#[derive(Debug)]
+pub(super) struct EpochFacts {
+    pub(super) source: Arc<str>,
+    pub(super) accepted_ms: Option<AcceptedMs>,
+    pub(super) forgotten_ms: Option<i64>,
+    /// `seen.grown` of the last batch that was taken from the source.
+    pub(super) taken: i64,
+    pub(super) bytes: u64,
+}
+
+impl Sources {
+    pub(super) fn read(db: &Connection) -> Result<Self, rusqlite::Error> {
+        let mut sources = Self::default();
+        let mut epochs = db.prepare("SELECT DISTINCT epoch FROM seen")?;
+        for epoch in epochs.query_map([], |row| row.get(0).map(Epoch))? {
+            sources.read_epoch(db, epoch?)?;
+        }
+        Ok(sources)
+    }
+
+    /// Reads the facts of an epoch, if the file has it.
+    fn read_epoch(&mut self, db: &Connection, epoch: Epoch) -> Result<(), rusqlite::Error> {
+        let mut newest = db.prepare_cached(
+            "SELECT source, first_ms, last_ms, forgotten_ms FROM seen WHERE epoch = ?1 ORDER BY grown DESC LIMIT 1",
+        )?;
+        let mut newest = newest.query([epoch.0])?;
+        let Some(row) = newest.next()? else { return Ok(()) };
+        let source: Arc<str> = row.get(0)?;
+        let (numbers, contents) = (StoredRow::numbers(db, &[epoch])?, StoredRow::contents(db, &[epoch])?);
+        let facts = EpochFacts {
+            accepted_ms: row.get::<_, Option<i64>>(1)?.zip(row.get(2)?),
+            forgotten_ms: row.get(3)?,
+            taken: numbers.iter().find(|row| row.record == *source).map_or(0, |row| row.grown),
+            bytes: numbers.iter().chain(&contents).map(|row| row.bytes).sum(),
+            source,
+        };
+        self.insert(epoch, facts);
+        Ok(())
+    }
+
+    /// Notes batches of `epoch`. An unknown epoch begins only if the batches come from a `source`.
+    pub(super) fn meet(
+        &mut self,
+        db: &Connection,
+        epoch: Epoch,
+        source: Option<&str>,
+        accepted_ms: Option<AcceptedMs>,
+    ) -> Result<(), rusqlite::Error> {
+        if !self.epochs.contains_key(&epoch) {
+            // The transaction that forgot the epoch may have failed.
+            self.read_epoch(db, epoch)?;
+        }
+        match (self.epochs.get(&epoch), source) {
+            (None, Some(source)) => {
+                let (forgotten_ms, source) = (bounds::forgotten_ms(db, source)?, source.into());
+                self.insert(epoch, EpochFacts { source, accepted_ms, forgotten_ms, taken: 0, bytes: 0 });
+            }
+            // The topology knows the origin by now.
+            (Some(facts), Some(source)) if facts.source.starts_with(VIA) && !source.starts_with(VIA) => {
+                if let Some(facts) = self.remove(epoch) {
+                    self.insert(epoch, EpochFacts { source: source.into(), ..facts });
+                }
+            }
+            _ => {}
+        }
+        if let Some(facts) = self.epochs.get_mut(&epoch) {
+            facts.accepted_ms = super::spanned(facts.accepted_ms, accepted_ms);
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, epoch: Epoch, facts: EpochFacts) {
+        let source = self.by_name.entry(Arc::clone(&facts.source)).or_default();
+        source.epochs.push(epoch);
+        source.bytes += facts.bytes;
+        source.missing.set(None);
+        self.epochs.insert(epoch, facts);
+    }
+
+    /// Removes an epoch. A source goes with its last epoch.
+    pub(super) fn remove(&mut self, epoch: Epoch) -> Option<EpochFacts> {
+        let facts = self.epochs.remove(&epoch)?;
+        let source = self.by_name.get_mut(&facts.source)?;
+        source.epochs.retain(|known| *known != epoch);
+        source.bytes -= facts.bytes;
+        source.missing.set(None);
+        if source.epochs.is_empty() {
+            self.by_name.remove(&facts.source);
+        }
+        Some(facts)
+    }
+
+    /// Notes that rows of an epoch with `new_bytes` replace rows with at most `old_bytes`.
+    pub(super) fn resize(&mut self, epoch: Epoch, old_bytes: u64, new_bytes: u64) {
+        let Some(facts) = self.epochs.get_mut(&epoch) else { return };
+        let Some(source) = self.by_name.get_mut(&facts.source) else { return };
+        let old_bytes = old_bytes.min(facts.bytes);
+        facts.bytes = facts.bytes - old_bytes + new_bytes;
+        source.bytes = source.bytes - old_bytes + new_bytes;
+        source.missing.set(None);
+    }
+
+    /// Notes that a source was trimmed when the contents had grown to `at`.
+    pub(super) fn trimmed(&mut self, name: &str, at: u64) {
+        if let Some(source) = self.by_name.get_mut(name) {
+            (source.trimmed_bytes, source.trimmed_at) = (source.bytes, at);
+        }
+    }
+
+    pub(super) fn facts_mut(&mut self, epoch: Epoch) -> Option<&mut EpochFacts> {
+        self.epochs.get_mut(&epoch)
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Source> {
+        self.by_name.get(name)
+    }
+
+    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = (&Arc<str>, &Source)> {
+        self.by_name.iter()
+    }
+
+    /// The epochs of a source. The epoch of its last batch is the first.
+    pub(super) fn last_taken(&self, source: &Source) -> Vec<Epoch> {
+        let mut epochs = source.epochs.clone();
+        epochs.sort_by_cached_key(|epoch| Reverse(self.epochs.get(epoch).map(|facts| facts.taken)));
+        epochs
+    }
+}

@@ -1,0 +1,79 @@
+//! The rows that the starts of neighbours leave in the file.
+
+use super::*;
+
+/// The first batch of one start of a neighbour.
+fn first_batch(origin: &str, start: u32) -> PeerBatch {
+    let number = Number { origin: origin.into(), epoch: Epoch(u128::from(start).to_le_bytes()), seq: 1 };
+    PeerBatch { number, ..peer_batches::peer_batch(origin, true) }
+}
+
+/// Takes the batches. The next hop confirms them if they `leave`.
+fn take(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>, leave: bool) {
+    let first = spool.records.next_id;
+    spool
+        .transact(|transaction| batches.into_iter().try_for_each(|batch| transaction.take(&batch).map(drop)))
+        .unwrap();
+    let rows = first..=spool.records.next_id - 1;
+    if leave {
+        spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    }
+}
+
+fn rows(spool: &Spool, from: &str) -> u32 {
+    spool.db.query_row(&format!("SELECT count(*) FROM {from}"), [], |row| row.get(0)).unwrap()
+}
+
+#[test]
+fn records_take_no_room_from_metrics() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool =
+        Spool::open(SpoolConfig { max_size_bytes: Some(1 << 20), ..config(dir.path()) }, 0).unwrap();
+    for start in 0..30 {
+        take(&mut spool, (0..300).map(|edge| first_batch(&format!("edge-{edge}"), start * 300 + edge)), true);
+        spool.look_after(0, || false).unwrap();
+        assert!(!spool.is_full(), "{:?}", spool.disk.usage);
+    }
+    assert!(spool.disk.usage.pages_bytes > spool.disk.limits.close_at_bytes, "{:?}", spool.disk.usage);
+    assert!(spool.report().unwrap().used_bytes < 256 * 1024, "{:?}", spool.disk.usage);
+}
+
+#[test]
+fn only_the_identities_of_the_backlog_stay() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    take(&mut spool, (0..250).map(|start| first_batch("web", start)), false);
+    take(&mut spool, (1000..1500).map(|start| first_batch("web", start)), true);
+    // These come during the sweep and after it.
+    for start in 250..260 {
+        spool.look_after(0, || false).unwrap();
+        take(&mut spool, [first_batch("web", start)], false);
+    }
+    assert_eq!(rows(&spool, "identity"), 260 + 1);
+    spool.forget_recent();
+    let leased = spool.lease(0, Lane::Backlog, 1 << 20).unwrap();
+    assert!(
+        leased.into_iter().map(|leased| u128::from_le_bytes(leased.batch.label.unwrap().epoch.0)).eq(0..260)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_neighbour_is_forgotten_and_the_counters_stay() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = Some(vec!["us-east".to_owned(), "web".to_owned()]);
+    let mut spool = Spool::open(SpoolConfig { nodes, ..config(dir.path()) }, 0).unwrap();
+    take(&mut spool, [first_batch("web", 1), first_batch("gone", 2)], true);
+    take(&mut spool, [first_batch("waits", 3)], false);
+    spool.look_after(0, || false).unwrap();
+    assert_eq!(rows(&spool, "content"), 3);
+    tokio::time::advance(upkeep::records::REMOVED_GRACE).await;
+    spool.look_after(0, || false).unwrap();
+    let left = ["content", "forgotten", "seen WHERE source <> 'web'", "tally WHERE origin = 'gone'"];
+    assert_eq!(left.map(|from| rows(&spool, from)), [1, 1, 0, 0]);
+    let report = spool.report().unwrap();
+    assert_eq!(
+        (report.accepted.lines, report.links[0].delivered.lines, report.links[0].backlog.lines),
+        (3, 2, 1)
+    );
+    assert_eq!(Inspection::open_own(dir.path()).unwrap().verify().unwrap(), [""; 0]);
+}

@@ -1,0 +1,72 @@
+//! Deletes what old starts and removed nodes leave behind in the file.
+
+use std::time::Duration;
+
+use rusqlite::Connection;
+use tokio::time::Instant;
+
+use crate::spool::{Spool, SpoolError};
+
+/// The records of a removed node stay this long after the start. Its last batches may come again over other agents, and
+/// the topology may be wrong.
+pub(in crate::spool) const REMOVED_GRACE: Duration = Duration::from_secs(10 * 60);
+/// Removed nodes that are forgotten in one second.
+const REMOVED_AT_ONCE: usize = 16;
+
+/// The time at which the spool forgets removed nodes; `None` once it has done so.
+pub(super) struct RemovedNodes(Option<Instant>);
+
+impl Default for RemovedNodes {
+    fn default() -> Self {
+        Self(Some(Instant::now() + REMOVED_GRACE))
+    }
+}
+
+impl Spool {
+    /// Trims the records, and deletes unused identities. A full disk has room for confirmations only.
+    pub(super) fn look_after_records(&mut self) -> Result<(), SpoolError> {
+        if self.disk.is_full || !self.records.salvages.is_empty() {
+            return Ok(());
+        }
+        if self.records.seen.is_trim_due() {
+            let tx = self.db.transaction()?;
+            self.records.seen.trim(&tx)?;
+            tx.commit()?;
+        }
+        if self.upkeep.removed_nodes.0.is_some_and(|due| due <= Instant::now()) {
+            self.forget_removed_nodes()?;
+        }
+        Ok(self.records.names.sweep(&self.db)?)
+    }
+
+    fn forget_removed_nodes(&mut self) -> Result<(), rusqlite::Error> {
+        let Some(nodes) = &self.config.nodes else { return Ok(()) };
+        let removed = self.records.seen.sources_besides(nodes);
+        let tx = self.db.transaction()?;
+        for name in removed.iter().take(REMOVED_AT_ONCE) {
+            self.records.seen.forget_source(&tx, name)?;
+            fold_tallies(&tx, name, &self.config.node)?;
+        }
+        tx.commit()?;
+        if removed.len() <= REMOVED_AT_ONCE {
+            self.upkeep.removed_nodes.0 = None;
+        }
+        Ok(())
+    }
+}
+
+/// Adds the tallies of `origin` to those of `node`, unless the spool still has batches of it. No sum changes.
+fn fold_tallies(tx: &Connection, origin: &str, node: &str) -> Result<(), rusqlite::Error> {
+    let kept =
+        "SELECT 1 FROM tally WHERE origin = ?1 AND reason IN ('backlog', 'aside', 'held') AND batches <> 0";
+    if origin == node || tx.prepare(kept)?.exists([origin])? {
+        return Ok(());
+    }
+    tx.execute(
+        "INSERT INTO tally SELECT link, ?2, reason, batches, lines, bytes FROM tally WHERE origin = ?1
+         ON CONFLICT DO UPDATE SET
+             batches = batches + excluded.batches, lines = lines + excluded.lines, bytes = bytes + excluded.bytes",
+        [origin, node],
+    )?;
+    tx.execute("DELETE FROM tally WHERE origin = ?1", [origin]).map(drop)
+}

@@ -68,8 +68,7 @@ impl Comparison<'_> {
 
     /// The next hops of each link of an agent, joined by commas.
     fn next_hops(&self, agent: &Agent) -> BTreeSet<String> {
-        let links = Backlogs::of(self.mesh, agent).spool(self.mesh, agent).links;
-        links.into_iter().map(|link| link.leads_to).collect()
+        Backlogs::of(self.mesh, agent).all.into_iter().map(|backlog| backlog.link.leads_to).collect()
     }
 
     /// Compares what the next hops `to` have confirmed with what they took.
@@ -143,8 +142,9 @@ impl Comparison<'_> {
     fn known_behind(&self, agent: &Agent) -> Vec<Finding> {
         let finding = |to: String| {
             let taken = NumberSet::of(self.second.get(&to)?.records.get(&agent.name));
-            let is_whole = self.mesh.complete_origins(&to).contains(&agent.name);
-            let missing = if is_whole { taken.gaps() } else { NumberSet::default() };
+            let gaps = taken.gaps();
+            let is_whole = gaps.is_empty() || self.mesh.complete_origins(&to).contains(&agent.name);
+            let missing = if is_whole { gaps } else { NumberSet::default() };
             let parts = [(&taken, "taken"), (&missing, "missing there, which may still wait")];
             Some(Finding {
                 agent: agent.name.clone(),

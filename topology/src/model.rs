@@ -18,7 +18,7 @@ pub use label_template::{LabelTemplate, Series};
 pub use lookup::NoSuchNode;
 pub(crate) use name_template::NamePart;
 pub use name_template::{NameTemplate, write_path, write_word};
-pub use pattern::{Pattern, PatternError};
+pub use pattern::{Pattern, PatternError, takes_metrics_of};
 
 /// A whole mesh: every node of one topology file.
 #[derive(Debug, Clone, PartialEq)]

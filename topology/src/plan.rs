@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Consumer, Mesh};
+use crate::model::{Agent, Consumer, Mesh, Pattern, takes_metrics_of};
 use crate::route::{Hop, Hops, Stop, Way};
 
 /// One effect of a change.
@@ -88,8 +88,8 @@ impl Changes {
         }
     }
 
-    /// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue, and
-    /// there is only one such backlog.
+    /// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
+    /// there is only one such backlog, and the link would get its metrics.
     fn backlogs(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
         let (old, new) = (Backlog::all(before), Backlog::all(now));
         let is_declared = |queue: &str| now.0.queues.iter().any(|declared| declared.name == queue);
@@ -107,7 +107,7 @@ impl Changes {
             let heirs: Vec<_> = added.iter().filter(|added| added.queue == backlog.queue).collect();
             let old_name = backlog.name(before.0);
             match &*heirs {
-                [heir] if rivals == 1 => {
+                [heir] if rivals == 1 && heir.takes_metrics_of(backlog, &new) => {
                     let text = format!("the backlog of `{old_name}` goes over to `{}`", heir.name(now.0));
                     self.add(Effect::Reroute, name, text);
                 }
@@ -264,15 +264,32 @@ struct Backlog<'m> {
     /// The link that sends it. `None`: subscribers fetch it.
     link: Option<&'m str>,
     queue: &'m str,
+    patterns: &'m [Pattern],
 }
 
 impl<'m> Backlog<'m> {
     fn all((mesh, agent): (&'m Mesh, &'m Agent)) -> Vec<Backlog<'m>> {
         let of_links = agent.forward.iter().flat_map(|link| {
-            link.queues.iter().map(|carried| Backlog { link: Some(&link.name), queue: &carried.queue })
+            link.queues.iter().map(|carried| Backlog {
+                link: Some(&link.name),
+                queue: &carried.queue,
+                patterns: &link.patterns,
+            })
         });
         let of_subscribers = mesh.queues.iter().filter(|_| agent.serve);
-        of_links.chain(of_subscribers.map(|queue| Backlog { link: None, queue: &queue.name })).collect()
+        of_links
+            .chain(of_subscribers.map(|queue| Backlog { link: None, queue: &queue.name, patterns: &[] }))
+            .collect()
+    }
+
+    /// Whether this one of `all` backlogs would get the metrics of `gone`.
+    fn takes_metrics_of(&self, gone: &Self, all: &[Self]) -> bool {
+        let of_queue = || all.iter().filter(|other| other.queue == self.queue);
+        let links: Vec<_> = of_queue().map(|other| other.patterns).collect();
+        let gone: Vec<_> = gone.patterns.iter().map(Pattern::as_str).collect();
+        of_queue()
+            .position(|other| other.link == self.link)
+            .is_some_and(|heir| takes_metrics_of(&links, heir, &gone))
     }
 
     /// Its name in the spool.

@@ -53,6 +53,7 @@ impl Backlogs {
                     link: LinkConfig {
                         name: name(&link.name, queue, &declared.name),
                         leads_to: link.to.join(","),
+                        patterns: link.patterns.clone(),
                         max_size_bytes: least(link.max_size_bytes, of_queue),
                         fresh_first: link.pacing.fresh_first,
                         refuses_repeats: refuses_repeats(link),

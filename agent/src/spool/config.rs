@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use topology::model::{Hold, WhenFull};
+use topology::model::{Hold, Pattern, WhenFull};
 
 /// The configuration of a spool. Its names come from a checked topology.
 #[derive(Debug, Clone)]
@@ -66,6 +66,8 @@ pub struct LinkConfig {
     pub name: String,
     /// The nodes that may take its batches, joined by commas; empty for a database.
     pub leads_to: String,
+    /// Its `match`; empty if it has none.
+    pub patterns: Vec<Pattern>,
     /// Once the backlog exceeds this many stored bytes, the link drops its own oldest batches.
     pub max_size_bytes: Option<u64>,
     /// Whether fresh batches go ahead of the backlog. Otherwise all go in strict order.

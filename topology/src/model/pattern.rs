@@ -68,6 +68,20 @@ impl Pattern {
     }
 }
 
+/// Whether a link would get the metrics of a link that is gone, so that it may take over the backlog. `links` has the
+/// `match` of each link of the queue, in order, and `heir` is the number of one. `gone` is the `match` of the old link.
+pub fn takes_metrics_of(links: &[&[Pattern]], heir: usize, gone: &[&str]) -> bool {
+    let gone = if gone.is_empty() { &["**"] } else { gone };
+    // No pattern has a blank, so only stars match one. These names stand for the short and the long ones of a pattern.
+    let segments = [" ".to_owned(), [" "; 64].join(".")];
+    let mut names =
+        gone.iter().flat_map(|gone| segments.iter().map(|any| gone.replace("**", any).replace('*', " ")));
+    names.all(|name| match links.iter().position(|link| link.iter().any(|pattern| pattern.matches(&name))) {
+        Some(taker) => taker == heir,
+        None => links[heir].is_empty(),
+    })
+}
+
 const REGULAR_EXPRESSION_FIX: &str =
     "write the whole name, with `*` within a segment and `**` across dots, such as `web.**`";
 

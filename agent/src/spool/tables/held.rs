@@ -8,6 +8,11 @@ pub(crate) fn bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> 
     db.prepare_cached(sql)?.query_row([link], |row| row.get(0))
 }
 
+/// How long the batches of a link are held, if the file knows it. The time outlives the link.
+pub(crate) fn time_ms(db: &Connection, link: i64) -> Result<Option<i64>, rusqlite::Error> {
+    db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?.query_row([link], |row| row.get(0))
+}
+
 /// A held batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldBatch {

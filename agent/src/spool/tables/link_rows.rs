@@ -2,26 +2,35 @@
 //! link keeps its backlog if its row gets the new name.
 //!
 //! A link that is gone from the topology may leave a backlog behind. A new link of the same queue takes it
-//! over if there is exactly one such link and one such backlog. Backlogs that were left behind at an earlier
-//! start count only if there is no newer one. If there is no such backlog, the same rule applies to the held
-//! batches of a removed link. A link of the last start never takes over a backlog. Otherwise the removal of an
+//! over if there is exactly one such link and one such backlog, and if its `match` takes those metrics. Backlogs
+//! that were left behind at an earlier start count only if there is no newer one. If there is no such backlog, the
+//! same rule applies to the held batches of a removed link.
+//!
+//! A link of the last start never takes over a backlog. Otherwise the removal of an
 //! archive link would send days of metrics twice.
 
 use rusqlite::{Connection, params};
+use topology::model::{Pattern, takes_metrics_of};
 
-use crate::spool::SpoolConfig;
 use crate::spool::report::move_command;
+use crate::spool::{LinkConfig, SpoolConfig};
 
 /// The rows of the table `link`, each with the link of the topology that it belongs to.
 #[derive(Debug)]
 pub(crate) struct LinkRows(Vec<LinkRow>);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct LinkRow {
     id: i64,
     name: String,
     queue: String,
     confirmed_ms: Option<i64>,
+    /// The `match` of its link, joined by blanks. A link whose `match` is unknown may have had any metric.
+    patterns: Option<String>,
+    /// How long its held batches stay, in ms. `None` if that is unknown.
+    hold_ms: Option<i64>,
+    /// Whether that time is not from its own link, but from one that it replaced.
+    is_hold_inherited: bool,
     /// Whether it has a backlog or set-aside batches.
     has_backlog: bool,
     /// Whether it holds batches that the next hop has confirmed.
@@ -39,6 +48,7 @@ struct LinkRow {
 struct Declared<'a> {
     name: &'a str,
     queue: &'a str,
+    patterns: &'a [Pattern],
 }
 
 impl LinkRows {
@@ -47,7 +57,7 @@ impl LinkRows {
         let mut rows = Self::read(tx)?;
         rows.assign(config);
         if !config.is_from_file {
-            rows.0.iter_mut().for_each(|row| row.is_declared = row.link.is_some());
+            rows.0.iter_mut().for_each(|row| row.declare(row.link.map(|link| &config.links[link])));
         }
         rows.write(tx)?;
         Ok(rows)
@@ -85,7 +95,8 @@ impl LinkRows {
         let sql = "SELECT id, name, queue, confirmed_ms, declared,
                           EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state IN (0, 1))
                        OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0),
-                          EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state = 2)
+                          EXISTS (SELECT 1 FROM delivery WHERE delivery.link = link.id AND delivery.state = 2),
+                          patterns, hold_ms, inherited IS 1
                    FROM link ORDER BY id";
         let mut rows = tx.prepare(sql)?;
         let rows = rows.query_map([], |row| {
@@ -97,6 +108,9 @@ impl LinkRows {
                 is_declared: row.get(4)?,
                 has_backlog: row.get(5)?,
                 holds_confirmed: row.get(6)?,
+                patterns: row.get(7)?,
+                hold_ms: row.get(8)?,
+                is_hold_inherited: row.get(9)?,
                 link: None,
                 adopted_from: None,
             })
@@ -108,16 +122,24 @@ impl LinkRows {
     fn write(&self, tx: &Connection) -> Result<(), rusqlite::Error> {
         tx.execute("DELETE FROM link", [])?;
         let mut insert = tx.prepare(
-            "INSERT INTO link (id, name, queue, confirmed_ms, declared) VALUES (?1, ?2, ?3, ?4, ?5)",
+            "INSERT INTO link (id, name, queue, confirmed_ms, declared, patterns, hold_ms, inherited)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)",
         )?;
         self.0.iter().try_for_each(|row| {
-            insert.execute(params![row.id, row.name, row.queue, row.confirmed_ms, row.is_declared]).map(drop)
+            let LinkRow { id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, .. } = row;
+            let values =
+                params![id, name, queue, confirmed_ms, is_declared, patterns, hold_ms, row.is_hold_inherited];
+            insert.execute(values).map(drop)
         })
     }
 
     fn assign(&mut self, config: &SpoolConfig) {
         let declared: Vec<Declared<'_>> = (0..config.links.len())
-            .map(|link| Declared { name: &config.links[link].name, queue: config.queue_of(link) })
+            .map(|link| Declared {
+                name: &config.links[link].name,
+                queue: config.queue_of(link),
+                patterns: &config.links[link].patterns,
+            })
             .collect();
         let is_same = |row: &LinkRow, link: &Declared<'_>| row.queue == link.queue && row.name == link.name;
         // A link that returns counts as new if its old row is empty. So a rename that is undone takes the backlog back.
@@ -167,7 +189,9 @@ impl LinkRows {
             .filter(gone)
             .filter(|row| has_batches(row) && (row.is_declared || !is_replaced))
             .collect();
-        if let ([link], [orphan]) = (&*new, &mut *orphans) {
+        if let ([link], [orphan]) = (&*new, &mut *orphans)
+            && orphan.fits(declared, *link)
+        {
             let (name, from, id) = (declared[*link].name, orphan.name.clone(), orphan.id);
             orphan.adopted_from = Some(from.clone());
             orphan.link = Some(*link);
@@ -202,12 +226,8 @@ impl LinkRows {
                     id,
                     name: link.name.to_owned(),
                     queue: link.queue.to_owned(),
-                    confirmed_ms: None,
-                    is_declared: false,
-                    has_backlog: false,
-                    holds_confirmed: false,
                     link: Some(number),
-                    adopted_from: None,
+                    ..LinkRow::default()
                 });
             }
         }
@@ -219,6 +239,26 @@ impl LinkRows {
 }
 
 impl LinkRow {
+    /// Notes the settings of its link, which still count once the link is gone.
+    fn declare(&mut self, link: Option<&LinkConfig>) {
+        self.is_declared = link.is_some();
+        let Some(link) = link else { return };
+        self.patterns = Some(link.patterns.iter().map(Pattern::as_str).collect::<Vec<_>>().join(" "));
+        self.is_hold_inherited =
+            link.hold.is_none() && (self.is_hold_inherited || self.adopted_from.is_some());
+        if !self.is_hold_inherited {
+            let time_ms = link.hold.map_or(0, |hold| hold.time.as_millis());
+            self.hold_ms = Some(i64::try_from(time_ms).unwrap_or(i64::MAX));
+        }
+    }
+
+    /// Whether link number `heir` would get the metrics of this row's link.
+    fn fits(&self, declared: &[Declared<'_>], heir: usize) -> bool {
+        let links = declared.iter().map(|link| if link.queue == self.queue { link.patterns } else { &[] });
+        let gone: Vec<&str> = self.patterns.iter().flat_map(|all| all.split_whitespace()).collect();
+        takes_metrics_of(&links.collect::<Vec<_>>(), heir, &gone)
+    }
+
     fn has_batches(&self) -> bool {
         self.has_backlog || self.holds_confirmed
     }

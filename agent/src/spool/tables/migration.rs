@@ -149,8 +149,8 @@ fn upgrade(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
     records::copy(&records, tx)
 }
 
-/// Gives each table its present statement, and creates the missing tables. A table with rows only gains or loses a last
-/// column that is NULL, so no row changes. "Making Other Kinds Of Table Schema Changes" in SQLite's manual has the steps.
+/// Gives each table its present statement, and creates the missing tables. A table with rows only gains or loses last
+/// columns that are NULL, so no row changes. "Making Other Kinds Of Table Schema Changes" in SQLite's manual has the steps.
 fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
     let cookie: i32 = tx.pragma_query_value(None, "schema_version", |row| row.get(0))?;
     tx.pragma_update(None, "writable_schema", "ON")?;
@@ -172,7 +172,9 @@ pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
     match Form::of(db)? {
         Form::Present => Ok(()),
         Form::Late1 => db.execute_batch(
-            "CREATE TEMP VIEW link AS SELECT id, name, queue, confirmed_ms, declared, NULL AS patterns FROM main.link",
+            "CREATE TEMP VIEW link AS
+             SELECT id, name, queue, confirmed_ms, declared, NULL AS patterns, NULL AS hold_ms, NULL AS inherited
+             FROM main.link",
         ),
         Form::Early1 => {
             db.execute_batch(EARLY_VIEWS)?;

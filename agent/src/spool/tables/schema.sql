@@ -45,7 +45,9 @@ CREATE TABLE link (
     queue        TEXT NOT NULL, -- the queue that it carries: queue.name
     confirmed_ms INTEGER,       -- ms; the next hop's last confirmation, to about a second
     declared     INTEGER NOT NULL, -- 1: the topology had it at the last start
-    patterns     TEXT           -- the link's `match` at the last start; NULL if unknown
+    patterns     TEXT,          -- the link's `match` at the last start; NULL if unknown
+    hold_ms      INTEGER,       -- how long its held batches stay; NULL if unknown
+    inherited    INTEGER        -- 1: that time is from a link that this one replaced
 ) STRICT;
 
 -- The batches that still have to go over a link, and those that it holds. A batch is deleted once it has no

@@ -174,6 +174,22 @@ fn a_renamed_link_still_holds_its_batches() {
 }
 
 #[test]
+fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    drop(spool);
+    let mut config = config(dir.path());
+    config.links[0].name = "graphite-2".to_owned();
+    for (now_ms, held) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
+        let mut spool = Spool::open(config.clone(), now_ms).unwrap();
+        spool.look_after(now_ms, || false).unwrap();
+        assert_eq!(counts(&spool, 0), [held, 0, 3], "at {now_ms} ms");
+    }
+}
+
+#[test]
 fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
     let with_both = holding(two_links(dir.path()));
@@ -182,8 +198,7 @@ fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
     let mut with_one = with_both.clone();
-    let hold = with_one.links.remove(0).hold;
-    with_one.links[0].hold = hold;
+    with_one.links.remove(0);
     with_one.link_sets = vec![LinkSet { queue: 0, links: vec![0] }];
     let mut spool = Spool::open(with_one, 0).unwrap();
     spool.look_after(1000, || false).unwrap();

@@ -102,6 +102,27 @@ fn without_a_clear_successor_an_orphaned_backlog_stays_and_names_its_remedy() {
 }
 
 #[test]
+fn a_new_link_takes_over_only_metrics_that_it_would_get() {
+    for (old, new, is_taken) in [
+        ("match: auth.**", "match: billing.**", false),
+        ("match: auth.**", "match: auth.*", false),
+        ("match: auth.**", "match: auth.*.**", false),
+        ("match: [auth.**, mail.**]", "match: auth.**", false),
+        ("", "match: auth.**", false),
+        ("match: auth.**", "match: auth.**", true),
+        ("match: auth.*.logins", "match: [mail.**, auth.**]", true),
+        ("match: auth.**", "", true),
+    ] {
+        let old = format!("forward: [{{ to: a, {old} }}, {{ to: c }}]");
+        let new = format!("forward: [{{ to: b, {new} }}, {{ to: c }}]");
+        let backlog = if is_taken { "b 1" } else { "a 1, move --from a --to LINK" };
+        check_one_queue(&[&old, &new], &[backlog, "c 1"]);
+        let [old, new] = [old, new].map(|edge| mesh_of(Path::new("/spool"), ONE_QUEUE, &edge));
+        assert_eq!(plan(&old, &new).iter().all(|change| change.effect != Effect::Orphan), is_taken);
+    }
+}
+
+#[test]
 fn an_older_orphaned_backlog_does_not_stop_a_takeover() {
     check_one_queue(
         &["forward: [{ to: a }, { to: b }]", "forward: { to: b }", "forward: { to: c }"],

@@ -19,6 +19,9 @@ const DELETES_FOR: Duration = Duration::from_millis(20);
 /// On a full disk, producers wait for the room anyway.
 const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
 
+/// How long the batches of a link that is gone stay, if the file does not know its `hold`.
+const UNKNOWN_HOLD_MS: i64 = 7 * 24 * 3600 * 1000;
+
 /// Lines of a held batch.
 pub(crate) struct HeldLines {
     /// The number of the batch.
@@ -97,19 +100,13 @@ impl Spool {
         while self.held_excess_bytes() > 0 && Instant::now() < until {
             self.make_room_of_held()?;
         }
-        let longest = self.config.links.iter().filter_map(|link| link.hold).max_by_key(|hold| hold.time);
         for row in schema::link_rows(&self.db)? {
             let link = self.links.iter().position(|link| link.row == row);
-            // The topology may get a link back that it lost by mistake.
-            let hold = link.map_or(longest, |link| self.config.links[link].hold);
-            // Without `hold`, every held batch goes.
-            let (before_ms, bytes_max) = match hold {
-                None => (i64::MAX, 0),
-                Some(hold) => {
-                    let time_ms = i64::try_from(hold.time.as_millis()).unwrap_or(i64::MAX);
-                    let bytes_max = hold.max_size_bytes.and_then(|bytes| i64::try_from(bytes).ok());
-                    (now_ms.saturating_sub(time_ms), bytes_max.unwrap_or(i64::MAX))
-                }
+            let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
+            let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
+            let before_ms = match held::time_ms(&self.db, row)?.unwrap_or(UNKNOWN_HOLD_MS) {
+                0 => i64::MAX,
+                time_ms => now_ms.saturating_sub(time_ms),
             };
             while Instant::now() < until && self.drop_some_held(row, before_ms, bytes_max)? {}
         }

@@ -74,6 +74,7 @@ fn the_benchmark_measures_every_figure() {
         has(&format!("consumer of rabbitmq, {lines} a message"), &cost);
     }
     has("10,000 fresh lines/s beside a backlog of 6 M", &["p99 ms"]);
+    has("fresh lines to rabbitmq after 20 s", &["p99 ms", "share of the link"]);
     has("a receiver slows to a tenth and recovers", &["longest ms", "least drain rate, of the mean"]);
     for queue in ["queue with priorities", "plain queue"] {
         has(&format!("fresh lines to carbon, {queue}"), &["p99 ms"]);

@@ -11,6 +11,7 @@ mod idle;
 mod latency;
 mod live;
 mod outage;
+mod outage_lengths;
 mod producers;
 mod recovery;
 mod returning;
@@ -48,7 +49,7 @@ impl Row {
 }
 
 /// All rows, in the order of measurement.
-pub(crate) const ALL: [Row; 18] = [
+pub(crate) const ALL: [Row; 19] = [
     Row::new("plaintext in, drain", outage::measure),
     Row::new("STOMP in, 500 lines", |bench, report| stomp::measure(500, bench, report)),
     Row::new("STOMP in, 1 line", |bench, report| stomp::measure(1, bench, report)),
@@ -64,6 +65,7 @@ pub(crate) const ALL: [Row; 18] = [
     Row::new("after an outage", recovery::measure).at_most(1),
     Row::new("after an outage, slow receiver", recovery::measure_slowdown).at_most(1),
     Row::new("after an outage, carbon", broker_recovery::measure).at_most(1),
+    Row::new("short and long outages", outage_lengths::measure).at_most(1),
     Row::new("brokers", brokers::measure),
     Row::new("consumer", consumer::measure).at_most(3),
     Row::new("WAN", wan::measure).at_most(1),

@@ -34,6 +34,7 @@ pub(super) enum SpoolCommand {
     /// Delete batches that are set aside, or that wait to be sent; they count as dropped
     Discard(DiscardArguments),
     /// Show the lines that were refused: when, from whom, why
+    #[command(alias = "rejects")]
     DeadLetters {
         #[command(flatten)]
         spool: SpoolArguments,

@@ -19,11 +19,13 @@ use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lane};
 
 mod decode;
+mod knows;
 mod other_meshes;
 mod parts;
 mod waiting;
 
 pub use decode::{Decoded, decode};
+pub use knows::{KNOWN_HERE, KNOWS, Knows};
 pub use other_meshes::OtherMeshes;
 pub use waiting::{Waiting, WaitingNews};
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::stomp::Version;
-use forwarder::wire::{self, Decoded, WaitingNews};
+use forwarder::wire::{self, Decoded, Knows, WaitingNews};
 use tokio::time::Instant;
 
 use crate::line;
@@ -59,6 +59,8 @@ pub(super) struct Session {
     peer: Option<TrustedPeer>,
     /// The header `packetboat-node` of CONNECT.
     node: Option<Vec<u8>>,
+    /// The answers that the client understands, if it is a node.
+    knows: Knows,
     /// Whether the client is a node, with or without a declared link.
     is_node: bool,
     /// The name of the client, if this agent sends its metrics to it, and the topology does not expect any from it.
@@ -183,6 +185,7 @@ impl Session {
             subscriber_place,
             peer: None,
             node: None,
+            knows: Knows::default(),
             is_node: false,
             next_hop: None,
             news: settings.neighbours.news(),
@@ -240,17 +243,23 @@ impl Session {
             Command::Unsubscribe => self.unsubscribe(frame),
             Command::Ack | Command::Nack => self.answer(frame),
         };
-        action.unwrap_or_else(|refusal| self.refuse(refusal, frame.header("receipt").as_deref()))
+        action.unwrap_or_else(|refusal| match (refusal, frame.header("receipt")) {
+            // The node sets this batch aside, and its other batches go on.
+            (Refusal::Batch(reason), Some(id)) if self.knows.refused_receipt => {
+                encode::refused_receipt(self.version, &id, &reason, &mut self.replies);
+                Action::GoOn
+            }
+            (refusal, receipt) => self.refuse(refusal, receipt.as_deref()),
+        })
     }
 
     /// Ends the session with an ERROR; `receipt` is the header of the frame at fault.
     pub(super) fn refuse(&self, refusal: Refusal, receipt: Option<&[u8]>) -> Action {
-        let versions: [(&str, &[u8]); 1] = [("version", b"1.0,1.1,1.2")];
-
-        let more = match refusal {
+        let more: &[(&str, &[u8])] = match refusal {
             // STOMP 1.2, "Protocol Negotiation": the ERROR lists the versions.
-            Refusal::Version(_) => &versions[..],
-
+            Refusal::Version(_) => &[("version", b"1.0,1.1,1.2")],
+            // A node that knows no refused RECEIPT sets the batch aside because of this header.
+            Refusal::Batch(_) => &[("packetboat-refused", b"batch")],
             _ => &[],
         };
         let mut last = Vec::new();
@@ -271,6 +280,7 @@ impl Session {
         };
         let header = |name| frame.header(name).map(|value| value.into_owned());
         let node = header("packetboat-node");
+        self.knows = Knows::read(&header(wire::KNOWS).unwrap_or_default());
         self.negotiated = Some(Negotiated { version, beats, node });
         Ok(Action::Admit(Credentials { login: header("login"), passcode: header("passcode") }))
     }
@@ -418,24 +428,24 @@ impl Session {
         queue: usize,
         context: FrameContext<'_>,
     ) -> Result<Option<Action>, Refusal> {
-        let Some(peer) = self.peer.clone() else { return Ok(None) };
-        let receipt = frame.header("receipt");
-        let read = node_batch::read(frame, &self.settings);
-        let decoded = match (read.and_then(|decoded| self.permit(decoded)), &receipt) {
-            (Ok(Some(decoded)), _) => decoded,
-            (Ok(None), _) => return Ok(None),
-            // The node sets this batch aside, and its other batches go on.
-            (Err(Refusal::Batch(reason)), Some(id)) => {
-                encode::refused_receipt(self.version, id, &reason, &mut self.replies);
-                return Ok(Some(Action::GoOn));
+        if self.node.is_none() && self.peer.is_none() {
+            return Ok(None);
+        }
+        self.knows.learn(|name| frame.header(name).is_some());
+        let Some(peer) = self.peer.clone() else {
+            // A node without a declared link sends plain lines. It deletes them even if the RECEIPT counts all as refused.
+            if frame.header("content-encoding").is_none() {
+                self.permit(frame.body)?;
             }
-            (Err(refusal), _) => return Err(refusal),
+            return Ok(None);
         };
+        let Some(decoded) = node_batch::read(frame, &self.settings)? else { return Ok(None) };
+        self.permit(&decoded.lines)?;
         if decoded.other_mesh.is_some() {
             return Ok(Some(self.gather(&decoded.lines, queue, frame, context)));
         }
         let mut receipts = Receipts::default();
-        if let Some(id) = receipt {
+        if let Some(id) = frame.header("receipt") {
             receipts.add(self.version, &id, 0);
         }
         Ok(Some(Action::Pass { queue, peer, decoded, receipts }))
@@ -443,14 +453,12 @@ impl Session {
 
     /// Refuses a batch if the node may not send any of its lines. Then the node's user lacks a right, and the
     /// node keeps the batch until the user has it.
-    fn permit(&self, decoded: Option<Decoded>) -> Result<Option<Decoded>, Refusal> {
-        match decoded {
-            Some(decoded) if self.rights.allows_none(&decoded.lines) => {
-                let login = self.rights.login().unwrap_or_default();
-                Err(Refusal::Batch(format!("the `prefixes` of user `{login}` allow none of its metrics")))
-            }
-            decoded => Ok(decoded),
+    fn permit(&self, lines: &[u8]) -> Result<(), Refusal> {
+        if !self.rights.allows_none(lines) {
+            return Ok(());
         }
+        let login = self.rights.login().unwrap_or_default();
+        Err(Refusal::Batch(format!("the `prefixes` of user `{login}` allow none of its metrics")))
     }
 
     /// The number of the queue that a frame names.

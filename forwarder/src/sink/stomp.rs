@@ -103,8 +103,7 @@ impl From<StompEnd> for SinkEnd {
     fn from(end: StompEnd) -> Self {
         match end {
             StompEnd::Silent(duration) => Self::Silent(duration),
-            StompEnd::Error(text) => Self::Error(text),
-
+            StompEnd::Error(text) | StompEnd::Refused { text, .. } => Self::Error(text),
             StompEnd::Closed(cause) => Self::Closed(cause),
             malformed @ StompEnd::Malformed(_) => Self::Closed(malformed.to_string()),
         }
@@ -181,6 +180,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     }
 
     fn end(&mut self, end: StompEnd) {
+        if let StompEnd::Refused { receipt, text } = &end
+            && let Some(InFlight { lease, .. }) = self.take_in_flight(receipt)
+        {
+            self.heard.push_back(Event::Refused(lease, text.clone()));
+        }
         self.ended = Some(end.into());
     }
 

@@ -27,6 +27,11 @@ pub(super) enum Frame {
     Receipt(ReceiptFrame),
     /// The error text of the upstream, on one line.
     Error(String),
+    /// An ERROR with which an agent refuses the batch of the SEND that has this `receipt`.
+    Refused {
+        receipt: String,
+        text: String,
+    },
 }
 
 /// A RECEIPT: the upstream has processed one frame.
@@ -206,7 +211,13 @@ pub(super) fn read(frame: RawFrame, version: Version) -> Result<Frame, FrameErro
                 .and_then(|lines| lines.parse().ok())
                 .unwrap_or(0),
         }),
-        b"ERROR" => Frame::Error(error_text(headers.take("message"), &frame.body)),
+        b"ERROR" => {
+            let text = error_text(headers.take("message"), &frame.body);
+            match headers.take("packetboat-refused").and(headers.take("receipt-id")) {
+                Some(receipt) => Frame::Refused { receipt, text },
+                None => Frame::Error(text),
+            }
+        }
         other => return Err(FrameError::Command(other.escape_ascii().to_string())),
     })
 }

@@ -51,7 +51,14 @@ pub enum StompEnd {
     /// The upstream answered ERROR.
     #[error("the upstream says: {0}")]
     Error(String),
-
+    /// The upstream answered ERROR, and refused one batch by name. Agents of the release `079fea6` do so.
+    #[error("the upstream says: {text}")]
+    Refused {
+        /// The `receipt` header of the batch's SEND.
+        receipt: String,
+        /// The reason.
+        text: String,
+    },
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
@@ -357,6 +364,7 @@ fn incoming(frame: Frame) -> Result<Incoming, StompEnd> {
         Frame::Receipt(receipt) => Ok(Incoming::Receipt(receipt)),
         Frame::Message(message) => Ok(Incoming::Message(message)),
         Frame::Error(text) => Err(StompEnd::Error(text)),
+        Frame::Refused { receipt, text } => Err(StompEnd::Refused { receipt, text }),
         Frame::Connected(_) => Err(StompEnd::Malformed("a second CONNECTED".to_owned())),
     }
 }

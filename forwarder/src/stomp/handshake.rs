@@ -14,7 +14,7 @@ use super::login::Login;
 use super::{StompSettings, Version};
 use crate::dial::passcode::Passcode;
 use crate::duration::Rounded;
-use crate::wire::WIRE_VERSION;
+use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
 
 /// How CONNECT writes a backslash in a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,7 +103,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Err(_) => Err(HandshakeError::Timeout(settings.handshake_timeout)),
             Ok(Err(StompEnd::Malformed(what))) => Err(HandshakeError::Answer(what)),
             Ok(Err(end)) => Err(HandshakeError::Lost(end)),
-            Ok(Ok(Frame::Error(error))) => Err(HandshakeError::Refused(error)),
+            Ok(Ok(Frame::Error(error) | Frame::Refused { text: error, .. })) => {
+                Err(HandshakeError::Refused(error))
+            }
             Ok(Ok(Frame::Connected(connected))) => {
                 let beats = agreed_beats(&connected, settings)?;
                 connection.establish(connected, beats);
@@ -129,6 +131,7 @@ fn connect_frame(
     // The topology allows only plain names for nodes. Brokers ignore headers that they do not know.
     if let Some(node) = &login.node {
         headers.extend([("packetboat-wire", WIRE_VERSION.as_bytes()), ("packetboat-node", node.as_bytes())]);
+        headers.push((KNOWS, KNOWN_HERE.as_bytes()));
     }
     let mut frame = BytesMut::new();
     put_head(Version::V1_2, "CONNECT", &headers, &mut frame);

@@ -47,10 +47,14 @@ impl Rig {
     }
 
     async fn node_called(&self, name: &str) -> Client {
+        self.node_with(name, "packetboat-knows:refused-receipt\n").await
+    }
+
+    async fn node_with(&self, name: &str, headers: &str) -> Client {
         let stream = TcpStream::connect(self.address).await.unwrap();
         let mut client = Client { stream, heard: String::new() };
         let connect = "CONNECT\naccept-version:1.2\nhost:h\npacketboat-wire:1\npacketboat-node:";
-        client.say(&format!("{connect}{name}\n\n\0")).await;
+        client.say(&format!("{connect}{name}\n{headers}\n\0")).await;
         client.hears("\n\n\0\n").await;
         client
     }
@@ -131,6 +135,36 @@ async fn a_refused_batch_is_named_in_its_receipt_and_the_session_goes_on() {
         node.say(&sent(&batch("web", 2, &["web", "dmz"], "a 1 1\n"), "2")).await;
         node.hears(&receipt("2")).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
+        rig.stop();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_knows_no_refused_receipt_gets_an_error_that_names_the_batch() {
+    with_server(trusting(), async |rig: Rig| {
+        let mut node = rig.node_with("dmz", "").await;
+        let good = sent(&batch("web", 1, &["web"], "a 1 1\n"), "1");
+        let round = sent(&batch("web", 2, &["us-east", "web", "us-east"], "a 1 1\n"), "2");
+        node.say(&(good + &round)).await;
+        node.hears(&receipt("1")).await;
+        let heard = node.hears_the_end().await;
+        assert!(!heard.contains("RECEIPT"), "{heard}");
+        assert!(heard.contains("\nreceipt-id:2\npacketboat-refused:batch\n"), "{heard}");
+        rig.stop();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_told_its_backlog_knows_a_refused_receipt() {
+    with_server(trusting(), async |rig: Rig| {
+        let mut node = rig.node_with("dmz", "").await;
+        let round = sent(&batch("web", 1, &["us-east", "web", "us-east"], "a 1 1\n"), "1");
+        for frame in [round.replacen("\n\n", "\npacketboat-waiting:1\\c5\n\n", 1), round] {
+            node.say(&frame).await;
+            node.hears(&refused("1", "loop\\c it has passed `us-east` twice")).await;
+        }
         rig.stop();
     })
     .await;

@@ -6,6 +6,8 @@ use super::*;
 use crate::spool::DropReason;
 use crate::users::quick_hash;
 
+const AS_DMZ: &str = "packetboat-wire:1\npacketboat-node:dmz\npacketboat-knows:refused-receipt\n";
+
 /// `web` may send names below `web.`, `ops` may subscribe, and `dmz` is the node of that name.
 pub(super) fn users() -> [User; 3] {
     let user = |login: &str, send: bool, prefixes: &[&str], subscribe: bool, node: Option<&str>| {
@@ -143,7 +145,7 @@ async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
 #[tokio::test]
 async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
     with_guests(guarded(), access(), async |rig: Rig| {
-        let mut node = rig.user("dmz", "packetboat-wire:1\npacketboat-node:dmz\n").await;
+        let mut node = rig.user("dmz", AS_DMZ).await;
         let lines = "dmz.a 1 1700000000\n".repeat(999) + "bank.a 1 1700000000\n";
         node.say(&nodes::sent(&nodes::batch("dmz", 1, &["dmz"], &lines), "1")).await;
         node.hears(&receipt(1)).await;
@@ -161,7 +163,7 @@ async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
 #[tokio::test]
 async fn a_node_reports_itself_whatever_its_prefixes() {
     with_guests(guarded(), access(), async |rig: Rig| {
-        let mut node = rig.user("dmz", "packetboat-wire:1\npacketboat-node:dmz\n").await;
+        let mut node = rig.user("dmz", AS_DMZ).await;
         let own = "carbon.packetboat.dmz.backlog 1 1700000000\n";
         node.say(&nodes::sent(&nodes::batch("dmz", 1, &["dmz"], own), "1")).await;
         node.hears(&receipt(1)).await;
@@ -181,7 +183,7 @@ async fn a_node_reports_itself_whatever_its_prefixes() {
 #[tokio::test]
 async fn refused_lines_of_a_node_beyond_the_limit_count_as_dropped() {
     with_guests(guarded(), access(), async |rig: Rig| {
-        let mut node = rig.user("dmz", "packetboat-wire:1\npacketboat-node:dmz\n").await;
+        let mut node = rig.user("dmz", AS_DMZ).await;
         let lines = "dmz.a 1 1700000000\n".to_owned() + &"bank.a 1 1700000000\n".repeat(400);
         let batch = nodes::sent(&nodes::batch("dmz", 1, &["dmz"], &lines), "1");
         for _ in 0..2 {

@@ -52,6 +52,7 @@ pub fn command<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
 #[derive(Debug)]
 pub struct Packetboat {
     process: Process,
+    binary: PathBuf,
     arguments: Vec<String>,
     wrapper: Vec<String>,
     http: SocketAddr,
@@ -96,17 +97,29 @@ impl Packetboat {
         scratch: &Scratch,
         wrapper: &[&str],
     ) -> Self {
+        Self::start_binary(&binary(), arguments, topology, http, scratch, wrapper)
+    }
+
+    /// As [`Packetboat::start`], with the binary of any version.
+    pub fn start_binary(
+        binary: &Path,
+        arguments: &[&str],
+        topology: &Path,
+        http: SocketAddr,
+        scratch: &Scratch,
+        wrapper: &[&str],
+    ) -> Self {
         let mut arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
         let log = scratch.path().join(format!("{}.log", arguments[..2].join("-")));
         arguments.extend(["-t".to_owned(), topology.display().to_string()]);
         let wrapper: Vec<String> = wrapper.iter().map(|&word| word.to_owned()).collect();
-        let process = spawn(&wrapper, &arguments, &log);
-        Self { process, arguments, wrapper, http, log }
+        let process = spawn(binary, &wrapper, &arguments, &log);
+        Self { process, binary: binary.to_owned(), arguments, wrapper, http, log }
     }
 
     /// Starts it again with the same arguments after it has ended. Does not wait.
     pub fn restart(&mut self) {
-        self.process = spawn(&self.wrapper, &self.arguments, &self.log);
+        self.process = spawn(&self.binary, &self.wrapper, &self.arguments, &self.log);
     }
 
     /// Waits until `/readyz` says that it accepts metrics.
@@ -209,11 +222,11 @@ impl Packetboat {
     }
 }
 
-fn spawn(wrapper: &[String], arguments: &[String], log: &Path) -> Process {
+fn spawn(binary: &Path, wrapper: &[String], arguments: &[String], log: &Path) -> Process {
     let name = arguments[..2].join(" ");
     // If the wrapper died, the binary would go on without it. So the kernel kills the binary too when its
     // parent dies.
-    let own = Process::command(binary());
+    let own = Process::command(binary);
     let mut command = match wrapper.split_first() {
         None => own,
         Some((wrapper, words)) => {

@@ -1,4 +1,5 @@
-//! The programs that `tests/programs` installs, because Debian 12 has older ones or none.
+//! The programs that `tests/programs` installs, because Debian 12 has older ones or none. Also the released
+//! versions of Packetboat, which `tests/run` builds.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,12 +10,13 @@ const FOLDER: &str = "/var/cache/packetboat-tests";
 /// The environment variable in which `tests/run` lists what it could not install.
 const WITHOUT: &str = "PACKETBOAT_WITHOUT";
 
-/// A part of `tests/programs`.
+/// A folder of installed programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Artemis,
     Debian13,
     Testing,
+    Released,
 }
 
 impl Part {
@@ -23,6 +25,7 @@ impl Part {
             Self::Artemis => "artemis",
             Self::Debian13 => "debian13",
             Self::Testing => "testing",
+            Self::Released => "released",
         }
     }
 
@@ -37,9 +40,21 @@ impl Part {
     }
 }
 
-/// Whether `tests/run` could not install some of them.
+/// Whether `tests/run` could not install some brokers or databases.
 pub fn are_missing() -> bool {
-    std::env::var(WITHOUT).is_ok_and(|names| !names.trim().is_empty())
+    [Part::Artemis, Part::Debian13, Part::Testing].into_iter().any(Part::is_passed_over)
+}
+
+/// The `packetboat` of a released commit. `None` if `tests/run` has found no git history to build it from.
+///
+/// # Panics
+/// If it is missing for another reason.
+pub fn released(commit: &str) -> Option<PathBuf> {
+    let path = Part::Released.path(commit).join("packetboat");
+    let is_built = path.is_file();
+    let remedy = "`tests/run --only released` builds it";
+    assert!(is_built || Part::Released.is_passed_over(), "{} is not there: {remedy}", path.display());
+    is_built.then_some(path)
 }
 
 /// The version of a package of this machine.

@@ -1,0 +1,12 @@
+//! Everything that was released keeps working: its spools, its names, and its binaries beside today's.
+//! `tests/released/` has a folder for each released commit.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod chain;
+mod links;
+mod mesh;
+mod names;
+mod refusals;
+mod spools;
+mod versions;

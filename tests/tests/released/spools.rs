@@ -1,0 +1,121 @@
+//! The spools that each released version wrote open whole. `tests/released/scene.py` tells what is in them.
+
+use std::process::Command;
+
+use serde_json::Value;
+use tests::mesh_agent_fixture::drained;
+use tests::packetboat::command;
+use tests::wait::{until, when};
+
+use crate::mesh::{LIMIT, Mesh};
+use crate::versions::{Version, at_once, commits, spools};
+
+/// The metrics of each prefix.
+const LINES: usize = 100;
+const TIMESTAMP: i64 = 1_700_000_000;
+
+#[test]
+fn a_released_spool_opens_whole_and_delivers_everything_once() {
+    at_once(commits().into_iter().map(|commit| (commit.clone(), commit)), |commit| {
+        let mesh = unpack(&commit);
+        let before: Value = serde_json::from_str(&said(&mesh, "status.json")).unwrap();
+        let topology = topology(&mesh);
+        let hub = mesh.start("hub", &Version::today(), &topology);
+        let edge = mesh.start("edge", &Version::today(), &topology);
+        assert!(!edge.log().contains("corrupt"), "{}", edge.log());
+        // `far` sends its batch again. The records of `edge` have its number.
+        let far = mesh.start("far", &Version::today(), &topology);
+        drained(&far, "edge");
+        assert_eq!(far.link_status("edge")["delivered"]["lines"], LINES);
+        remembers(&before, &edge.status());
+        let letter = |json: String| serde_json::from_str::<Value>(&json).unwrap();
+        contains(
+            &letter(mesh.spool("edge", "dead-letters --json")),
+            &letter(said(&mesh, "dead-letters.json")),
+        );
+
+        let mut prefixes = vec!["far", "waiting", "aside"];
+        mesh.spool("edge", "retry");
+        if list(&before["spool"]["links"]).any(|link| link["held"]["lines"] == LINES) {
+            mesh.spool("edge", "replay --from 3650d");
+            prefixes.push("held");
+        }
+        for (agent, link) in [(&edge, "down"), (&edge, "held"), (&edge, "aside"), (&hub, "graphite")] {
+            drained(agent, link);
+        }
+        arrive_once(&mesh, &prefixes);
+        mesh.spool("edge", "verify");
+        let audit = command(&["audit", "-t", &mesh.dir("edge.yaml")]);
+        assert!(audit.status.success(), "{audit:?}");
+    });
+}
+
+#[test]
+fn commands_read_a_released_spool_before_an_agent_has_opened_it() {
+    for commit in commits() {
+        let mesh = unpack(&commit);
+        assert_eq!(mesh.spool("edge", "export").lines().count(), 3 * LINES, "{commit}");
+        assert!(mesh.spool("edge", "rejects").contains("dead.letter"), "{commit}");
+        mesh.spool("edge", "status");
+        mesh.spool("edge", "verify");
+    }
+}
+
+fn unpack(commit: &str) -> Mesh {
+    let mesh = Mesh::new(&["far", "edge", "hub"]);
+    let mut tar = Command::new("tar");
+    tar.args(["--extract", "--no-same-owner", "--file"]).arg(spools(commit)).current_dir(mesh.scratch.path());
+    assert!(tar.status().unwrap().success());
+    mesh
+}
+
+/// An output of the released version.
+fn said(mesh: &Mesh, file: &str) -> String {
+    std::fs::read_to_string(mesh.scratch.path().join(file)).unwrap()
+}
+
+/// The links have the same names as before, and all of them work now.
+fn topology(mesh: &Mesh) -> String {
+    let to = format!("to: 'graphite://{}'", mesh.sink.address());
+    let held = format!("{{ name: held, match: held.**, {to}, hold: {{ for: 3650d }} }}");
+    let links =
+        format!("forward: [{held}, {{ name: aside, match: aside.**, to: hub }}, {{ name: down, {to} }}]");
+    mesh.topology(&[
+        ("far", &["forward: { to: edge }"]),
+        ("edge", &[&links]),
+        ("hub", &[&mesh.to_graphite()]),
+    ]) + "self_metrics: off\n"
+}
+
+/// Compares counters, losses and outages of two pages `/status.json`.
+fn remembers(before: &Value, now: &Value) {
+    contains(&now["spool"]["accepted"], &before["spool"]["accepted"]);
+    assert_eq!(list(&now["losses"]).count(), list(&before["losses"]).count(), "{now}");
+    list(&now["losses"]).zip(list(&before["losses"])).for_each(|(now, before)| contains(now, before));
+    for outage in list(&before["outages"]) {
+        let is_same = |other: &Value| ["link", "began_ms"].iter().all(|key| other[key] == outage[key]);
+        assert!(list(&now["outages"]).any(is_same), "{outage} is not in {now}");
+    }
+}
+
+/// Checks that an object still has the values that it had. It may have more keys now.
+fn contains(now: &Value, before: &Value) {
+    for (key, value) in before.as_object().unwrap() {
+        assert_eq!(&now[key], value, "{key} of {before}");
+    }
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn arrive_once(mesh: &Mesh, prefixes: &[&str]) {
+    let ledger = mesh.sink.ledger();
+    until(LIMIT, "all metrics in Graphite", || {
+        when(ledger.distinct() == prefixes.len() * LINES, ledger.distinct())
+    });
+    for name in prefixes.iter().flat_map(|prefix| (0..LINES).map(move |number| format!("{prefix}.{number}")))
+    {
+        assert_eq!(ledger.times(&name, TIMESTAMP), 1, "{name}");
+    }
+}

@@ -31,6 +31,7 @@ mod report;
 mod salvage;
 mod seal;
 mod sqlite;
+pub(crate) mod stamps;
 mod tables;
 mod transaction;
 pub(super) mod upkeep;

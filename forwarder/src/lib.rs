@@ -19,7 +19,7 @@ pub mod tls;
 pub mod wire;
 
 pub use batch::{Batch, Encoding, Epoch, Label, Lane, Lease, LeaseKey, LeaseOwner, Part, Receipt, crc};
-pub use clock::Clock;
+pub use clock::{Clock, Reading};
 pub use dial::Transport;
 pub use duration::Rounded;
 pub use log_throttle::LogThrottle;

@@ -1,11 +1,13 @@
 //! Knows the nodes that send metrics to this agent: when each last sent something, and how much waits there.
 //! It also tells this agent's own backlog to the next nodes.
 //!
-//! Only agents that the topology links to this one are kept, so the memory is bounded.
+//! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in times of the steady
+//! clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forwarder::Reading;
 use forwarder::wire::{Waiting, WaitingNews};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -35,7 +37,7 @@ struct Known {
 
 #[derive(Debug, Clone, Copy)]
 struct Heard {
-    /// When the node last sent something. Before that, when this agent started. In ms since the Unix epoch.
+    /// When the node last sent something. Before that, when this agent started.
     last_ms: i64,
     /// The last known backlog of the node.
     waiting: Option<Waiting>,
@@ -104,6 +106,16 @@ impl Neighbours {
         let mut heard = known.heard();
         heard.last_ms = now_ms;
         heard.waiting = waiting.or(heard.waiting);
+    }
+
+    /// As [`Self::shown`], with times of the wall clock.
+    pub(crate) fn shown_at(&self, now: Reading) -> Vec<NeighbourShown> {
+        let mut shown = self.shown(now.steady_ms());
+        for node in &mut shown {
+            node.last_seen_ms += now.stepped_ms;
+            node.silent_since_ms = node.silent_since_ms.and(Some(node.last_seen_ms));
+        }
+        shown
     }
 
     /// Everything that is known of each neighbour at `now_ms`.
@@ -196,5 +208,11 @@ mod tests {
         assert_eq!(neighbours.news().header().unwrap().1, "12:800");
         neighbours.report(Waiting::default());
         assert_eq!(neighbours.news().header().unwrap().1, "0:0");
+    }
+
+    #[test]
+    fn a_corrected_clock_does_not_hide_a_silent_neighbour() {
+        let now = Reading { wall_ms: 7 + SILENT_AFTER_MS, stepped_ms: 7 - START_MS };
+        assert_eq!(neighbours().shown_at(now)[0].silent_since_ms, Some(7));
     }
 }

@@ -19,6 +19,7 @@ const KEPT_MS: i64 = 10 * 60 * 1000;
 /// The clients in trouble. All listeners of a node share them.
 #[derive(Debug)]
 pub(crate) struct TroubledClients {
+    /// With times of the steady clock.
     known: Mutex<Vec<TroubledClient>>,
     clock: Clock,
 }
@@ -77,14 +78,19 @@ impl TroubledClients {
 
     /// The clients that were in trouble lately.
     pub(crate) fn shown(&self) -> Vec<TroubledClient> {
-        let now_ms = self.clock.now_ms();
+        let now = self.clock.read();
         let mut known = self.known.lock();
-        known.retain(|it| now_ms - it.last_ms < KEPT_MS);
-        known.clone()
+        known.retain(|it| now.steady_ms() - it.last_ms < KEPT_MS);
+        let shown = |it: &TroubledClient| TroubledClient {
+            first_ms: it.first_ms + now.stepped_ms,
+            last_ms: it.last_ms + now.stepped_ms,
+            ..it.clone()
+        };
+        known.iter().map(shown).collect()
     }
 
     fn note(&self, client: &str, trouble: Trouble, count: u64, reason: &str) {
-        let now_ms = self.clock.now_ms();
+        let now_ms = self.clock.steady_ms();
         let mut known = self.known.lock();
         let place = known.iter().position(|it| it.trouble == trouble && it.client == client);
         let before = place.map(|place| known.swap_remove(place)).filter(|it| now_ms - it.last_ms < KEPT_MS);

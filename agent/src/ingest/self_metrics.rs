@@ -18,6 +18,7 @@ use crate::line;
 use crate::line::Checked;
 use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
+use crate::spool::stamps::Stamps;
 use crate::spool::{LinkReport, Report, SpoolHandle};
 use crate::users::own_metrics;
 
@@ -73,20 +74,21 @@ impl SelfMetrics {
     pub(crate) async fn keep_sending(mut self, stop: CancellationToken) -> Totals {
         let mut tick = interval_at(Instant::now() + INTERVAL, INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut minute = 0;
+        let (mut minute, mut stamps) = (0, Stamps::default());
         while stop.run_until_cancelled(tick.tick()).await.is_some() {
             minute = next_minute(minute, self.clock.now_seconds());
-            stop.run_until_cancelled(self.send(minute)).await;
+            stop.run_until_cancelled(self.send(minute, &mut stamps)).await;
         }
         self.sent
     }
 
     /// Sends one report, unless the spool has no room for it. The next report then covers this minute too.
-    async fn send(&mut self, minute: i64) {
+    async fn send(&mut self, minute: i64, stamps: &mut Stamps) {
         if self.intake.full()[DEFAULT_QUEUE] {
             return;
         }
-        let Ok(Ok(report)) = self.spool.read(|spool| spool.report()).await else { return };
+        let Ok(Ok(mut report)) = self.spool.read(|spool| spool.report()).await else { return };
+        stamps.correct(&mut report, self.clock.read());
         let totals = Totals::of(&report, self.metrics.refused_lines());
         if is_in_the_way(&report, &totals, &self.sent) {
             return;
@@ -238,7 +240,7 @@ mod tests {
             SelfMetrics { node, spool: spool.clone(), intake: intake.clone(), metrics, clock, sent };
         let reports = async {
             for minute in [1_700_000_040, 1_700_000_100] {
-                own.send(minute).await;
+                own.send(minute, &mut Stamps::default()).await;
                 // After this, the agent knows that the queue is full.
                 spool.look(|_| ()).await.unwrap();
             }

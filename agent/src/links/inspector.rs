@@ -90,7 +90,7 @@ impl Inspect for Inspector {
 
     fn heard(&self, waiting: Option<Waiting>) {
         if let Some((name, neighbours)) = &self.sender {
-            neighbours.heard(name, waiting, self.clock.now_ms());
+            neighbours.heard(name, waiting, self.clock.steady_ms());
         }
     }
 

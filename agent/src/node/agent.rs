@@ -243,7 +243,7 @@ impl Reloadable for AgentFront {
             clock.clone(),
             interval,
         );
-        let neighbours = Neighbours::of(mesh, &agent.name, clock.now_ms());
+        let neighbours = Neighbours::of(mesh, &agent.name, clock.steady_ms());
         self.memory.go_on_hearing(&neighbours);
         let memory = Arc::clone(&self.memory);
         let parts = Parts {

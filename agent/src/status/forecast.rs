@@ -89,6 +89,12 @@ impl Forecast {
         }
     }
 
+    /// Moves all times along with a step of the clock.
+    pub(super) fn shift(&mut self, step_ms: i64) {
+        let times = [&mut self.taken_ms, &mut self.full_since_ms, &mut self.dropped_ms];
+        times.into_iter().flatten().for_each(|ms| *ms += step_ms);
+    }
+
     /// Whether the spool's limit has dropped metrics within the last minute. With `drop_oldest` each drop
     /// makes room again, so the size alone does not show it.
     fn is_dropping(&mut self, report: &Report, now_ms: i64) -> bool {

@@ -34,6 +34,11 @@ struct Point {
 }
 
 impl History {
+    /// Moves all times along with a step of the clock.
+    pub(super) fn shift(&mut self, step_ms: i64) {
+        self.points.iter_mut().for_each(|point| point.at_ms += step_ms);
+    }
+
     /// Adds the state at `now_ms`, in ms since the Unix epoch. It replaces the earlier states of the same
     /// minute. `received` and `sent` count metrics since any fixed time.
     pub(super) fn take(&mut self, report: &Report, [received, sent]: [i64; 2], now_ms: i64) {

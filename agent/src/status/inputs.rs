@@ -48,6 +48,11 @@ impl Inputs {
         }
     }
 
+    /// Moves all times along with a step of the clock.
+    pub(super) fn shift(&mut self, step_ms: i64) {
+        self.0.iter_mut().flat_map(|it| &mut it.last_ms).for_each(|ms| *ms += step_ms);
+    }
+
     /// The inputs that got metrics since the start.
     pub(crate) fn shown(&self, now_ms: i64) -> Vec<InputShown> {
         let shown = |(input, activity): (&Input, &Activity)| {

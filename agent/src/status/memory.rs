@@ -12,6 +12,7 @@ use crate::clients::Clients;
 use crate::clients::neighbours::Neighbours;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::self_metrics::Totals;
+use crate::spool::stamps::Stamps;
 use crate::status::forecast::Forecast;
 use crate::status::inputs::Inputs;
 use crate::status::losses::LossWarnings;
@@ -23,10 +24,14 @@ pub(crate) struct Memory {
     pub(crate) clients: Clients,
     pub(crate) troubled_clients: Arc<TroubledClients>,
     recent: Mutex<Recent>,
+    clock: Clock,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Recent {
+    /// The steps of the clock that all times here have followed.
+    stepped_ms: i64,
+    pub(super) stamps: Stamps,
     /// The neighbours in the present topology.
     neighbours: Option<Neighbours>,
     pub(super) inputs: Inputs,
@@ -45,7 +50,8 @@ impl Memory {
     pub(crate) fn new(limits: Limits, clock: Clock) -> Arc<Self> {
         Arc::new(Self {
             clients: Clients::new(limits),
-            troubled_clients: TroubledClients::new(clock),
+            troubled_clients: TroubledClients::new(clock.clone()),
+            clock,
             recent: Mutex::default(),
         })
     }
@@ -76,7 +82,26 @@ impl Memory {
         self.recent().reported.clone()
     }
 
+    /// The recent past, with times of the wall clock as it is set now.
     pub(super) fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.recent.lock()
+        let mut recent = self.recent.lock();
+        recent.follow(self.clock.read().stepped_ms);
+        recent
+    }
+}
+
+impl Recent {
+    /// Moves all times along with the clock, so that they keep their ages.
+    fn follow(&mut self, stepped_ms: i64) {
+        let step_ms = stepped_ms - std::mem::replace(&mut self.stepped_ms, stepped_ms);
+        if step_ms == 0 {
+            return;
+        }
+        tracing::info!(seconds = step_ms / 1000, "the clock of this host was stepped");
+        self.inputs.shift(step_ms);
+        self.forecast.shift(step_ms);
+        self.history.shift(step_ms);
+        self.outages.iter_mut().for_each(|outages| outages.shift(step_ms));
+        self.down_since_ms.values_mut().for_each(|ms| *ms += step_ms);
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forwarder::{Clock, LinkState, LinkWatch};
+use forwarder::{Clock, LinkState, LinkWatch, Reading};
 use serde::Serialize;
 
 use crate::clients::neighbours::Neighbours;
@@ -111,9 +111,10 @@ impl Monitor {
     }
 
     async fn look(&self, is_last: bool) -> Result<(), SpoolClosed> {
-        let now_ms = self.0.clock.now_ms();
+        let since_ms = self.0.clock.now_ms() - losses::WARNED_WITHIN_MS;
         // A read error is not logged here. Every request for a page gets it as its answer.
-        if let Ok((report, losses)) = self.report(now_ms - losses::WARNED_WITHIN_MS).await? {
+        if let Ok((mut report, losses)) = self.report(since_ms).await? {
+            let now_ms = self.correct(&mut report).wall_ms;
             self.0.neighbours.report(report.waiting());
             self.measure(&report, now_ms);
             self.remember(&report, now_ms);
@@ -125,6 +126,13 @@ impl Monitor {
             self.note_links(now_ms);
         }
         Ok(())
+    }
+
+    /// Moves the times of `report` to the clock as it is set now, and returns the present time.
+    fn correct(&self, report: &mut Report) -> Reading {
+        let now = self.0.clock.read();
+        self.0.memory.recent().stamps.correct(report, now);
+        now
     }
 
     /// Adds the present state to the history.
@@ -211,11 +219,12 @@ impl Monitor {
 
     /// Everything in Prometheus' text format.
     pub(crate) async fn metrics(&self) -> Result<Bytes, ShowError> {
-        let report = self.0.spool.read(|spool| spool.report()).await??;
+        let mut report = self.0.spool.read(|spool| spool.report()).await??;
         let forecast = self.0.memory.recent().forecast.clone();
-        let now_ms = self.0.clock.now_ms();
+        let now = self.correct(&mut report);
+        let now_ms = now.wall_ms;
         self.0.gauges.show_spool(&report, &forecast, now_ms);
-        self.0.gauges.show_neighbours(&self.0.neighbours.shown(now_ms), now_ms);
+        self.0.gauges.show_neighbours(&self.0.neighbours.shown_at(now), now_ms);
         self.0.gauges.show_clients(&self.0.memory.clients);
         let watches = self.0.links.iter().map(|link| &link.watch);
         watches.for_each(|watch| self.0.metrics.show_link(watch.name(), &watch.status()));
@@ -228,8 +237,9 @@ impl Monitor {
             let (report, losses, outages) = (spool.report()?, spool.losses(i64::MIN)?, spool.outages()?);
             Ok((report, losses, outages, spool.dir().to_owned()))
         };
-        let (spool, losses, outages, spool_dir) = self.0.spool.read(read).await??;
-        let (now_ms, node) = (self.0.clock.now_ms(), self.0.node.clone());
+        let (mut spool, losses, outages, spool_dir) = self.0.spool.read(read).await??;
+        let now = self.correct(&mut spool);
+        let (now_ms, node) = (now.wall_ms, self.0.node.clone());
         let forecast = ForecastShown::of(&self.0.memory.recent().forecast, &spool, now_ms);
         let links = self.links(now_ms).into_iter();
         let status = Status {
@@ -243,7 +253,7 @@ impl Monitor {
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
-            neighbours: self.0.neighbours.shown(now_ms),
+            neighbours: self.0.neighbours.shown_at(now),
             inputs: self.0.memory.recent().inputs.shown(now_ms),
             certificates: self.0.metrics.certificates(),
             troubled_clients: self.0.memory.troubled_clients.shown(),

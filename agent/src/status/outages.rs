@@ -41,8 +41,21 @@ impl OutageLog {
         Self { open, failing_since_ms: HashMap::new() }
     }
 
-    /// Takes over the state of all links at `now_ms`. Returns the outages to write.
+    /// Moves all times along with a step of the clock.
+    pub(super) fn shift(&mut self, step_ms: i64) {
+        self.failing_since_ms.values_mut().for_each(|ms| *ms += step_ms);
+        self.open.iter_mut().for_each(|open| open.shift(step_ms));
+    }
+
+    /// Takes over the state of all links at `now_ms`. Returns the outages to write: all open ones, or none.
     pub(crate) fn look(&mut self, links: &[LinkShown], spool: &Report, now_ms: i64) -> Vec<Outage> {
+        // The clock may have been ahead before this process started.
+        for open in &mut self.open {
+            let ahead_ms = open.outage.ended_ms.unwrap_or(open.outage.began_ms) - now_ms;
+            if ahead_ms > 0 {
+                open.shift(-ahead_ms);
+            }
+        }
         for link in links {
             let report = spool.links.iter().find(|report| report.name == link.name);
             let waiting = report.map_or(0, |report| report.backlog.lines);
@@ -62,7 +75,8 @@ impl OutageLog {
         }
         let excess = self.open.len().saturating_sub(OUTAGES_MAX);
         self.open.drain(..excess);
-        self.open.iter().filter(|it| it.is_due(now_ms)).map(|it| it.outage.clone()).collect()
+        let is_due = self.open.iter().any(|it| it.is_due(now_ms));
+        self.open.iter().filter(|_| is_due).map(|it| it.outage.clone()).collect()
     }
 
     /// Notes that everything that the last [`Self::look`] returned is written.
@@ -115,6 +129,12 @@ impl OutageLog {
 }
 
 impl OpenOutage {
+    fn shift(&mut self, step_ms: i64) {
+        let Outage { began_ms, ended_ms, drained_ms, .. } = &mut self.outage;
+        [began_ms].into_iter().chain(ended_ms).chain(drained_ms).for_each(|ms| *ms += step_ms);
+        self.written_ms = None;
+    }
+
     fn is_due(&self, now_ms: i64) -> bool {
         let lasts = self.outage.ended_ms.is_none();
         self.written_ms.is_none_or(|written_ms| lasts && now_ms - written_ms >= WRITTEN_EVERY_MS)
@@ -237,6 +257,15 @@ mod tests {
         rig.pass(500..505, "down", 8, Some(100));
         rig.pass(505..506, "up", 0, None);
         assert_eq!(rig.outages(), [(100, Some(505), Some(505), 8)]);
+    }
+
+    #[test]
+    fn an_outage_from_the_future_begins_at_the_restart() {
+        let mut rig = Rig::new();
+        rig.pass(9000..9100, "down", 7, Some(9000));
+        rig.log = OutageLog::new(std::mem::take(&mut rig.list));
+        rig.pass(500..505, "down", 7, Some(500));
+        assert_eq!(rig.outages(), [(500, None, None, 7)]);
     }
 
     #[test]

@@ -83,11 +83,12 @@ struct Inner {
     data: Mutex<WatchData>,
 }
 
+/// Its times are those of the steady clock.
 struct WatchData {
     status: LinkStatus,
     stood_before: bool,
     stands: bool,
-    /// When the next hop last confirmed a batch, in ms since the Unix epoch.
+    /// When the next hop last confirmed a batch.
     confirmed_ms: Option<i64>,
     outage: LogThrottle,
     stalls: LogThrottle,
@@ -103,7 +104,7 @@ impl LinkWatch {
     pub fn new(name: &str, clock: Clock, observer: Arc<dyn LinkObserver>) -> Self {
         let status = LinkStatus {
             state: LinkState::Down,
-            since_ms: clock.now_ms(),
+            since_ms: clock.steady_ms(),
             in_flight_batches: 0,
             oldest_in_flight: None,
             last_error: None,
@@ -140,6 +141,7 @@ impl LinkWatch {
     /// Sets when the next hop last confirmed a batch before this process started, in ms since the Unix epoch.
     /// Until a session is established, the link counts as down since then.
     pub fn confirmed_before(self, confirmed_ms: Option<i64>) -> Self {
+        let confirmed_ms = confirmed_ms.map(|wall_ms| self.steady_ms(wall_ms));
         let mut data = self.data();
         data.confirmed_ms = confirmed_ms;
         data.status.since_ms = confirmed_ms.unwrap_or(data.status.since_ms);
@@ -149,8 +151,14 @@ impl LinkWatch {
 
     /// Sets since when the link is down, in ms since the Unix epoch.
     pub fn down_since(self, since_ms: i64) -> Self {
-        self.data().status.since_ms = since_ms;
+        self.data().status.since_ms = self.steady_ms(since_ms);
         self
+    }
+
+    /// A past time on the steady clock. A clock that was ahead may have told it.
+    fn steady_ms(&self, wall_ms: i64) -> i64 {
+        let now = self.inner.clock.read();
+        wall_ms.min(now.wall_ms) - now.stepped_ms
     }
 
     /// The link's name.
@@ -166,6 +174,7 @@ impl LinkWatch {
     /// The current status of the link.
     pub fn status(&self) -> LinkStatus {
         let mut status = self.data().status.clone();
+        status.since_ms += self.inner.clock.read().stepped_ms;
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
         status
@@ -271,13 +280,13 @@ impl LinkWatch {
         let mut data = self.data();
         data.status.confirmed_batches += 1;
         data.status.confirmed_lines += carried.lines;
-        let now_ms = self.inner.clock.now_ms();
-        data.confirmed_ms = Some(now_ms);
+        let now = self.inner.clock.read();
+        data.confirmed_ms = Some(now.steady_ms());
         self.answered(&mut data);
         if data.status.state == LinkState::Refused {
             self.recovered(&mut data);
         }
-        let age_ms = now_ms.saturating_sub(carried.accepted_ms);
+        let age_ms = now.wall_ms.saturating_sub(carried.accepted_ms);
         let age = Duration::from_millis(u64::try_from(age_ms).unwrap_or(0));
         self.inner.observer.confirmed(carried.lines, since_sent, age);
     }
@@ -299,7 +308,7 @@ impl LinkWatch {
     }
 
     fn stalled(&self, data: &mut WatchData) {
-        let now_ms = self.inner.clock.now_ms();
+        let now_ms = self.inner.clock.steady_ms();
         let silence_ms = i64::try_from(self.inner.flight.silence().as_millis()).unwrap_or(i64::MAX);
         let since_ms = data.confirmed_ms.unwrap_or_else(|| now_ms.saturating_sub(silence_ms));
         self.change(data, LinkState::Stalled);
@@ -333,7 +342,7 @@ impl LinkWatch {
             return;
         }
         data.status.state = state;
-        data.status.since_ms = self.inner.clock.now_ms();
+        data.status.since_ms = self.inner.clock.steady_ms();
         let was_up = before == LinkState::Up;
         let is_up = state == LinkState::Up;
         if was_up != is_up {

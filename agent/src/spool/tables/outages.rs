@@ -25,8 +25,12 @@ pub struct Outage {
     pub waited_lines: i64,
 }
 
-/// Writes new outages, and replaces those that are known.
+/// Writes new outages, and replaces those that are known. `outages` has all of their links that are not drained yet, because a step
+/// of the clock changes the times by which the list knows them.
 pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite::Error> {
+    for it in outages {
+        tx.execute("DELETE FROM outage WHERE link = ?1 AND drained_ms IS NULL", [&it.link])?;
+    }
     let mut write = tx.prepare_cached(
         "INSERT OR REPLACE INTO outage (link, began_ms, ended_ms, drained_ms, state, error, waited)
          VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",

@@ -191,3 +191,20 @@ fn a_link_that_refuses_its_whole_backlog_is_refused() {
     backlog.failed(&SinkEnd::Closed("no".into()), true);
     assert_eq!(rig.state().0, LinkState::Up, "the next hop has taken a batch meanwhile");
 }
+
+#[test]
+fn a_step_of_the_clock_does_not_change_the_age_of_a_state() {
+    let times = Arc::new(Mutex::new((900_000, 900_000)));
+    let (wall, monotonic) = (Arc::clone(&times), Arc::clone(&times));
+    let clock = Clock::new(move || wall.lock().0, move || monotonic.lock().1);
+    let watch = LinkWatch::new("eu", clock, Arc::new(CallRecorder::default()));
+    for wall_ms in [920_000, 50_000, 7_000_000] {
+        *times.lock() = (wall_ms, 920_000);
+        assert_eq!(wall_ms - watch.status().since_ms, 20_000);
+    }
+}
+
+#[test]
+fn a_link_is_not_down_since_a_time_in_the_future() {
+    assert_eq!(rig().watch.confirmed_before(Some(9000)).status().since_ms, 1000);
+}

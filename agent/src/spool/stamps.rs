@@ -1,0 +1,76 @@
+//! Corrects the times in a spool's report, which a wrong clock may have written. Pure: the caller passes in each report.
+//!
+//! A time ages by the monotonic clock from the moment at which it is first seen. It is never later than that moment.
+
+use std::collections::HashMap;
+
+use forwarder::Reading;
+
+use crate::spool::Report;
+
+/// The times of the last report, by link.
+#[derive(Debug, Default)]
+pub(crate) struct Stamps(HashMap<String, [Option<Stamp>; 3]>);
+
+#[derive(Debug, Clone, Copy)]
+struct Stamp {
+    written_ms: i64,
+    /// The same moment on the steady clock.
+    steady_ms: i64,
+}
+
+impl Stamps {
+    /// Moves the times of `report` to the wall clock as it is set at `now`.
+    pub(crate) fn correct(&mut self, report: &mut Report, now: Reading) {
+        for link in &mut report.links {
+            let times = [&mut link.oldest_ms, &mut link.fresh_oldest_ms, &mut link.confirmed_ms];
+            for (time, stamp) in times.into_iter().zip(self.0.entry(link.name.clone()).or_default()) {
+                *stamp = time.map(|written_ms| Stamp::after(*stamp, written_ms, now));
+                *time = stamp.map(|stamp| stamp.steady_ms.saturating_add(now.stepped_ms));
+            }
+        }
+    }
+}
+
+impl Stamp {
+    fn after(before: Option<Self>, written_ms: i64, now: Reading) -> Self {
+        let steady_ms = match before {
+            Some(before) if written_ms == before.written_ms => before.steady_ms,
+            // The same wrong clock has written the next batch of a backlog.
+            Some(before) if written_ms > before.written_ms.max(now.wall_ms) => {
+                before.steady_ms.saturating_add(written_ms.saturating_sub(before.written_ms))
+            }
+            _ => written_ms.saturating_sub(now.stepped_ms),
+        };
+        Self { written_ms, steady_ms: steady_ms.min(now.steady_ms()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spool::LinkReport;
+
+    fn age(stamps: &mut Stamps, oldest_ms: i64, wall_ms: i64, stepped_ms: i64) -> i64 {
+        let link = LinkReport { oldest_ms: Some(oldest_ms), ..LinkReport::default() };
+        let mut report = Report { links: vec![link], ..Report::default() };
+        stamps.correct(&mut report, Reading { wall_ms, stepped_ms });
+        wall_ms - report.oldest_ms().unwrap()
+    }
+
+    #[test]
+    fn a_backlog_keeps_its_age_when_the_clock_is_corrected() {
+        let stamps = &mut Stamps::default();
+        assert_eq!(age(stamps, 9000, 9100, 0), 100);
+        assert_eq!(age(stamps, 9000, 1200, -8000), 200);
+        assert_eq!(age(stamps, 9050, 1300, -8000), 250, "the next batch");
+        assert_eq!(age(stamps, 1250, 1400, -8000), 150, "a batch that came after the correction");
+    }
+
+    #[test]
+    fn a_time_in_the_future_ages_from_the_start_of_the_node() {
+        let stamps = &mut Stamps::default();
+        assert_eq!(age(stamps, 9000, 1000, 0), 0);
+        assert_eq!(age(stamps, 9000, 1700, 0), 700);
+    }
+}

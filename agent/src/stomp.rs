@@ -26,6 +26,7 @@ mod session_reader;
 mod session_writer;
 mod subscriptions;
 mod transaction;
+mod writer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +76,7 @@ pub struct SessionLimits {
     pub body_bytes: usize,
     /// The longest time from accepting the connection to the end of the CONNECT frame.
     pub connect_time: Duration,
-    /// The longest time from a frame's first byte to its last. It stands still while the session is not read.
+    /// The longest time from a frame's first byte to its last, or for 8 KiB of it. It stands still while the session is not read.
     pub frame_time: Duration,
     /// How long a client may leave unread what the server writes.
     pub write_time: Duration,

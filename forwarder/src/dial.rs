@@ -1,9 +1,12 @@
 //! Opens a TCP connection to an endpoint.
 //!
-//! It resolves the name at each connect and never keeps the result, so that a moved upstream is found again.
+//! It resolves the name at each connect, so that a moved upstream is found again.
 //! It knows no protocol, no failover and no retry. The caller handles those.
 
+pub(crate) mod kernel;
+mod names;
 pub mod passcode;
+pub(crate) mod path;
 mod transport;
 
 use std::fmt;
@@ -12,24 +15,28 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use topology::model::Endpoint;
 
 use crate::duration::Rounded;
+pub use names::name_moved;
+pub use path::{Progress, has_sent_within};
 pub use transport::Transport;
 
-/// Default time limit for a name lookup, and again for the connects to the addresses of the name.
+/// Default time limit for the connects to the addresses of a name.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Minimum time for each address of a name, however many there are, because the first SYN may be lost.
 const ADDRESS_TIME_MIN: Duration = Duration::from_millis(1500);
 
 /// The kernel probes an idle connection after this long. This finds a dead peer on a
-/// connection without heart-beats.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEPALIVE_PROBES: u32 = 3;
+/// connection without heart-beats, after [`path::VANISHED_AFTER`] in all.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_PROBES: u32 = 5;
+/// The kernel probes a peer that does not read at least this often, in ms.
+const PROBE_EVERY_MS: i32 = 20_000;
 
 /// Why an endpoint could not be reached: every address that was tried, with its error.
 #[derive(Debug, thiserror::Error)]
@@ -62,8 +69,16 @@ pub async fn dial_endpoint(
     limit: Duration,
     first: Option<SocketAddr>,
 ) -> Result<TcpStream, Unreachable> {
+    Ok(dial(endpoint, limit, first).await?.0)
+}
+
+async fn dial(
+    endpoint: &Endpoint,
+    limit: Duration,
+    first: Option<SocketAddr>,
+) -> Result<(TcpStream, SocketAddr), Unreachable> {
     let mut attempts = Vec::new();
-    match resolve(endpoint, limit).await {
+    match names::resolve(endpoint).await {
         Err(cause) => attempts.push((None, cause)),
         Ok(mut addresses) => {
             addresses.sort_by_key(|&address| Some(address) != first);
@@ -72,7 +87,7 @@ pub async fn dial_endpoint(
             for (tried, address) in addresses.into_iter().enumerate() {
                 let share = share(limit, limit.saturating_sub(began.elapsed()), count - tried);
                 match dial_address(address, share).await {
-                    Ok(stream) => return Ok(stream),
+                    Ok(stream) => return Ok((stream, address)),
                     Err(cause) => attempts.push((Some(address), cause)),
                 }
             }
@@ -87,13 +102,16 @@ fn share(all: Duration, left: Duration, addresses: usize) -> Duration {
     (left / addresses).max(ADDRESS_TIME_MIN.min(all))
 }
 
-async fn resolve(endpoint: &Endpoint, limit: Duration) -> io::Result<Vec<SocketAddr>> {
-    let lookup = lookup_host((endpoint.host.as_str(), endpoint.port));
-    let addresses: Vec<_> = within(limit, lookup).await?.collect();
-    if addresses.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
+/// Connects as [`dial_endpoint`] does, and watches the path of the connection.
+pub(crate) async fn dial_watched(
+    endpoint: &Endpoint,
+    limit: Duration,
+) -> Result<(TcpStream, path::PathWatch), Unreachable> {
+    let (stream, address) = dial(endpoint, limit, None).await?;
+    match path::PathWatch::new(&stream, address) {
+        Ok(path) => Ok((stream, path)),
+        Err(cause) => Err(Unreachable { endpoint: endpoint.clone(), attempts: vec![(Some(address), cause)] }),
     }
-    Ok(addresses)
 }
 
 async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
@@ -109,6 +127,7 @@ async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStr
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_PROBES);
     SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+    kernel::probe_at_least_every(&stream, PROBE_EVERY_MS);
     Ok(stream)
 }
 

@@ -17,9 +17,13 @@ pub use hyper::{Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
 use topology::model::{Endpoint, TlsClient};
 
-use crate::dial::{Transport, Unreachable, dial_endpoint};
+use crate::dial::path::PathWatch;
+use crate::dial::{Transport, Unreachable, dial_watched};
 use crate::tls::{FileError, TlsError, TlsFiles};
 pub use get::{GetError, get};
+
+/// A TLS handshake may stand still for this long.
+const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -65,24 +69,27 @@ pub struct HttpConnection {
 }
 
 impl HttpConnection {
-    /// Connects to `endpoint`, with TLS if there are settings for it. The dial may take `limit`. The caller limits the rest.
-    pub async fn open(
+    /// Connects to `endpoint`, with TLS if there are settings for it. The dial may take `limit`. The caller limits
+    /// each exchange, and gets the watch of the path for that.
+    pub(crate) async fn open(
         endpoint: &Endpoint,
         tls: Option<&TlsClient>,
         limit: Duration,
-    ) -> Result<Self, HttpError> {
-        let stream = dial_endpoint(endpoint, limit, None).await?;
+    ) -> Result<(Self, PathWatch), HttpError> {
+        let (stream, mut path) = dial_watched(endpoint, limit).await?;
         let transport = match tls {
             None => Transport::Tcp(stream),
             Some(tls) => {
-                Transport::Tls(Box::new(TlsFiles::read(tls).await?.begin(stream, &endpoint.host).await?))
+                let files = TlsFiles::read(tls).await?;
+                let begun = path.wait_for(HANDSHAKE_SILENCE_MAX, files.begin(stream, &endpoint.host)).await;
+                Transport::Tls(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
             }
         };
         let (requests, driver) = http1::handshake(TokioIo::new(transport)).await?;
         let usual_port = if tls.is_some() { ":443" } else { ":80" };
         let address = endpoint.to_string();
         let host = HeaderValue::from_str(address.strip_suffix(usual_port).unwrap_or(&address))?;
-        Ok(Self { requests, driver: Box::pin(driver).fuse(), host })
+        Ok((Self { requests, driver: Box::pin(driver).fuse(), host }, path))
     }
 
     /// Whether the server has not closed the connection.

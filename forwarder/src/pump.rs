@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::batch::{Lease, Receipt};
+use crate::dial::Progress;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
 use flight::SessionFlight;
@@ -63,6 +64,8 @@ pub async fn pump<S: Source, K: Sink>(
     stop: &CancellationToken,
 ) -> End {
     window.session_began();
+    let flight = watch.flight();
+    sink.report_to(Progress::new(move || flight.answered()));
     let closing = stop.child_token();
     let mut session = Session {
         source,

@@ -4,13 +4,13 @@
 //! A sink is connected when the pump gets it, and it ends once. It neither connects nor retries.
 
 pub mod graphite;
-mod outq;
 
 use std::future::Future;
 
 use tokio::time::Instant;
 
 use crate::batch::{Lease, Receipt};
+use crate::dial::Progress;
 use crate::duration::Rounded;
 
 pub mod prometheus;
@@ -70,6 +70,9 @@ pub trait Sink: Send {
     fn waits_since(&self) -> Option<Instant> {
         None
     }
+
+    /// Lets the sink tell `progress` while its batches are on their way over a slow path.
+    fn report_to(&mut self, _progress: Progress) {}
 
     /// Whether one more lease may be in flight, by bytes and by count. If there is no room, it comes back
     /// only with an [`Event`], so a caller that waits for events notices it.

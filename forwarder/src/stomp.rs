@@ -43,7 +43,7 @@ pub use version::Version;
 pub struct StompSettings {
     /// The heart-beat interval that we offer for both directions. Zero means no heart-beats.
     pub heart_beat: Duration,
-    /// Time limit for a name lookup, and again for the connects to the addresses of the name.
+    /// Time limit for the connects to the addresses of a name.
     pub connect_timeout: Duration,
     /// Time limit from the TCP connection to CONNECTED. It includes the TLS handshake.
     pub handshake_timeout: Duration,
@@ -166,7 +166,7 @@ impl ConnectOptions<'_> {
         spelling: Spelling,
     ) -> Result<Connection<Transport>, EndpointError> {
         let Self { login, settings, .. } = self;
-        let stream = dial::dial_endpoint(endpoint, settings.connect_timeout, None).await?;
+        let (stream, path) = dial::dial_watched(endpoint, settings.connect_timeout).await?;
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {
             None => Transport::Tcp(stream),
@@ -176,7 +176,7 @@ impl ConnectOptions<'_> {
             },
         };
         let peer = endpoint.to_string();
-        Ok(Connection::open_by(deadline, transport, &peer, login, spelling, settings).await?)
+        Ok(Connection::open_by(deadline, transport, &peer, login, spelling, settings).await?.over(path))
     }
 }
 

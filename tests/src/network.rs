@@ -92,6 +92,20 @@ impl Network {
         ));
     }
 
+    /// Lets all connections to `host` share so many bytes a second. Packets queue for up to a second.
+    pub fn narrow(&self, host: &Host, bytes_per_second: u32) {
+        let rule = format!(
+            "qdisc replace dev host{} root tbf rate {bytes_per_second}bps burst 3000 latency 1s",
+            host.number
+        );
+        self.router.run("tc", &rule.split(' ').collect::<Vec<_>>());
+    }
+
+    /// Lets every connection pass.
+    pub fn allow_all(&self) {
+        self.router.nft("add rule inet firewall forward accept");
+    }
+
     /// Ends the black hole.
     pub fn mend(&self) {
         self.router.nft("delete table inet hole");
@@ -134,6 +148,33 @@ impl Host {
         };
         let result = std::thread::scope(|scope| scope.spawn(enter).join());
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Lets other hosts reach the programs that listen on its loopback.
+    pub fn publish(&self) {
+        self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet"]);
+        self.namespace.nft(
+            "table ip published {
+                chain prerouting {
+                    type nat hook prerouting priority dstnat;
+                    ip protocol tcp dnat to 127.0.0.1
+                }
+            }",
+        );
+    }
+
+    /// Gives it a second address, and returns that.
+    pub fn add_address(&self) -> Ipv4Addr {
+        let address = Ipv4Addr::new(10, 77, self.number, 3);
+        self.namespace.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
+        address
+    }
+
+    /// Replaces its address by another one. Its connections get no notice.
+    pub fn renumber(&self) {
+        self.namespace.run("sh", &["-c", "echo 1 >/proc/sys/net/ipv4/conf/eth0/promote_secondaries"]);
+        self.add_address();
+        self.namespace.run("ip", &["address", "delete", &format!("{}/24", self.ip()), "dev", "eth0"]);
     }
 
     /// Connects this host to the router.

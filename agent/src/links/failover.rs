@@ -1,11 +1,13 @@
 //! Decides which endpoint of an upstream to dial next, and when to return to the first one.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use forwarder::Transport;
+use forwarder::dial::name_moved;
 use forwarder::stomp::{self, ConnectError, Connection, StompSettings};
 use tokio::time::{Instant, sleep_until};
-use topology::model::StompUpstream;
+use topology::model::{Endpoint, StompUpstream};
 
 /// How often the first endpoint is tried while another one is in use and the first is preferred.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -23,6 +25,8 @@ pub(crate) struct Failover {
     node: String,
     /// The index of the endpoint that was used last, or of the next one to try.
     at: usize,
+    /// The far end of the last session.
+    connected: Option<(Endpoint, SocketAddr)>,
     /// Whether the previous endpoint took no messages.
     moves_on: bool,
     /// The earliest time to return to the first endpoint.
@@ -38,6 +42,7 @@ impl Failover {
             upstream,
             node: node.to_owned(),
             at: 0,
+            connected: None,
             moves_on: false,
             first_again_at: Instant::now(),
             first_left_for: PROBE_INTERVAL,
@@ -51,9 +56,10 @@ impl Failover {
         let start = if self.upstream.prefer_first && may_go_back { 0 } else { self.at };
         around.endpoints.rotate_left(start);
         let connection = stomp::connect(&around, Some(&self.node), &StompSettings::default()).await?;
-        let is_served = |endpoint: &topology::model::Endpoint| endpoint.to_string() == connection.peer();
+        let is_served = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
         self.at = self.upstream.endpoints.iter().position(is_served).unwrap_or(0);
         self.moves_on = false;
+        self.connected = self.upstream.endpoints.get(self.at).cloned().zip(connection.address());
         Ok(connection)
     }
 
@@ -86,9 +92,17 @@ impl Failover {
         }
     }
 
+    /// Waits until the link should connect again: the first endpoint is back, or the name of the present one has moved.
+    pub(crate) async fn better(&self) {
+        tokio::select! {
+            () = self.first_is_back() => {}
+            () = name_moved(|| Vec::from_iter(self.connected.clone())) => {}
+        }
+    }
+
     /// Waits until the first endpoint accepts a session again. Waits for ever if it is in use, or not
     /// preferred.
-    pub(crate) async fn first_is_back(&self) {
+    async fn first_is_back(&self) {
         if !self.upstream.prefer_first || self.at == 0 {
             return std::future::pending().await;
         }
@@ -109,7 +123,6 @@ pub(crate) mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::timeout;
-    use topology::model::Endpoint;
 
     use super::*;
 

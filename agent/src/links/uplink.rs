@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use forwarder::dial::name_moved;
 use forwarder::sink::graphite::{Delays, Load, Pool, PoolHealth, PoolLimits};
 use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, WriteError};
 use forwarder::source::subscription::{DriverEnd, Inspect, Subscription, SubscriptionSettings};
@@ -12,7 +13,7 @@ use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
-use topology::model::{GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
+use topology::model::{GraphiteConfirm, GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
 
 use crate::ingest::intake::Intake;
 use crate::ingest::refused_samples::RefusedSamples;
@@ -77,6 +78,14 @@ impl Connect for GraphiteUplink {
         self.upstream.endpoints.rotate_left(1);
         Err(GraphiteDown(self.health.last_error()))
     }
+
+    async fn better(&mut self) {
+        match self.upstream.confirm {
+            // Each turnover looks the name up.
+            GraphiteConfirm::HalfClose => std::future::pending().await,
+            GraphiteConfirm::Kernel => name_moved(|| self.health.peers()).await,
+        }
+    }
 }
 
 /// Connects to a database that takes Prometheus remote write.
@@ -102,6 +111,11 @@ impl Connect for PrometheusUplink {
         self.memory.end_of_pause().await;
         let refusals = Arc::<RefusedSamples>::clone(&self.refusals);
         PrometheusSink::open(&self.upstream, self.memory.clone(), refusals).await
+    }
+
+    async fn better(&mut self) {
+        let endpoint = &self.upstream.url.endpoint;
+        name_moved(|| Vec::from_iter(self.memory.address().map(|address| (endpoint.clone(), address)))).await;
     }
 }
 
@@ -265,7 +279,7 @@ impl<I: Inspect + 'static> Connect for Subscriber<I> {
     }
 
     async fn better(&mut self) {
-        self.upstream.first_is_back().await;
+        self.upstream.better().await;
     }
 }
 

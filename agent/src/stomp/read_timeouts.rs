@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use super::refusal::Refusal;
 
+/// The time of a frame begins again after so many bytes. So a large frame passes a slow path, and a trickle does not.
+const FRAME_STEP_BYTES: usize = 8 * 1024;
+
 /// The timeouts of one client.
 #[derive(Debug)]
 pub(super) struct ReadTimeouts {
@@ -16,11 +19,19 @@ pub(super) struct ReadTimeouts {
     frame_max: Duration,
     /// How long the session has waited for the rest of the current frame.
     frame_spent: Duration,
+    /// The bytes that came in that time.
+    frame_bytes: usize,
 }
 
 impl ReadTimeouts {
     pub(super) fn new(frame_max: Duration) -> Self {
-        Self { silence_max: None, silent: Duration::ZERO, frame_max, frame_spent: Duration::ZERO }
+        Self {
+            silence_max: None,
+            silent: Duration::ZERO,
+            frame_max,
+            frame_spent: Duration::ZERO,
+            frame_bytes: 0,
+        }
     }
 
     /// Expects a heart-beat from the client every `interval`. The client gets two and a half intervals,
@@ -51,14 +62,18 @@ impl ReadTimeouts {
         self.silent
     }
 
-    /// Ends the silence, because something was read.
-    pub(super) fn heard(&mut self) {
+    /// Ends the silence, because `bytes` were read.
+    pub(super) fn heard(&mut self, bytes: usize) {
         self.silent = Duration::ZERO;
+        self.frame_bytes += bytes;
+        if self.frame_bytes >= FRAME_STEP_BYTES {
+            self.frame_done();
+        }
     }
 
     /// Ends the time of the current frame, because it is whole.
     pub(super) fn frame_done(&mut self) {
-        self.frame_spent = Duration::ZERO;
+        (self.frame_spent, self.frame_bytes) = (Duration::ZERO, 0);
     }
 }
 
@@ -79,7 +94,7 @@ mod tests {
         for left in (1..=10).rev() {
             assert_eq!(timeouts.left(true).map(|(left, _)| left), Some(left * SECOND));
             timeouts.waited(SECOND, true);
-            timeouts.heard();
+            timeouts.heard(1);
         }
         assert_eq!(timeouts.left(true), Some((Duration::ZERO, Refusal::FrameTime(10 * SECOND))));
         timeouts.frame_done();
@@ -95,7 +110,17 @@ mod tests {
         assert_eq!(timeouts.left(true), silent, "the shorter timeout counts");
         timeouts.waited(5 * SECOND, false);
         assert_eq!(timeouts.left(false).map(|(left, _)| left), Some(20 * SECOND));
-        timeouts.heard();
+        timeouts.heard(1);
         assert_eq!(timeouts.left(false), silent);
+    }
+
+    #[test]
+    fn a_large_frame_passes_a_slow_path() {
+        let mut timeouts = ReadTimeouts::new(60 * SECOND);
+        for _ in 0..1000 {
+            timeouts.waited(SECOND, true);
+            timeouts.heard(500);
+            assert!(timeouts.left(true).is_some_and(|(left, _)| !left.is_zero()));
+        }
     }
 }

@@ -5,9 +5,10 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use tokio::io::{AsyncRead, ReadBuf, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 use tokio::net::tcp::OwnedReadHalf;
 
+use super::writer::TlsWriter;
 use crate::tls::{Socket, TlsStream, closed};
 
 /// The reading half of a connection.
@@ -30,10 +31,10 @@ pub(super) struct TlsReader {
 }
 
 /// The two halves of a TLS session.
-pub(super) fn split(stream: TlsStream) -> (TlsReader, WriteHalf<TlsStream>) {
+pub(super) fn split(stream: TlsStream) -> (TlsReader, TlsWriter) {
     let socket = stream.get_ref().0.clone();
     let (half, writer) = tokio::io::split(stream);
-    (TlsReader { half, socket }, writer)
+    (TlsReader { half, socket: socket.clone() }, TlsWriter { half: writer, socket })
 }
 
 impl AsyncRead for TlsReader {

@@ -35,6 +35,7 @@ use super::reader::{Reader, split};
 use super::refusal::Refusal;
 use super::session_reader::{ClientIdentity, Common, ReaderEnd, SessionReader};
 use super::session_writer::{SessionWriter, WriterEnd, Writes};
+use super::writer::Writer;
 use crate::clients::budget::Budget;
 
 /// How many commands from the reading to the writing side may wait.
@@ -270,7 +271,7 @@ async fn run_tls_session(
 }
 
 /// Runs one connection, from CONNECT to its end. Reading and writing go on side by side in one task.
-async fn run_session<W: AsyncWrite + Unpin>(
+async fn run_session<W: Writer>(
     (reader, writer): (impl Reader, W),
     peer: SocketAddr,
     client: ClientIdentity,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use forwarder::stomp::Version;
 use futures_util::FutureExt;
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -20,6 +20,7 @@ use crate::spool::{CommitError, Delivery};
 use super::encode;
 use super::refusal::Refusal;
 use super::session::Receipts;
+use super::writer::{Writer, write_all};
 
 /// A command from the reading side.
 #[derive(Debug)]
@@ -102,8 +103,8 @@ struct WaitingFrames {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<W: AsyncWrite + Unpin> SessionWriter<W> {
-    /// Writes to `writer`, and gives the client `write_time` to read it.
+impl<W: Writer> SessionWriter<W> {
+    /// Writes to `writer`, and gives the client `write_time` to read it. The time does not count while bytes leave.
     pub(super) fn new(writer: W, writes: Arc<Writes>, write_time: Duration) -> Self {
         Self {
             writer,
@@ -144,7 +145,7 @@ impl<W: AsyncWrite + Unpin> SessionWriter<W> {
             }
         }
         // An error means that the client is gone, and there is nobody to tell.
-        drop(timeout(self.write_time, self.writer.shutdown()).await);
+        drop(timeout(self.write_time, self.writer.stream().shutdown()).await);
         failed.map_or(WriterEnd::Done, WriterEnd::NotCommitted)
     }
 
@@ -210,16 +211,11 @@ impl<W: AsyncWrite + Unpin> SessionWriter<W> {
     /// Writes the frames that are ready. Returns `false` if the client does not read.
     async fn flush(&mut self) -> bool {
         if self.heard && !self.out.is_empty() {
-            let write = async {
-                self.writer.write_all(&self.out).await?;
-                // TLS may hold back data until it is flushed.
-                self.writer.flush().await
-            };
             self.writes.0.fetch_add(1, Ordering::Relaxed);
-            let written = timeout(self.write_time, write).await;
+            let written = write_all(&mut self.writer, &self.out, self.write_time).await;
             self.writes.0.fetch_add(1, Ordering::Relaxed);
             match written {
-                Ok(Ok(())) => {
+                Some(Ok(())) => {
                     self.written_at = Instant::now();
                     for delivery in self.done.drain(..) {
                         if delivery.confirm().is_err() {
@@ -229,8 +225,8 @@ impl<W: AsyncWrite + Unpin> SessionWriter<W> {
                     }
                 }
                 // The reading side will notice it too, after the data that came before.
-                Ok(Err(_)) => self.heard = false,
-                Err(_elapsed) => return false,
+                Some(Err(_)) => self.heard = false,
+                None => return false,
             }
         }
         self.out = Vec::new();

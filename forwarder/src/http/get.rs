@@ -41,7 +41,7 @@ async fn exchange(url: &Uri, limit: Duration, tls: &TlsClient) -> Result<String,
     let is_tls = url.scheme_str() == Some("https");
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let endpoint = Endpoint { host, port: url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }) };
-    let mut connection = HttpConnection::open(&endpoint, is_tls.then_some(tls), limit).await?;
+    let (mut connection, _) = HttpConnection::open(&endpoint, is_tls.then_some(tls), limit).await?;
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     let response = connection.exchange(request, ANSWER_BYTES_MAX).await?;

@@ -53,7 +53,7 @@ impl Flight {
         sent
     }
 
-    /// Ends the silence, because the next hop has answered for a batch.
+    /// Ends the silence, because the next hop has answered for a batch, or still receives one over a slow path.
     pub(crate) fn answered(&self) {
         let mut flight = self.shared.lock();
         flight.silent_before = Duration::ZERO;

@@ -236,7 +236,9 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
             if has_session {
                 self.watch.stands(false);
             }
-            let end = pump(&mut source, &mut sink, window, self.watch, stop).await;
+            let leave = stop.child_token();
+            let pumping = pump(&mut source, &mut sink, window, self.watch, &leave);
+            let end = leaving_for_better(pumping, &mut self.redial.connect, &leave).await;
             // This returns its leases to the subscription.
             drop(sink);
             if !matches!(end, End::Sink(_)) {

@@ -7,7 +7,8 @@
 //! Graphite that is gone (see `doubt`).
 //!
 //! If a connection ends in any other way, its leases are lost and sent again. A late FIN is no receipt
-//! either, and that Graphite then gets half as much at a time (see `portion`).
+//! either, and that Graphite then gets half as much at a time (see `portion`). The time in which bytes wait for a slow path
+//! does not count (see `travel`).
 //!
 //! The pool turns all connections over at once when it is told that no more batches come. It does the same
 //! when many leases wait and no more come. It waits for a slow Graphite: only the silence that
@@ -32,6 +33,7 @@ mod portion;
 mod reachability;
 mod slot;
 mod suspects;
+mod travel;
 mod verdict;
 
 #[cfg(test)]
@@ -49,7 +51,7 @@ use std::task::{Context, Poll, ready};
 use tokio::time::{Instant, Sleep, sleep_until};
 use topology::model::{GraphiteConfirm, GraphiteUpstream};
 
-use self::connection::Connection;
+use self::connection::{Connection, WaitingLease};
 use self::doubt::ProxyDoubt;
 use self::drive::DRY_LEASES_MIN;
 use self::endpoints::Endpoints;
@@ -57,11 +59,12 @@ pub use self::health::PoolHealth;
 pub use self::limits::PoolLimits;
 pub use self::load::Load;
 use self::reachability::Reachability;
+use self::slot::ConnectionSlot;
 pub use self::slot::Delays;
-use self::slot::{ConnectionSlot, WaitingLease};
 use self::suspects::Suspects;
 use self::verdict::Answered;
 use crate::batch::Lease;
+use crate::dial::Progress;
 use crate::duration::Rounded;
 use crate::sink::{Event, Sink, SinkEnd};
 
@@ -89,6 +92,9 @@ pub struct Pool {
     /// Size of the leases that came since the pool was last driven.
     placed_bytes: usize,
     heard_at: Instant,
+    /// When a part of a batch last arrived over a slow path.
+    progress_at: Instant,
+    progress: Progress,
     reachability: Reachability,
     proxy_doubt: ProxyDoubt,
     /// The address to which a connection ended by itself lately, and when that was.
@@ -135,6 +141,8 @@ impl Pool {
             sent_at: now,
             placed_bytes: 0,
             heard_at: now,
+            progress_at: now,
+            progress: Progress::default(),
             reachability: Reachability::absent(now, limits.lasts()),
             proxy_doubt: ProxyDoubt::new(&limits),
             early_end: None,
@@ -193,13 +201,28 @@ impl Pool {
     /// Returns why the pool must end, if it must: it had no connection, or no receipt at all, for too long.
     fn end(&self, now: Instant) -> Option<SinkEnd> {
         let down_after = self.limits.down_after;
-        if self.reachability.absent_since().is_some_and(|since| now >= since + down_after) {
+        if self.down_at().is_some_and(|at| now >= at) {
             let error = self.health.last_error().unwrap_or_default();
             let end = format!("no connection to Graphite for {}: {error}", Rounded(down_after));
             return Some(SinkEnd::Closed(end));
         }
-        let silent = self.limits.confirm_within;
-        (self.in_flight.leases > 0 && now >= self.heard_at + silent).then_some(SinkEnd::Silent(silent))
+        self.silent_at().filter(|&at| now >= at).map(|_| SinkEnd::Silent(self.limits.confirm_within))
+    }
+
+    /// When the pool ends for lack of a connection. A dial may fail only because our own bytes fill the path.
+    fn down_at(&self) -> Option<Instant> {
+        Some(self.reachability.absent_since()?.max(self.progress_at) + self.limits.down_after)
+    }
+
+    /// When the pool ends for lack of a receipt.
+    fn silent_at(&self) -> Option<Instant> {
+        (self.in_flight.leases > 0).then(|| self.heard_at.max(self.progress_at) + self.limits.confirm_within)
+    }
+
+    /// Lets the lines of a lease wait for a connection, without the first `confirmed_bytes`.
+    fn queue(&mut self, lease: Lease, confirmed_bytes: usize, now: Instant) {
+        let together_max = self.suspects.together_max(lease.key());
+        self.place(WaitingLease { lease, since: now, together_max, confirmed_bytes }, now);
     }
 
     /// Ends the pool and drops all leases, which releases them.
@@ -236,24 +259,25 @@ impl Pool {
     fn wake_times(&self) -> impl Iterator<Item = Instant> {
         let silences = self
             .open_connections()
-            .filter_map(Connection::oldest)
-            .chain((self.in_flight.leases > 0).then_some(self.heard_at))
-            .map(|since| since + self.limits.confirm_within);
+            .filter_map(Connection::silent_since)
+            .map(|since| since + self.limits.confirm_within)
+            .chain(self.silent_at());
+        let travels = self.open_connections().filter_map(Connection::follow_at);
         let looks =
             self.slots.iter().filter_map(ConnectionSlot::connection).filter_map(Connection::next_look);
         let looks = looks.filter(|_| self.confirm == GraphiteConfirm::Kernel);
-        let down = self.reachability.absent_since().map(|since| since + self.limits.down_after);
+        let down = self.down_at();
         let lasts = self.reachability.lasts_at();
         let slots = self.slots.iter().flat_map(|slot| slot.wake_times(&self.limits));
-        let late = self.closing.iter().filter_map(|(_, connection)| connection.half_closed_at());
-        let late = late.map(|at| at + self.limits.answer_within);
+        let late =
+            self.closing.iter().filter_map(|(_, connection)| connection.late_at(self.limits.answer_within));
         let ripe = self.answered.iter().map(|answered| answered.at + self.limits.witness_after);
         let dry = (self.open_load().leases >= DRY_LEASES_MIN).then_some(self.sent_at + self.limits.dry_after);
         let avoided = self.endpoints.avoided_until();
         let open = self.slots.iter().filter_map(ConnectionSlot::connection);
         let ripe_age = open.filter_map(|connection| self.proxy_doubt.wake_time(connection));
         let waits = slots.chain(silences).chain(looks).chain(down).chain(lasts).chain(ripe_age);
-        waits.chain(late).chain(ripe).chain(dry).chain(avoided)
+        waits.chain(late).chain(ripe).chain(dry).chain(avoided).chain(travels)
     }
 }
 
@@ -271,9 +295,8 @@ impl Sink for Pool {
         self.sent_at = now;
         self.hurried = false;
         self.in_flight.add(&lease);
-        let together_max = self.suspects.together_max(lease.key());
         self.placed_bytes += lease.batch().raw_bytes();
-        self.place(WaitingLease { lease, since: now, together_max }, now);
+        self.queue(lease, 0, now);
         if self.placed_bytes >= TOGETHER_BYTES {
             poll_fn(|cx| {
                 self.drive(cx, now);
@@ -290,6 +313,10 @@ impl Sink for Pool {
 
     fn waits_since(&self) -> Option<Instant> {
         self.slots.iter().filter_map(ConnectionSlot::waits_since).min()
+    }
+
+    fn report_to(&mut self, progress: Progress) {
+        self.progress = progress;
     }
 
     fn hurry(&mut self) {

@@ -44,6 +44,7 @@ use self::meaning::Meaning;
 pub use self::memory::LinkMemory;
 use crate::batch::{Lease, Receipt};
 use crate::clock::Clock;
+use crate::dial::Progress;
 use crate::duration::Rounded;
 use crate::sink::{Event, Sink, SinkEnd};
 
@@ -341,6 +342,12 @@ impl Sink for PrometheusSink {
             if self.exchange.is_none() && self.events.is_empty() {
                 std::future::pending().await
             }
+        }
+    }
+
+    fn report_to(&mut self, progress: Progress) {
+        if let Some(client) = &mut self.client {
+            client.report_to(progress);
         }
     }
 

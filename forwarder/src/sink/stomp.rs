@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use topology::model;
 
 use crate::batch::{Lane, Lease, Receipt};
+use crate::dial::Progress;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connected, Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::wire::{self, Encoded, WaitingNews};
@@ -52,7 +53,8 @@ pub struct StompSinkSettings {
     pub window_count: usize,
     /// Limit of body bytes in flight. Once it is reached, there is no room for another batch.
     pub window_bytes: usize,
-    /// The session counts as silent if batches are in flight and no receipt comes for this long.
+    /// The session counts as silent if batches are in flight and no receipt comes for this long. The time does not count while bytes
+    /// are still leaving.
     pub receipt_deadline: Duration,
     /// The backlog of this node. Only an agent is told.
     pub waiting: WaitingNews,
@@ -240,7 +242,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             let deadline = self.progress_at + self.settings.receipt_deadline;
             match timeout_at(deadline, step).await {
                 Ok(result) => result,
-                Err(_) => Err(StompEnd::Silent(self.progress_at.elapsed())),
+                Err(_) => match self.connection.leaving_at().filter(|at| *at > self.progress_at) {
+                    Some(at) => {
+                        self.progress_at = at;
+                        Ok(None)
+                    }
+                    None => Err(StompEnd::Silent(self.progress_at.elapsed())),
+                },
             }
         };
         match result {
@@ -288,6 +296,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
             }
             self.carry_on(None).await;
         }
+    }
+
+    fn report_to(&mut self, progress: Progress) {
+        self.connection.report_to(progress);
     }
 
     fn waits_since(&self) -> Option<Instant> {

@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use super::heartbeat_timer::HeartbeatTimer;
 use super::inbox::{FrameLimits, Inbox};
 use super::outbox::Outbox;
 use super::{AckToken, Headers, Message, StompSettings, Version};
+use crate::dial::path::{PathWatch, Progress, Traffic, VANISHED_AFTER};
 use crate::duration::Rounded;
 
 /// The read buffer grows by this much once less than [`READ_BYTES_MIN`] is left. Bodies are slices of this
@@ -83,6 +85,9 @@ pub struct Connection<S> {
     peer: String,
     connected: Connected,
     timer: HeartbeatTimer,
+    /// `None` if the stream is no socket.
+    path: Option<PathWatch>,
+    leaving_at: Option<Instant>,
     /// The error of the first failed write, and until when the last frames of the peer are awaited.
     write_failed: Option<(String, Instant)>,
 }
@@ -106,6 +111,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             peer: peer.to_owned(),
             connected,
             timer: HeartbeatTimer::new(settings.stall_limit, Instant::now()),
+            path: None,
+            leaving_at: None,
             write_failed: None,
         }
     }
@@ -113,6 +120,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) fn establish(&mut self, connected: Connected, beats: Beats) {
         self.connected = connected;
         self.timer.agree(beats);
+    }
+
+    /// Lets the timers heed the path of the stream.
+    pub(crate) fn over(self, path: PathWatch) -> Self {
+        Self { path: Some(path), ..self }
+    }
+
+    pub(crate) fn report_to(&mut self, progress: Progress) {
+        if let Some(path) = &mut self.path {
+            path.progress = progress;
+        }
+    }
+
+    /// When bytes were last seen leaving over a slow path.
+    pub(crate) fn leaving_at(&self) -> Option<Instant> {
+        self.leaving_at
+    }
+
+    /// The address of the far end.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.path.as_ref().map(|path| path.address)
     }
 
     /// The upstream's answer to CONNECT.
@@ -266,6 +294,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Does the first of these that is possible: write, read, or check the timers. Cancel-safe.
     async fn turn(&mut self) -> Result<(), StompEnd> {
+        self.look_at_path()?;
         self.beat_if_due();
         let wake = self.wake_at();
         let may_write = self.write_failed.is_none() && (self.unflushed || !self.outbox.is_empty());
@@ -279,6 +308,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             read = self.reader.read_buf(self.inbox.buffer()), if self.timer.is_reading() => self.has_read(read)?,
             () = sleep_until(wake) => self.check_clocks()?,
+        }
+        Ok(())
+    }
+
+    fn look_at_path(&mut self) -> Result<(), StompEnd> {
+        let now = Instant::now();
+        match self.path.as_mut().map(|path| path.look(now)) {
+            Some(Traffic::Vanished) => return Err(StompEnd::Silent(VANISHED_AFTER)),
+            Some(Traffic::Leaving) => {
+                self.leaving_at = Some(now);
+                self.timer.has_written(now);
+                self.timer.has_shown_life(now);
+            }
+            // TLS yields no byte before it has a whole record.
+            Some(Traffic::Arriving) => self.timer.has_shown_life(now),
+            Some(Traffic::Still) | None => {}
         }
         Ok(())
     }
@@ -333,7 +378,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return *until;
         }
         let clocks = self.timer.look_at(!self.outbox.is_empty());
-        clocks.unwrap_or_else(|| Instant::now() + NO_CLOCK)
+        let path = self.path.as_ref().map(PathWatch::look_at);
+        clocks.into_iter().chain(path).min().unwrap_or_else(|| Instant::now() + NO_CLOCK)
     }
 
     fn check_clocks(&self) -> Result<(), StompEnd> {

@@ -112,7 +112,7 @@ impl Connect for StompUplink {
 
     async fn better(&mut self) {
         tokio::select! {
-            () = self.upstream.first_is_back() => {}
+            () = self.upstream.better() => {}
             () = self.keep_queue() => {}
         }
     }

@@ -104,10 +104,10 @@ impl<R: Reader> SessionReader<R> {
             Waited::Due(Due::GiveRoomBack) => return Ok(Event::Idle),
             Waited::Due(Due::Refuse(refusal)) => return Err(refusal.into()),
         };
-        self.timeouts.heard();
         match read.map_err(|error| Unread::Ended(ReaderEnd::Broken(error)))? {
             0 => return Err(Unread::Ended(ReaderEnd::Left { mid_frame })),
             read => {
+                self.timeouts.heard(read);
                 self.buffer.filled(read);
                 self.turn.processed(read).await;
             }

@@ -22,11 +22,15 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::endpoints::EndpointId;
+use super::limits::QUICK_PART;
 use super::line;
 use super::load::Load;
+use super::portion::Portion;
+use super::travel::Travel;
 use crate::batch::{DecodeError, Lease};
+use crate::dial::kernel::{TcpState, unacknowledged_bytes};
+use crate::dial::path::VANISHED_AFTER;
 use crate::duration::Rounded;
-use crate::sink::outq::unacknowledged_bytes;
 
 /// The connection decodes another lease while fewer bytes than this wait to be written.
 const TEXT_BYTES: usize = 64 * 1024;
@@ -60,11 +64,40 @@ pub(super) enum LossReason {
     /// The connection is open, but no receipt came.
     #[error("no receipt within {}", Rounded(*.0))]
     Silent(Duration),
+    /// The far host acknowledges nothing.
+    #[error("the host is silent for {}", Rounded(VANISHED_AFTER))]
+    Vanished,
+}
+
+impl LossReason {
+    /// Whether no batch can be the cause: Graphite is slow or ends, or the network has failed.
+    pub(super) fn is_blameless(&self) -> bool {
+        use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+        match self {
+            Self::Broken(error) => matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable),
+            Self::ClosedEarly | Self::ClosedUnread(_) | Self::TalksBack => false,
+            Self::Silent(_) | Self::Late(_) | Self::Unwitnessed | Self::Proxy | Self::Vanished => true,
+        }
+    }
+}
+
+/// A lease that no connection has taken yet.
+pub(super) struct WaitingLease {
+    pub(super) lease: Lease,
+    pub(super) since: Instant,
+    /// The most leases that its connection may carry.
+    pub(super) together_max: usize,
+    /// Graphite has answered for so many bytes of its lines, in earlier pieces.
+    pub(super) confirmed_bytes: usize,
 }
 
 /// A lease on this connection, and the offset at which its last byte ends.
-struct SentLease {
-    lease: Lease,
+pub(super) struct SentLease {
+    pub(super) lease: Lease,
+    /// The place in its lines at which this connection begins.
+    pub(super) confirmed_bytes: usize,
+    /// The place in its lines at which the next piece begins, if there is one.
+    pub(super) rest_at: Option<usize>,
     end: u64,
     since: Instant,
 }
@@ -98,6 +131,9 @@ pub(super) struct Connection {
     leases_max: usize,
     look_at: Instant,
     look_after: Duration,
+    travel: Travel,
+    /// The bytes of its leases that are in other pieces.
+    left_out: usize,
 }
 
 impl Connection {
@@ -118,6 +154,8 @@ impl Connection {
             leases_max: usize::MAX,
             look_at: now,
             look_after: LOOK_AFTER[0],
+            travel: Travel::new(now),
+            left_out: 0,
         }
     }
 
@@ -138,6 +176,16 @@ impl Connection {
         self.load
     }
 
+    /// The same without the pieces that other connections carry.
+    pub(super) fn own_load(&self) -> Load {
+        Load { bytes: self.load.bytes.saturating_sub(self.left_out), ..self.load }
+    }
+
+    /// Whether its last lease has another piece.
+    pub(super) fn leaves_a_rest(&self) -> bool {
+        self.carried.back().is_some_and(|carried| carried.rest_at.is_some())
+    }
+
     /// Bytes handed to the kernel so far.
     pub(super) fn written_bytes(&self) -> u64 {
         self.written
@@ -146,6 +194,11 @@ impl Connection {
     /// When the oldest unconfirmed lease was added.
     pub(super) fn oldest(&self) -> Option<Instant> {
         self.carried.front().map(|carried| carried.since)
+    }
+
+    /// Since when a lease waits for its receipt while no bytes arrive at Graphite's host.
+    pub(super) fn silent_since(&self) -> Option<Instant> {
+        Some(self.oldest()?.max(self.travel.moved_at()))
     }
 
     /// Whether one of its leases allows no more beside it.
@@ -172,8 +225,8 @@ impl Connection {
     /// lease does not decode, it is returned and nothing of it is written.
     pub(super) fn carry(
         &mut self,
-        mut lease: Lease,
-        together_max: usize,
+        WaitingLease { mut lease, together_max, confirmed_bytes, .. }: WaitingLease,
+        portion: Portion,
         now: Instant,
     ) -> Result<(), Box<(Lease, DecodeError)>> {
         let text_before = self.text.len();
@@ -181,6 +234,12 @@ impl Connection {
             self.text.truncate(text_before);
             return Err(Box::new((lease, error)));
         }
+        let all = self.text.len() - text_before;
+        self.text.drain(text_before..text_before + confirmed_bytes.min(all));
+        let piece = portion.piece_of(&self.text[text_before..]);
+        self.text.truncate(text_before + piece);
+        self.left_out += all - piece;
+        let rest_at = Some(confirmed_bytes + piece).filter(|&at| at < all);
         line::rewrite(&mut self.text, text_before);
         self.begun += (self.text.len() - text_before) as u64;
         lease.forget_plain();
@@ -189,18 +248,58 @@ impl Connection {
         self.leases_max = others_allow.min(together_max);
         self.look_at = now;
         self.look_after = LOOK_AFTER[0];
-        self.carried.push_back(SentLease { lease, end: self.begun, since: now });
+        self.carried.push_back(SentLease { lease, confirmed_bytes, rest_at, end: self.begun, since: now });
         Ok(())
-    }
-
-    /// Since when the connection has waited for the FIN.
-    pub(super) fn half_closed_at(&self) -> Option<Instant> {
-        self.half_closed_at
     }
 
     /// Whether the connection has waited for its FIN for `limit`.
     pub(super) fn waits_for(&self, limit: Duration, now: Instant) -> bool {
         self.half_closed_at.is_some_and(|at| now >= at + limit)
+    }
+
+    /// When the half-close reached Graphite's host, at the earliest.
+    pub(super) fn asked_at(&self) -> Option<Instant> {
+        Some(self.half_closed_at? + self.travel.half_close_delay())
+    }
+
+    /// From when on an answer is late. A timeout may fall into the long life of a connection over a slow path. So Graphite must then
+    /// answer quickly once it has the half-close.
+    pub(super) fn late_at(&self, within: Duration) -> Option<Instant> {
+        Some((self.half_closed_at? + within).max(self.asked_at()? + within / QUICK_PART))
+    }
+
+    pub(super) fn is_late(&self, within: Duration, now: Instant) -> bool {
+        self.late_at(within).is_some_and(|at| now >= at)
+    }
+
+    /// Whether there is little hope for an answer in time.
+    pub(super) fn hangs(&self, within: Duration, now: Instant) -> bool {
+        self.is_late(within, now) || self.waits_for(within, now) && self.travel.is_stuck()
+    }
+
+    /// When bytes last arrived, if the path is congested.
+    pub(super) fn crept_at(&self) -> Option<Instant> {
+        let arrived = self.carried.partition_point(|carried| carried.end <= self.travel.arrived());
+        self.travel.crept_at(self.carried.get(arrived)?.since)
+    }
+
+    /// When [`Self::poll`] looks again how far the bytes have come.
+    pub(super) fn follow_at(&self) -> Option<Instant> {
+        self.travel.look_at(self.sent_bytes())
+    }
+
+    fn sent_bytes(&self) -> u64 {
+        self.written + u64::from(self.phase == Phase::HalfClosed)
+    }
+
+    fn follow_bytes(&mut self, now: Instant) -> Result<(), LossReason> {
+        if self.follow_at().is_none_or(|at| now < at) {
+            return Ok(());
+        }
+        // If the kernel does not tell, the bytes count as arrived, and the deadlines count all the time.
+        let state = TcpState::of(&self.stream).unwrap_or_default();
+        self.travel.note(&state, self.sent_bytes(), self.half_closed_at, now);
+        if state.has_vanished() { Err(LossReason::Vanished) } else { Ok(()) }
     }
 
     /// Whether the connection waits for the FIN.
@@ -226,13 +325,21 @@ impl Connection {
     }
 
     /// All leases, in the order in which they were written.
-    pub(super) fn into_leases(self) -> impl Iterator<Item = Lease> {
-        self.carried.into_iter().map(|carried| carried.lease)
+    pub(super) fn into_leases(self) -> impl Iterator<Item = SentLease> {
+        self.carried.into_iter()
     }
 
     /// Writes and reads. Ready with `Ok` when Graphite has read every byte. Ready with `Err` when the
     /// connection is lost. Pending while it is open.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LossReason>> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: Instant) -> Poll<Result<(), LossReason>> {
+        let end = self.poll_socket(cx);
+        if end.is_pending() {
+            self.follow_bytes(now)?;
+        }
+        end
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LossReason>> {
         if let Poll::Ready(end) = self.poll_fin(cx) {
             return Poll::Ready(end);
         }
@@ -351,7 +458,7 @@ mod tests {
     async fn end(connection: Connection, text: &[u8]) -> Result<(), LossReason> {
         let mut connection = connection.close();
         connection.text.extend_from_slice(text);
-        poll_fn(|cx| connection.poll(cx)).await
+        poll_fn(|cx| connection.poll_socket(cx)).await
     }
 
     fn reset(far: StdStream) {
@@ -415,7 +522,7 @@ mod tests {
         let (mut connection, far) = pair().await;
         half_close_with_bytes_on_their_way(&mut connection).await;
         far.shutdown(Shutdown::Write).expect("a FIN");
-        let loss = poll_fn(|cx| connection.poll(cx)).await.expect_err("a loss");
+        let loss = poll_fn(|cx| connection.poll_socket(cx)).await.expect_err("a loss");
         assert!(matches!(loss, LossReason::ClosedUnread(unread) if unread > 0), "{loss}");
     }
 
@@ -427,7 +534,7 @@ mod tests {
         wait_for_end(&connection);
         reset(far);
         connection.stream.ready(Interest::ERROR).await.expect("the reset");
-        let loss = poll_fn(|cx| connection.poll(cx)).await.expect_err("a loss");
+        let loss = poll_fn(|cx| connection.poll_socket(cx)).await.expect_err("a loss");
         assert!(matches!(loss, LossReason::Broken(_)), "{loss}");
     }
 

@@ -58,11 +58,11 @@ impl ProxyDoubt {
     /// Whether the answer of a connection, which came at `answered_at`, counts as a receipt. If a
     /// connection proves nothing and answers slowly, the doubt begins again.
     pub(super) fn accepts(&mut self, connection: &Connection, answered_at: Instant, now: Instant) -> bool {
-        let half_closed_at = connection.half_closed_at().unwrap_or(answered_at);
-        if self.is_proof(connection, half_closed_at) {
+        let asked_at = connection.asked_at().unwrap_or(answered_at);
+        if self.is_proof(connection, asked_at) {
             return true;
         }
-        if answered_at >= half_closed_at + self.ripe_after / 5 {
+        if answered_at >= asked_at + self.ripe_after / 5 {
             self.ended(connection.opened_at(), now);
         }
         !self.is_open(now)

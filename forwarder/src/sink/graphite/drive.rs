@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use topology::model::GraphiteConfirm;
 
 use super::Pool;
-use super::connection::{Connection, LossReason};
+use super::connection::{Connection, LossReason, WaitingLease};
 use super::endpoints::EndpointId;
-use super::limits::Quota;
+use super::limits::{QUICK_PART, Quota};
 use super::load::Load;
-use super::slot::{ConnectionSlot, WaitingLease};
+use super::slot::ConnectionSlot;
 use super::verdict::Answered;
 use crate::dial::dial_endpoint;
 use crate::sink::{Event, Sink as _};
@@ -19,9 +19,6 @@ use crate::sink::{Event, Sink as _};
 /// Maximum number of half-closed connections per slot that wait for the FIN of one endpoint. Without a limit,
 /// the pool would dial a Graphite that hangs again and again, only to wait for more answers that do not come.
 const UNANSWERED_PER_SLOT_MAX: usize = 2;
-/// The allowed time divided by this number is the limit for a quick FIN. A quick FIN
-/// doubles what that Graphite gets next.
-const QUICK_PART: u32 = 4;
 /// Leases without an origin go to one slot until this many wait there. Then another slot gets some too.
 const SHARED_MIN: usize = 256;
 /// If no more leases come, the pool turns connections over early only for at least this many unconfirmed
@@ -47,6 +44,17 @@ impl Pool {
                 break;
             }
         }
+        if let Some(at) = self.open_connections().filter_map(Connection::crept_at).max() {
+            self.note_progress(at);
+        }
+    }
+
+    /// Notes that a part of a batch has arrived `at` this time. The deadlines of the pool begin again.
+    pub(super) fn note_progress(&mut self, at: Instant) {
+        if at > self.progress_at {
+            self.progress_at = at;
+            self.progress.note();
+        }
     }
 
     /// Polls the connections that are half-closed or about to be, and waits for their FINs. A FIN
@@ -55,7 +63,7 @@ impl Pool {
         let mut moved = false;
         let mut index = 0;
         while let Some((_, connection)) = self.closing.get_mut(index) {
-            let Poll::Ready(end) = connection.poll(cx) else {
+            let Poll::Ready(end) = connection.poll(cx, now) else {
                 index += 1;
                 continue;
             };
@@ -63,15 +71,17 @@ impl Pool {
             let portion = self.endpoints.portion_mut(connection.endpoint());
             let within = self.limits.answer_within;
             match end {
-                Ok(()) if connection.waits_for(within, now) => {
-                    portion.halve(connection.load());
-                    self.lose(connection, &LossReason::Late(within), now);
-                }
                 Ok(()) => {
-                    if !connection.waits_for(within / QUICK_PART, now) {
-                        portion.grow(connection.load());
+                    if connection.waits_for(within, now) {
+                        portion.halve(connection.own_load());
+                    } else if !connection.waits_for(within / QUICK_PART, now) {
+                        portion.grow(connection.own_load());
                     }
-                    self.answered.push(Answered { slot, connection, at: now, witnessed: true });
+                    if connection.is_late(within, now) {
+                        self.lose(connection, &LossReason::Late(within), now);
+                    } else {
+                        self.answered.push(Answered { slot, connection, at: now, witnessed: true });
+                    }
                 }
                 Err(loss) => self.lose(connection, &loss, now),
             }
@@ -97,7 +107,13 @@ impl Pool {
             return false;
         };
         let predecessor = match result {
-            Ok(stream) => self.slots[slot].replace(Connection::new(stream, id, now), now),
+            Ok(stream) => {
+                let connection = Connection::new(stream, id, now);
+                if let Some(address) = connection.address() {
+                    self.health.connected(slot, self.endpoints.get(id), address);
+                }
+                self.slots[slot].replace(connection, now)
+            }
             Err(error) => {
                 self.endpoints.failed(id, now);
                 self.health.failed(error.to_string(), 0, now);
@@ -228,16 +244,24 @@ impl Pool {
     /// How much more the connection of a slot may take.
     fn quota_of(&self, slot: usize, now: Instant) -> Quota {
         match self.slots[slot].connection().map(Connection::endpoint) {
+            Some(id) if self.is_congested(id) => Quota::none(),
             Some(id) => self.quota().of_one(self.awaited(id, now), self.endpoints.portion(id)),
             None => self.quota(),
         }
     }
 
+    /// Whether more leases would only queue on the path to a Graphite.
+    fn is_congested(&self, id: EndpointId) -> bool {
+        self.open_connections().any(|peer| peer.endpoint() == id && peer.crept_at().is_some())
+    }
+
     /// The leases that a Graphite has got and can still answer for in time.
     fn awaited(&self, id: EndpointId, now: Instant) -> Load {
         let within = self.limits.answer_within;
-        let awaited =
-            self.open_connections().filter(|peer| peer.endpoint() == id && !peer.waits_for(within, now));
+        let open = self.open_connections().filter(|peer| !peer.hangs(within, now));
+        // No other batch goes between two pieces.
+        let unfinished = self.answered.iter().map(|it| &it.connection).filter(|peer| peer.leaves_a_rest());
+        let awaited = open.chain(unfinished).filter(|peer| peer.endpoint() == id);
         awaited.map(Connection::load).fold(Load::default(), Load::plus)
     }
 
@@ -248,7 +272,9 @@ impl Pool {
 
     /// Whether a lease that is put into this slot is likely to leave soon.
     fn is_ready(&self, slot: &ConnectionSlot, now: Instant) -> bool {
-        let is_served = slot.connection().is_some_and(|peer| self.is_served(peer.endpoint(), now));
+        let is_served = slot
+            .connection()
+            .is_some_and(|peer| self.is_served(peer.endpoint(), now) || self.is_congested(peer.endpoint()));
         slot.is_ready(now, &self.limits) && !is_served
     }
 

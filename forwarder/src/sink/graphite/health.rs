@@ -1,10 +1,13 @@
 //! The state of a pool, for metrics, status and log. It outlives the pool, so that it can also
 //! report while there is no pool.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
+use topology::model::Endpoint;
 
 use crate::duration::Rounded;
 use crate::log_throttle::{LogThrottle, Summary};
@@ -17,6 +20,8 @@ pub struct PoolHealth {
     /// The last pool ended for lack of a connection, and there has been no receipt since.
     doubted: AtomicBool,
     errors: Mutex<ErrorHistory>,
+    /// By slot.
+    peers: Mutex<BTreeMap<usize, (Endpoint, SocketAddr)>>,
 }
 
 #[derive(Debug, Default)]
@@ -36,6 +41,7 @@ impl PoolHealth {
             connections: AtomicUsize::new(0),
             doubted: AtomicBool::new(false),
             errors: Mutex::default(),
+            peers: Mutex::default(),
         }
     }
 
@@ -43,6 +49,15 @@ impl PoolHealth {
     #[cfg(test)]
     pub(super) fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
+    }
+
+    /// The far ends of the latest connections.
+    pub fn peers(&self) -> Vec<(Endpoint, SocketAddr)> {
+        self.peers.lock().values().cloned().collect()
+    }
+
+    pub(super) fn connected(&self, slot: usize, endpoint: &Endpoint, address: SocketAddr) {
+        self.peers.lock().insert(slot, (endpoint.clone(), address));
     }
 
     /// The last error since the start. It stays after a recovery.
@@ -74,6 +89,7 @@ impl PoolHealth {
     /// The pool has ended. Its owner reports the reason.
     pub(super) fn ended(&self) {
         self.connections.store(0, Ordering::Relaxed);
+        self.peers.lock().clear();
     }
 
     /// A dial failed, or a connection broke that carried this many leases.

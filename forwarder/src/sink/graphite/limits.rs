@@ -6,6 +6,8 @@ use super::load::Load;
 use super::portion::Portion;
 use crate::batch::Lease;
 
+/// An answer is quick if it takes this part of [`PoolLimits::answer_within`].
+pub(super) const QUICK_PART: u32 = 4;
 /// Longer than any process runs, but short enough to be added to an instant.
 const NEVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -26,7 +28,7 @@ pub struct PoolLimits {
     pub stalled_after: Duration,
     /// A FIN in answer counts only if it comes this soon after the half-close. A later FIN may
     /// come from a timeout for idle connections. So a connection that was idle for longer is
-    /// replaced before it carries a lease.
+    /// replaced before it carries a lease. If a slow path has delayed the half-close, a quick answer to it counts too.
     pub answer_within: Duration,
     /// A FIN in answer counts once this long has passed and its Graphite still runs.
     pub witness_after: Duration,
@@ -86,6 +88,12 @@ impl Quota {
         Self { open, window, unanswered: Load::default(), portion: Portion::WHOLE }
     }
 
+    /// A quota without room.
+    pub(super) fn none() -> Self {
+        let full = Load { leases: 1, bytes: 0 };
+        Self::new(full, Some(full))
+    }
+
     /// The quota of a connection to a Graphite that has `unanswered` of its `portion`.
     pub(super) fn of_one(self, unanswered: Load, portion: Portion) -> Self {
         Self { unanswered, portion, ..self }
@@ -94,6 +102,10 @@ impl Quota {
     pub(super) fn has_room(&self) -> bool {
         self.window.is_none_or(|window| !self.open.is_open_part_of(window))
             && !self.portion.is_reached_by(self.unanswered)
+    }
+
+    pub(super) fn portion(&self) -> Portion {
+        self.portion
     }
 
     pub(super) fn take(&mut self, lease: &Lease) {

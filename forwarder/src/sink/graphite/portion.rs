@@ -2,10 +2,14 @@
 //!
 //! A late answer proves nothing, so all leases that waited for it are sent again. With half as much, the next
 //! answer comes sooner. Each quick answer adds the amount that it confirms, which doubles the portion.
+//!
+//! If even one batch is too much, it goes in pieces. Each piece has a connection and an answer of its own.
 
 use super::load::Load;
 
-/// The bytes that one Graphite may have without an answer. It gets at least one batch.
+const PIECE_BYTES_MIN: usize = 4096;
+
+/// The bytes that one Graphite may have without an answer. It gets at least one piece of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Portion(usize);
 
@@ -16,6 +20,13 @@ impl Portion {
     /// Whether a Graphite that has `unanswered` gets nothing more for now.
     pub(super) fn is_reached_by(self, unanswered: Load) -> bool {
         unanswered.leases > 0 && unanswered.bytes >= self.0
+    }
+
+    /// How many bytes of these lines go together. A piece ends with a whole line.
+    pub(super) fn piece_of(self, lines: &[u8]) -> usize {
+        let pieces = lines.len() / self.0.max(PIECE_BYTES_MIN);
+        let least = lines.len() / pieces.max(1);
+        memchr::memchr(b'\n', &lines[least..]).map_or(lines.len(), |end| least + end + 1)
     }
 
     /// Halves the portion, because the answer for `carried` came too late.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::connection::{Connection, LossReason};
+use super::connection::{Connection, LossReason, WaitingLease};
 use super::endpoints::EndpointId;
 use super::limits::{PoolLimits, Quota};
 use super::load::Load;
@@ -21,14 +21,6 @@ use crate::dial::Unreachable;
 pub type Delays = Box<dyn FnMut() -> Duration + Send>;
 
 type DialFuture = Pin<Box<dyn Future<Output = Result<TcpStream, Unreachable>> + Send>>;
-
-/// A lease that no connection has taken yet.
-pub(super) struct WaitingLease {
-    pub(super) lease: Lease,
-    pub(super) since: Instant,
-    /// The most leases that its connection may carry.
-    pub(super) together_max: usize,
-}
 
 /// The dial of the next connection.
 enum Dial {
@@ -105,7 +97,12 @@ impl ConnectionSlot {
         if !self.has_work() {
             self.moved_at = now;
         }
-        self.waiting.push_back(waiting);
+        // The rest of a batch goes before later batches.
+        if waiting.confirmed_bytes > 0 {
+            self.waiting.push_front(waiting);
+        } else {
+            self.waiting.push_back(waiting);
+        }
     }
 
     pub(super) fn take_waiting(&mut self) -> VecDeque<WaitingLease> {
@@ -215,7 +212,7 @@ impl ConnectionSlot {
                 return Poll::Pending;
             };
             let written_before = connection.written_bytes();
-            let end = connection.poll(cx);
+            let end = connection.poll(cx, now);
             if connection.written_bytes() > written_before {
                 self.moved_at = now;
             }
@@ -247,11 +244,11 @@ impl ConnectionSlot {
             else {
                 break;
             };
-            let Some(WaitingLease { lease, together_max, .. }) = self.waiting.pop_front() else {
+            let Some(waiting) = self.waiting.pop_front() else {
                 break;
             };
-            quota.take(&lease);
-            if let Err(refused) = connection.carry(lease, together_max, now) {
+            quota.take(&waiting.lease);
+            if let Err(refused) = connection.carry(waiting, quota.portion(), now) {
                 undecodable.push(*refused);
             }
             fed = true;

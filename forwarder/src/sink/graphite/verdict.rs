@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 
 use super::Pool;
-use super::connection::{Connection, LossReason};
+use super::connection::{Connection, LossReason, SentLease};
 use crate::batch::{Lease, Receipt};
 use crate::sink::Event;
 
@@ -44,12 +44,27 @@ impl Pool {
                 self.lose(connection, &LossReason::Proxy, now);
             } else if witnessed && self.has_witness(&connection) && !self.has_early_end(&connection, at) {
                 self.endpoints.worked(connection.endpoint());
-                self.confirm(slot, connection.into_leases(), now);
+                self.confirm_pieces(slot, connection, now);
             } else {
                 self.lose(connection, &LossReason::Unwitnessed, now);
             }
         }
         any
+    }
+
+    /// Confirms the leases whose last piece the connection has carried. The others go on with their next piece.
+    fn confirm_pieces(&mut self, slot: usize, connection: Connection, now: Instant) {
+        let mut whole = Vec::new();
+        for SentLease { lease, rest_at, .. } in connection.into_leases() {
+            match rest_at {
+                Some(rest_at) => {
+                    self.note_progress(now);
+                    self.queue(lease, rest_at, now);
+                }
+                None => whole.push(lease),
+            }
+        }
+        self.confirm(slot, whole, now);
     }
 
     fn has_witness(&self, answered: &Connection) -> bool {
@@ -118,12 +133,13 @@ impl Pool {
         self.health.failed(error, connection.load().leases, now);
         let alone = connection.is_alone();
         let together = connection.load().leases;
-        // If Graphite is slow or ends, no batch is to blame.
-        let blameless = matches!(
-            loss,
-            LossReason::Silent(_) | LossReason::Late(_) | LossReason::Unwitnessed | LossReason::Proxy
-        );
-        for lease in connection.into_leases() {
+        let blameless = loss.is_blameless();
+        for SentLease { lease, confirmed_bytes, .. } in connection.into_leases() {
+            if blameless && confirmed_bytes > 0 {
+                // The lease stays in the pool, which knows its confirmed pieces.
+                self.queue(lease, confirmed_bytes, now);
+                continue;
+            }
             if !blameless {
                 self.suspects.lost(lease.key(), together);
             }
@@ -144,7 +160,7 @@ impl Pool {
         let endpoints = &self.endpoints;
         let has_other = |hung| endpoints.ids().any(|id| id != hung && !endpoints.is_avoided(id, now));
         let is_left =
-            |connection: &Connection| connection.waits_for(within, now) && has_other(connection.endpoint());
+            |connection: &Connection| connection.hangs(within, now) && has_other(connection.endpoint());
         let left: Vec<_> = self.closing.extract_if(.., |(_, connection)| is_left(connection)).collect();
         let any = !left.is_empty();
         for (_, connection) in left {
@@ -158,7 +174,7 @@ impl Pool {
     pub(super) fn lose_silent(&mut self, now: Instant) -> bool {
         let within = self.limits.confirm_within;
         let silent =
-            |connection: &Connection| connection.oldest().is_some_and(|oldest| now >= oldest + within);
+            |connection: &Connection| connection.silent_since().is_some_and(|since| now >= since + within);
         let closing = self.closing.extract_if(.., |(_, connection)| silent(connection));
         let mut lost: Vec<_> = closing.map(|(_, connection)| connection).collect();
         for slot in &mut self.slots {

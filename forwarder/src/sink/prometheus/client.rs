@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use topology::model::{LabelTemplate, PrometheusUpstream};
 
 use super::answer::{self, Answer, Rejection};
@@ -14,12 +14,15 @@ use super::{LinkMemory, about, write_request};
 use crate::clock::Clock;
 use crate::dial::CONNECT_TIMEOUT;
 use crate::dial::passcode::{self, PasscodeError};
+use crate::dial::path::{PathWatch, Progress};
 use crate::duration::Rounded;
 use crate::http::{HttpConnection, HttpError, Request, Response, StatusCode, header};
 use crate::sink::SinkEnd;
 
-/// A request may take this long, as in Prometheus.
+/// A request may take this long, as in Prometheus. The time does not count while bytes move.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// It may take a second more for each so many bytes. A tunnel or a proxy takes them at once, and hides a slow path.
+const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
 /// A page about the database may take this long. Not every database has one.
 const PAGE_WITHIN: Duration = Duration::from_secs(5);
 /// A connection that was idle for this long is not used again, because the server or a proxy may be about to close it.
@@ -114,6 +117,7 @@ pub(super) struct Client {
     upstream: PrometheusUpstream,
     authorization: Option<String>,
     connection: HttpConnection,
+    path: PathWatch,
     used_at: Instant,
     memory: LinkMemory,
     /// The time at the server, in ms since the Unix epoch, and when it said so.
@@ -126,9 +130,12 @@ impl Client {
         upstream: &PrometheusUpstream,
         memory: LinkMemory,
     ) -> Result<Self, WriteError> {
+        let authorization = authorization(upstream).await?;
+        let (connection, path) = open(upstream, &memory).await?;
         let mut client = Self {
-            authorization: authorization(upstream).await?,
-            connection: open(upstream).await?,
+            authorization,
+            connection,
+            path,
             upstream: upstream.clone(),
             used_at: Instant::now(),
             memory,
@@ -140,6 +147,17 @@ impl Client {
             client.use_plain_names();
         }
         Ok(client)
+    }
+
+    pub(super) fn report_to(&mut self, progress: Progress) {
+        self.path.progress = progress;
+    }
+
+    async fn reopen(&mut self) -> Result<(), HttpError> {
+        let progress = self.path.progress.clone();
+        (self.connection, self.path) = open(&self.upstream, &self.memory).await?;
+        self.report_to(progress);
+        Ok(())
     }
 
     /// The templates that make labels from dotted names.
@@ -265,7 +283,7 @@ impl Client {
             Ok(response) => Ok(Some(response.into_body())),
             // The rest of the answer may still come, and must not be taken for that to another request.
             Err(WriteError::Silent | WriteError::Http(_)) => {
-                self.connection = open(&self.upstream).await?;
+                self.reopen().await?;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -280,7 +298,7 @@ impl Client {
     ) -> Result<Response<Bytes>, WriteError> {
         self.memory.end_of_gap().await;
         if self.used_at.elapsed() > IDLE_MAX || !self.connection.is_open() {
-            self.connection = open(&self.upstream).await?;
+            self.reopen().await?;
         }
         request = request.header(header::USER_AGENT, concat!("packetboat/", env!("CARGO_PKG_VERSION")));
         for (name, value) in &self.upstream.headers {
@@ -289,8 +307,9 @@ impl Client {
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }
+        let limit = limit + Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
         let exchange = self.connection.exchange(request.body(body)?, ANSWER_BYTES_MAX);
-        let response = timeout(limit, exchange).await.map_err(|_| WriteError::Silent)??;
+        let response = self.path.wait_for(limit, exchange).await.ok_or(WriteError::Silent)??;
         self.used_at = Instant::now();
         Ok(response)
     }
@@ -313,9 +332,15 @@ fn refuses_data(status: StatusCode) -> bool {
     .contains(&status)
 }
 
-async fn open(upstream: &PrometheusUpstream) -> Result<HttpConnection, HttpError> {
+async fn open(
+    upstream: &PrometheusUpstream,
+    memory: &LinkMemory,
+) -> Result<(HttpConnection, PathWatch), HttpError> {
     let url = &upstream.url;
-    HttpConnection::open(&url.endpoint, url.is_tls.then_some(&upstream.tls), CONNECT_TIMEOUT).await
+    let (connection, path) =
+        HttpConnection::open(&url.endpoint, url.is_tls.then_some(&upstream.tls), CONNECT_TIMEOUT).await?;
+    memory.connected_to(path.address);
+    Ok((connection, path))
 }
 
 /// The header with the login. Without a login, the passcode is a token.

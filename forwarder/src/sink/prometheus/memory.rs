@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ pub struct LinkMemory(Arc<Mutex<Remembered>>);
 
 #[derive(Debug, Default)]
 struct Remembered {
+    address: Option<SocketAddr>,
     /// The database wants no request before.
     pause_until: Option<Instant>,
     /// The time between two requests.
@@ -65,6 +67,15 @@ pub(super) struct PutOff {
 }
 
 impl LinkMemory {
+    pub(super) fn connected_to(&self, address: SocketAddr) {
+        self.0.lock().address = Some(address);
+    }
+
+    /// The address of the latest connection.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.0.lock().address
+    }
+
     pub(super) fn begin_pause(&self, pause: Duration) {
         self.0.lock().pause_until = Some(Instant::now() + pause);
     }

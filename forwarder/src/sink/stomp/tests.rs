@@ -107,6 +107,31 @@ async fn a_broker_is_asked_for_a_queue_unless_the_topology_says_otherwise() {
 }
 
 #[tokio::test]
+async fn the_deadline_for_a_receipt_counts_once_the_batch_has_left() {
+    use std::io::Write as _;
+
+    use crate::dial::path::PathWatch;
+    use crate::dial::path::tests::{QUEUED_BYTES, narrow_pair, read_slowly};
+    use crate::stomp::{Spelling, peer};
+
+    let (near, mut far) = narrow_pair();
+    let path = PathWatch::new(&near, far.local_addr().unwrap()).unwrap();
+    far.write_all(CONNECTED.as_bytes()).unwrap();
+    let connection =
+        Connection::open(near, "mq", &peer::login(), Spelling::AsIs, &StompSettings::default()).await;
+    let mut sink = StompSink::new(connection.unwrap().over(path), settings());
+    let (progress, notes) = tokio::sync::watch::channel(false);
+    sink.report_to(Progress::new(move || progress.send(true).unwrap()));
+    tokio::time::pause();
+    sink.send(lease_of(1, b"a 1 1\n".repeat(QUEUED_BYTES / 6), &Arc::default())).await.unwrap();
+    tokio::select! {
+        event = sink.event() => panic!("{event:?}"),
+        () = read_slowly(&mut far) => assert!(*notes.borrow()),
+    }
+    assert!(matches!(sink.event().await, Err(SinkEnd::Silent(_))));
+}
+
+#[tokio::test]
 async fn a_batch_is_a_persistent_send_with_a_receipt() {
     let (mut sink, mut peer, released) = sink().await;
     let frame = &sent(&mut sink, &mut peer, 9..10, &released).await[0];

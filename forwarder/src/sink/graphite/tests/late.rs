@@ -58,6 +58,29 @@ async fn a_late_answer_confirms_nothing_and_half_as_much_is_sent_again() {
     assert_eq!(carried(&receiver), [8, 4, 2, 1, 1, 1, 2, 4, 1]);
 }
 
+/// A tunnel takes all bytes at once, so the kernel does not show how slow the path is.
+#[tokio::test]
+async fn a_batch_that_is_late_by_itself_goes_in_pieces() {
+    let (answer, receiver) = answering();
+    let mut rig = Rig::to(&receiver, 1, PoolLimits { answer_within: HOUR, ..limits() }).await;
+    let lines: Vec<_> = (1000..2000).map(|number| format!("m.{number} 1 1700000000")).collect();
+    let lease = rig.source.lease(1, None, lines.join("\n") + "\n");
+    rig.send(lease).await;
+    rig.until(|rig| rig.pool.closing.iter().any(|(_, connection)| connection.is_half_closed())).await;
+    rig.pool.limits.answer_within = Duration::ZERO;
+    answer.send(()).expect("a receiver");
+    let lease = rig.lost().await;
+    rig.pool.limits.answer_within = HOUR;
+    rig.send(lease).await;
+    answer.send(()).expect("a receiver");
+    // The answer for the first piece does not confirm the batch.
+    rig.until(|_| receiver.lines().len() == 2000).await;
+    drop(answer);
+    assert_eq!(rig.confirmed().await, 1);
+    assert_eq!(carried(&receiver), [1000, 501, 499]);
+    assert!(receiver.lines()[1000..].iter().map(|(_, line)| line).eq(&lines));
+}
+
 /// A proxy that closes idle connections could otherwise answer a half-close by chance.
 #[tokio::test]
 async fn a_long_idle_connection_is_replaced_before_it_is_used() {

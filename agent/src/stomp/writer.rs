@@ -1,0 +1,109 @@
+//! The writing half of a connection. It tells a slow path from a client that does not read.
+
+use std::io;
+use std::time::Duration;
+
+use forwarder::dial::has_sent_within;
+use tokio::io::{AsyncWrite, AsyncWriteExt, WriteHalf};
+use tokio::net::TcpStream;
+use tokio::net::tcp::OwnedWriteHalf;
+use tokio::time::timeout;
+
+use crate::tls::{Socket, TlsStream};
+
+/// The writing half of a connection.
+pub(super) trait Writer {
+    fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send);
+
+    /// The socket beneath the stream.
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+}
+
+/// Writes and flushes `bytes`. Returns `None` if the client takes nothing for `limit`.
+pub(super) async fn write_all(
+    writer: &mut impl Writer,
+    mut bytes: &[u8],
+    limit: Duration,
+) -> Option<io::Result<()>> {
+    loop {
+        let write = async {
+            writer.stream().write_all_buf(&mut bytes).await?;
+            // TLS may hold back data until it is flushed.
+            writer.stream().flush().await
+        };
+        if let Ok(written) = timeout(limit, write).await {
+            return Some(written);
+        }
+        // The first bytes leave even if the client does not read.
+        writer.socket().filter(|socket| has_sent_within(socket, limit / 2))?;
+    }
+}
+
+impl Writer for OwnedWriteHalf {
+    fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
+        self
+    }
+
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self.as_ref())
+    }
+}
+
+/// The writing half of a TLS session.
+pub(super) struct TlsWriter {
+    pub(super) half: WriteHalf<TlsStream>,
+    pub(super) socket: Socket,
+}
+
+impl Writer for TlsWriter {
+    fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
+        &mut self.half
+    }
+
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self.socket.as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use socket2::SockRef;
+    use tokio::io::{AsyncReadExt, DuplexStream};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    impl Writer for DuplexStream {
+        fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
+            self
+        }
+    }
+
+    impl Writer for WriteHalf<DuplexStream> {
+        fn stream(&mut self) -> &mut (impl AsyncWrite + Unpin + Send) {
+            self
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_write_goes_on_while_its_bytes_leave() {
+        const PART_BYTES: usize = 100_000;
+        let limit = Duration::from_secs(600);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+        SockRef::from(&server).set_send_buffer_size(PART_BYTES).unwrap();
+        let (_reader, mut writer) = server.into_split();
+        let reads = async {
+            for _ in 0..20 {
+                tokio::time::sleep(limit / 4).await;
+                client.read_exact(&mut vec![0; PART_BYTES]).await.unwrap();
+            }
+        };
+        let writes =
+            async { write_all(&mut writer, &vec![0; 20 * PART_BYTES], limit).await.unwrap().unwrap() };
+        tokio::join!(reads, writes);
+    }
+}

@@ -1,0 +1,131 @@
+//! Asks the kernel about a TCP connection. This is the only unsafe code of the workspace. It does not know what the bytes mean.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::time::Duration;
+
+/// An option of linux/tcp.h.
+const TCP_RTO_MAX_MS: libc::c_int = 44;
+
+/// The state of a connection at one moment.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TcpState {
+    pub(crate) acknowledged_bytes: u64,
+    pub(crate) unacknowledged_bytes: u64,
+    pub(crate) received_bytes: u64,
+    /// Whether the peer has room for bytes.
+    pub(crate) is_window_open: bool,
+    /// Probes of keepalive, or of a closed window.
+    pub(crate) unanswered_probes: u8,
+    /// The time since the peer's kernel acknowledged anything, even a probe, or sent data.
+    pub(crate) since_acknowledged: Duration,
+    /// The time since a packet with data left.
+    pub(crate) since_sent: Duration,
+}
+
+impl TcpState {
+    pub(crate) fn of(socket: &impl AsFd) -> io::Result<Self> {
+        let info = tcp_info(socket)?;
+        Ok(Self {
+            acknowledged_bytes: info.tcpi_bytes_acked,
+            unacknowledged_bytes: unacknowledged_bytes(socket)?,
+            received_bytes: info.tcpi_bytes_received,
+            // Linux tells the window from version 5.4 on.
+            is_window_open: info.tcpi_unacked > 0 || info.tcpi_snd_wnd >= info.tcpi_snd_mss,
+            unanswered_probes: info.tcpi_probes,
+            since_acknowledged: Duration::from_millis(
+                info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into(),
+            ),
+            since_sent: Duration::from_millis(info.tcpi_last_data_sent.into()),
+        })
+    }
+}
+
+fn tcp_info(socket: &impl AsFd) -> io::Result<libc::tcp_info> {
+    let mut length = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).map_err(io::Error::other)?;
+    let socket = socket.as_fd().as_raw_fd();
+    #[expect(
+        unsafe_code,
+        reason = "no crate wraps TCP_INFO; the struct has only integers, and the kernel writes at most `length` bytes"
+    )]
+    let (result, info) = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        (
+            libc::getsockopt(
+                socket,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &raw mut length,
+            ),
+            info,
+        )
+    };
+    if result == -1 { Err(io::Error::last_os_error()) } else { Ok(info) }
+}
+
+/// Limits the time between two retransmissions, or two probes of a closed window. Linux before 6.15 refuses this, and keeps its
+/// limit of two minutes.
+pub(super) fn probe_at_least_every(socket: &impl AsFd, ms: i32) {
+    let socket = socket.as_fd().as_raw_fd();
+    #[expect(unsafe_code, reason = "no crate wraps TCP_RTO_MAX_MS; the kernel reads the four bytes of `ms`")]
+    unsafe {
+        libc::setsockopt(socket, libc::IPPROTO_TCP, TCP_RTO_MAX_MS, (&raw const ms).cast(), 4);
+    }
+}
+
+/// Number of bytes that were handed to the kernel and that the peer's kernel has not acknowledged. Our FIN
+/// counts as one byte (tcp(7), `SIOCOUTQ`).
+pub(crate) fn unacknowledged_bytes(socket: &impl AsFd) -> io::Result<u64> {
+    let mut bytes: libc::c_int = 0;
+    // SIOCOUTQ is TIOCOUTQ by another name (linux/sockios.h); libc only has the latter everywhere.
+    #[expect(
+        unsafe_code,
+        reason = "no crate wraps SIOCOUTQ; the descriptor is borrowed, so it is open, and the \
+                  kernel writes one int through a pointer to one"
+    )]
+    let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if result == -1 {
+        return Err(io::Error::last_os_error());
+    }
+    u64::try_from(bytes).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn unacknowledged_bytes_are_counted_until_the_peer_reads_them() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+        let mut sender = TcpStream::connect(listener.local_addr().expect("address")).expect("connect");
+        let (mut reader, _) = listener.accept().expect("accept");
+        sender.set_nonblocking(true).expect("nonblocking");
+        assert_eq!(unacknowledged_bytes(&sender).expect("ask"), 0);
+
+        let mut written = 0;
+        while let Ok(bytes) = sender.write(&[b'x'; 65536]) {
+            written += bytes;
+        }
+        assert!(unacknowledged_bytes(&sender).expect("ask") > 0);
+
+        sender.shutdown(std::net::Shutdown::Write).expect("half-close");
+        let mut text = Vec::new();
+        reader.read_to_end(&mut text).expect("read");
+        assert_eq!(text.len(), written);
+        drop(reader);
+        // The reader has read our FIN; only its acknowledgement may still be on its way.
+        sender.set_nonblocking(false).expect("blocking");
+        assert_eq!(sender.read(&mut [0]).expect("the answering FIN"), 0);
+        assert_eq!(unacknowledged_bytes(&sender).expect("ask"), 0);
+    }
+
+    #[test]
+    fn a_socket_that_is_not_tcp_is_an_error_or_a_number_never_a_panic() {
+        let file = std::fs::File::open("/dev/null").expect("open");
+        assert!(unacknowledged_bytes(&file).is_err());
+    }
+}

@@ -1,0 +1,197 @@
+//! Tells a slow network path from one that has vanished, by what the kernel knows of a connection.
+//!
+//! The kernel takes many bytes at once, and a narrow path needs minutes for them. So a deadline for an answer does not count
+//! while bytes are still leaving.
+//!
+//! A path vanishes without a notice if a NAT forgets it, a VPN ends, or this host gets another address. The kernel would try for
+//! 15 minutes. `TCP_USER_TIMEOUT` is no remedy: it also ends a connection whose peer is there and does not read (tcp(7)).
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+
+use super::kernel::TcpState;
+
+/// A path has vanished if the far host owes an acknowledgement, and has sent none for this long. On an idle connection, it
+/// acknowledges the probes of keepalive.
+pub(crate) const VANISHED_AFTER: Duration = Duration::from_secs(35);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+impl TcpState {
+    pub(crate) fn has_vanished(&self) -> bool {
+        // The probes of a closed window are far apart, and the answer to the last one may be on its way.
+        (self.is_travelling() || self.unanswered_probes >= 2) && self.since_acknowledged >= VANISHED_AFTER
+    }
+
+    /// Whether bytes wait for the path, and not for a peer that does not read.
+    pub(crate) fn is_travelling(&self) -> bool {
+        self.unacknowledged_bytes > 0 && self.is_window_open
+    }
+
+    /// Whether some of the bytes that waited `before` have arrived, and others still wait. Heart-beats do not have this effect.
+    fn is_leaving_since(&self, before: &Self) -> bool {
+        let arrived = self.acknowledged_bytes.saturating_sub(before.acknowledged_bytes);
+        (1..before.unacknowledged_bytes).contains(&arrived)
+    }
+}
+
+/// Whether bytes have left `socket` within this time, and the far host acknowledges them.
+pub fn has_sent_within(socket: &TcpStream, time: Duration) -> bool {
+    TcpState::of(socket).is_ok_and(|state| state.since_sent < time && !state.has_vanished())
+}
+
+/// Learns that batches are on their way over a slow path. The next hop cannot answer for them yet.
+#[derive(Clone, Default)]
+pub struct Progress(Option<Arc<dyn Fn() + Send + Sync>>);
+
+impl Progress {
+    pub(crate) fn new(note: impl Fn() + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(note)))
+    }
+
+    pub(crate) fn note(&self) {
+        self.0.iter().for_each(|note| note());
+    }
+}
+
+/// The result of one look at a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    Leaving,
+    Arriving,
+    Still,
+    Vanished,
+}
+
+/// Watches the path of a connection that other code reads and writes. It keeps the socket open, so drop both together.
+pub(crate) struct PathWatch {
+    socket: OwnedFd,
+    pub(crate) address: SocketAddr,
+    pub(crate) progress: Progress,
+    state: TcpState,
+    look_at: Instant,
+}
+
+impl PathWatch {
+    pub(crate) fn new(stream: &TcpStream, address: SocketAddr) -> io::Result<Self> {
+        Ok(Self {
+            socket: stream.as_fd().try_clone_to_owned()?,
+            address,
+            progress: Progress::default(),
+            state: TcpState::default(),
+            look_at: Instant::now() + LOOK_EVERY,
+        })
+    }
+
+    /// When [`Self::look`] asks the kernel again.
+    pub(crate) fn look_at(&self) -> Instant {
+        self.look_at
+    }
+
+    /// The traffic since the last look.
+    pub(crate) fn look(&mut self, now: Instant) -> Traffic {
+        if now < self.look_at {
+            return Traffic::Still;
+        }
+        self.look_at = now + LOOK_EVERY;
+        // If the kernel does not tell, the deadlines count all the time.
+        let Ok(state) = TcpState::of(&self.socket) else { return Traffic::Still };
+        let before = std::mem::replace(&mut self.state, state);
+        if state.has_vanished() {
+            Traffic::Vanished
+        } else if state.is_leaving_since(&before) {
+            self.progress.note();
+            Traffic::Leaving
+        } else if state.received_bytes > before.received_bytes {
+            Traffic::Arriving
+        } else {
+            Traffic::Still
+        }
+    }
+
+    /// Waits for `work`. Returns `None` if no byte moves for `limit`, or if the path has vanished.
+    pub(crate) async fn wait_for<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let (mut work, mut moved_at) = (pin!(work), Instant::now());
+        loop {
+            if let Ok(done) = timeout_at(self.look_at, &mut work).await {
+                return Some(done);
+            }
+            let now = Instant::now();
+            match self.look(now) {
+                Traffic::Leaving | Traffic::Arriving => moved_at = now,
+                Traffic::Still if now - moved_at < limit => {}
+                Traffic::Still | Traffic::Vanished => return None,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::io::Read as _;
+
+    use socket2::SockRef;
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    /// The near end of a [`narrow_pair`] takes this much at once.
+    pub(crate) const QUEUED_BYTES: usize = 60_000;
+
+    /// A connection whose far end acknowledges little more than it has read. That end blocks, so paused time waits for it.
+    pub(crate) fn narrow_pair() -> (TcpStream, std::net::TcpStream) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        SockRef::from(&listener).set_recv_buffer_size(1).unwrap();
+        let near = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        SockRef::from(&near).set_send_buffer_size(3 * QUEUED_BYTES).unwrap();
+        near.set_nodelay(true).unwrap();
+        near.set_nonblocking(true).unwrap();
+        let (far, _) = listener.accept().unwrap();
+        far.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        (TcpStream::from_std(near).unwrap(), far)
+    }
+
+    /// Reads [`QUEUED_BYTES`] in 150 s.
+    pub(crate) async fn read_slowly(far: &mut std::net::TcpStream) {
+        for _ in 0..15 {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            far.read_exact(&mut [0; QUEUED_BYTES / 15]).unwrap();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deadline_counts_only_while_no_bytes_leave() {
+        let ((mut near, mut far), limit) = (narrow_pair(), Duration::from_secs(30));
+        let mut path = PathWatch::new(&near, far.local_addr().unwrap()).unwrap();
+        near.write_all(&vec![0; QUEUED_BYTES]).await.unwrap();
+        assert_eq!(path.wait_for(limit, std::future::pending::<()>()).await, None);
+        assert_eq!(path.wait_for(limit, read_slowly(&mut far)).await, Some(()));
+    }
+
+    #[test]
+    fn a_peer_that_does_not_read_has_not_vanished_while_it_answers_probes() {
+        let unread =
+            TcpState { unacknowledged_bytes: 9, since_acknowledged: VANISHED_AFTER, ..TcpState::default() };
+        assert!(!TcpState { unanswered_probes: 1, ..unread }.has_vanished());
+        assert!(TcpState { unanswered_probes: 2, ..unread }.has_vanished());
+        let sent = TcpState { is_window_open: true, ..unread };
+        assert!(sent.has_vanished());
+        assert!(!TcpState { since_acknowledged: VANISHED_AFTER / 2, ..sent }.has_vanished());
+    }
+
+    #[test]
+    fn heart_beats_do_not_count_as_leaving_bytes() {
+        let beat = |acknowledged_bytes| TcpState {
+            acknowledged_bytes,
+            unacknowledged_bytes: 1,
+            ..TcpState::default()
+        };
+        assert!(!beat(8).is_leaving_since(&beat(7)));
+    }
+}

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tests::agent_fixture::{AgentFixture, LINK};
 use tests::edge::QUEUE;
 use tests::load::plaintext;
-use tests::packetboat::Packetboat;
+use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::short_or_full;
 use tests::stomp::Stomp;
@@ -49,8 +49,8 @@ fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
 fn damage_before_a_start_loses_only_the_damaged_batches() {
     // The agent finds damage in the bodies while the link drains, and damage in the first pages when it opens
     // the file.
-    for (name, pages, lost_lines_max) in
-        [("corrupt-bodies", 1000..1008, 3 * LINES_OF_A_BATCH), ("corrupt-roots", 2..8, LINES)]
+    for (name, pages, lost_lines) in
+        [("corrupt-bodies", 1000..1008, 1..=3 * LINES_OF_A_BATCH), ("corrupt-roots", 2..8, 0..=0)]
     {
         let fixture = AgentFixture::new(name);
         let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
@@ -66,10 +66,36 @@ fn damage_before_a_start_loses_only_the_damaged_batches() {
         agent.ready();
         fixture.drained(&agent);
         let comparison = fixture.sink.ledger().compare(&points, points.all());
-        assert!((1..=lost_lines_max).contains(&comparison.missing.len()), "{}", comparison.missing.len());
+        assert!(lost_lines.contains(&comparison.missing.len()), "{}", comparison.missing.len());
         assert_eq!((comparison.altered.len(), comparison.strangers), (0, 0));
         check_that_the_agent_recovered(&fixture, &mut agent);
     }
+}
+
+/// Neither the counters nor the rows of the batches are left to tell what is gone.
+#[test]
+fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
+    let fixture = AgentFixture::new("corrupt-heavy");
+    let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
+    fixture.sink.proxy().leave();
+    let mut agent = fixture.agent(&topology);
+    let points = Points::bulky("heavy", 500, LINES);
+    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    // After a restart, the log has no copies of these pages.
+    assert!(agent.terminate(LIMIT).success());
+    agent.restart();
+    agent.ready();
+
+    damage(&fixture, 0..1500);
+    fixture.sink.proxy().mend();
+    until(LIMIT, "the end of the salvage", || when(agent.log().contains("was corrupt"), agent.log()));
+    let shown =
+        |name| String::from_utf8(command(&[name, "--url", &fixture.http().to_string()]).stdout).unwrap();
+    for page in ["outages", "status"].map(shown) {
+        assert!(page.contains("spool file damaged"), "{page}");
+    }
+    check_that_the_agent_recovered(&fixture, &mut agent);
+    assert!(fixture.sink.ledger().distinct() > LINES / 4, "the batches behind the damage arrive");
 }
 
 /// The agent copies the file in slices, and notes after each one how far it has come. The test damages the

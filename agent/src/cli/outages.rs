@@ -16,7 +16,7 @@ use crate::cli::{Failure, status};
 use crate::figures::grouped;
 use crate::spool::{Inspection, Loss};
 use crate::status::OutageShown;
-use crate::status::losses::{accepted, cause_and_remedy, count, day, minute, range};
+use crate::status::losses::{accepted, began, cause_and_remedy, count, day, minute, range};
 
 /// Where the package keeps its spools.
 const SPOOLS: &str = "/var/lib/packetboat";
@@ -166,7 +166,7 @@ fn loss_row(loss: &Loss) -> Vec<Cell> {
         Cell::text(link),
         Cell::text(accepted(loss, "")),
         Cell::number(count(loss)),
-        Cell::text(minute(loss.began_ms)),
+        Cell::text(began(loss)),
         Cell::text(cause),
     ]
 }

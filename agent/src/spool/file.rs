@@ -281,7 +281,8 @@ impl SpoolFile {
         if !salvage::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))? {
             header::mend(&path, &new).map_err(|cause| OpenError::io(&path, cause))?;
         }
-        let begun = Connection::open(&new).and_then(|mut db| salvage::begin(&path, &mut db, &aside, last));
+        let begun =
+            Connection::open(&new).and_then(|mut db| salvage::begin(&path, &mut db, &aside, last, now_ms));
         begun.map_err(|cause| OpenError::sqlite(&new, cause))?;
         let replacement = self.dir.join(REPLACEMENT);
         self.rename(&new, &replacement)?;

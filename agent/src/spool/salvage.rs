@@ -8,13 +8,18 @@
 //! is harmless, to lose it is not. Batches that links only hold stay behind, because the next hops have them and
 //! the backlog must not wait for them.
 //!
+//! A damaged page costs only the lines that it holds. `inner_pages` mends the pages that lead to others, and `body`
+//! stands in for the damaged row of a batch.
+//!
 //! Until the end, the account `salvage` counts the batches that are not copied yet, as part of the backlog.
 //! The rest of it at the end is lost, and `balance` counts it as dropped.
 
 pub(super) mod balance;
 mod batch;
 mod beginning;
+mod body;
 mod ids;
+mod inner_pages;
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -27,10 +32,13 @@ use crate::spool::salvage::balance::balance;
 use crate::spool::sqlite::{self, is_nonsense};
 use crate::spool::tables::migration;
 use crate::spool::tables::tally::Tallies;
-use batch::{Damaged, FoundBatch, is_only_held, read};
+use batch::{Damaged, FoundBatch, Row, is_only_held, read};
 pub(super) use beginning::{begin, has_tables, replaced_by};
+use body::NewNumbers;
 use ids::Ids;
 
+/// The origin of batches whose real origin cannot be read.
+const UNKNOWN_ORIGIN: &str = "unknown";
 /// A slice ends after this many bytes of bodies.
 pub(super) const SLICE_BYTES: u64 = 1024 * 1024;
 /// A slice also ends after this many ids, readable or not. Tests use short slices, so that there are many.
@@ -144,6 +152,7 @@ impl Salvage {
             Slice { ids: self.ids, waiting: Vec::new(), set_aside: Vec::new(), bytes: 0, end: None };
         let mut is_end = false;
         let (mut copied, mut tallies) = (Salvaged::default(), Tallies::default());
+        let mut numbers = NewNumbers::new(self.epoch, self.ids.after);
         for _ in 0..SLICE_IDS {
             let next = self.from.as_ref().and_then(|from| Some((from, slice.ids.next(from)?)));
             let Some((from, id)) = next else {
@@ -153,7 +162,14 @@ impl Salvage {
             if is_only_held(from, tx, id) {
                 continue;
             }
-            let done = match read(from, id) {
+            let found = match read(from, id) {
+                // A higher id is damaged itself. It may belong to a new batch by now.
+                no_row @ (Ok(None) | Err(Damaged)) if id <= self.ids.last => {
+                    Row::of_body(from, id, &mut numbers, now_ms).map_or(no_row, |found| Ok(Some(found)))
+                }
+                found => found,
+            };
+            let done = match found {
                 Ok(None) => Ok(()),
                 Ok(Some(FoundBatch::Whole(row, bytes))) => {
                     row.copy(&bytes, from, self.epoch, tx, links, &mut tallies).map(|batch| {

@@ -25,6 +25,7 @@ mod links;
 mod losses;
 mod migration;
 mod model;
+mod pages;
 mod peer_batches;
 mod recent;
 mod records;

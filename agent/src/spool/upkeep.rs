@@ -185,7 +185,8 @@ impl Spool {
 
     fn end_salvage(&mut self, salvaged: Salvaged) {
         let salvage = self.records.salvages.remove(0);
-        let is_whole = salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
+        let is_counted = self.losses(0).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
+        let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
         let advice = match (self.disk.is_full, is_whole) {
             (true, _) => "the disk is full, so the old file is deleted",
             (false, true) => "delete the old file",

@@ -12,6 +12,8 @@ const WARNING_APART_MS: i64 = 60_000;
 pub(crate) const WARNED_WITHIN_MS: i64 = 2 * WARNING_APART_MS;
 /// The last millisecond of the year 9999. Later times cannot be formatted.
 const LAST_MS: u64 = 253_402_300_799_999;
+/// Stands for a number or a time that a damaged file no longer tells.
+const UNKNOWN: &str = "unknown";
 
 /// Decides which losses the log warns of: at most one warning a minute for each link and reason.
 #[derive(Debug, Default)]
@@ -61,12 +63,20 @@ pub(crate) fn warn(loss: &Loss) {
 
 /// The number of lost metrics, with commas between the thousands.
 pub(crate) fn count(loss: &Loss) -> String {
-    grouped(loss.lines.unsigned_abs())
+    if loss.lines == 0 { UNKNOWN.to_owned() } else { grouped(loss.lines.unsigned_abs()) }
 }
 
 /// When the lost metrics were accepted, in UTC, without the date if that is `today`.
 pub(crate) fn accepted(loss: &Loss, today: &str) -> String {
+    if loss.accepted_last_ms == 0 {
+        return UNKNOWN.to_owned();
+    }
     range(loss.accepted_first_ms, loss.accepted_last_ms, today)
+}
+
+/// When the first of the lost metrics were dropped, in UTC.
+pub(crate) fn began(loss: &Loss) -> String {
+    if loss.began_ms == 0 { UNKNOWN.to_owned() } else { minute(loss.began_ms) }
 }
 
 /// A range of times in ms since the Unix epoch, in UTC, without the date if that is `today`.

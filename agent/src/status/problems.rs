@@ -90,7 +90,10 @@ fn losses(status: &Status) -> Vec<Problem> {
         Problem {
             severity,
             subject: if loss.link.is_empty() { "spool".to_owned() } else { format!("link {}", loss.link) },
-            text: format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now_ms))),
+            text: match loss.lines {
+                0 => format!("may have lost metrics, and cannot count them ({cause})"),
+                _ => format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now_ms))),
+            },
             since_ms: Some(loss.began_ms),
             remedy: remedy.replace("DIR", &status.spool_dir.display().to_string()),
         }

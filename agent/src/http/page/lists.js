@@ -35,10 +35,12 @@ export function events({ outages, losses, now_ms }) {
   };
   const loss = ({ link, reason, began_ms, lines }) => {
     const loser = link ? `link ${link}` : "the node";
-    return { began_ms, text: `${loser} lost ${count(lines)} metrics: ${reason.replaceAll("_", " ")}` };
+    const lost = lines > 0 ? count(lines) : "an unknown number of";
+    return { began_ms, text: `${loser} lost ${lost} metrics: ${reason.replaceAll("_", " ")}` };
   };
   const all = [...outages.map(outage), ...losses.map(loss)].sort((one, other) => other.began_ms - one.began_ms);
-  const row = ({ began_ms, text }) => html("li", {}, html("time", {}, moment(began_ms, now_ms)), " ", plain(text));
+  const row = ({ began_ms, text }) =>
+    html("li", {}, html("time", {}, began_ms ? moment(began_ms, now_ms) : "earlier"), " ", plain(text));
   return [
     html("h2", {}, "Outages and losses"),
     all.length === 0 ? html("p", {}, "none on record") : html("ol", {}, all.slice(0, EVENTS_MAX).map(row)),

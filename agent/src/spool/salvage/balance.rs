@@ -3,13 +3,15 @@
 //! The totals of accepted, delivered and dropped metrics come from the corrupt file. The backlog and the
 //! set-aside batches are counted again while they are copied. If more was accepted than the other accounts
 //! hold, the rest was in unreadable batches. It is lost and counts as dropped. If less was accepted, some
-//! delivered batches wait again, so they no longer count as delivered.
+//! delivered batches wait again, so they no longer count as delivered. Batches that were copied under an unknown
+//! origin are not lost, although their real origin misses them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rusqlite::Connection;
 
+use super::UNKNOWN_ORIGIN;
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{Amount, DropReason};
@@ -43,8 +45,15 @@ pub(crate) fn balance(
     let mut lost = Amount::default();
     let all = read(tx)?;
     let mut accepted_by_links: BTreeMap<&Arc<str>, Amount> = BTreeMap::new();
+    let unknown = all.iter().filter(|((_, origin), _)| &**origin == UNKNOWN_ORIGIN);
+    let mut unknown: BTreeMap<i64, Amount> =
+        unknown.map(|((link, _), it)| (*link, it.correction().accepted)).collect();
     for ((link, origin), link_tallies) in all.iter().filter(|((link, _), _)| *link != NODE) {
         let Correction { accepted, delivered, dropped } = link_tallies.correction();
+        let unknown = unknown.entry(*link).or_default();
+        let copied = dropped.each(*unknown, i64::min);
+        *unknown = unknown.minus(copied);
+        let (accepted, dropped) = (accepted.minus(copied), dropped.minus(copied));
         tallies.add(*link, origin, Account::Accepted, accepted);
         tallies.add(*link, origin, Account::Delivered, delivered);
         tallies.add(*link, origin, Account::Dropped(DropReason::Corrupt), dropped);
@@ -57,6 +66,9 @@ pub(crate) fn balance(
         *by_links = by_links.each(link_tallies.accepted.unwrap_or_default().plus(accepted), i64::max);
     }
     // A batch for several links counts once for the node.
+    if all.iter().any(|((link, _), it)| *link == NODE && it.accepted.is_some()) {
+        accepted_by_links.retain(|origin, _| &***origin != UNKNOWN_ORIGIN);
+    }
     for (origin, by_links) in accepted_by_links {
         if all.get(&(NODE, Arc::clone(origin))).and_then(|node| node.accepted).is_none() {
             tallies.add(NODE, origin, Account::Accepted, by_links);

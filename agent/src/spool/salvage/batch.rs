@@ -7,25 +7,39 @@ use forwarder::crc::crc32c;
 use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension, params};
 
+use super::UNKNOWN_ORIGIN;
+use super::body::{Content, NewNumbers};
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::tally::{Account, Tallies};
 use crate::spool::{Amount, DropReason, tables::seen};
 
+/// The places of two columns in the table `batch`.
+const QUEUE_AT: usize = 1;
+const IDENTITY_AT: usize = 2;
+
 /// The row of a batch in the corrupt file.
 pub(super) struct Row {
     id: i64,
     columns: Vec<Value>,
-    /// The index of the column `identity`.
-    identity_at: usize,
-    identity: i64,
+    identity: Identity,
     seq: u64,
     /// The number under which another node sent the batch, if this node has renumbered it.
     part_of: Option<String>,
-    queue: i64,
+    /// `None` if it cannot be read.
+    queue: Option<i64>,
     lines: i64,
     stored_bytes: i64,
     accepted_ms: (i64, i64),
+}
+
+/// The source of a batch's origin and epoch.
+#[derive(Clone, Copy)]
+enum Identity {
+    /// A row of the table `identity` in the corrupt file.
+    Stored(i64),
+    /// The batch has a new number in this epoch.
+    New(Epoch),
 }
 
 /// A batch in the corrupt file.
@@ -62,15 +76,13 @@ pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: i64) -> bool 
 /// Reads batch `id`; `None` if there is none.
 pub(super) fn read(from: &Connection, id: i64) -> Result<Option<FoundBatch>, Damaged> {
     let mut batch = from.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
-    let identity_at = batch.column_index("identity")?;
     let read = batch.query_row([id], |row| {
         let columns =
             (0..row.as_ref().column_count()).map(|column| row.get(column)).collect::<Result<_, _>>()?;
         let found = Row {
             id,
             columns,
-            identity_at,
-            identity: row.get(identity_at)?,
+            identity: Identity::Stored(row.get(IDENTITY_AT)?),
             seq: row.get("seq")?,
             part_of: row.get("part_of")?,
             queue: row.get("queue")?,
@@ -81,12 +93,14 @@ pub(super) fn read(from: &Connection, id: i64) -> Result<Option<FoundBatch>, Dam
         Ok((found, row.get::<_, u32>("checksum")?))
     });
     let Some((row, checksum)) = read.optional()? else { return Ok(None) };
-    let mut body = from.prepare_cached("SELECT bytes FROM body WHERE id = ?1")?;
-    let bytes = body.query_row([id], |row| row.get::<_, Vec<u8>>(0)).ok();
-    Ok(Some(match bytes.filter(|bytes| crc32c(bytes) == checksum) {
+    Ok(Some(match read_body(from, id).filter(|bytes| crc32c(bytes) == checksum) {
         Some(bytes) => FoundBatch::Whole(row, bytes),
         None => FoundBatch::Lost(row),
     }))
+}
+
+fn read_body(from: &Connection, id: i64) -> Option<Vec<u8>> {
+    from.prepare_cached("SELECT bytes FROM body WHERE id = ?1").ok()?.query_row([id], |row| row.get(0)).ok()
 }
 
 /// A batch that was copied into the new file.
@@ -99,6 +113,38 @@ pub(super) struct Copied {
 }
 
 impl Row {
+    /// Makes the row of batch `id` from its body, if that is intact. The batch counts as accepted at `now_ms`, so that
+    /// `max_age` drops nothing on a guess.
+    pub(super) fn of_body(
+        from: &Connection,
+        id: i64,
+        numbers: &mut NewNumbers,
+        now_ms: i64,
+    ) -> Option<FoundBatch> {
+        let bytes = read_body(from, id)?;
+        let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&bytes)?;
+        let (lines, stored_bytes) = (i64::from(lines), i64::try_from(bytes.len()).ok()?);
+        let (epoch, seq) = numbers.draw();
+        // In the order of the table. `copy` fills in the queue and the identity.
+        let names = [id, 0, 0, seq.into()];
+        let body =
+            [lines, raw_bytes.into(), stored_bytes, schema::encoding_to_row(encoding), crc32c(&bytes).into()];
+        let times = [now_ms, now_ms, timestamps.0, timestamps.1];
+        let columns = names.into_iter().chain(body).chain(times).map(Value::Integer);
+        let row = Self {
+            id,
+            columns: columns.chain([Value::Null, Value::Null]).collect(),
+            identity: Identity::New(epoch),
+            seq: seq.into(),
+            part_of: None,
+            queue: None,
+            lines,
+            stored_bytes,
+            accepted_ms: (now_ms, now_ms),
+        };
+        Some(FoundBatch::Whole(row, bytes))
+    }
+
     /// Copies the batch, with its `bytes` and deliveries, within the transaction `tx`.
     pub(super) fn copy(
         mut self,
@@ -110,13 +156,18 @@ impl Row {
         tallies: &mut Tallies,
     ) -> Result<Copied, rusqlite::Error> {
         let (origin, epoch) = self.identity(from, epoch, tx)?;
-        self.columns[self.identity_at] = Value::Integer(Names::row_of(tx, &origin, epoch)?);
+        self.columns[IDENTITY_AT] = Value::Integer(Names::row_of(tx, &origin, epoch)?);
+        let deliveries = self.deliveries(from, tx, links)?;
+        if let (None, Some((link, ..))) = (self.queue, deliveries.first()) {
+            let sql = "SELECT coalesce(min(queue.id), 1) FROM link JOIN queue ON queue.name = link.queue WHERE link.id = ?1";
+            self.columns[QUEUE_AT] = tx.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
+        }
         let places = vec!["?"; self.columns.len()].join(", ");
         tx.prepare_cached(&format!("INSERT INTO batch VALUES ({places})"))?
             .execute(rusqlite::params_from_iter(&self.columns))?;
         tx.prepare_cached(schema::INSERT_BODY)?.execute(params![self.id, bytes])?;
         let (mut waits_for, mut set_aside) = (Vec::new(), Vec::new());
-        for (link, state, reason) in self.deliveries(from, tx, links)? {
+        for (link, state, reason) in deliveries {
             tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![link, state, self.id, reason])?;
             let is_waiting = state == schema::WAITING;
             let account = if is_waiting { Account::Backlog } else { Account::Aside };
@@ -178,21 +229,20 @@ impl Row {
         epoch: Epoch,
         tx: &Connection,
     ) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
-        let known =
-            from.prepare_cached("SELECT origin, epoch FROM identity WHERE id = ?1").and_then(|mut sql| {
-                sql.query_row([self.identity], |row| Ok((row.get::<_, Arc<str>>(0)?, Epoch(row.get(1)?))))
-            });
-        if let Ok(known) = known {
-            return Ok(known);
-        }
+        let epoch = match self.identity {
+            Identity::New(epoch) => epoch,
+            Identity::Stored(id) => match read_identity(from, id) {
+                Ok(known) => return Ok(known),
+                Err(_) => Epoch((u128::from_be_bytes(epoch.0) ^ u128::from(id.unsigned_abs())).to_be_bytes()),
+            },
+        };
         let sql = "SELECT coalesce((SELECT min(origin) FROM tally WHERE reason = 'accepted'
-                       HAVING min(origin) = max(origin)), 'unknown')";
-        let own = u128::from_be_bytes(epoch.0) ^ u128::from(self.identity.unsigned_abs());
-        Ok((tx.query_row(sql, [], |row| row.get(0))?, Epoch(own.to_be_bytes())))
+                       HAVING min(origin) = max(origin)), ?1)";
+        Ok((tx.query_row(sql, [UNKNOWN_ORIGIN], |row| row.get(0))?, epoch))
     }
 
     /// The links for which the batch waits or is set aside. If they cannot be read, it waits for those of
-    /// `links` that carry its queue.
+    /// `links` that carry its queue, or else for the removed links that did. If there are none, it waits for all `links`.
     fn deliveries(
         &self,
         from: &Connection,
@@ -209,9 +259,19 @@ impl Row {
         )?;
         let of_queue =
             of_queue.query_map([self.queue], |row| row.get(0))?.collect::<Result<Vec<i64>, _>>()?;
-        let waits = of_queue.into_iter().filter(|link| links.contains(link));
-        Ok(waits.map(|link| (link, schema::WAITING, None)).collect())
+        let declared: Vec<i64> = of_queue.iter().copied().filter(|link| links.contains(link)).collect();
+        let waits =
+            [&declared[..], &of_queue[..]].into_iter().find(|links| !links.is_empty()).unwrap_or(links);
+        Ok(waits.iter().map(|&link| (link, schema::WAITING, None)).collect())
     }
+}
+
+/// Reads a row of `identity`. The index of that table has all of its columns, too.
+fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqlite::Error> {
+    let read = |sql| from.prepare_cached(sql)?.query_row([id], |row| Ok((row.get(0)?, Epoch(row.get(1)?))));
+    read("SELECT origin, epoch FROM identity WHERE id = ?1").or_else(|_| {
+        read("SELECT origin, epoch FROM identity INDEXED BY sqlite_autoindex_identity_1 WHERE id = ?1")
+    })
 }
 
 type DeliveryRow = (i64, i64, Option<String>);

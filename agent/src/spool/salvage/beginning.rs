@@ -6,13 +6,22 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
 use super::ids::Ids;
-use super::open;
+use super::{UNKNOWN_ORIGIN, inner_pages, open};
 use crate::spool::sqlite::{self, is_nonsense};
-use crate::spool::tables::migration;
 use crate::spool::tables::seen::SeenBatches;
+use crate::spool::tables::{losses, migration, schema};
 
 /// Limit on the dead letters to copy, newest first. They must not keep the metrics waiting.
 const REJECTS_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// Reads the queues from the index of their names.
+const QUEUES_OF_INDEX: &str = "SELECT id, name FROM queue INDEXED BY sqlite_autoindex_queue_1 ORDER BY name";
+/// Reads the links from the index of their names. A link carries the queue of its batches.
+const LINKS_OF_INDEX: &str = "
+    SELECT id, name, 1 AS declared, coalesce((
+        SELECT queue.name FROM delivery CROSS JOIN batch ON batch.id = delivery.batch CROSS JOIN queue ON queue.id = batch.queue
+        WHERE delivery.link = link.id), '') AS queue
+    FROM main.link INDEXED BY sqlite_autoindex_link_1 ORDER BY name";
 
 /// Whether SQLite finds the tables of the file `corrupt` as they were made. Its first page leads to them.
 pub(in crate::spool) fn has_tables(corrupt: &Path) -> Result<bool, rusqlite::Error> {
@@ -30,23 +39,33 @@ pub(in crate::spool) fn begin(
     into: &mut Connection,
     name: &str,
     last: i64,
+    now_ms: i64,
 ) -> Result<(), rusqlite::Error> {
+    // A mended table no longer shows that it lacks rows.
+    let has_all_rows = open(corrupt)?.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok();
+    if let Err(error) = inner_pages::mend(corrupt) {
+        tracing::warn!(%error, "the corrupt file cannot be mended, so fewer of its batches may be readable");
+    }
     let from = open(corrupt)?;
     let tx = into.transaction()?;
-    for table in ["queue", "identity", "link", "loss", "lost", "outage", "salvage"] {
+    for (table, of_index) in [("queue", QUEUES_OF_INDEX), ("link", LINKS_OF_INDEX)] {
+        if !copy_table(&from, &tx, &format!("SELECT * FROM {table} ORDER BY id"), table, usize::MAX)? {
+            copy_table(&from, &tx, of_index, table, usize::MAX)?;
+        }
+    }
+    for table in ["identity", "lost", "outage", "salvage"] {
         copy_table(&from, &tx, &format!("SELECT * FROM {table}"), table, usize::MAX)?;
     }
     if !copy_records(&from, &tx)? {
         SeenBatches::forget_all(&tx)?;
     }
-    if !copy_table(&from, &tx, "SELECT * FROM tally", "tally", usize::MAX)? {
-        // The counters of the last link and origin are not all there. Without `delivered`, all that was ever
-        // accepted would count as lost.
-        tx.execute(
-            "DELETE FROM tally WHERE (link, origin) =
-                 (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
-            [],
-        )?;
+    let has_all_tallies = copy_tallies(&from, &tx)?;
+    if !copy_table(&from, &tx, "SELECT * FROM loss", "loss", usize::MAX)? {
+        losses::restore(&tx)?;
+    }
+    // Either of the two tells how many lines a lost batch had.
+    if !has_all_rows && !has_all_tallies {
+        losses::add_uncounted(&tx, now_ms)?;
     }
     copy_table(&from, &tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
     // The salvage counts the backlog and the set-aside batches again while it copies them.
@@ -74,6 +93,31 @@ fn copy_records(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
     Ok(copy("seen")? & copy("forgotten")? & !SeenBatches::delete_nonsense(tx)?)
 }
 
+/// Copies the tallies. Returns whether all of them could be read.
+fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Error> {
+    if copy_table(from, tx, "SELECT * FROM tally", "tally", usize::MAX)? {
+        return Ok(true);
+    }
+    // The counters of the last link and origin are not all there. Without `delivered`, all that was ever
+    // accepted would count as lost.
+    tx.execute(
+        "DELETE FROM tally WHERE (link, origin) =
+             (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
+        [],
+    )?;
+    // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
+    for link in schema::link_rows(tx)? {
+        let sql = "SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1)";
+        if from.prepare_cached(sql).and_then(|mut waiting| waiting.exists([link])).unwrap_or(true) {
+            tx.execute(
+                "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 1, 0, 0)",
+                params![link, UNKNOWN_ORIGIN],
+            )?;
+        }
+    }
+    Ok(false)
+}
+
 /// The name under which the corrupt file is set aside. `replacement` takes the place of that file.
 pub(in crate::spool) fn replaced_by(replacement: &Connection) -> Result<String, rusqlite::Error> {
     replacement.query_row("SELECT file FROM salvage ORDER BY rowid DESC LIMIT 1", [], |row| row.get(0))
@@ -93,7 +137,8 @@ fn copy_table(
     };
     let columns = rows.column_count();
     let places = vec!["?"; columns].join(", ");
-    let mut insert = tx.prepare(&format!("INSERT OR IGNORE INTO {table} VALUES ({places})"))?;
+    let names = rows.column_names().collect::<Vec<_>>().join(", ");
+    let mut insert = tx.prepare(&format!("INSERT OR IGNORE INTO {table} ({names}) VALUES ({places})"))?;
     let Ok(mut rows) = rows.query([]) else {
         return Ok(false);
     };

@@ -13,6 +13,7 @@ use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
 use crate::spool::Amount;
+use crate::spool::tables::tally::NODE;
 
 /// The most entries to keep. Beyond that the oldest are deleted.
 const KEPT_MAX: i64 = 1000;
@@ -86,10 +87,10 @@ impl fmt::Display for DropReason {
     }
 }
 
-/// An entry of the list. Times are in ms since the Unix epoch.
+/// An entry of the list. Times are in ms since the Unix epoch. They are 0 if a damaged file no longer tells them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// The link that lost them; empty if they were never accepted.
+    /// The link that lost them; empty if they were never accepted, or if it is unknown.
     pub link: String,
     /// A [`DropReason`].
     pub reason: String,
@@ -99,7 +100,7 @@ pub struct Loss {
     pub ended_ms: i64,
     /// Batches.
     pub batches: i64,
-    /// Metrics.
+    /// Metrics; 0 if a damaged file no longer tells how many.
     pub lines: i64,
     /// When the first lost metric was accepted.
     pub accepted_first_ms: i64,
@@ -144,6 +145,24 @@ pub(crate) fn add(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), r
     Ok(())
 }
 
+/// Lists that damage may have cost metrics which nothing counts any more.
+pub(crate) fn add_uncounted(tx: &Connection, at_ms: i64) -> Result<(), rusqlite::Error> {
+    let (reason, amount) = (DropReason::Corrupt, Amount::default());
+    add(tx, NODE, &Dropped { origin: Arc::default(), reason, amount, accepted_ms: (0, 0), at_ms })
+}
+
+/// Lists the drops that the tallies count and that a damaged list lacks.
+pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
+    tx.execute_batch(
+        "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
+         SELECT link, reason, 0, 0, CAST(total(batches) AS INTEGER), CAST(total(lines) AS INTEGER), 0, 0 FROM (
+             SELECT link, replace(reason, 'dropped:', '') AS reason, batches, lines FROM tally
+             WHERE tally.reason LIKE 'dropped:%'
+             UNION ALL SELECT link, reason, -batches, -lines FROM loss)
+         GROUP BY link, reason HAVING total(lines) > 0",
+    )
+}
+
 /// Takes a drop off the list, because the metrics turned out to be delivered.
 pub(crate) fn take_back(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
     let Dropped { reason, amount, at_ms, .. } = dropped;
@@ -153,7 +172,7 @@ pub(crate) fn take_back(tx: &Connection, link: i64, dropped: &Dropped) -> Result
                      ORDER BY id DESC LIMIT 1)",
     )?
     .execute(params![link, reason.as_str(), at_ms, amount.batches, amount.lines])?;
-    tx.prepare_cached("DELETE FROM loss WHERE lines <= 0")?.execute([])?;
+    tx.prepare_cached("DELETE FROM loss WHERE lines <= 0 AND link = ?1")?.execute([link])?;
     Ok(())
 }
 

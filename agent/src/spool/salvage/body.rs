@@ -1,0 +1,51 @@
+//! Finds out from the body of a batch what its damaged row said.
+
+use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::{Encoding, Epoch};
+
+use crate::line::{self, Checked};
+use crate::spool::tables::schema;
+
+/// The facts that a body tells of itself.
+pub(super) struct Content {
+    pub(super) encoding: Encoding,
+    pub(super) lines: u32,
+    pub(super) raw_bytes: u32,
+    pub(super) timestamps: (i64, i64),
+}
+
+impl Content {
+    /// `None` if the body is damaged. A zstd frame has a checksum of its own, and each line must be a metric.
+    pub(super) fn of(body: &[u8]) -> Option<Self> {
+        let encoding = schema::encoding_of_row(0, body)?;
+        let raw = match encoding {
+            Encoding::Zstd => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok()?,
+            Encoding::Plain => body.to_vec(),
+        };
+        let mut checked = Checked::default();
+        line::check(&raw, 0, &mut checked);
+        let timestamps = checked.timestamps.filter(|_| checked.lines == raw)?;
+        Some(Self { encoding, lines: checked.count, raw_bytes: raw.len().try_into().ok()?, timestamps })
+    }
+}
+
+/// Numbers the batches of one slice that have lost their numbers. Each slice has an epoch of its own, so the numbers
+/// have no holes and do not repeat after a crash (I10).
+pub(super) struct NewNumbers {
+    epoch: Epoch,
+    last: u32,
+}
+
+impl NewNumbers {
+    /// For the slice that begins after the id `after`, in the salvage with `epoch`.
+    pub(super) fn new(epoch: Epoch, after: i64) -> Self {
+        // The lower half tells unreadable identities apart.
+        let own = u128::from_be_bytes(epoch.0) ^ (u128::from(after.unsigned_abs()) << 64);
+        Self { epoch: Epoch(own.to_be_bytes()), last: 0 }
+    }
+
+    pub(super) fn draw(&mut self) -> (Epoch, u32) {
+        self.last += 1;
+        (self.epoch, self.last)
+    }
+}

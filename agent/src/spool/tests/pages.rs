@@ -1,0 +1,134 @@
+//! Whole pages of the file are damaged. A page costs only the lines that it holds, and each loss is listed.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use super::faults::{append_now, damage_table, noise, two_links};
+use super::*;
+
+/// With so many batches, the tables `batch` and `body` have inner pages.
+const BATCHES: usize = 120;
+const NOW_MS: i64 = 1_700_000_000_000;
+
+/// A few batches are longer than a page.
+fn batch(number: usize) -> String {
+    if number.is_multiple_of(50) { noise(number) } else { format!("m{number}.a 1 1\nm{number}.b 1 1\n") }
+}
+
+fn lines_of_batches(numbers: impl Iterator<Item = usize>) -> BTreeSet<String> {
+    numbers.map(batch).collect::<String>().lines().map(str::to_owned).collect()
+}
+
+/// A spool with batches of two origins. `archive` gets all of them, and `eu` those with even numbers.
+fn filled(dir: &Path) -> Spool {
+    let mut spool = Spool::open(two_links(dir), 0).unwrap();
+    let compressors = seal::CompressorPool::default();
+    let append = |transaction: &mut SpoolTransaction<'_>, number: usize| {
+        let sealed = compressors.seal(raw(&batch(number)), number % 2);
+        if !number.is_multiple_of(3) {
+            return transaction.append(&sealed);
+        }
+        let mut of_peer = peer_batches::peer_batch("web", true);
+        (of_peer.number.seq, of_peer.kept) = (number as u64 / 3 + 1, StoredAs::Whole(sealed));
+        transaction.take(&of_peer).map(drop)
+    };
+    spool.transact(|transaction| (0..BATCHES).try_for_each(|number| append(transaction, number))).unwrap();
+    spool
+}
+
+/// The two links have changed places, and `eu` is called `europe`.
+fn renamed(dir: &Path) -> SpoolConfig {
+    let mut config = two_links(dir);
+    config.links[0].name = "europe".to_owned();
+    config.links.reverse();
+    config
+}
+
+/// Delivers everything that waits for a link, and returns its lines. No number may come twice.
+fn deliver(spool: &mut Spool, link: usize) -> BTreeSet<String> {
+    let (mut lines, mut numbers) = (Vec::new(), BTreeSet::new());
+    let leased = spool.lease(link, Lane::Backlog, usize::MAX).unwrap();
+    for LeasedBatch { batch, .. } in &leased {
+        batch.append_lines(&mut lines).unwrap();
+        assert!(
+            batch.parts.iter().all(|part| numbers.insert((batch.label.as_ref().unwrap().epoch, part.seq)))
+        );
+    }
+    let settle = |transaction: &mut SpoolTransaction<'_>| {
+        leased.iter().try_for_each(|it| transaction.settle(link, it.first..=it.last, &Verdict::Delivered))
+    };
+    spool.transact(settle).unwrap();
+    String::from_utf8(lines).unwrap().lines().map(str::to_owned).collect()
+}
+
+/// The table of a page, and the number of bodies that lie in the page.
+fn content(db: &Connection, page: usize) -> (String, i64) {
+    let sql =
+        "SELECT name, (name = 'body') * CASE pagetype WHEN 'leaf' THEN ncell ELSE pagetype = 'overflow' END
+               FROM dbstat WHERE pageno = ?1";
+    db.query_row(sql, [page], |row| Ok((row.get(0)?, row.get(1)?))).unwrap_or_default()
+}
+
+#[test]
+fn each_page_costs_only_the_lines_that_it_holds() {
+    let base = tempfile::tempdir().unwrap();
+    drop(filled(base.path()));
+    let file = fs::read(base.path().join("spool.db")).unwrap();
+    let healthy = Connection::open(base.path().join("spool.db")).unwrap();
+    let mut faults = Vec::new();
+    for page in 1..=file.len() / 4096 {
+        let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
+        damaged[(page - 1) * 4096..][..4096].fill(0xa5);
+        fs::write(dir.path().join("spool.db"), damaged).unwrap();
+        let mut spool = Spool::open(renamed(dir.path()), NOW_MS).unwrap();
+        if spool.records.salvages.is_empty() {
+            begin_to_replace(&mut spool);
+        }
+        finish_salvage(&mut spool);
+        let (table, bodies) = content(&healthy, page);
+        for (link, name, step) in [(0, "archive", 1), (1, "europe", 2)] {
+            let (expected, got) = (lines_of_batches((0..BATCHES).step_by(step)), deliver(&mut spool, link));
+            let (missing, strange) = (expected.difference(&got).count(), got.difference(&expected).count());
+            let loss = spool.losses(0).unwrap().into_iter().find(|loss| loss.link == name);
+            let (batches, listed) = loss.map_or((0, 0), |loss| (loss.batches, loss.lines));
+            // Only the table `delivery` knows for which links a batch is.
+            if batches > bodies
+                || usize::try_from(listed) != Ok(missing)
+                || strange > 0 && table != "delivery"
+            {
+                faults.push(format!(
+                    "page {page} of {table}, {name}: {missing} missing, {listed} listed, {strange} strange"
+                ));
+            }
+        }
+        assert!(spool.losses(0).unwrap().iter().all(|loss| loss.lines > 0), "page {page}");
+        assert_eq!(spool.report().unwrap().accepted.batches, i64::try_from(BATCHES).unwrap(), "page {page}");
+        assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+}
+
+#[test]
+fn a_loss_that_nothing_counts_any_more_is_listed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    for table in ["tally", "batch", "body"] {
+        damage_table(&spool, dir.path(), table);
+    }
+    replace(&mut spool);
+    let [loss] = &spool.losses(0).unwrap()[..] else { panic!("no loss is listed") };
+    assert_eq!((&*loss.reason, loss.lines), ("corrupt", 0));
+}
+
+#[test]
+fn a_damaged_list_of_losses_is_restored_from_the_counters() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    append_now(&mut spool, "a 1 1\nb 1 1\n");
+    spool.transact(|transaction| transaction.drop_excess(1, NOW_MS)).unwrap();
+    damage_table(&spool, dir.path(), "loss");
+    replace(&mut spool);
+    let [loss] = &spool.losses(0).unwrap()[..] else { panic!("no loss is listed") };
+    assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("eu", "spool_limit", 2));
+}

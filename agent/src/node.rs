@@ -5,6 +5,7 @@ pub(crate) mod agent;
 pub(crate) mod consumer;
 pub(crate) mod control;
 pub(crate) mod reload;
+mod spool_keeper;
 mod systemd;
 pub(crate) mod task_group;
 
@@ -15,27 +16,24 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use topology::model::{TlsServer, User};
 
 use crate::exchange::{Current, Exchange};
 use crate::http::{self, Pages};
 use crate::node::task_group::TaskGroup;
-use crate::spool::{OpenError, Spool, SpoolError, SpoolHandle, SpoolThread};
+use crate::spool::SpoolHandle;
 use crate::status::monitor::Monitor;
 use crate::tls::{Acceptor, Certificates, Listeners};
 use crate::users::Users;
+
+pub(crate) use spool_keeper::run_on_a_thread;
 
 /// The time between two runs of the spool's upkeep. The forecasts get a new report as often.
 const TICK: Duration = Duration::from_secs(1);
 /// A reload and a stop wait this long for an HTTP request.
 const REQUEST_TIME: Duration = Duration::from_secs(1);
-/// How long a start waits for a process that owns the spool.
-const OWNED_TIME: Duration = Duration::from_secs(5);
-/// How often it looks meanwhile.
-const OWNED_LOOK: Duration = Duration::from_millis(20);
 
 /// The HTTP and HTTPS listeners of a node.
 pub(crate) struct HttpListeners(Listeners);
@@ -108,17 +106,6 @@ impl Guards {
     }
 }
 
-/// Opens a spool. Waits a while if another process owns it, because that may be a command.
-pub(crate) async fn open_spool(open: impl Fn() -> Result<Spool, OpenError>) -> Result<Spool, OpenError> {
-    let deadline = Instant::now() + OWNED_TIME;
-    loop {
-        match open() {
-            Err(OpenError::Owned { .. }) if Instant::now() < deadline => sleep(OWNED_LOOK).await,
-            opened => return opened,
-        }
-    }
-}
-
 /// Binds `address`, if there is one. `what` names the listener in an error.
 pub(crate) async fn bind(what: &str, address: Option<SocketAddr>) -> Result<Option<TcpListener>> {
     let Some(address) = address else { return Ok(None) };
@@ -128,18 +115,10 @@ pub(crate) async fn bind(what: &str, address: Option<SocketAddr>) -> Result<Opti
     Ok(Some(listener))
 }
 
-/// Runs the spool on a thread of its own. The receiver gets the result when the thread ends.
-pub(crate) fn run_on_a_thread(worker: SpoolThread) -> Result<oneshot::Receiver<Result<(), SpoolError>>> {
-    let (ended, spool) = oneshot::channel();
-    let thread = std::thread::Builder::new().name("spool".to_owned());
-    thread.spawn(move || drop(ended.send(worker.run()))).context("cannot start the spool's thread")?;
-    Ok(spool)
-}
-
 /// Waits for the end of the spool's thread, and lets it end after `stop`.
 pub(crate) async fn close(
     spool: SpoolHandle,
-    thread: oneshot::Receiver<Result<(), SpoolError>>,
+    thread: spool_keeper::Ended,
     stop: CancellationToken,
 ) -> Result<()> {
     let closing = async {

@@ -49,12 +49,15 @@ use crate::line::{Input, Sender};
 
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
+pub(crate) use file::CONTROL_SOCKET;
 pub use file::OpenError;
 use file::SpoolFile;
+pub(crate) use file::kept::{KeptFile, Reopened};
 use file::limits::{PAGE_BYTES, SpoolLimits, Usage};
 use file::opened::{OpenedSpool, draw_epoch};
 use file::reserve::Reserve;
 pub(crate) use file::reserve::disk_free_bytes;
+use file::room::log_full_disk;
 use file::siblings;
 use handle::InputLoss;
 pub use handle::commit::{Commit, CommitError};
@@ -84,8 +87,8 @@ pub(crate) use tables::seen::{CONFIRMED, DROPPED, FORGOTTEN, LOST, NUMBERED, REN
 use tables::{losses, outages, schema};
 use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};
+use upkeep::Upkeep;
 use upkeep::aside::AsideRetries;
-use upkeep::{Upkeep, log_full_disk};
 
 /// Roughly the bytes that a transaction writes besides the bodies of its batches: four pages in the
 /// write-ahead log, and the same pages in the database.
@@ -258,6 +261,7 @@ impl Spool {
         let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
         let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
         if is_disk_full {
+            file.free_an_inode();
             let released = reserve.release();
             begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
             if begun.is_ok() {
@@ -547,6 +551,7 @@ impl Spool {
             missing: self.config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
             rejects_trimmed: self.records.dead_letters.trimmed,
             full_queues: full_queues.collect(),
+            disk_lacks_bytes: self.disk_lacks_bytes(),
             ..report
         })
     }

@@ -11,7 +11,7 @@ use crate::scratch::Scratch;
 /// The environment variable that skips the tests of disks, for machines that cannot mount any.
 const NO_MOUNT: &str = "PACKETBOAT_NO_MOUNT";
 const MIB: u64 = 1024 * 1024;
-/// The block size of an ext4 file system as small as these, in bytes.
+/// The block size in bytes. It is smaller than a page of memory, as is usual on small disks.
 const BLOCK: usize = 1024;
 
 /// Whether tests can mount disks here. Only the person who runs the tests can say no.
@@ -47,7 +47,7 @@ impl Disk {
         let file = File::create(&image).expect("a file can be made in the temporary folder");
         file.set_len(mib * MIB).expect("a sparse file can be made");
         // `-m 0` reserves no blocks for root, because the tests run as root.
-        run_to_end("mkfs.ext4", &["-q", "-m", "0", path(&image)]);
+        run_to_end("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK.to_string(), path(&image)]);
         let disk = Self { filler: mount.join("filler"), mount, image, _scratch: scratch };
         disk.mount("loop");
         disk
@@ -81,6 +81,20 @@ impl Disk {
             Err(error) if error.kind() != ErrorKind::NotFound => panic!("the filler stays: {error}"),
             _ => {}
         }
+    }
+
+    /// Frees `bytes` of the space that [`Disk::fill`] took.
+    pub fn free(&self, bytes: u64) {
+        let filler = File::options().write(true).open(&self.filler).expect("the disk was filled");
+        let left = filler.metadata().expect("the filler has a length").len() - bytes;
+        filler.set_len(left).and_then(|()| filler.sync_all()).expect("the filler can be cut");
+    }
+
+    /// Creates empty files until the disk has no inode left.
+    pub fn use_up_inodes(&self) {
+        let create = |number| File::create(self.mount.join(format!("inode-{number}"))).err();
+        let full = (0..u32::MAX).find_map(create).expect("a small disk has few inodes");
+        assert_eq!(full.kind(), ErrorKind::StorageFull, "the inodes cannot be used up: {full}");
     }
 
     /// The free space in bytes.

@@ -144,5 +144,17 @@ fn a_read_only_file_system_is_named_in_the_error() {
     assert!(fixture.agent(&topology).terminate(LIMIT).success());
     disk.make_read_only();
     let said = refusal(&fixture, &topology, FAILED);
-    assert_says(&said, &[&spool.join("spool.lock").display().to_string(), "cannot be written"]);
+    assert_says(&said, &[&spool.join("spool.lock").display().to_string(), "is read-only", "dmesg"]);
+    assert!(!said.contains("must belong to"), "{said}");
+}
+
+#[test]
+fn a_disk_without_inodes_is_named_in_the_error() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(16), AgentFixture::new("no-inodes"));
+    disk.use_up_inodes();
+    let said = refusal(&fixture, &fixture.topology(&dir(&disk.path().join("spool"))), FAILED);
+    assert_says(&said, &["no free inode", "df -i"]);
 }

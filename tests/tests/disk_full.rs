@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::Scope;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tests::agent_fixture::{AgentFixture, LINK};
 use tests::disk::{Disk, can_mount};
 use tests::edge::QUEUE;
@@ -23,10 +24,11 @@ use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const DISK_MIB: u64 = 96;
-/// A quarter of this size is the reserve. The agent accepts metrics again once twice the reserve is free.
+/// A quarter of this size is the reserve.
 const SPOOL: &str = "max_size: 64MiB";
 const RESERVE_BYTES: u64 = 16 << 20;
 const PRODUCERS_OF_A_KIND: usize = 3;
+const RELOADED: &str = "the topology is reloaded";
 const LINES_A_PART: usize = 20;
 
 #[test]
@@ -51,10 +53,11 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
             when(is_told("ERROR") && is_told("disk is full") && is_told("reset"), format!("{complaints:?}"))
         });
 
+        let backlog = load.taken();
         fixture.sink.proxy().mend();
-        fixture.drained(&agent);
+        // The agent may take metrics again as it drains, so the backlog need not become empty.
+        until(LIMIT, "the backlog", || when(fixture.sink.ledger().distinct() >= backlog, backlog));
         assert!(disk.free_bytes() < 2 * RESERVE_BYTES, "{} bytes are free", disk.free_bytes());
-        assert_eq!(agent.get("/readyz").unwrap().0, 503);
         assert!(agent.is_running());
 
         disk.clear();
@@ -193,6 +196,210 @@ fn a_limit_that_follows_the_disk_does_not_shrink_with_the_backlog() {
     agent.ready();
     let second = limit(&agent);
     assert!(second.abs_diff(first) < first / 20, "{first} bytes, after a restart {second}");
+}
+
+/// An agent whose link is down, with `points` in its spool.
+fn with_backlog(fixture: &AgentFixture, spool: &str, points: &Points) -> Packetboat {
+    fixture.sink.proxy().leave();
+    let agent = fixture.agent(&fixture.topology(spool));
+    plaintext(fixture.graphite(), points, points.all()).unwrap();
+    agent
+}
+
+fn delivers(fixture: &AgentFixture, agent: &Packetboat, points: &Points) {
+    fixture.sink.proxy().mend();
+    until(LIMIT, "all metrics", || {
+        let missing = fixture.sink.ledger().compare(points, points.all()).missing.len();
+        when(missing == 0, missing)
+    });
+    fixture.drained(agent);
+}
+
+/// Sends metrics until the agent finds its disk full. Then takes the room of the reserve, too.
+fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
+    let lines = Points::bulky("filling", 500, 200).lines(0..200);
+    let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    until(LIMIT, "a full disk", || {
+        disk.fill();
+        lines.split_inclusive('\n').for_each(|line| drop(udp.send_to(line.as_bytes(), fixture.graphite())));
+        when(agent.status()["spool"]["is_full"] == true && disk.free_bytes() < 1 << 20, disk.free_bytes())
+    });
+}
+
+/// Sends SIGHUP, and waits until the reload has ended or the log has `other`.
+fn reload(agent: &mut Packetboat, other: Option<&str>) {
+    let before = agent.log().matches(RELOADED).count();
+    agent.signal(Signal::HUP);
+    until(LIMIT, RELOADED, || {
+        let log = agent.log();
+        assert!(agent.is_running(), "the reload ended the agent: {log}");
+        when(log.matches(RELOADED).count() > before || other.is_some_and(|other| log.contains(other)), log)
+    });
+}
+
+#[test]
+fn an_agent_reloads_on_a_disk_that_another_process_keeps_full() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload"));
+    let points = Points::bulky("reload", 500, 2_000);
+    let mut agent = with_backlog(&fixture, &format!("dir: {}", disk.path().join("spool").display()), &points);
+    let limit = agent.status()["spool"]["limit_bytes"].clone();
+    fill_under(&agent, &fixture, &disk);
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop_filling = StopAtEnd(&done);
+        scope.spawn(|| {
+            while !done.load(Ordering::SeqCst) {
+                disk.fill();
+            }
+        });
+        (0..20).for_each(|_| reload(&mut agent, None));
+        assert_eq!(agent.status()["spool"]["limit_bytes"], limit);
+        delivers(&fixture, &agent, &points);
+    });
+    disk.clear();
+    agent.ready();
+    assert!(agent.terminate(LIMIT).success());
+}
+
+/// A reader keeps the log from starting over. So the spool can write nothing at all in the end, as on a file system that
+/// copies on write.
+#[test]
+fn a_reload_that_cannot_write_waits_for_room() {
+    const WAITS: &str = "the reload waits for room";
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-reload-waits"));
+    let points = Points::bulky("waits", 500, 100);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+    let reader = rusqlite::Connection::open(disk.path().join("spool/spool.db")).unwrap();
+    reader.execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0").unwrap();
+    fill_under(&agent, &fixture, &disk);
+    until(LIMIT, WAITS, || {
+        disk.fill();
+        reload(&mut agent, Some(WAITS));
+        when(agent.log().contains(WAITS), "the log has room")
+    });
+    disk.clear();
+    agent.ready();
+    delivers(&fixture, &agent, &points);
+}
+
+/// The room is enough for one block in each page of SQLite's shared memory, but not for all of them.
+#[test]
+fn a_start_with_a_few_free_blocks_names_the_full_disk() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-few-blocks"));
+    let points = Points::bulky("blocks", 500, 100);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+    assert!(agent.terminate(LIMIT).success());
+    std::fs::remove_file(disk.path().join("spool/spool.reserve")).unwrap();
+    disk.fill();
+    for starts in 1..=10 {
+        disk.free(4096);
+        agent.restart();
+        let status = agent.wait(LIMIT);
+        assert_eq!(status.code(), Some(1), "{status} at start {starts}");
+    }
+    assert_eq!(agent.log().matches("its disk is full").count(), 10, "{}", agent.log());
+    disk.free(1 << 20);
+    agent.restart();
+    agent.answers();
+    delivers(&fixture, &agent, &points);
+}
+
+#[test]
+fn an_agent_starts_and_works_without_a_free_inode() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(64), AgentFixture::new("disk-inodes"));
+    let points = Points::bulky("inodes", 500, 500);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk), &points);
+    assert!(agent.terminate(LIMIT).success());
+    disk.use_up_inodes();
+    agent.restart();
+    agent.ready();
+    assert!(agent.log().contains("no free inode"), "{}", agent.log());
+    reload(&mut agent, None);
+    let more = Points::bulky("more", 500, 500);
+    plaintext(fixture.graphite(), &more, more.all()).unwrap();
+    delivers(&fixture, &agent, &points);
+    delivers(&fixture, &agent, &more);
+}
+
+/// The whole reserve has 50 MiB, and this disk never has room for it.
+#[test]
+fn an_agent_takes_metrics_again_with_the_room_that_it_asks_for() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(80), AgentFixture::new("disk-room"));
+    let points = Points::bulky("room", 500, 500);
+    let mut agent = with_backlog(&fixture, &spool_on(&disk).replace("64MiB", "200MiB"), &points);
+    fill_under(&agent, &fixture, &disk);
+    let status = agent.status();
+    let mib = status["spool"]["disk_lacks_bytes"].as_u64().unwrap().div_ceil(1 << 20);
+    assert!((1..=17).contains(&mib), "{mib} MiB");
+    assert!(status["problems"].to_string().contains(&format!("once {mib}.0 MiB more are free")), "{status}");
+    disk.free(mib << 20);
+    agent.ready();
+    let more = Points::bulky("more", 500, 500);
+    plaintext(fixture.graphite(), &more, more.all()).unwrap();
+    delivers(&fixture, &agent, &points);
+    delivers(&fixture, &agent, &more);
+}
+
+#[test]
+fn an_agent_that_has_filled_its_disk_takes_metrics_again_as_it_drains() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(32), AgentFixture::new("disk-own"));
+    fixture.sink.proxy().leave();
+    let mut agent = fixture.agent(&fixture.topology(&spool_on(&disk).replace("64MiB", "200MiB")));
+    let points = Points::bulky("own", 500, 40_000);
+    let stopped = AtomicBool::new(false);
+    let taken = std::thread::scope(|scope| {
+        // The agent refuses the last part, or lets it wait.
+        let is_end = |&first: &usize| {
+            stopped.load(Ordering::SeqCst)
+                || plaintext(fixture.graphite(), &points, first..first + 500).is_err()
+        };
+        let mut firsts = points.all().step_by(500);
+        let producer = scope.spawn(move || firsts.find(is_end));
+        refuses(&agent);
+        stopped.store(true, Ordering::SeqCst);
+        fixture.sink.proxy().mend();
+        producer.join().unwrap().unwrap()
+    });
+    fixture.drained(&agent);
+    agent.ready();
+    assert_eq!(fixture.sink.ledger().compare(&points, 0..taken).missing, [0; 0]);
+}
+
+#[test]
+fn a_limit_that_was_found_on_a_full_disk_rises_once_there_is_room() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-limit-rises"));
+    let mut agent =
+        fixture.agent(&fixture.topology(&format!("dir: {}", disk.path().join("spool").display())));
+    assert!(agent.terminate(LIMIT).success());
+    disk.fill();
+    agent.restart();
+    agent.answers();
+    disk.clear();
+    until(LIMIT, "a higher limit", || {
+        let limit = agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
+        when(limit > (DISK_MIB << 20) / 4, limit)
+    });
 }
 
 fn spool_on(disk: &Disk) -> String {

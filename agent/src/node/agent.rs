@@ -33,6 +33,7 @@ use crate::metrics::{Metrics, MetricsError};
 use crate::node::control;
 use crate::node::reload;
 use crate::node::reload::{NodeTopology, Reloadable, Reloads, Running};
+use crate::node::spool_keeper::SpoolKeeper;
 use crate::node::systemd;
 use crate::node::task_group::TaskGroup;
 use crate::node::{self, GuardSettings, Guards, HttpListeners};
@@ -52,7 +53,7 @@ pub(crate) async fn run_agent(
     reloads: Reloads,
     stop: CancellationToken,
 ) -> Result<()> {
-    let (front, listeners) = AgentFront::listen(agent, clock).await?;
+    let (front, listeners) = AgentFront::listen(agent, clock, SpoolKeeper::new(stop.clone())).await?;
     let topology = NodeTopology { mesh: mesh.clone(), entry: agent.clone() };
     reload::run(front, topology, listeners, reloads, stop).await
 }
@@ -63,6 +64,7 @@ struct AgentFront {
     name: String,
     clock: Clock,
     memory: Arc<Memory>,
+    keeper: SpoolKeeper,
     stomp: Exchange<stomp::Backend>,
     graphite: Exchange<Intake>,
     posts: Exchange<post::Backend>,
@@ -75,12 +77,13 @@ struct AgentFront {
 impl AgentFront {
     /// Binds the sockets of `agent`, before it opens its spool, and starts to listen. Returns the listeners for
     /// metrics, and those for HTTP, which stop later.
-    async fn listen(agent: &Agent, clock: Clock) -> Result<(Self, [TaskGroup; 2])> {
+    async fn listen(agent: &Agent, clock: Clock, keeper: SpoolKeeper) -> Result<(Self, [TaskGroup; 2])> {
         let (mut producers, mut http) = (TaskGroup::default(), TaskGroup::default());
         let front = Self {
             name: agent.name.clone(),
             clock: clock.clone(),
             memory: Memory::new(agent.limits, clock.clone()),
+            keeper,
             stomp: Exchange::new(producers.stop_token()),
             graphite: Exchange::new(producers.stop_token()),
             posts: Exchange::new(producers.stop_token()),
@@ -224,10 +227,9 @@ impl Reloadable for AgentFront {
     ) -> Result<Running> {
         let (clock, metrics) = (self.clock.clone(), Arc::new(Metrics::new()?));
         let backlogs = Backlogs::of(mesh, agent);
-        let open = || Spool::open(backlogs.spool(mesh, agent), clock.now_ms());
-        let spool = node::open_spool(open).await?;
+        let spool = self.keeper.open(backlogs.spool(mesh, agent), &clock, Spool::open).await?;
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        let thread = node::run_on_a_thread(thread)?;
+        let thread = self.keeper.run(thread)?;
         let Ok(before) = spool.read(|spool| spool.report()).await else {
             thread.await?.context(agent.spool.dir.display().to_string())?;
             bail!("the spool ended at once");

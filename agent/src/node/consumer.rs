@@ -27,6 +27,7 @@ use crate::links::uplink::{GraphiteUplink, PrometheusUplink, Subscriber};
 use crate::metrics::Metrics;
 use crate::node::reload;
 use crate::node::reload::{NodeTopology, Reloadable, Reloads, Running};
+use crate::node::spool_keeper::SpoolKeeper;
 use crate::node::systemd;
 use crate::node::task_group::TaskGroup;
 use crate::node::{self, GuardSettings, Guards, HttpListeners};
@@ -58,7 +59,8 @@ pub(crate) async fn run_consumer(
     let listeners = HttpListeners::bind(consumer.http, consumer.https, acceptor.current()).await?;
     listeners.start("http", &mut http, pages.current(), || http::CONNECTIONS_MAX);
     let memory = Memory::new(Limits::default(), clock.clone());
-    let front = ConsumerFront { name: consumer.name.clone(), dir, clock, memory, pages, acceptor };
+    let keeper = SpoolKeeper::new(stop.clone());
+    let front = ConsumerFront { name: consumer.name.clone(), dir, clock, memory, keeper, pages, acceptor };
     let topology = NodeTopology { mesh: mesh.clone(), entry: consumer.clone() };
     reload::run(front, topology, [TaskGroup::default(), http], reloads, stop).await
 }
@@ -70,6 +72,7 @@ struct ConsumerFront {
     dir: PathBuf,
     clock: Clock,
     memory: Arc<Memory>,
+    keeper: SpoolKeeper,
     pages: Exchange<Pages>,
     acceptor: Exchange<Acceptor>,
 }
@@ -117,10 +120,10 @@ impl Reloadable for ConsumerFront {
         Guards { certificates, .. }: &Guards,
     ) -> Result<Running> {
         let (clock, metrics) = (self.clock.clone(), Arc::new(Metrics::new()?));
-        let open = || Spool::open_or_wait(dead_letters(consumer, self.dir.clone()), clock.now_ms());
-        let spool = node::open_spool(open).await?;
+        let config = dead_letters(consumer, self.dir.clone());
+        let spool = self.keeper.open(config, &clock, Spool::open_or_wait).await?;
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        let thread = node::run_on_a_thread(thread)?;
+        let thread = self.keeper.run(thread)?;
         let router = Router::new(&[Vec::new()]);
         let intake = Intake::noting_in(
             Arc::clone(&self.memory.troubled_clients),

@@ -21,9 +21,8 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 use topology::model::UNIX_PATH_BYTES_MAX;
 
-use crate::spool::{Change, SpoolHandle, Touched};
+use crate::spool::{CONTROL_SOCKET, Change, SpoolHandle, Touched};
 
-const SOCKET: &str = "control.sock";
 /// The limit on the size of a request. Real requests are far shorter.
 const REQUEST_BYTES_MAX: u64 = 64 * 1024;
 /// A client has this long to send its request, and as long to take its answer.
@@ -82,12 +81,12 @@ fn bind(dir: &Path) -> io::Result<UnixListener> {
 /// Calls `act` with a path to the socket. The path fits into a socket address, even if the path of `dir` is
 /// too long.
 fn at_socket<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-    let path = dir.join(SOCKET);
+    let path = dir.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= UNIX_PATH_BYTES_MAX {
         return act(&path);
     }
     let dir = File::open(dir)?;
-    act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(SOCKET))
+    act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(CONTROL_SOCKET))
 }
 
 async fn converse(mut stream: UnixStream, spool: &SpoolHandle, clock: &Clock) -> io::Result<()> {

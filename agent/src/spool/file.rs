@@ -2,10 +2,13 @@
 //! corrupt database by a new one.
 
 pub(super) mod header;
+pub(super) mod kept;
 pub(super) mod limits;
+pub(super) mod log;
 pub(super) mod no_file;
 pub(super) mod opened;
 pub(super) mod reserve;
+pub(super) mod room;
 pub(super) mod siblings;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -13,16 +16,21 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rusqlite::Connection;
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
+use rusqlite::{Connection, ErrorCode};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 use rustix::io::Errno;
 
 use crate::spool::file::header::Header;
+use crate::spool::file::log::LogFiles;
 use crate::spool::sqlite::{self, BUSY_TIMEOUT, is_disk_full, with_suffix};
 use crate::spool::{salvage, tables::migration, tables::schema};
 
 const DATABASE: &str = "spool.db";
 pub(super) const RESERVE: &str = "spool.reserve";
+/// The socket over which commands reach the owner of the spool.
+pub(crate) const CONTROL_SOCKET: &str = "control.sock";
+/// The write-ahead log grows by less than this between two measurements.
+const LOG_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
 /// The file that is about to replace a corrupt database.
 const REPLACEMENT: &str = "spool.db.replacement";
 
@@ -37,9 +45,31 @@ pub enum OpenError {
         /// The process id that the owner wrote into the lock file.
         pid: String,
     },
-    /// The path cannot be written.
-    #[error("{} cannot be written: {cause}; it must belong to the user that runs packetboat", path.display())]
+    /// The file system is read-only.
+    #[error(
+        "{} cannot be written: its file system is read-only; if `dmesg` shows errors of the disk, repair it, or copy the spool's \
+         directory to another disk and set `spool.dir`; otherwise mount it writable, or add it to the unit's `ReadWritePaths=`",
+        path.display()
+    )]
     ReadOnly {
+        /// The path.
+        path: PathBuf,
+    },
+    /// The disk has no room.
+    #[error("{} cannot be written: its disk is full, or the quota is used up; free some space, `df -h` shows it", path.display())]
+    NoRoom {
+        /// The path.
+        path: PathBuf,
+    },
+    /// The disk can hold no more files.
+    #[error("{} cannot be opened: its disk has no free inode; delete files there, `df -i` counts them", path.display())]
+    NoInode {
+        /// The path.
+        path: PathBuf,
+    },
+    /// This user may not write to the path.
+    #[error("{} cannot be written: {cause}; it must belong to the user that runs packetboat", path.display())]
+    Denied {
         /// The path.
         path: PathBuf,
         /// The cause.
@@ -96,25 +126,27 @@ impl OpenError {
     pub(super) fn io(path: &Path, cause: io::Error) -> Self {
         let path = path.to_owned();
         match cause.kind() {
-            io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
-                Self::ReadOnly { path, cause }
-            }
+            io::ErrorKind::PermissionDenied => Self::Denied { path, cause },
+            io::ErrorKind::ReadOnlyFilesystem => Self::ReadOnly { path },
+            io::ErrorKind::StorageFull if lacks_inodes(&path) => Self::NoInode { path },
+            _ if lacks_room(&cause) => Self::NoRoom { path },
             io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => Self::NotADirectory { path },
             _ => Self::Io { path, cause },
         }
     }
 
     pub(super) fn sqlite(path: &Path, cause: rusqlite::Error) -> Self {
+        // SQLite does not say why it cannot create a file.
+        let is_inode = cause.sqlite_error_code() == Some(ErrorCode::CannotOpen) && lacks_inodes(path);
+        if is_inode || is_disk_full(&cause) {
+            return Self::io(path, io::ErrorKind::StorageFull.into());
+        }
         Self::Sqlite { path: path.to_owned(), cause }
     }
 
     /// Whether the only cause is a full disk.
     pub(super) fn is_disk_full(&self) -> bool {
-        match self {
-            Self::Sqlite { cause, .. } => is_disk_full(cause),
-            Self::Io { cause, .. } => lacks_room(cause),
-            _ => false,
-        }
+        matches!(self, Self::NoRoom { .. } | Self::NoInode { .. })
     }
 }
 
@@ -129,6 +161,8 @@ pub(super) struct SpoolFile {
     /// Opened before SQLite opens the database and closed after SQLite has closed it. Closing a second handle
     /// earlier would release SQLite's locks.
     database: Option<File>,
+    /// Open for as long as `database`.
+    log: Option<LogFiles>,
     /// `None` if the disk had no room for the spool.
     lock: Option<File>,
 }
@@ -159,17 +193,29 @@ impl SpoolFile {
         lock.write_all(owner.as_bytes())
             .and_then(|()| lock.set_len(owner.len() as u64))
             .map_err(|cause| OpenError::io(&path, cause))?;
-        Ok(Self { dir: dir.to_owned(), database: None, lock: Some(lock) })
+        Ok(Self { dir: dir.to_owned(), database: None, log: None, lock: Some(lock) })
     }
 
     /// The directory of a spool that the disk has no room for.
     pub(super) fn missing(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), database: None, lock: None }
+        Self { dir: dir.to_owned(), database: None, log: None, lock: None }
     }
 
     /// Whether the disk had no room for the spool.
     pub(super) fn is_missing(&self) -> bool {
         self.lock.is_none()
+    }
+
+    /// Whether this process has the lock, and nobody has deleted its file.
+    pub(super) fn has_lock(&self) -> bool {
+        self.lock.as_ref().is_some_and(|lock| lock.metadata().is_ok_and(|file| file.nlink() > 0))
+    }
+
+    /// Deletes the socket of the last start. SQLite needs two inodes to open the database, and the reserve has one.
+    pub(super) fn free_an_inode(&self) {
+        if lacks_inodes(&self.dir) {
+            drop(fs::remove_file(self.dir.join(CONTROL_SOCKET)));
+        }
     }
 
     /// The database's path.
@@ -189,18 +235,30 @@ impl SpoolFile {
 
     /// Reserves `bytes` of disk space for the write-ahead log, whatever it holds now.
     pub(super) fn claim_log(&self, bytes: u64) -> io::Result<()> {
-        let log = OpenOptions::new().write(true).open(with_suffix(&self.database(), "-wal"))?;
-        claim(&log, 0, bytes)
+        self.log.as_ref().map_or(Ok(()), |log| log.claim_log(bytes))
     }
 
-    /// Reserves disk space so that the database can grow by `bytes`. A checkpoint ends the reservation.
-    pub(super) fn claim_growth(&self, bytes: u64) -> io::Result<()> {
+    /// Reserves disk space for the index of the write-ahead log, well ahead of the log.
+    pub(super) fn claim_log_index(&self) {
+        // If there is no room for this, the log cannot grow either.
+        drop(self.log.as_ref().map(|log| log.claim_index(LOG_GROWTH_BYTES)));
+    }
+
+    /// Reserves disk space so that the database can grow to `bytes`. A checkpoint ends the reservation.
+    pub(super) fn claim_database(&self, bytes: u64) -> io::Result<()> {
         let Some(database) = &self.database else { return Ok(()) };
         let now = database.metadata()?;
-        if now.blocks() * 512 >= now.len() + bytes {
+        if room_bytes(&now) >= bytes {
             return Ok(());
         }
-        claim(database, now.len(), bytes)
+        claim(database, now.len(), bytes - now.len())
+    }
+
+    /// Free disk space that it takes to reserve these lengths.
+    pub(super) fn unclaimed_bytes(&self, database_bytes: u64, log_bytes: u64) -> u64 {
+        let room =
+            |suffix| fs::metadata(with_suffix(&self.database(), suffix)).map_or(0, |file| room_bytes(&file));
+        database_bytes.saturating_sub(room("")) + log_bytes.saturating_sub(room("-wal"))
     }
 
     /// Whether the database is no longer at its path, because somebody deleted or replaced the file.
@@ -275,6 +333,8 @@ impl SpoolFile {
     /// replacement there.
     pub(super) fn replace_corrupt(&mut self, now_ms: i64, last: i64) -> Result<Connection, OpenError> {
         let path = self.database();
+        // SQLite has closed the database. The room of its log is free once nobody has that open.
+        self.log = None;
         let mut names = (now_ms..).map(|ms| format!("{DATABASE}.corrupt-{ms}"));
         let aside = names.find(|name| !self.dir.join(name).exists()).unwrap_or_default();
         let new = self.create()?;
@@ -317,6 +377,8 @@ impl SpoolFile {
         let path = self.database();
         // If this fails, SQLite reports the error.
         self.database = OpenOptions::new().write(true).open(&path).ok();
+        self.log = None;
+        self.log = LogFiles::prepare(&path)?;
         let mut db = Connection::open(&path)?;
         db.busy_timeout(BUSY_TIMEOUT)?;
         migration::migrate(&mut db)?;
@@ -369,6 +431,17 @@ pub(super) fn existing_database(dir: &Path) -> Result<PathBuf, OpenError> {
 /// from a broken disk. So the spool reserves space before it writes, if the file system supports that.
 pub(super) fn lacks_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Whether the disk of `path` can hold no more files. Some file systems have no fixed number of inodes.
+fn lacks_inodes(path: &Path) -> bool {
+    let disk = path.ancestors().find_map(|path| statvfs(path).ok());
+    disk.is_some_and(|disk| disk.f_files > 0 && disk.f_favail == 0)
+}
+
+/// The length that a file can reach on a full disk.
+fn room_bytes(file: &fs::Metadata) -> u64 {
+    file.len().max(file.blocks() * 512)
 }
 
 /// Reserves disk blocks without changing the file's content. It is no error if the file system does not

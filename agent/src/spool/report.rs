@@ -41,6 +41,9 @@ pub struct Report {
     pub limit_bytes: u64,
     /// How far the spool can grow before its disk is full, in bytes. `None` if the system does not tell.
     pub disk_room_bytes: Option<u64>,
+    /// Bytes that a full disk lacks before the spool takes metrics again. 0 if a quota lacks them. `None` if the disk is
+    /// not full.
+    pub disk_lacks_bytes: Option<u64>,
     /// Whether the spool takes nothing more, because of its limit or a full disk.
     pub is_full: bool,
     /// The queues for which the spool takes nothing more.
@@ -160,6 +163,7 @@ pub(super) fn report(
         disk_room_bytes: disk_free_bytes(&config.dir)
             .ok()
             .map(|free| free + file_bytes.saturating_sub(usage.pages_bytes)),
+        disk_lacks_bytes: None,
         is_full,
         full_queues: Vec::new(),
     })

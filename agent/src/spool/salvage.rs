@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use forwarder::Epoch;
 use rusqlite::{Connection, OpenFlags, params};
 
+use crate::spool::file::log::LogFiles;
 use crate::spool::salvage::balance::balance;
 use crate::spool::sqlite::{self, is_nonsense};
 use crate::spool::tables::migration;
@@ -45,6 +46,7 @@ pub(super) const SLICE_BYTES: u64 = 1024 * 1024;
 const SLICE_IDS: usize = if cfg!(test) { 3 } else { 1024 };
 
 fn open(path: &Path) -> Result<Connection, rusqlite::Error> {
+    drop(LogFiles::prepare(path)?);
     let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.busy_timeout(sqlite::BUSY_TIMEOUT)?;
     // The first read needs disk space for the index of the write-ahead log. After it, only damage makes a

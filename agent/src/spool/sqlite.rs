@@ -15,6 +15,11 @@ pub(super) fn is_disk_full(error: &rusqlite::Error) -> bool {
     error.code == ErrorCode::DiskFull || error.extended_code == ffi::SQLITE_IOERR_SHMSIZE
 }
 
+/// The error for a lack of room that the spool has noticed before SQLite.
+pub(super) fn disk_full() -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None)
+}
+
 /// Whether an error means that the file's content is damaged. SQLite notices some damage. Other damage shows in
 /// a value or in a missing row that no release would leave behind, or in a table or column that has lost its name.
 pub(super) fn is_corrupt(error: &rusqlite::Error) -> bool {

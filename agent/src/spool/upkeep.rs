@@ -1,5 +1,4 @@
-//! Looks after the spool's file. It measures the disk usage, reserves disk space for writes that must
-//! succeed, and returns space that the spool does not need.
+//! Looks after the spool's file. It measures the disk usage, and returns space that the spool does not need.
 
 pub(super) mod aside;
 pub(super) mod expiry;
@@ -8,13 +7,11 @@ pub(super) mod records;
 
 use std::collections::HashMap;
 use std::fs;
-use std::io;
 use std::time::Duration;
 
-use rusqlite::{Connection, TransactionBehavior, ffi};
+use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
-use crate::spool::file;
 use crate::spool::file::limits::{PAGE_BYTES, Usage};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::freshness::Freshness;
@@ -23,7 +20,7 @@ use crate::spool::sqlite::BUSY_TIMEOUT;
 use crate::spool::tables::{schema, tally::Account};
 use crate::spool::upkeep::aside::ReturningBatches;
 use crate::spool::upkeep::expiry::ClockJumps;
-use crate::spool::{Spool, SpoolConfig, SpoolError, SpoolTransaction};
+use crate::spool::{Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
 pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
@@ -38,10 +35,6 @@ const PAGES_OF_A_MAP: u64 = PAGE_BYTES / 5;
 const SHRINK_SLICE: Duration = Duration::from_millis(5);
 /// In an idle second, the spool returns pages for no longer than this.
 const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
-/// Disk space that the write-ahead log has from the start. The confirmations of one group need less.
-const LOG_CLAIMED_BYTES: u64 = 1024 * 1024;
-/// The database grows by no more than this for a full write-ahead log and one more group.
-const GROWTH_CLAIMED_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Notes for the next [`Spool::look_after`].
 #[derive(Default)]
@@ -64,6 +57,7 @@ impl Spool {
         if let Ok(usage) = self.usage() {
             (self.disk.usage, self.disk.unmeasured_bytes) = (usage, 0);
         }
+        self.disk.file.claim_log_index();
     }
 
     pub(crate) fn usage(&self) -> Result<Usage, rusqlite::Error> {
@@ -75,38 +69,6 @@ impl Spool {
             held_bytes: schema::file_bytes(&self.db, Account::Held)?,
             records_bytes: self.records.seen.file_bytes(),
         })
-    }
-
-    /// Gives up the reserve because the disk is full, so that confirm, delete and checkpoint succeed. The
-    /// spool takes nothing more until it has the reserve again.
-    pub(crate) fn give_up_reserve(&mut self) {
-        if !std::mem::replace(&mut self.disk.is_full, true) {
-            log_full_disk(self.disk.reserve.release(), &self.config);
-        }
-        // Another process may take the free space at once. The write-ahead log has disk space of its own. It
-        // starts over once a checkpoint has copied all of it into the database, which has reserved space too.
-        // If that fails, the next write reports the error.
-        drop(self.db.pragma(None, "wal_checkpoint", "PASSIVE", |_| Ok(())));
-    }
-
-    /// Reserves disk space for the write-ahead log, so that confirmations can be written even on a full disk.
-    pub(crate) fn claim_log(&self) {
-        // If there is no room now, the spool gives up its reserve when it needs some.
-        self.disk.file.claim_log(LOG_CLAIMED_BYTES).unwrap_or_default();
-    }
-
-    /// Reserves the disk space that the database needs when the write-ahead log is copied into it. Without
-    /// that space nothing may be appended, because the log could never be emptied again. Returns
-    /// [`SpoolError::Full`] if there is none.
-    pub(crate) fn claim_growth(&self) -> Result<(), SpoolError> {
-        let growth = GROWTH_CLAIMED_BYTES.min(self.disk.limits.reserve_bytes);
-        match self.disk.file.claim_growth(growth) {
-            Err(error) if file::lacks_room(&error) => {
-                Err(SpoolError::Full(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_FULL), None)))
-            }
-            // SQLite reports any other error when it writes.
-            _ => Ok(()),
-        }
     }
 
     /// Copies the next slice of a corrupt file. Returns whether more can be copied at once. Without room, the
@@ -255,10 +217,7 @@ impl Spool {
         if self.is_without_file() {
             return self.make_file(now_ms);
         }
-        if self.disk.reserve.retake() && self.disk.is_full {
-            self.disk.is_full = false;
-            self.log_room();
-        }
+        self.look_for_room()?;
         self.move_borders();
         self.put_back_if_gone(now_ms)?;
         self.find_hidden_batches()?;
@@ -295,10 +254,6 @@ impl Spool {
             }
         }
         Ok(())
-    }
-
-    pub(crate) fn log_room(&self) {
-        tracing::info!(dir = %self.config.dir.display(), "the spool's disk has room again");
     }
 
     /// Empties a write-ahead log that grew beyond its usual length while another process read the file. The
@@ -368,21 +323,5 @@ impl Spool {
         drop(vacuum);
         tx.commit()?;
         Ok(true)
-    }
-}
-
-/// Logs that the disk is full. `released` tells whether the reserve could be given up.
-pub(crate) fn log_full_disk(released: io::Result<()>, config: &SpoolConfig) {
-    let dir = config.dir.display();
-    let effect = if config.links.is_empty() {
-        "messages with bad lines stay at the broker"
-    } else {
-        "new metrics are refused, and the backlog is still sent"
-    };
-    match released {
-        Ok(()) => tracing::error!(%dir, "the spool's disk is full: {effect}; free some space"),
-        Err(error) => {
-            tracing::error!(%dir, %error, "the spool's disk is full, and spool.reserve cannot be deleted; free some space")
-        }
     }
 }

@@ -19,6 +19,7 @@ use crate::status::Status;
 use crate::status::inputs::InputShown;
 use crate::status::losses::{accepted, cause_and_remedy, count, day};
 
+const MIB: u64 = 1024 * 1024;
 const MINUTE_MS: i64 = 60 * 1000;
 const HOUR_SECONDS: u64 = 3600;
 const DAY_SECONDS: i64 = 24 * 3600;
@@ -129,9 +130,14 @@ fn full(status: &Status) -> Vec<Problem> {
         return spool.full_queues.iter().map(queue).collect();
     }
     let limit = size(spool.limit_bytes);
-    let remedy = match is_disk_short(status) {
-        true => format!("the disk is full, not the spool: free some space, `df -h {dir}`"),
-        false => format!("repair the link that is behind, or raise the spool's `max_size` above {limit}"),
+    let remedy = match spool.disk_lacks_bytes {
+        Some(0) => "the disk has room again; if this lasts, raise the quota of the agent's user, `quota -s`"
+            .to_owned(),
+        Some(bytes) => format!(
+            "the disk is full, not the spool: it takes metrics again once {} more are free, `df -h {dir}`",
+            size(bytes.next_multiple_of(MIB))
+        ),
+        None => format!("repair the link that is behind, or raise the spool's `max_size` above {limit}"),
     };
     vec![problem("spool".to_owned(), "full: producers have to wait, and UDP is lost", remedy)]
 }

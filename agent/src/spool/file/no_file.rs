@@ -6,7 +6,7 @@ use rusqlite::Connection;
 use crate::spool::file::SpoolFile;
 use crate::spool::file::limits::SpoolLimits;
 use crate::spool::file::opened::{OpenedSpool, draw_epoch};
-use crate::spool::file::reserve::{Reserve, disk_free_bytes};
+use crate::spool::file::reserve::Reserve;
 use crate::spool::{Disk, OpenError, Spool, SpoolConfig, SpoolError, tables::migration};
 
 impl Spool {
@@ -44,8 +44,7 @@ impl Spool {
 
     /// Creates the file if there is room by now.
     pub(crate) fn make_file(&mut self, now_ms: i64) -> Result<(), SpoolError> {
-        let free = disk_free_bytes(&self.config.dir);
-        if free.is_ok_and(|free| free < 2 * self.disk.limits.reserve_bytes) {
+        if self.disk_lacks_bytes() != Some(0) {
             return Ok(());
         }
         match Self::open(self.config.clone(), now_ms) {

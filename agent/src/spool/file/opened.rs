@@ -57,7 +57,18 @@ impl OpenedSpool {
         limits: &SpoolLimits,
         epoch: Epoch,
     ) -> Result<Self, rusqlite::Error> {
-        schema::set_up(&db, limits.log_bytes())?;
+        let (links, records) = Self::record(&mut db, config, limits, epoch)?;
+        Ok(Self { db, links, records })
+    }
+
+    /// Like [`Self::enter`], but `db` stays open after an error.
+    pub(super) fn record(
+        db: &mut Connection,
+        config: &SpoolConfig,
+        limits: &SpoolLimits,
+        epoch: Epoch,
+    ) -> Result<(Vec<SpoolLink>, Records), rusqlite::Error> {
+        schema::set_up(db, limits.log_bytes())?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         // Read every page of the tallies, so that damage is found while the file can still be replaced.
         tx.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))?;
@@ -86,6 +97,6 @@ impl OpenedSpool {
         tx.commit()?;
         rows.log(config);
         let records = Records { epoch, next_id, next_seq: 1, names, seen, dead_letters, salvages, may_hold };
-        Ok(Self { db, links, records })
+        Ok((links, records))
     }
 }

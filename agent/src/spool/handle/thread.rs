@@ -26,7 +26,7 @@ use super::{Command, CommitGuard, Entry, Uncommitted};
 use crate::line::Input;
 use crate::metrics::Metrics;
 use crate::spool::{
-    CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict,
+    CommitError, Delivery, DropReason, InsertOutcome, KeptFile, Spool, SpoolError, SpoolTransaction, Verdict,
 };
 
 /// Commands that come within this time after a commit belong to a steady stream. The thread waits this long
@@ -61,7 +61,12 @@ pub struct SpoolThread {
 impl SpoolThread {
     /// Works until every [`super::SpoolHandle`] is dropped, or one is closed. After an error the spool cannot be used any more,
     /// and the caller must end the process.
-    pub fn run(mut self) -> Result<(), SpoolError> {
+    pub fn run(self) -> Result<(), SpoolError> {
+        self.run_and_keep_file().map(drop)
+    }
+
+    /// Like [`Self::run`], but the file stays open for the next spool.
+    pub(crate) fn run_and_keep_file(mut self) -> Result<Option<Box<KeptFile>>, SpoolError> {
         while let Some(first) = self.next_command() {
             let mut group = Group { acks: std::mem::take(&mut self.left_over), ..Group::default() };
             group.take(first);
@@ -77,7 +82,8 @@ impl SpoolThread {
             self.commit(&mut Group { acks, ..Group::default() })?;
         }
         // If there is no room for the file, the log says so.
-        self.spool.has_file(self.clock.now_ms()).map(drop)
+        self.spool.has_file(self.clock.now_ms())?;
+        Ok(self.spool.keep_file())
     }
 
     /// Waits for a command. Does not wait while a salvage can go on.

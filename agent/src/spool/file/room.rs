@@ -1,0 +1,137 @@
+//! The spool's room on its disk: what it claims before it writes, what it does on a full disk, and when it takes metrics
+//! again.
+
+use std::io;
+
+use rusqlite::Connection;
+
+use crate::spool::file::limits::SpoolLimits;
+use crate::spool::file::reserve::disk_free_bytes;
+use crate::spool::file::{lacks_inodes, lacks_room};
+use crate::spool::tables::schema;
+use crate::spool::{Disk, Spool, SpoolConfig, SpoolError, sqlite};
+
+/// Disk space that the write-ahead log has from the start. The confirmations of one group need less.
+const LOG_CLAIMED_BYTES: u64 = 1024 * 1024;
+/// The database grows by no more than this for a full write-ahead log and one more group.
+const GROWTH_CLAIMED_BYTES: u64 = 8 * 1024 * 1024;
+/// A full disk must have this much room for new batches, so that the next one does not fill it again.
+const NEW_BATCHES_BYTES: u64 = 2 * 1024 * 1024;
+
+impl Disk {
+    pub(super) fn give_up_reserve(&mut self, db: &Connection, config: &SpoolConfig) {
+        if !std::mem::replace(&mut self.is_full, true) {
+            log_full_disk(self.reserve.release(), config);
+        }
+        // Another process may take the free space at once. The write-ahead log has disk space of its own. It
+        // starts over once a checkpoint has copied all of it into the database, which has reserved space too.
+        // If that fails, the next write reports the error.
+        drop(db.pragma(None, "wal_checkpoint", "PASSIVE", |_| Ok(())));
+    }
+
+    /// The length of the database that must be claimed before batches are appended. Free pages are room, too.
+    fn claimed_bytes(&self) -> u64 {
+        let used_bytes = (self.usage.pages_bytes + self.unmeasured_bytes).min(self.file.database_bytes());
+        used_bytes + GROWTH_CLAIMED_BYTES.min(self.limits.reserve_bytes)
+    }
+
+    /// Claims everything that the spool needs to take metrics again. Under a quota, only this attempt tells.
+    fn claim_all(&mut self) -> io::Result<()> {
+        self.reserve.retake()?;
+        self.file.claim_log(self.limits.log_bytes())?;
+        self.file.claim_database(self.claimed_bytes() + NEW_BATCHES_BYTES)
+    }
+}
+
+impl Spool {
+    /// Gives up the reserve because the disk is full, so that confirm, delete and checkpoint succeed. The
+    /// spool takes nothing more until [`Spool::look_for_room`] finds room.
+    pub(crate) fn give_up_reserve(&mut self) {
+        self.disk.give_up_reserve(&self.db, &self.config);
+    }
+
+    /// Reserves disk space for the write-ahead log, so that confirmations can be written even on a full disk.
+    pub(crate) fn claim_log(&self) {
+        // If there is no room now, the spool gives up its reserve when it needs some.
+        self.disk.file.claim_log(LOG_CLAIMED_BYTES).unwrap_or_default();
+    }
+
+    /// Reserves the disk space that the database needs when the write-ahead log is copied into it. Without
+    /// that space nothing may be appended, because the log could never be emptied again. Returns
+    /// [`SpoolError::Full`] if there is none.
+    pub(crate) fn claim_growth(&self) -> Result<(), SpoolError> {
+        match self.disk.file.claim_database(self.disk.claimed_bytes()) {
+            Err(error) if lacks_room(&error) => Err(SpoolError::Full(sqlite::disk_full())),
+            // SQLite reports any other error when it writes.
+            _ => Ok(()),
+        }
+    }
+
+    /// Bytes that a full disk lacks before the spool takes metrics again. `None` if the disk is not full.
+    pub(crate) fn disk_lacks_bytes(&self) -> Option<u64> {
+        let disk = &self.disk;
+        disk.is_full.then(|| {
+            let unclaimed =
+                disk.file.unclaimed_bytes(disk.claimed_bytes() + NEW_BATCHES_BYTES, disk.limits.log_bytes());
+            let free = disk_free_bytes(&self.config.dir).unwrap_or(u64::MAX);
+            (disk.reserve.needed_bytes() + unclaimed).saturating_sub(free)
+        })
+    }
+
+    /// Uses the room that the disk has by now: first for metrics, then for the whole reserve and a higher default limit.
+    pub(crate) fn look_for_room(&mut self) -> Result<(), SpoolError> {
+        let Ok(free) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
+        if self.disk.is_full {
+            self.disk.reserve.note_free(free);
+            if self.disk_lacks_bytes() != Some(0) {
+                return Ok(());
+            }
+            if self.disk.claim_all().is_err_and(|error| lacks_room(&error)) {
+                drop(self.disk.reserve.delete());
+                return Ok(());
+            }
+            self.disk.is_full = false;
+            self.log_room();
+        }
+        self.raise_default_limit(free)?;
+        self.disk.reserve.grow();
+        Ok(())
+    }
+
+    /// A start on a full disk finds a limit that leaves no room beside the backlog.
+    fn raise_default_limit(&mut self, free: u64) -> Result<(), SpoolError> {
+        let (config, disk) = (&self.config, &mut self.disk);
+        let limits =
+            SpoolLimits::new(config.max_size_bytes, config.when_full, free + disk.file.held_bytes(), 0);
+        // The limit does not follow small changes, so that its gauge stands still.
+        if limits.max_size_bytes.saturating_sub(disk.limits.max_size_bytes) > disk.limits.max_size_bytes / 4 {
+            schema::set_up(&self.db, limits.log_bytes())?;
+            disk.limits = limits;
+            disk.reserve.resize(limits.reserve_bytes);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn log_room(&self) {
+        tracing::info!(dir = %self.config.dir.display(), "the spool's disk has room again");
+    }
+}
+
+/// Logs that the disk is full. `released` tells whether the reserve could be given up.
+pub(crate) fn log_full_disk(released: io::Result<()>, config: &SpoolConfig) {
+    let dir = config.dir.display();
+    let effect = if config.links.is_empty() {
+        "messages with bad lines stay at the broker"
+    } else {
+        "new metrics are refused, and the backlog is still sent"
+    };
+    match released {
+        Ok(()) if lacks_inodes(&config.dir) => {
+            tracing::error!(%dir, "the spool's disk has no free inode; delete files there, `df -i` counts them")
+        }
+        Ok(()) => tracing::error!(%dir, "the spool's disk is full: {effect}; free some space"),
+        Err(error) => {
+            tracing::error!(%dir, %error, "the spool's disk is full, and spool.reserve cannot be deleted; free some space")
+        }
+    }
+}

@@ -9,6 +9,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tests::agent_fixture::{AgentFixture, LINK};
 use tests::edge::QUEUE;
 use tests::load::plaintext;
@@ -16,6 +17,7 @@ use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::process::Process;
 use tests::short_or_full;
+use tests::sink::Sink;
 use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
@@ -134,6 +136,39 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
     let lost = format!("lost_so_far=\"{}\"", grouped(dropped));
     let log = agent.log();
     assert!(log.lines().any(|line| line.contains("metrics were lost") && line.contains(&lost)), "{log}");
+}
+
+#[test]
+fn the_limit_that_status_names_for_a_dead_link_frees_the_healthy_one() {
+    let (fixture, dead) = (AgentFixture::new("starved"), Sink::alone());
+    dead.proxy().leave();
+    let write = |limit: &str| {
+        let links = format!(
+            "[{{ name: {LINK}, to: 'graphite://{}' }}, {{ name: dead, to: 'graphite://{}', {limit} }}]",
+            fixture.sink.address(),
+            dead.address()
+        );
+        let topology = fixture.topology_with(&spool(&fixture, "refuse").replace(MAX_SIZE, "32MiB"), "LINKS");
+        let text = std::fs::read_to_string(topology).unwrap().replace("{ LINKS }", &links);
+        fixture.scratch.write("topology.yaml", &text)
+    };
+    let points = Points::bulky("starved", 500, 5 * LINES_OF_A_FULL_SPOOL / 2);
+    std::thread::scope(|scope| {
+        let mut agent = fixture.agent(&write(""));
+        let producer = scope.spawn(|| plaintext(fixture.graphite(), &points, points.all()));
+        until(LIMIT, "the remedy", || {
+            let problems = agent.status()["problems"].to_string();
+            when(problems.contains("repair dead, or give that link `max_size: 16MiB` and reload"), problems)
+        });
+        assert_eq!(agent.status()["losses"], serde_json::json!([]), "no default drops metrics");
+        write("max_size: 16MiB");
+        agent.signal(Signal::HUP);
+        agent.ready();
+        producer.join().unwrap().unwrap();
+        fixture.drained(&agent);
+        assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
+        assert_ne!(agent.link_status("dead")["dropped_link_limit"]["lines"], 0);
+    });
 }
 
 /// Standard output of a command that succeeds.

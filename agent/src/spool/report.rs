@@ -111,7 +111,15 @@ impl Report {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }
 
-    /// Both, as the next nodes learn them.
+    /// The links of the topology in two groups: those whose backlogs take the room, and those that have next to nothing
+    /// to send.
+    pub(crate) fn behind_and_idle(&self) -> (Vec<&LinkReport>, Vec<&LinkReport>) {
+        let links = self.links.iter().filter(|link| link.is_configured);
+        let most = self.links.iter().map(|link| link.backlog.bytes).max().unwrap_or(0);
+        links.partition(|link| link.backlog.bytes > most / 10)
+    }
+
+    /// The waiting lines and their age, as the next nodes learn them.
     pub(crate) fn waiting(&self) -> Waiting {
         Waiting { lines: self.waiting_lines(), oldest_ms: self.oldest_ms().unwrap_or_default() }
     }

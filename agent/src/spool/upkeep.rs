@@ -35,6 +35,8 @@ const PAGES_OF_A_MAP: u64 = PAGE_BYTES / 5;
 const SHRINK_SLICE: Duration = Duration::from_millis(5);
 /// In an idle second, the spool returns pages for no longer than this.
 const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
+/// In a full spool, a link beyond its own limit makes room as if this much came for it each second.
+const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Notes for the next [`Spool::look_after`].
 #[derive(Default)]
@@ -225,6 +227,7 @@ impl Spool {
         self.drop_expired(now_ms)?;
         self.look_after_held(now_ms)?;
         self.look_after_records()?;
+        self.make_room_for_idle_links(now_ms)?;
         let is_idle = !std::mem::take(&mut self.upkeep.was_used);
         if is_idle {
             self.forget_recent();
@@ -237,6 +240,21 @@ impl Spool {
         let is_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
         if is_idle && is_long || self.disk.limits.is_full_of_log(self.disk.usage) {
             self.cut_log()?;
+        }
+        Ok(())
+    }
+
+    /// Applies the own limits of links while the spool refuses metrics that another link could send. Otherwise only
+    /// incoming batches apply them, so a limit that is given to a dead link would never free a full spool.
+    fn make_room_for_idle_links(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+        let has_limits = self.config.links.iter().any(|link| link.max_size_bytes.is_some());
+        if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
+        {
+            let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
+            let was_used = self.upkeep.was_used;
+            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now_ms))?;
+            // The spool stays idle, so that it returns free pages to a full disk.
+            self.upkeep.was_used = was_used;
         }
         Ok(())
     }

@@ -31,6 +31,8 @@ const LOSS_GOES_ON_MS: i64 = 10 * MINUTE_MS;
 const LOSSES_MAX: usize = 5;
 /// Several clients with the same fault are one problem. At most this many of them are named.
 const CLIENTS_NAMED_MAX: usize = 3;
+/// The smallest `max_size` that a topology allows.
+const LINK_BYTES_MIN: u64 = 16 * MIB;
 
 /// The reason for which an agent refuses a wrong passcode.
 const WRONG_LOGIN: &str = "wrong login or passcode";
@@ -137,9 +139,37 @@ fn full(status: &Status) -> Vec<Problem> {
             "the disk is full, not the spool: it takes metrics again once {} more are free, `df -h {dir}`",
             size(bytes.next_multiple_of(MIB))
         ),
-        None => format!("repair the link that is behind, or raise the spool's `max_size` above {limit}"),
+        None => when_starved(status).unwrap_or_else(|| {
+            format!("repair the link that is behind, or raise the spool's `max_size` above {limit}")
+        }),
     };
     vec![problem("spool".to_owned(), "full: producers have to wait, and UDP is lost", remedy)]
+}
+
+/// The remedy if dead or slow links fill the spool, while another link is up and gets nothing.
+fn when_starved(status: &Status) -> Option<String> {
+    let (mut behind, idle) = status.spool.behind_and_idle();
+    let link = |name: &str| status.links.iter().find(|link| link.name == name);
+    let starved = idle.iter().find(|it| link(&it.name).is_some_and(|link| link.state == "up"))?;
+    // The backlog of subscribers has no entry under `forward`.
+    behind.retain(|it| link(&it.name).is_some());
+    let count = behind.len() as u64;
+    let share = status.spool.used_bytes.checked_div(2 * count)?.max(LINK_BYTES_MIN);
+    let larger = match 2 * count * LINK_BYTES_MIN {
+        least if least > status.spool.limit_bytes => {
+            format!(", give the spool `max_size: {}MiB`,", least / MIB)
+        }
+        _ => String::new(),
+    };
+    let names: Vec<&str> = behind.iter().map(|it| &*it.name).collect();
+    Some(format!(
+        "link {} gets nothing, because the backlog of {1} takes the room: repair {1}, or give {2} `max_size: {3}MiB`{larger} \
+         and reload; it then drops its own oldest metrics",
+        starved.name,
+        names.join(" and "),
+        if count == 1 { "that link" } else { "each of them" },
+        share / MIB
+    ))
 }
 
 /// Whether the disk has less room than the spool's limit allows.

@@ -20,6 +20,7 @@ mod beginning;
 mod body;
 mod ids;
 mod inner_pages;
+mod setback;
 
 use std::fs;
 use std::ops::RangeInclusive;

@@ -49,6 +49,8 @@ pub(super) struct Upkeep {
     removed_nodes: records::RemovedNodes,
     /// Whether a transaction was committed since the last one.
     pub(super) was_used: bool,
+    /// The file has accepted at least this many lines.
+    pub(super) accepted_lines: i64,
 }
 
 impl Spool {
@@ -223,6 +225,7 @@ impl Spool {
         self.move_borders();
         self.put_back_if_gone(now_ms)?;
         self.find_hidden_batches()?;
+        self.look_for_setback(now_ms)?;
         self.look_after_set_aside(now_ms)?;
         self.drop_expired(now_ms)?;
         self.look_after_held(now_ms)?;

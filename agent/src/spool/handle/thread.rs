@@ -304,6 +304,7 @@ impl SpoolThread {
         let end = Instant::now();
         self.committed_at = Some(end);
         self.metrics.committed((end - start).as_secs_f64());
+        self.spool.upkeep.accepted_lines += new.iter().map(|sealed| i64::from(sealed.lines)).sum::<i64>();
         new.into_iter().for_each(|sealed| self.metrics.accepted(&sealed.inputs));
         duplicates.into_iter().for_each(|origin| self.metrics.duplicate(origin));
         Ok(())
@@ -338,7 +339,10 @@ impl SpoolThread {
                 self.tell_full();
                 Ok(())
             }
-            SpoolError::Corrupt(cause) => self.spool.replace_corrupt(self.clock.now_ms(), cause),
+            SpoolError::Corrupt(cause) => {
+                self.spool.replace_corrupt(self.clock.now_ms(), cause)?;
+                self.spool.look_for_setback(self.clock.now_ms()).or_else(|error| self.recover(error))
+            }
             SpoolError::Fatal(_) | SpoolError::Open(_) => Err(error),
         }
     }

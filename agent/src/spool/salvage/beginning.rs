@@ -9,6 +9,7 @@ use super::ids::Ids;
 use super::{UNKNOWN_ORIGIN, inner_pages, open};
 use crate::spool::sqlite::{self, is_nonsense};
 use crate::spool::tables::seen::SeenBatches;
+use crate::spool::tables::tally::NODE;
 use crate::spool::tables::{losses, migration, schema};
 
 /// Limit on the dead letters to copy, newest first. They must not keep the metrics waiting.
@@ -104,6 +105,11 @@ fn copy_tallies(from: &Connection, tx: &Connection) -> Result<bool, rusqlite::Er
         "DELETE FROM tally WHERE (link, origin) =
              (SELECT link, origin FROM tally ORDER BY link DESC, origin DESC LIMIT 1)",
         [],
+    )?;
+    // This empty account of the node marks the tallies as damaged until the salvage ends.
+    tx.execute(
+        "INSERT OR REPLACE INTO tally VALUES (?1, ?2, 'salvage', 0, 0, 0)",
+        params![NODE, UNKNOWN_ORIGIN],
     )?;
     // A renamed link takes over a backlog before it is copied, so the tallies must show that there is one.
     for link in schema::link_rows(tx)? {

@@ -132,3 +132,24 @@ fn a_damaged_list_of_losses_is_restored_from_the_counters() {
     let [loss] = &spool.losses(0).unwrap()[..] else { panic!("no loss is listed") };
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("eu", "spool_limit", 2));
 }
+
+/// The file returns to its last checkpoint, whose rows and counters agree.
+#[tokio::test]
+async fn commits_that_a_damaged_log_takes_along_are_listed() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    with_spool_thread(spool, async |handle| {
+        append(&handle, "a 1 1\n").await;
+        handle.look(|_| ()).await.unwrap();
+        fs::write(dir.path().join("spool.db-wal"), "").unwrap();
+        handle.look(replace).await.unwrap();
+        handle.tick().await.unwrap();
+        let losses = handle.look(|spool| spool.losses(0).unwrap()).await.unwrap();
+        assert_eq!(
+            losses.iter().map(|loss| (&*loss.reason, loss.lines)).collect::<Vec<_>>(),
+            [("corrupt", 0)]
+        );
+    })
+    .await;
+}

@@ -1,0 +1,22 @@
+//! Notices that the file has lost its latest commits. SQLite ignores a log from its first damaged page on. The rows and
+//! the counters of the older state then agree with each other, so only the running agent knows better.
+
+use crate::spool::tables::losses;
+use crate::spool::tables::tally::NODE;
+use crate::spool::{Spool, SpoolError};
+
+impl Spool {
+    /// Lists a loss if the file has accepted fewer lines than this process has seen. Its size is unknown, because the
+    /// links may have delivered these lines.
+    pub(in crate::spool) fn look_for_setback(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+        let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
+                   WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
+        let (lines, are_tallies_damaged): (i64, bool) =
+            self.db.prepare_cached(sql)?.query_row([NODE], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        if lines < self.upkeep.accepted_lines && !are_tallies_damaged {
+            losses::add_uncounted(&self.db, now_ms)?;
+        }
+        self.upkeep.accepted_lines = lines;
+        Ok(())
+    }
+}

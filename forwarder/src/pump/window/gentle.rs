@@ -37,6 +37,7 @@ impl Quickest {
 #[derive(Debug, Clone)]
 pub(super) struct GentleWindow {
     width: usize,
+    width_first: usize,
     /// The batches in flight when the last one was sent. The window grows to twice as many at most, because quick
     /// receipts for a trickle do not tell how much the way carries.
     in_flight: usize,
@@ -60,6 +61,7 @@ impl GentleWindow {
         };
         Self {
             width,
+            width_first: width,
             in_flight: 0,
             queued_max,
             quickest: Quickest::default(),
@@ -80,7 +82,11 @@ impl GentleWindow {
 
     /// Records a receipt that came this long after its batch was sent.
     pub(super) fn confirmed(&mut self, since_sent: Duration) {
-        let quickest = self.quickest.confirmed(since_sent);
+        // Slow receipts of a wide window tell of our own queue. Taken for a longer way, they would let it grow for ever.
+        if self.width <= self.width_first || since_sent < self.quickest.time() {
+            self.quickest.confirmed(since_sent);
+        }
+        let quickest = self.quickest.time();
         self.alone = if self.width == 1 {
             (self.alone * (ALONE_MEAN - 1) + since_sent) / ALONE_MEAN
         } else {

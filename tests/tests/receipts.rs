@@ -51,10 +51,10 @@ fn every_metric_arrives(kind: Kind) {
     let mut road = Road::over(kind);
     the_consumers_are_away(&mut road);
     two_consumers_share_the_work(&mut road);
-    the_queue_is_deleted_and_made_anew(&mut road);
     if kind == Kind::RabbitMq {
         a_quorum_queue_replaces_the_classic_one(&mut road);
     }
+    the_queue_is_deleted_and_made_anew(&mut road);
     the_broker_restarts(&mut road);
     the_database_fails(&mut road);
 }

@@ -15,7 +15,7 @@ use crate::spool::tables::seen::{self, Blocks, FORGOTTEN, NUMBERED, SeenBatches,
 struct OldEpoch {
     /// Higher if a batch of it came later.
     grown: i64,
-    /// Those that tell where the batches came from are first.
+    /// The records that name the source of the batches come first.
     records: Vec<Arc<str>>,
 }
 

@@ -64,11 +64,6 @@ fn a_queue_that_somebody_deletes_is_made_again_while_the_link_stays_up() {
     drained(&agent, "hub");
 
     broker.delete_queue(&queue);
-    plaintext(us.graphite(), &before, before.all()).unwrap();
-    until(LIMIT, "the queue to be there again", || {
-        let queues = broker.control(&["list_queues", "name", "--quiet"]);
-        when(queues.lines().any(|name| queue == format!("/queue/{name}")), queues)
-    });
     plaintext(us.graphite(), &after, after.all()).unwrap();
     drained(&agent, "hub");
     take_all(broker.connect(), &queue, &after);

@@ -51,10 +51,11 @@ fn every_metric_arrives(kind: Kind) {
     let mut road = Road::over(kind);
     the_consumers_are_away(&mut road);
     two_consumers_share_the_work(&mut road);
+    the_queue_is_deleted_and_made_anew(&mut road);
     if kind == Kind::RabbitMq {
+        the_queue_is_deleted_under_load(&mut road);
         a_quorum_queue_replaces_the_classic_one(&mut road);
     }
-    the_queue_is_deleted_and_made_anew(&mut road);
     the_broker_restarts(&mut road);
     the_database_fails(&mut road);
 }
@@ -85,6 +86,20 @@ fn the_queue_is_deleted_and_made_anew(road: &mut Road) {
     road.send();
     road.handed_over();
     road.start_consumers();
+    road.all_arrived();
+}
+
+/// The queue is back at once, so RabbitMQ 3 may stop delivering to the consumers without telling them. The load itself
+/// does not count, because the deletion takes what is in the queue.
+fn the_queue_is_deleted_under_load(road: &mut Road) {
+    let load = Points::new("load", 1, 1);
+    std::thread::scope(|scope| {
+        let deletion = scope.spawn(|| road.broker.delete_queue(&road.queue));
+        while !deletion.is_finished() {
+            plaintext(road.agent.graphite(), &load, load.all()).unwrap();
+        }
+    });
+    road.send();
     road.all_arrived();
 }
 
@@ -173,7 +188,7 @@ impl Road {
             assert!(consumer.terminate(LIMIT).success());
             consumer
         });
-        let points = Points::new(&format!("receipts.{kind}"), NAMES, 8 * STEP);
+        let points = Points::new(&format!("receipts.{kind}"), NAMES, 9 * STEP);
         Self {
             consumers,
             edge,

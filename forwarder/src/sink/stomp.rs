@@ -119,7 +119,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             settings.encoding = model::Encoding::Plain;
         }
         Self {
-            declarations: Declarations::of(connection.connected(), &settings.queue, &settings.send_headers),
+            declarations: Declarations::of(connection.connected(), &settings.queue),
             connection,
             settings,
             in_flight: BTreeMap::new(),

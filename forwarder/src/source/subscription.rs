@@ -226,7 +226,7 @@ impl<I: Inspect> Subscription<I> {
         SourceEnd::Lost(reason.unwrap_or_else(|| "nobody runs its driver".to_owned()))
     }
 
-    /// Whether the session has ended because the next hop took too long. The messages are back at the upstream.
+    /// Whether the session has ended by itself and in order. The messages are back at the upstream.
     fn has_given_back(&self) -> bool {
         self.end.get().is_some_and(DriverEnd::gives_back)
     }

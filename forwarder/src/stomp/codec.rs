@@ -73,6 +73,12 @@ impl Connected {
     pub fn is_rabbitmq(&self) -> bool {
         self.server.as_deref().is_none_or(|server| server.starts_with("RabbitMQ"))
     }
+
+    /// The major and minor version, if the upstream says that it is a RabbitMQ.
+    pub(crate) fn rabbitmq_version(&self) -> Option<(u32, u32)> {
+        let mut numbers = self.server.as_deref()?.strip_prefix("RabbitMQ/")?.split('.');
+        Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    }
 }
 
 /// Appends SEND with `headers` and a `content-length`.

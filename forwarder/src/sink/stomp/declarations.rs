@@ -27,14 +27,10 @@ pub(super) struct Declarations {
 
 impl Declarations {
     /// Returns `None` unless the upstream is known to remove line ends. Any other broker might make a queue for each name.
-    pub(super) fn of(connected: &Connected, destination: &str, headers: &[(String, String)]) -> Option<Self> {
-        let mut numbers = connected.server.as_deref()?.strip_prefix("RabbitMQ/")?.split('.');
-        let version: (u32, u32) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
+    pub(super) fn of(connected: &Connected, destination: &str) -> Option<Self> {
+        let version = connected.rabbitmq_version()?;
         let is_queue = destination.starts_with("/queue/") || !destination.contains('/');
-        // If a classic queue of RabbitMQ 3 is back at once, its subscribers get neither an ERROR nor any more messages.
-        let is_quorum = headers.iter().any(|(name, value)| name == "x-queue-type" && value == "quorum");
-        let oldest = if is_quorum { (3, 8) } else { (4, 0) };
-        let applies = (oldest..(4, 4)).contains(&version) && connected.version == Version::V1_2 && is_queue;
+        let applies = ((3, 8)..(4, 4)).contains(&version) && connected.version == Version::V1_2 && is_queue;
         applies.then(|| Self { count: 0, used_up: CancellationToken::new() })
     }
 
@@ -67,13 +63,13 @@ mod tests {
 
     async fn declarations(server: &str, destination: &str) -> Option<Declarations> {
         let (connection, _peer) = session(&format!("CONNECTED\nversion:1.2\n{server}\n\n\0")).await;
-        Declarations::of(connection.connected(), destination, &[])
+        Declarations::of(connection.connected(), destination)
     }
 
     #[tokio::test]
     async fn only_a_broker_that_removes_line_ends_gets_them() {
         for (server, destination, expected) in [
-            ("server:RabbitMQ/3.10.8", "/queue/graphite", false),
+            ("server:RabbitMQ/3.10.8", "/queue/graphite", true),
             ("server:RabbitMQ/4.0.5", "/queue/graphite", true),
             ("server:RabbitMQ/4.3.5", "graphite", true),
             ("server:RabbitMQ/4.3.5", "/amq/queue/graphite", false),

@@ -40,6 +40,10 @@ const KEPT_MIN: usize = 4;
 const ACK_HELD_MAX: Duration = Duration::from_secs(5 * 60);
 /// The queue is empty if no message has come for this long although the upstream may push some.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
+/// If somebody deletes a classic queue and a link makes it again at once, RabbitMQ 3 may leave its subscribers without
+/// messages and without an ERROR. Only a new session gets the messages. So there a session ends if it is idle for this
+/// long. Metrics that come once a minute keep it open.
+pub(super) const RENEW_AFTER: Duration = Duration::from_secs(70);
 /// How often the session checks how many messages may come.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// Maximum number of answers that are written together.
@@ -62,6 +66,9 @@ pub enum DriverEnd {
     /// The next hop took nothing, and another consumer may have one that does.
     #[error("the next hop took nothing, so the messages returned to the queue")]
     HandedOver,
+    /// No message came from a broker that can stop delivering without notice.
+    #[error("no message came for {}, so the subscription is renewed", Rounded(RENEW_AFTER))]
+    Idle,
     /// Bad lines could not be saved.
     #[error("a message could not be set aside: {0}")]
     Inspect(#[from] InspectError),
@@ -70,7 +77,7 @@ pub enum DriverEnd {
 impl DriverEnd {
     /// Whether the session ended only to return its messages.
     pub(super) fn gives_back(&self) -> bool {
-        matches!(self, Self::Held(_) | Self::HandedOver)
+        matches!(self, Self::Held(_) | Self::HandedOver | Self::Idle)
     }
 }
 
@@ -102,7 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         self.end.get_or_init(|| end.clone());
         match end {
             DriverEnd::Closed => self.session.disconnect().await,
-            DriverEnd::Held(_) | DriverEnd::HandedOver => {
+            DriverEnd::Held(_) | DriverEnd::HandedOver | DriverEnd::Idle => {
                 drop(self.checker);
                 let closing = self.session.closing.clone();
                 // The pending answers are still valid. It does not matter whether this close succeeds.
@@ -308,12 +315,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
     }
 
     async fn run(&mut self) -> DriverEnd {
+        let is_rabbitmq_3 = matches!(self.connection.connected().rabbitmq_version(), Some((3, _)));
         loop {
             self.adjust_credit();
             self.tell_full();
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
             let gives_back_at = oldest.map(|since| since + self.settings.hold_max);
-            let looks_again = !(self.unacked.is_empty() && self.held_acks.is_empty());
+            let is_idle = self.unacked.is_empty() && self.held_acks.is_empty();
             let mut answers = Vec::new();
             let is_reading = self.surplus.is_none() && self.unacked_bytes < UNANSWERED_BYTES_MAX;
             tokio::select! {
@@ -337,7 +345,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
                     Ok(Incoming::Receipt(_)) => {}
                     Err(end) => return end.into(),
                 },
-                () = sleep(LOOK_AGAIN), if looks_again => {}
+                () = sleep(LOOK_AGAIN), if !is_idle => {}
+                () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
                 () = sleep_until(gives_back_at.unwrap_or_else(Instant::now)), if gives_back_at.is_some() => {
                     return DriverEnd::Held(self.settings.hold_max);
                 }

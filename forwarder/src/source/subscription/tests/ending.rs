@@ -233,3 +233,27 @@ async fn a_driver_and_a_pump_can_run_as_spawned_tasks() {
     assert!(matches!(end, DriverEnd::Stomp(crate::stomp::StompEnd::Closed(_))), "{end}");
     assert!(matches!(lease, Err(SourceEnd::Lost(_))));
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
+    for (server, is_renewed) in
+        [("RabbitMQ/3.10.8", true), ("RabbitMQ/4.0.5", false), ("ActiveMQ/5.17.2", false)]
+    {
+        let connected = format!("CONNECTED\nversion:1.2\nserver:{server}\n\n\0");
+        let Fixture { mut subscription, driver, mut peer, .. } =
+            fixture_with(LineKeeper::default(), &connected, 1024).await;
+        peer.say(message(1, "", b"a 1 1")).await;
+        let pump = async move {
+            // A session that waits for the next hop is not idle.
+            let lease = subscription.lease().await.unwrap();
+            sleep(2 * driver::RENEW_AFTER).await;
+            confirm(&mut subscription, lease).await;
+            assert!(timeout(Duration::from_secs(60), subscription.lease()).await.is_err());
+            matches!(timeout(HOLD_MAX, subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
+        };
+        let (_, is_closed, frames) = tokio::join!(driver.run(), pump, peer.confirm_all());
+        assert_eq!(is_closed, is_renewed, "{server}");
+        let commands: Vec<_> = frames.iter().map(Sent::command).collect();
+        assert_eq!(commands, ["SUBSCRIBE", "ACK", "UNSUBSCRIBE", "DISCONNECT"]);
+    }
+}

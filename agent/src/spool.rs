@@ -58,7 +58,7 @@ use file::opened::{OpenedSpool, draw_epoch};
 use file::reserve::Reserve;
 pub(crate) use file::reserve::disk_free_bytes;
 use file::room::log_full_disk;
-use file::siblings;
+pub(crate) use file::siblings::warn_of_siblings;
 use handle::InputLoss;
 pub use handle::commit::{Commit, CommitError};
 pub use handle::source::SpoolSource;
@@ -257,7 +257,6 @@ impl Spool {
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
         let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
-        let is_new = !file.database().exists();
         let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
         let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
         if is_disk_full {
@@ -271,9 +270,6 @@ impl Spool {
         let mut spool = Self::new(config, Disk::new(file, reserve, limits, is_disk_full), begun?);
         spool.measure();
         spool.claim_log();
-        if is_new {
-            siblings::warn_of(&spool.config.dir, &spool.config.node);
-        }
         Ok(spool)
     }
 

@@ -64,7 +64,7 @@ fn begin_to_replace(spool: &mut Spool) {
 /// SQLite's locks keep other programs from removing its log. A process that closes a file loses all its locks on it.
 #[test]
 fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
-    let (dir, _parent) = pages::hidden_dir();
+    let dir = tempfile::tempdir().unwrap();
     let _spool = Spool::open(config(dir.path()), 0).unwrap();
     let inode = std::fs::metadata(dir.path().join("spool.db")).unwrap().ino();
     let locks = || {

@@ -18,8 +18,11 @@ struct Sibling {
     backlog: i64,
 }
 
-/// Warns about each other spool of `node` beside the new one in `dir`.
-pub(crate) fn warn_of(dir: &Path, node: &str) {
+/// Warns about each other spool of `node` beside `dir`, if that has no spool yet.
+pub(crate) fn warn_of_siblings(dir: &Path, node: &str) {
+    if super::database(dir).exists() {
+        return;
+    }
     for sibling in siblings(dir, node) {
         tracing::warn!(
             dir = %dir.display(), other = %sibling.dir.display(), backlog = sibling.backlog,
@@ -31,7 +34,7 @@ pub(crate) fn warn_of(dir: &Path, node: &str) {
 
 fn siblings(dir: &Path, node: &str) -> Vec<Sibling> {
     // Directories that cannot be read are skipped, because this is only a warning.
-    let Ok(dir) = dir.canonicalize() else { return Vec::new() };
+    let Ok(dir) = dir.canonicalize().or_else(|_| std::path::absolute(dir)) else { return Vec::new() };
     let beside = dir.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten();
     let beside = beside.take(LOOKED_AT_MAX).filter_map(|entry| Some(entry.ok()?.path()));
     beside.filter(|path| *path != dir).filter_map(|path| sibling(path, node)).collect()

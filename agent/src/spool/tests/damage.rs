@@ -45,7 +45,7 @@ async fn drained(spool: Spool) -> usize {
 /// A flipped bit may change a value, a length, a row's number, or the order of rows.
 #[tokio::test]
 async fn a_flipped_bit_costs_no_more_than_its_page() {
-    let (base, parent) = pages::hidden_dir();
+    let base = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(base.path()), 0).unwrap();
     (0..BATCHES).for_each(|number| append_now(&mut spool, &batch(number)));
     drop(spool);
@@ -54,7 +54,7 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
     for _ in 0..300 {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let bit = usize::try_from(state >> 20).unwrap() % (8 * file.len());
-        let dir = tempfile::tempdir_in(&parent).unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("spool.db");
         fs::write(&path, &file).unwrap();
         let byte = [file[bit / 8] ^ 1 << (bit % 8)];

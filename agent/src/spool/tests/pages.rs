@@ -10,13 +10,6 @@ use super::*;
 const BATCHES: usize = 120;
 const NOW_MS: i64 = 1_700_000_000_000;
 
-/// A directory and its parent. The new spool of another test reads the spools beside it, and such a reader keeps SQLite
-/// from copying its log into the file.
-pub(super) fn hidden_dir() -> (tempfile::TempDir, tempfile::TempDir) {
-    let parent = tempfile::tempdir().unwrap();
-    (tempfile::tempdir_in(&parent).unwrap(), parent)
-}
-
 /// A few batches are longer than a page.
 fn batch(number: usize) -> String {
     if number.is_multiple_of(50) { noise(number) } else { format!("m{number}.a 1 1\nm{number}.b 1 1\n") }
@@ -78,13 +71,13 @@ fn content(db: &Connection, page: usize) -> (String, i64) {
 
 #[test]
 fn each_page_costs_only_the_lines_that_it_holds() {
-    let (base, parent) = hidden_dir();
+    let base = tempfile::tempdir().unwrap();
     drop(filled(base.path()));
     let file = fs::read(base.path().join("spool.db")).unwrap();
     let healthy = Connection::open(base.path().join("spool.db")).unwrap();
     let mut faults = Vec::new();
     for page in 1..=file.len() / 4096 {
-        let (dir, mut damaged) = (tempfile::tempdir_in(&parent).unwrap(), file.clone());
+        let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
         damaged[(page - 1) * 4096..][..4096].fill(0xa5);
         fs::write(dir.path().join("spool.db"), damaged).unwrap();
         let mut spool = Spool::open(renamed(dir.path()), NOW_MS).unwrap();
@@ -117,7 +110,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
 
 #[test]
 fn a_loss_that_nothing_counts_any_more_is_listed() {
-    let (dir, _parent) = hidden_dir();
+    let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), 0).unwrap();
     append_now(&mut spool, "a 1 1\n");
     for table in ["tally", "batch", "body"] {
@@ -130,7 +123,7 @@ fn a_loss_that_nothing_counts_any_more_is_listed() {
 
 #[test]
 fn a_damaged_list_of_losses_is_restored_from_the_counters() {
-    let (dir, _parent) = hidden_dir();
+    let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), 0).unwrap();
     append_now(&mut spool, "a 1 1\nb 1 1\n");
     spool.transact(|transaction| transaction.drop_excess(1, NOW_MS)).unwrap();
@@ -143,7 +136,7 @@ fn a_damaged_list_of_losses_is_restored_from_the_counters() {
 /// The file returns to its last checkpoint, whose rows and counters agree.
 #[tokio::test]
 async fn commits_that_a_damaged_log_takes_along_are_listed() {
-    let (dir, _parent) = hidden_dir();
+    let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(config(dir.path()), 0).unwrap();
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
     with_spool_thread(spool, async |handle| {

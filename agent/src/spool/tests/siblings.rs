@@ -4,13 +4,12 @@ use super::faults::append_now;
 use super::*;
 use crate::demo::log_tail::LogTail;
 
-/// Returns the log lines from opening a spool in `dir` for `node`.
+/// Returns the log lines of the agent `node` before it opens a spool in `dir`.
 fn log_of_open(dir: &Path, node: &str) -> String {
     let log = LogTail::default();
     let writer = log.clone();
     let logging = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
-    let config = SpoolConfig { node: node.to_owned(), ..config(dir) };
-    tracing::subscriber::with_default(logging, || drop(Spool::open(config, 0).unwrap()));
+    tracing::subscriber::with_default(logging, || warn_of_siblings(dir, node));
     log.lines().concat()
 }
 
@@ -25,7 +24,6 @@ fn a_typo_in_the_directory_is_noticed() {
         let log = log_of_open(&dir(name), "us-east");
         let other = format!("other={} backlog=1", dir("us-east").display());
         assert!(log.contains("WARN") && log.contains(&other) && log.contains("spool.dir"), "{log}");
-        std::fs::remove_dir_all(dir(name)).unwrap();
     }
     drop(spool);
     assert_eq!(log_of_open(&dir("us-east"), "us-east"), "", "an existing directory causes no warning");

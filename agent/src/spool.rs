@@ -257,6 +257,7 @@ impl Spool {
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
         let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
+        let was_log_damaged = salvage::damaged_log::hides_commits(&file.database());
         let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
         let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
         if is_disk_full {
@@ -268,6 +269,9 @@ impl Spool {
             }
         }
         let mut spool = Self::new(config, Disk::new(file, reserve, limits, is_disk_full), begun?);
+        if was_log_damaged {
+            spool.note_damaged_log(now_ms);
+        }
         spool.measure();
         spool.claim_log();
         Ok(spool)

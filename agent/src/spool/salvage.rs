@@ -18,6 +18,7 @@ pub(super) mod balance;
 mod batch;
 mod beginning;
 mod body;
+pub(super) mod damaged_log;
 mod ids;
 mod inner_pages;
 mod setback;

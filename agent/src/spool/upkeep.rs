@@ -51,6 +51,8 @@ pub(super) struct Upkeep {
     pub(super) was_used: bool,
     /// The file has accepted at least this many lines.
     pub(super) accepted_lines: i64,
+    /// Whether the log was damaged at the start, and the list of losses does not say so yet.
+    pub(super) was_log_damaged: bool,
 }
 
 impl Spool {

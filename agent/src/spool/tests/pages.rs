@@ -153,3 +153,39 @@ async fn commits_that_a_damaged_log_takes_along_are_listed() {
     })
     .await;
 }
+
+/// Copies the files of an open spool, as a kill leaves them. Damages the log at an offset.
+fn killed(dir: &Path, damaged_at: Option<usize>) -> tempfile::TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    fs::copy(dir.join("spool.db"), copy.path().join("spool.db")).unwrap();
+    let mut log = fs::read(dir.join("spool.db-wal")).unwrap();
+    if let Some(at) = damaged_at {
+        log[at..][..512].fill(0xa5);
+    }
+    fs::write(copy.path().join("spool.db-wal"), log).unwrap();
+    copy
+}
+
+#[test]
+fn a_log_that_is_damaged_after_a_kill_is_listed_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    (0..20).for_each(|_| append_now(&mut spool, "a 1 1\n"));
+    let last_commit = usize::try_from(spool.disk.file.wal_bytes()).unwrap();
+    append_now(&mut spool, "torn 1 1\n");
+    let check = |damaged_at, losses| {
+        let first = killed(dir.path(), damaged_at);
+        let spool = Spool::open(config(first.path()), NOW_MS).unwrap();
+        let second = killed(first.path(), None);
+        for spool in [spool, Spool::open(config(second.path()), 2 * NOW_MS).unwrap()] {
+            assert_eq!(spool.losses(0).unwrap().len(), losses, "{damaged_at:?}");
+        }
+    };
+    check(Some(0), 1);
+    check(Some(last_commit / 2), 1);
+    check(Some(last_commit), 0);
+    // The log begins again, in front of the old frames.
+    spool.db.pragma(None, "wal_checkpoint", "RESTART", |_| Ok(())).unwrap();
+    append_now(&mut spool, "b 1 1\n");
+    check(None, 0);
+}

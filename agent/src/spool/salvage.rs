@@ -4,7 +4,7 @@
 //! [`begin`] copies the small tables and notes in the new file where the batches are. Then the agent starts
 //! to serve, and a [`Salvage`] copies the batches in slices. Each transaction records how far it came, so
 //! that a crash costs nothing. A batch keeps its id, so that leases stay valid and the oldest batch stays the
-//! oldest. If the deliveries of a batch cannot be read, it waits for every link again. To send a batch twice
+//! oldest. If the deliveries of a batch cannot be read, it waits again for each link that takes it. To send a batch twice
 //! is harmless, to lose it is not. Batches that links only hold stay behind, because the next hops have them and
 //! the backlog must not wait for them.
 //!
@@ -19,6 +19,7 @@ mod batch;
 mod beginning;
 mod body;
 pub(super) mod damaged_log;
+mod deliveries;
 mod ids;
 mod inner_pages;
 mod setback;

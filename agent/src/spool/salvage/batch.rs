@@ -7,8 +7,8 @@ use forwarder::crc::crc32c;
 use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension, params};
 
-use super::UNKNOWN_ORIGIN;
 use super::body::{Content, NewNumbers};
+use super::{UNKNOWN_ORIGIN, deliveries};
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::tally::{Account, Tallies};
@@ -157,7 +157,7 @@ impl Row {
     ) -> Result<Copied, rusqlite::Error> {
         let (origin, epoch) = self.identity(from, epoch, tx)?;
         self.columns[IDENTITY_AT] = Value::Integer(Names::row_of(tx, &origin, epoch)?);
-        let deliveries = self.deliveries(from, tx, links)?;
+        let deliveries = deliveries::find(from, tx, links, self.id, self.queue, Some(bytes))?;
         if let (None, Some((link, ..))) = (self.queue, deliveries.first()) {
             let sql = "SELECT coalesce(min(queue.id), 1) FROM link JOIN queue ON queue.name = link.queue WHERE link.id = ?1";
             self.columns[QUEUE_AT] = tx.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
@@ -173,7 +173,7 @@ impl Row {
             let account = if is_waiting { Account::Backlog } else { Account::Aside };
             tallies.transfer(link, &origin, Account::Salvage, account, self.amount());
             waits_for.extend(is_waiting.then_some(link));
-            set_aside.extend(reason.map(|reason| (link, reason)));
+            set_aside.extend(reason.filter(|_| !is_waiting).map(|reason| (link, reason)));
         }
         Ok(Copied {
             lines: self.lines.unsigned_abs(),
@@ -202,7 +202,7 @@ impl Row {
         });
         let (epoch, seq) = sent_as.unwrap_or((epoch, self.seq));
         seen::note_lost(tx, epoch, seq)?;
-        let deliveries = self.deliveries(from, tx, links)?;
+        let deliveries = deliveries::find(from, tx, links, self.id, self.queue, None)?;
         let (reason, amount, accepted_ms) = (DropReason::Corrupt, self.amount(), self.accepted_ms);
         for (link, ..) in &deliveries {
             tallies.transfer(*link, &origin, Account::Salvage, Account::Dropped(reason), amount);
@@ -240,30 +240,6 @@ impl Row {
                        HAVING min(origin) = max(origin)), ?1)";
         Ok((tx.query_row(sql, [UNKNOWN_ORIGIN], |row| row.get(0))?, epoch))
     }
-
-    /// The links for which the batch waits or is set aside. If they cannot be read, it waits for those of
-    /// `links` that carry its queue, or else for the removed links that did. If there are none, it waits for all `links`.
-    fn deliveries(
-        &self,
-        from: &Connection,
-        tx: &Connection,
-        links: &[i64],
-    ) -> Result<Vec<DeliveryRow>, rusqlite::Error> {
-        let found = read_deliveries(from, &schema::link_rows(tx)?, self.id).unwrap_or_default();
-        // The spool deletes a batch that no link needs. So if nothing was found, the deliveries are damaged.
-        if !found.is_empty() {
-            return Ok(found);
-        }
-        let mut of_queue = tx.prepare_cached(
-            "SELECT link.id FROM link JOIN queue ON queue.name = link.queue WHERE queue.id = ?1",
-        )?;
-        let of_queue =
-            of_queue.query_map([self.queue], |row| row.get(0))?.collect::<Result<Vec<i64>, _>>()?;
-        let declared: Vec<i64> = of_queue.iter().copied().filter(|link| links.contains(link)).collect();
-        let waits =
-            [&declared[..], &of_queue[..]].into_iter().find(|links| !links.is_empty()).unwrap_or(links);
-        Ok(waits.iter().map(|&link| (link, schema::WAITING, None)).collect())
-    }
 }
 
 /// Reads a row of `identity`. The index of that table has all of its columns, too.
@@ -272,19 +248,4 @@ fn read_identity(from: &Connection, id: i64) -> Result<(Arc<str>, Epoch), rusqli
     read("SELECT origin, epoch FROM identity WHERE id = ?1").or_else(|_| {
         read("SELECT origin, epoch FROM identity INDEXED BY sqlite_autoindex_identity_1 WHERE id = ?1")
     })
-}
-
-type DeliveryRow = (i64, i64, Option<String>);
-
-fn read_deliveries(from: &Connection, links: &[i64], id: i64) -> Result<Vec<DeliveryRow>, rusqlite::Error> {
-    let mut found = Vec::new();
-    let mut statement =
-        from.prepare_cached("SELECT reason FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
-    for &link in links {
-        for state in [schema::WAITING, schema::ASIDE] {
-            let reason = statement.query_row(params![link, state, id], |row| row.get(0)).optional()?;
-            found.extend(reason.map(|reason| (link, state, reason)));
-        }
-    }
-    Ok(found)
 }

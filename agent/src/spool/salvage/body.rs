@@ -18,14 +18,19 @@ impl Content {
     /// `None` if the body is damaged. A zstd frame has a checksum of its own, and each line must be a metric.
     pub(super) fn of(body: &[u8]) -> Option<Self> {
         let encoding = schema::encoding_of_row(0, body)?;
-        let raw = match encoding {
-            Encoding::Zstd => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok()?,
-            Encoding::Plain => body.to_vec(),
-        };
+        let raw = lines(body)?;
         let mut checked = Checked::default();
         line::check(&raw, 0, &mut checked);
         let timestamps = checked.timestamps.filter(|_| checked.lines == raw)?;
         Some(Self { encoding, lines: checked.count, raw_bytes: raw.len().try_into().ok()?, timestamps })
+    }
+}
+
+/// The lines of a body; `None` if it cannot be decoded.
+pub(super) fn lines(body: &[u8]) -> Option<Vec<u8>> {
+    match schema::encoding_of_row(0, body)? {
+        Encoding::Zstd => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok(),
+        Encoding::Plain => Some(body.to_vec()),
     }
 }
 

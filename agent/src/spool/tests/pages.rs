@@ -189,3 +189,24 @@ fn a_log_that_is_damaged_after_a_kill_is_listed_once() {
     append_now(&mut spool, "b 1 1\n");
     check(None, 0);
 }
+
+#[test]
+fn batches_with_damaged_deliveries_follow_match() {
+    for is_removed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut both = two_links(dir.path());
+        both.links[1].patterns = vec![topology::model::Pattern::parse("m*").unwrap()];
+        both.link_sets[0].links = vec![0];
+        let mut spool = Spool::open(both.clone(), 0).unwrap();
+        append_now(&mut spool, "web.a 1 1\n");
+        let sealed = seal::CompressorPool::default().seal(raw("m1 1 1\nm2 1 1\n"), 1);
+        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        drop(spool);
+        let mut spool = Spool::open(if is_removed { config(dir.path()) } else { both }, 0).unwrap();
+        damage_table(&spool, dir.path(), "delivery");
+        replace(&mut spool);
+        let links = spool.report().unwrap().links;
+        assert_eq!([links[0].backlog.lines, links[1].backlog.lines], [1, 2]);
+        assert_eq!(spool.losses(0).unwrap(), []);
+    }
+}

@@ -1,0 +1,100 @@
+//! Finds the links for which a batch of a corrupt file waits. If its deliveries are damaged, the names of its metrics
+//! decide, by the rule of `ingest/route.rs`.
+
+use std::collections::BTreeSet;
+
+use rusqlite::{Connection, OptionalExtension, params};
+use topology::model::Pattern;
+
+use super::body;
+use crate::spool::tables::schema::{self, ASIDE, WAITING};
+
+/// The link, the state and the reason of a delivery.
+type DeliveryRow = (i64, i64, Option<String>);
+
+/// The links of a queue. A removed link counts while the tallies miss batches of it, or if the queue has no other.
+const LINKS_OF_QUEUE: &str = "
+    SELECT link.id, declared, link.name LIKE 'subscribers:%', coalesce(patterns, '')
+    FROM link JOIN queue ON queue.name = link.queue
+    WHERE queue.id = ?1 AND (declared
+        OR EXISTS (SELECT 1 FROM tally WHERE link = link.id AND reason = 'salvage' AND batches > 0)
+        OR NOT EXISTS (SELECT 1 FROM link AS other WHERE other.queue = link.queue AND other.declared))";
+
+/// A link that may have had the batch.
+struct Candidate {
+    row: i64,
+    is_declared: bool,
+    takes_everything: bool,
+    patterns: Vec<Pattern>,
+}
+
+/// The deliveries of batch `id` in `from`. `links` has the rows of the topology's links, in its order.
+pub(super) fn find(
+    from: &Connection,
+    tx: &Connection,
+    links: &[i64],
+    id: i64,
+    queue: Option<i64>,
+    body: Option<&[u8]>,
+) -> Result<Vec<DeliveryRow>, rusqlite::Error> {
+    let (mut found, mut is_damaged) = (Vec::new(), false);
+    for link in schema::link_rows(tx)? {
+        match read(from, link, id) {
+            Ok(delivery) => found.extend(delivery),
+            Err(_) => is_damaged = true,
+        }
+    }
+    // The spool deletes a batch that no link needs. So if nothing was found, the deliveries are damaged.
+    if is_damaged || found.is_empty() {
+        let mut routed = route(&candidates(tx, links, queue)?, body);
+        if routed.is_empty() {
+            routed.extend(links);
+        }
+        routed.retain(|link| found.iter().all(|(known, ..)| known != link));
+        found.extend(routed.into_iter().map(|link| (link, WAITING, None)));
+    }
+    Ok(found)
+}
+
+fn read(from: &Connection, link: i64, id: i64) -> Result<Option<DeliveryRow>, rusqlite::Error> {
+    let mut statement =
+        from.prepare_cached("SELECT reason FROM delivery WHERE link = ?1 AND state = ?2 AND batch = ?3")?;
+    for state in [WAITING, ASIDE] {
+        if let Some(reason) = statement.query_row(params![link, state, id], |row| row.get(0)).optional()? {
+            return Ok(Some((link, state, reason)));
+        }
+    }
+    Ok(None)
+}
+
+/// The links of `queue`, in the order of `links`. Removed ones come last.
+fn candidates(tx: &Connection, links: &[i64], queue: Option<i64>) -> Result<Vec<Candidate>, rusqlite::Error> {
+    let mut rows = tx.prepare_cached(LINKS_OF_QUEUE)?;
+    let rows = rows.query_map([queue], |row| {
+        let patterns = row.get_ref(3)?.as_str()?.split_whitespace().flat_map(Pattern::parse).collect();
+        Ok(Candidate { row: row.get(0)?, is_declared: row.get(1)?, takes_everything: row.get(2)?, patterns })
+    })?;
+    let mut all = rows.collect::<Result<Vec<_>, _>>()?;
+    all.sort_by_key(|link| links.iter().position(|row| *row == link.row).unwrap_or(usize::MAX));
+    Ok(all)
+}
+
+/// The links that take a line of `body`. Without its lines, these are all of them.
+fn route(links: &[Candidate], body: Option<&[u8]>) -> BTreeSet<i64> {
+    let has_declared = links.iter().any(|link| link.is_declared);
+    let present = || links.iter().filter(|link| link.is_declared || !has_declared);
+    let has_patterns = links.iter().any(|link| !link.patterns.is_empty());
+    let Some(lines) = body.filter(|_| has_patterns).and_then(body::lines) else {
+        return present().map(|link| link.row).collect();
+    };
+    let mut rows: BTreeSet<i64> =
+        present().filter(|link| link.takes_everything).map(|link| link.row).collect();
+    for line in lines.split_inclusive(|&byte| byte == b'\n') {
+        let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();
+        match links.iter().find(|link| link.patterns.iter().any(|pattern| pattern.matches(name))) {
+            Some(link) => rows.extend([link.row]),
+            None => rows.extend(present().filter(|link| link.patterns.is_empty()).map(|link| link.row)),
+        }
+    }
+    rows
+}

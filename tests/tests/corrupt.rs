@@ -25,6 +25,19 @@ const LINES: usize = 15_000;
 const LINES_OF_A_BATCH: usize = 70;
 
 #[test]
+fn commands_reach_an_agent_whose_directory_was_moved_away() {
+    let fixture = AgentFixture::new("moved-away");
+    let dir = fixture.spool().display().to_string();
+    let _agent = fixture.agent(&fixture.topology(&format!("dir: {dir}")));
+    let has = |file| fixture.spool().join(file).exists();
+    assert!(has("control.sock"), "a ready agent has its socket");
+    fs::rename(&dir, format!("{dir}.old")).unwrap();
+    for file in ["spool.lock", "spool.db", "control.sock"] {
+        until(LIMIT, file, || when(has(file), "missing"));
+    }
+}
+
+#[test]
 fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
     let fixture = AgentFixture::new("corrupt-running");
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));

@@ -269,6 +269,8 @@ impl Reloadable for AgentFront {
         let watched =
             watched.map(|(watch, next_hop)| WatchedLink { watch: watch.clone(), next_hops: vec![next_hop] });
         let shown = parts.shown(watched.collect())?;
+        // Commands must reach the agent as soon as its pages say that it is ready.
+        let control = control::serve(agent.spool.dir.clone(), parts.spool.clone(), self.clock.clone());
         self.offer(&parts, users.clone(), parts.subscribers(&backlogs), certificates.as_ref(), shown.clone());
 
         let [mut linking, mut taking_in, mut sealing, mut upkeep, mut storing] =
@@ -295,6 +297,9 @@ impl Reloadable for AgentFront {
         sealing.start("sealing batches", |stop| async move { intake.keep_sealing(stop).await });
         let (pages, spool, own) = (self.pages.clone(), parts.spool.clone(), parts.spool.clone());
         upkeep.start("the pages", |stop| node::withdraw_pages(pages, stop));
+        upkeep.start("the control socket", |stop| async move {
+            stop.run_until_cancelled(control).await;
+        });
         let for_systemd = shown.clone();
         upkeep.start("the status line", |stop| systemd::keep_status(for_systemd, stop));
         parts.start_upkeep(&mut upkeep, certificates.clone(), shown);
@@ -442,15 +447,11 @@ impl Parts<'_> {
         }
     }
 
-    /// Starts the tasks that look after certificates and the spool, and the one that obeys commands.
+    /// Starts the tasks that look after certificates and the spool.
     fn start_upkeep(self, tasks: &mut TaskGroup, certificates: Option<Certificates>, shown: Monitor) {
         let identities = identities(self.agent);
         let of_links = LinkCertificates::new(identities, self.clock.clone(), self.metrics);
         tasks.start("looking after the certificates", |stop| tls::keep_looking(certificates, of_links, stop));
-        let control = control::serve(self.agent.spool.dir.clone(), self.spool.clone(), self.clock);
-        tasks.start("the control socket", |stop| async move {
-            stop.run_until_cancelled(control).await;
-        });
         tasks.try_start("looking after the spool", |stop| node::look_after(self.spool, shown, stop));
     }
 }

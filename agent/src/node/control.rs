@@ -27,6 +27,8 @@ use crate::spool::{CONTROL_SOCKET, Change, SpoolHandle, Touched};
 const REQUEST_BYTES_MAX: u64 = 64 * 1024;
 /// A client has this long to send its request, and as long to take its answer.
 const CLIENT_TIME: Duration = Duration::from_secs(5);
+/// How often the agent looks whether somebody has deleted the socket.
+const LOOK: Duration = Duration::from_secs(1);
 /// The time between two attempts to open the socket.
 const RETRY: Duration = Duration::from_secs(60);
 
@@ -40,22 +42,34 @@ pub(crate) enum Request {
     Resting,
 }
 
-/// Answers requests for the spool in `dir`, one after the other, for ever.
-pub(crate) async fn serve(dir: PathBuf, spool: SpoolHandle, clock: Clock) {
-    let listener = loop {
-        match bind(&dir) {
-            Ok(listener) => break listener,
-            Err(error) => tracing::warn!(
-                dir = %dir.display(), %error,
-                "cannot open the control socket, retrying in a minute; until then stop the agent to change its spool"
-            ),
+/// Opens the socket in `dir` at once. The future answers its requests, one after the other, for ever.
+pub(crate) fn serve(dir: PathBuf, spool: SpoolHandle, clock: Clock) -> impl Future<Output = ()> {
+    let mut bound = bind(&dir);
+    async move {
+        loop {
+            match bound {
+                Ok(listener) => answer_until_deleted(listener, &dir, &spool, &clock).await,
+                Err(error) => {
+                    tracing::warn!(
+                        dir = %dir.display(),
+                        %error,
+                        "cannot open the control socket, retrying in a minute; until then stop the agent to change its spool"
+                    );
+                    sleep(RETRY).await;
+                }
+            }
+            bound = bind(&dir);
         }
-        sleep(RETRY).await;
-    };
-    loop {
-        match listener.accept().await {
+    }
+}
+
+async fn answer_until_deleted(listener: UnixListener, dir: &Path, spool: &SpoolHandle, clock: &Clock) {
+    // The spool makes a deleted directory again.
+    while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
+        let Ok(accepted) = timeout(LOOK, listener.accept()).await else { continue };
+        match accepted {
             Ok((stream, _)) => {
-                if let Err(error) = converse(stream, &spool, &clock).await {
+                if let Err(error) = converse(stream, spool, clock).await {
                     tracing::debug!(%error, "a control connection failed");
                 }
             }

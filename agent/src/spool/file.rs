@@ -26,6 +26,7 @@ use crate::spool::sqlite::{self, BUSY_TIMEOUT, is_disk_full, with_suffix};
 use crate::spool::{salvage, tables::migration, tables::schema};
 
 const DATABASE: &str = "spool.db";
+const LOCK: &str = "spool.lock";
 pub(super) const RESERVE: &str = "spool.reserve";
 /// The socket over which commands reach the owner of the spool.
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
@@ -172,7 +173,7 @@ impl SpoolFile {
     pub(super) fn lock(dir: &Path) -> Result<Self, OpenError> {
         let made = DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir);
         made.map_err(|cause| OpenError::io(dir, cause))?;
-        let path = dir.join("spool.lock");
+        let path = dir.join(LOCK);
         let mut lock = OpenOptions::new()
             .create(true)
             .read(true)
@@ -208,7 +209,15 @@ impl SpoolFile {
 
     /// Whether this process has the lock, and nobody has deleted its file.
     pub(super) fn has_lock(&self) -> bool {
-        self.lock.as_ref().is_some_and(|lock| lock.metadata().is_ok_and(|file| file.nlink() > 0))
+        self.lock.as_ref().is_some_and(|lock| is_at(lock, &self.dir.join(LOCK)))
+    }
+
+    /// Locks the directory again if somebody has deleted the lock, or the whole directory.
+    pub(super) fn keep_lock(&mut self) -> Result<(), OpenError> {
+        if !self.is_missing() && !self.has_lock() {
+            self.lock = Self::lock(&self.dir)?.lock;
+        }
+        Ok(())
     }
 
     /// Deletes the socket of the last start. SQLite needs two inodes to open the database, and the reserve has one.
@@ -263,11 +272,7 @@ impl SpoolFile {
 
     /// Whether the database is no longer at its path, because somebody deleted or replaced the file.
     pub(super) fn is_gone(&self) -> bool {
-        let Some(database) = &self.database else { return false };
-        let identity = |file: fs::Metadata| (file.dev(), file.ino());
-        // If the open file cannot be asked, SQLite will report the error.
-        let Ok(open) = database.metadata() else { return false };
-        fs::metadata(self.database()).map(identity).ok() != Some(identity(open))
+        self.database.as_ref().is_some_and(|database| !is_at(database, &self.database()))
     }
 
     /// Copies everything that `db` holds to a new file. Returns its path. A copy that fails leaves no file, because the
@@ -437,6 +442,14 @@ pub(super) fn lacks_room(error: &io::Error) -> bool {
 fn lacks_inodes(path: &Path) -> bool {
     let disk = path.ancestors().find_map(|path| statvfs(path).ok());
     disk.is_some_and(|disk| disk.f_files > 0 && disk.f_favail == 0)
+}
+
+/// Whether an open file is still at `path`.
+fn is_at(open: &File, path: &Path) -> bool {
+    let identity = |file: fs::Metadata| (file.dev(), file.ino());
+    // If the open file cannot be asked, SQLite will report the error.
+    let Ok(open) = open.metadata() else { return true };
+    fs::metadata(path).map(identity).ok() == Some(identity(open))
 }
 
 /// The length that a file can reach on a full disk.

@@ -6,7 +6,6 @@ pub(super) mod hold;
 pub(super) mod records;
 
 use std::collections::HashMap;
-use std::fs;
 use std::time::Duration;
 
 use rusqlite::{Connection, TransactionBehavior};
@@ -180,15 +179,14 @@ impl Spool {
     /// Writes the file again if somebody deleted or replaced it while the agent runs. Until then, the spool works
     /// on in the deleted file, which the disk keeps as long as it is open.
     fn put_back_if_gone(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+        let locked = self.disk.file.keep_lock();
         if !self.disk.file.is_gone() {
             return Ok(());
         }
-        // The directory may be gone, too. If it cannot be made, the copy fails and says so.
-        drop(fs::create_dir_all(&self.config.dir));
         let path = self.disk.file.database();
         // A copy that does not fit would take long and fail.
         let is_room = disk_free_bytes(&self.config.dir).is_ok_and(|free| free > self.disk.usage.pages_bytes);
-        let copied = is_room.then(|| self.disk.file.copy(&self.db)).transpose();
+        let copied = locked.and_then(|()| is_room.then(|| self.disk.file.copy(&self.db)).transpose());
         let new = match copied {
             Ok(Some(new)) => new,
             failed => {

@@ -125,3 +125,12 @@ fn a_deleted_file_is_written_again() {
     }
     assert_eq!(String::from_utf8(lines).unwrap(), "a 1 1\nb 1 1\nc 1 1\n");
 }
+
+#[test]
+fn a_deleted_directory_is_locked_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    fs::remove_dir_all(dir.path()).unwrap();
+    spool.look_after(0, || false).unwrap();
+    assert!(matches!(Spool::open(config(dir.path()), 0), Err(OpenError::Owned { .. })));
+}

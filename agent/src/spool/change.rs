@@ -6,12 +6,12 @@ mod replay;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use rusqlite::params;
+use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 use topology::model::PatternError;
 
 use crate::figures::grouped;
-use crate::spool::tables::schema::{self, ASIDE, HELD, WAITING};
+use crate::spool::tables::schema::{self, ASIDE, HELD, Names, WAITING};
 use crate::spool::{DropReason, Spool, SpoolClosed, SpoolError};
 use replay::Replay;
 
@@ -178,7 +178,125 @@ struct FoundDelivery {
     is_replayed: bool,
 }
 
+/// The deliveries that one step of a change touches.
+#[derive(Default)]
+struct Slice {
+    selected: Vec<FoundDelivery>,
+    /// The batch after which the list goes on; `None` at its end.
+    next: Option<i64>,
+}
+
+/// The batches that `change` would touch in a file that is only read.
+pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
+    let mut progress = ChangeProgress::begin(db, Change { is_dry_run: true, ..change }, i64::MAX)?;
+    let mut names = Names::default();
+    while progress.pass(&progress.select(db, &mut names)?) {}
+    progress.into_touched()
+}
+
 impl ChangeProgress {
+    fn begin(db: &Connection, change: Change, last: i64) -> Result<Self, ChangeError> {
+        let Change { selection, action, is_dry_run } = change;
+        let known = schema::link_names(db).map_err(SpoolError::from)?;
+        let target = if let ChangeAction::MoveTo(target) = &action { Some(target) } else { None };
+        for name in selection.link.iter().chain(target) {
+            if !known.contains(name) {
+                return Err(ChangeError::NoSuchLink { name: name.clone(), known });
+            }
+        }
+        if let Some(target) = target.filter(|target| selection.link.as_ref() == Some(target)) {
+            return Err(ChangeError::SameLink(target.clone()));
+        }
+        if let (Some(from), Some(to)) = (&selection.link, target) {
+            let known = |link: &str| schema::queue_of_link(db, link).map_err(SpoolError::from);
+            let ((queue, is_declared), (other, _)) = (known(from)?, known(to)?);
+            // If the topology no longer has the link, its batches may move to any other link.
+            if is_declared && queue != other {
+                return Err(ChangeError::OtherQueue { from: from.clone(), queue, to: to.clone(), other });
+            }
+        }
+        let replay = Replay::of(&action)?;
+        let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
+        let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
+        let links =
+            known.iter().rev().filter(|link| selection.link.as_ref().is_none_or(|only| only == *link));
+        let lists = links.flat_map(|link| states.clone().map(|(_, state)| (link.clone(), state))).collect();
+        Ok(Self {
+            action,
+            replay,
+            is_dry_run,
+            accepted_before_ms: selection.accepted_before_ms.unwrap_or(i64::MAX),
+            lists,
+            after: 0,
+            last,
+            touched: Vec::new(),
+        })
+    }
+
+    /// Reads the next slice.
+    fn select(&self, db: &Connection, names: &mut Names) -> Result<Slice, SpoolError> {
+        let Some((link, state)) = self.lists.last() else { return Ok(Slice::default()) };
+        // The link is looked up by name each time, because the file may have been replaced since the last slice.
+        let Some(row) = schema::link_of_name(db, link)? else { return Ok(Slice::default()) };
+        let at_once = match self.is_dry_run {
+            true if self.replay.as_ref().is_some_and(Replay::reads_lines) => READ_AT_ONCE,
+            true => LOOKED_AT_ONCE,
+            false if self.replay.is_some() => COPIED_AT_ONCE,
+            false => CHANGED_AT_ONCE,
+        };
+        let mut selected = self.find(db, (row, *state), at_once)?;
+        let next = selected.get(at_once - 1).map(|last| last.batch);
+        selected.retain(|found| found.accepted_ms.1 < self.accepted_before_ms);
+        if let Some(replay) = &self.replay {
+            selected.retain(|found| replay.takes(found));
+            if self.is_dry_run {
+                replay.count_lines(db, names, &mut selected)?;
+            }
+        }
+        Ok(Slice { selected, next })
+    }
+
+    fn find(
+        &self,
+        db: &Connection,
+        list: (i64, i64),
+        at_once: usize,
+    ) -> Result<Vec<FoundDelivery>, SpoolError> {
+        let (link, state) = list;
+        let mut found = db.prepare_cached(
+            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, reason IS 'replayed'
+             FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+             WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
+             ORDER BY delivery.batch LIMIT ?5",
+        )?;
+        let found = found.query_map(params![link, state, self.after, self.last, at_once], |row| {
+            let accepted_ms = (row.get(2)?, row.get(3)?);
+            let (batch, lines, confirmed_ms) = (row.get(0)?, row.get(1)?, row.get(4)?);
+            Ok(FoundDelivery {
+                link,
+                state,
+                batch,
+                lines,
+                accepted_ms,
+                confirmed_ms,
+                is_replayed: row.get(5)?,
+            })
+        })?;
+        Ok(found.collect::<Result<_, _>>()?)
+    }
+
+    /// Notes that `slice` is done. Returns whether there is more to do.
+    fn pass(&mut self, slice: &Slice) -> bool {
+        let Some((link, _)) = self.lists.last().cloned() else { return false };
+        slice.selected.iter().filter(|found| found.lines > 0).for_each(|found| self.touch(&link, found));
+        self.after = slice.next.unwrap_or(0);
+        if slice.next.is_none() {
+            self.lists.pop();
+            self.replay.iter_mut().for_each(Replay::begin_list);
+        }
+        !self.lists.is_empty()
+    }
+
     /// Whether the change copies batches although the spool is at its limit. The next append would drop others for them.
     fn lacks_room(&self, spool: &Spool) -> bool {
         self.replay.is_some() && !self.is_dry_run && spool.excess_bytes() > 0
@@ -218,106 +336,21 @@ impl ChangeProgress {
 impl Spool {
     /// Prepares a change. [`Self::go_on`] then makes it, slice by slice.
     pub fn begin_change(&self, change: Change) -> Result<ChangeProgress, ChangeError> {
-        let Change { selection, action, is_dry_run } = change;
-        let known = schema::link_names(&self.db).map_err(SpoolError::from)?;
-        let target = if let ChangeAction::MoveTo(target) = &action { Some(target) } else { None };
-        for name in selection.link.iter().chain(target) {
-            if !known.contains(name) {
-                return Err(ChangeError::NoSuchLink { name: name.clone(), known });
-            }
-        }
-        if let Some(target) = target.filter(|target| selection.link.as_ref() == Some(target)) {
-            return Err(ChangeError::SameLink(target.clone()));
-        }
-        if let (Some(from), Some(to)) = (&selection.link, target) {
-            let known = |link: &str| schema::queue_of_link(&self.db, link).map_err(SpoolError::from);
-            let ((queue, is_declared), (other, _)) = (known(from)?, known(to)?);
-            // If the topology no longer has the link, its batches may move to any other link.
-            if is_declared && queue != other {
-                return Err(ChangeError::OtherQueue { from: from.clone(), queue, to: to.clone(), other });
-            }
-        }
-        let replay = Replay::of(&action)?;
-        let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
-        let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
-        let links =
-            known.iter().rev().filter(|link| selection.link.as_ref().is_none_or(|only| only == *link));
-        let lists = links.flat_map(|link| states.clone().map(|(_, state)| (link.clone(), state))).collect();
-        Ok(ChangeProgress {
-            action,
-            replay,
-            is_dry_run,
-            accepted_before_ms: selection.accepted_before_ms.unwrap_or(i64::MAX),
-            lists,
-            after: 0,
-            last: self.records.next_id - 1,
-            touched: Vec::new(),
-        })
+        ChangeProgress::begin(&self.db, change, self.records.next_id - 1)
     }
 
     /// Makes the next slice of a change. Returns whether there is more to do.
     pub fn go_on(&mut self, progress: &mut ChangeProgress, now_ms: i64) -> Result<bool, SpoolError> {
-        let Some((link, state)) = progress.lists.last().cloned() else { return Ok(false) };
         if progress.lacks_room(self) {
             return Ok(false);
         }
-        let reads_lines = progress.replay.as_ref().is_some_and(Replay::reads_lines);
-        let at_once = match progress.is_dry_run {
-            true if reads_lines => READ_AT_ONCE,
-            true => LOOKED_AT_ONCE,
-            false if progress.replay.is_some() => COPIED_AT_ONCE,
-            false => CHANGED_AT_ONCE,
-        };
-        // The link is looked up by name each time, because the file may have been
-        // replaced since the last slice.
-        let found = match schema::link_of_name(&self.db, &link)? {
-            Some(row) => self.find((row, state), progress, at_once)?,
-            None => Vec::new(),
-        };
-        let next = found.get(at_once - 1).map(|last| last.batch);
-        let mut selected: Vec<FoundDelivery> =
-            found.into_iter().filter(|found| found.accepted_ms.1 < progress.accepted_before_ms).collect();
+        let mut slice = progress.select(&self.db, &mut self.records.names)?;
         if let Some(replay) = &mut progress.replay {
-            self.replay(replay, &mut selected, progress.is_dry_run, now_ms)?;
+            self.replay(replay, &mut slice.selected, progress.is_dry_run, now_ms)?;
         } else if !progress.is_dry_run {
-            self.change(&progress.action, &selected, now_ms)?;
+            self.change(&progress.action, &slice.selected, now_ms)?;
         }
-        selected.iter().for_each(|found| progress.touch(&link, found));
-        progress.after = next.unwrap_or(0);
-        if next.is_none() {
-            progress.lists.pop();
-            progress.replay.iter_mut().for_each(Replay::begin_list);
-        }
-        Ok(!progress.lists.is_empty())
-    }
-
-    fn find(
-        &self,
-        list: (i64, i64),
-        progress: &ChangeProgress,
-        at_once: usize,
-    ) -> Result<Vec<FoundDelivery>, SpoolError> {
-        let (link, state) = list;
-        let mut found = self.db.prepare_cached(
-            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, reason IS 'replayed'
-             FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
-             WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
-             ORDER BY delivery.batch LIMIT ?5",
-        )?;
-        let found = found.query_map(params![link, state, progress.after, progress.last, at_once], |row| {
-            let accepted_ms = (row.get(2)?, row.get(3)?);
-            let (batch, lines, confirmed_ms) = (row.get(0)?, row.get(1)?, row.get(4)?);
-            Ok(FoundDelivery {
-                link,
-                state,
-                batch,
-                lines,
-                accepted_ms,
-                confirmed_ms,
-                is_replayed: row.get(5)?,
-            })
-        })?;
-        Ok(found.collect::<Result<_, _>>()?)
+        Ok(progress.pass(&slice))
     }
 
     fn change(

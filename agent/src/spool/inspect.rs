@@ -13,6 +13,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 use topology::model::WhenFull;
 
+use crate::spool::change::{self, Change, ChangeError, Touched};
 use crate::spool::file::{self, OpenError};
 use crate::spool::report::{self, Amount, LinkReport};
 use crate::spool::{
@@ -183,6 +184,11 @@ impl Inspection {
             |row: &Row<'_>| Ok(HeldTime { link: row.get(0)?, first_ms: row.get(1)?, last_ms: row.get(2)? });
         let read = self.db.prepare(sql).and_then(|mut rows| rows.query_map([], held)?.collect());
         read.map_err(|cause| self.failed(cause))
+    }
+
+    /// The batches that `change` would touch.
+    pub fn dry_run(&self, change: Change) -> Result<Vec<Touched>, ChangeError> {
+        change::dry_run(&self.db, change)
     }
 
     /// Every loss that the spool remembers, the newest first.

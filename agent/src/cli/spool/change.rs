@@ -179,8 +179,13 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
             database.uid()
         );
     }
+    if change.is_dry_run {
+        // The owner of a spool would migrate it.
+        return Ok(Inspection::open(dir)?.dry_run(change)?);
+    }
+    let config = Inspection::open(dir)?.config()?;
     let clock = Clock::system();
-    let spool = match Spool::open(Inspection::open(dir)?.config()?, clock.now_ms()) {
+    let spool = match Spool::open(config, clock.now_ms()) {
         Err(OpenError::Owned { pid, .. }) => {
             bail!(
                 "process {pid} has the spool {} and does not answer yet: run the command again",

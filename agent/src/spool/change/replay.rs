@@ -2,9 +2,11 @@
 
 use std::ops::RangeInclusive;
 
+use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::{ChangeAction, FoundDelivery};
+use crate::spool::tables::schema::Names;
 use crate::spool::transaction::ReplayNumbers;
 use crate::spool::upkeep::hold::HeldLines;
 use crate::spool::{Spool, SpoolError};
@@ -35,9 +37,24 @@ impl Replay {
         }))
     }
 
-    fn takes(&self, held: &FoundDelivery) -> bool {
+    pub(super) fn takes(&self, held: &FoundDelivery) -> bool {
         let is_repeat = held.is_replayed && self.confirmed_ms.contains(&held.accepted_ms.0);
         held.confirmed_ms.is_some_and(|at| self.confirmed_ms.contains(&at)) && !(self.only_once && is_repeat)
+    }
+
+    /// Sets the number of lines that each of `found` would send.
+    pub(super) fn count_lines(
+        &self,
+        db: &Connection,
+        names: &mut Names,
+        found: &mut [FoundDelivery],
+    ) -> Result<(), rusqlite::Error> {
+        let Some(pattern) = &self.pattern else { return Ok(()) };
+        for found in found {
+            let held = HeldLines::read(db, names, (found.link, found.batch), Some(pattern))?;
+            found.lines = held.map_or(0, |held| held.batch.lines.into());
+        }
+        Ok(())
     }
 
     /// Whether it sends only some lines of a batch.
@@ -52,8 +69,7 @@ impl Replay {
 }
 
 impl Spool {
-    /// Sends those of the held batches `found` again that belong to `replay`, unless this is a dry run. Removes the
-    /// others from `found`, and sets the number of lines.
+    /// Sends the held batches `found` again and sets their numbers of lines, unless this is a dry run.
     pub(super) fn replay(
         &mut self,
         replay: &mut Replay,
@@ -61,24 +77,13 @@ impl Spool {
         is_dry_run: bool,
         now_ms: i64,
     ) -> Result<(), SpoolError> {
-        found.retain(|found| replay.takes(found));
         let row = found.first().map(|first| first.link);
         let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
             // There is nothing, or the topology no longer has the link.
             found.clear();
             return Ok(());
         };
-        if !is_dry_run {
-            self.send_again(link, replay, found, now_ms)?;
-        } else if let Some(pattern) = &replay.pattern {
-            for found in &mut *found {
-                let place = (found.link, found.batch);
-                let held = HeldLines::read(&self.db, &mut self.records.names, place, Some(pattern))?;
-                found.lines = held.map_or(0, |held| held.batch.lines.into());
-            }
-        }
-        found.retain(|found| found.lines > 0);
-        Ok(())
+        if is_dry_run { Ok(()) } else { self.send_again(link, replay, found, now_ms) }
     }
 
     fn send_again(

@@ -267,7 +267,7 @@ pub(crate) struct OriginEpoch {
 }
 
 /// The rows of `queue` and `identity` that `batch` refers to.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Names {
     /// The rows of the queues, in the order of the configuration.
     pub(crate) queues: Vec<i64>,

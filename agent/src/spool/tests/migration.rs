@@ -144,6 +144,8 @@ fn commands_read_an_old_file_and_leave_it_alone() {
         let filter = BatchFilter { waiting: true, ..BatchFilter::default() };
         read.batches(&filter, |batch| std::io::Write::write_all(&mut lines, &batch.lines.unwrap())).unwrap();
         assert_eq!(lines, LINE.repeat(5));
+        let discard = super::change::all_of("eu", ChangeAction::Discard);
+        assert_eq!(read.dry_run(discard).unwrap()[0].lines, 6);
         drop(read);
         assert!(before == fs::read(dir.path().join("spool.db")).unwrap());
     }

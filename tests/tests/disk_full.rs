@@ -17,7 +17,7 @@ use tests::agent_fixture::{AgentFixture, LINK};
 use tests::disk::{Disk, can_mount};
 use tests::edge::QUEUE;
 use tests::load::plaintext;
-use tests::packetboat::Packetboat;
+use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::stomp::Stomp;
 use tests::wait::{until, when};
@@ -400,6 +400,28 @@ fn a_limit_that_was_found_on_a_full_disk_rises_once_there_is_room() {
         let limit = agent.status()["spool"]["limit_bytes"].as_u64().unwrap();
         when(limit > (DISK_MIB << 20) / 4, limit)
     });
+}
+
+#[test]
+fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-stopped"));
+    let dir = disk.path().join("spool").display().to_string();
+    let mut agent = with_backlog(&fixture, &format!("dir: {dir}, {SPOOL}"), &Points::new("stopped", 10, 100));
+    assert!(agent.terminate(LIMIT).success());
+    let run = |words: &[&str]| {
+        let output = command(&[&["spool"], words, &["--dir", &dir]].concat());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    disk.make_read_only();
+    assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
+    disk.make_writable();
+    disk.fill();
+    assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
+    assert!(run(&["discard", "--waiting"]).contains("done: "));
 }
 
 fn spool_on(disk: &Disk) -> String {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use forwarder::crc::crc32c;
 use forwarder::{Encoding, Epoch};
-use rusqlite::{Connection, OpenFlags, OptionalExtension, Row, params};
+use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 use topology::model::WhenFull;
 
@@ -18,7 +18,7 @@ use crate::spool::file::{self, OpenError};
 use crate::spool::report::{self, Amount, LinkReport};
 use crate::spool::{
     LinkConfig, LinkSet, Loss, Number, Outage, QueueConfig, Spool, SpoolConfig, SpoolError, SpoolLink,
-    tables::losses, tables::migration, tables::outages, tables::schema,
+    sqlite, tables::losses, tables::migration, tables::outages, tables::schema,
 };
 
 pub use numbers::{EpochNumbers, EpochTimes, NumberAccount};
@@ -154,8 +154,7 @@ impl Inspection {
     }
 
     fn read(path: PathBuf) -> Result<Self, OpenError> {
-        let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        match Connection::open_with_flags(&path, flags) {
+        match sqlite::open_to_read(&path) {
             Ok(db) => {
                 // Damage may let this fail. Then each read reports the part that it cannot get.
                 drop(migration::read_as_present(&db));

@@ -1,9 +1,9 @@
-//! Sorts SQLite's errors by their meaning for a spool, and names the files beside a database.
+//! Sorts SQLite's errors by their meaning for a spool, opens a database for readers, and names the files beside a database.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::{ErrorCode, ffi};
+use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
 
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +46,28 @@ pub(super) fn is_corrupt(error: &rusqlite::Error) -> bool {
 /// may look like one.
 pub(super) fn is_nonsense(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
+}
+
+/// Opens a database for reading. SQLite cannot create the index of its log on a full or read-only disk. Without a log, the
+/// file is complete, and is read as it is.
+pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let db = Connection::open_with_flags(path, flags)?;
+    let lacks_index = db.query_row("PRAGMA schema_version", [], |_| Ok(())).is_err_and(|error| {
+        matches!(
+            error.sqlite_error_code(),
+            Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::SystemIoFailure)
+        )
+    });
+    if !lacks_index || with_suffix(path, "-wal").metadata().is_ok_and(|log| log.len() > 0) {
+        return Ok(db);
+    }
+    let escaped: Vec<String> =
+        path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+    Connection::open_with_flags(
+        format!("file:{}?immutable=1", escaped.concat()),
+        flags | OpenFlags::SQLITE_OPEN_URI,
+    )
 }
 
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

@@ -220,8 +220,11 @@ impl Inspection {
         }
         let dir = self.path.parent().map(Path::to_owned).unwrap_or_default();
         // The size of the reserve depends on the limit. Choose the limit so that the
-        // reserve keeps its present size.
+        // reserve keeps its present size. The reserve has a maximum, so the limit may be higher: held batches leave an
+        // eighth of it free.
         let reserve = fs::metadata(dir.join(file::RESERVE));
+        let (pages, free) = schema::page_counts(&self.db)?;
+        let least_bytes = pages.saturating_sub(free) * file::limits::PAGE_BYTES / 7 * 8;
         Ok(SpoolConfig {
             dir,
             node: self.db.query_row("SELECT node FROM owner", [], |row| row.get(0))?,
@@ -230,7 +233,7 @@ impl Inspection {
             link_sets,
             gathered: Vec::new(),
             nodes: None,
-            max_size_bytes: reserve.ok().map(|reserve| reserve.len() * 4),
+            max_size_bytes: reserve.ok().map(|reserve| least_bytes.max(reserve.len() * 4)),
             when_full: WhenFull::Refuse,
             is_from_file: true,
         })

@@ -378,3 +378,13 @@ fn a_full_spool_refuses_a_replay() {
     assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 0 })));
     assert_eq!(counts(&spool, 0)[0], 3, "they are still held");
 }
+
+#[test]
+fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    spool.db.execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", []).unwrap();
+    drop(spool);
+    std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
+    assert!(Inspection::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
+}

@@ -134,9 +134,13 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
     );
     let (_, again) = replay(&["--again", "--dry-run"]);
     assert!(again.starts_with("5,000 metrics in "), "{again}");
-    let (_, done) = replay(&["--link", "hub", "--match", "again.host0007.*"]);
+    let some = ["--link", "hub", "--match", "again.host0007.*", "--again"];
+    let (_, done) = replay(&some);
     assert!(done.ends_with("done: 50 metrics\n"), "{done}");
     has(&hub, SUBSCRIBERS, "backlog", 10_050);
+    has(&from, "hub", "held", 5_050);
+    let (_, twice) = replay(&some[..4]);
+    assert!(twice.starts_with("50 metrics are left out"), "{twice}");
     for (agent, accepted) in [(&hub, 10_050), (&archive, 5_000)] {
         assert_eq!(agent.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
         assert_eq!(agent.status()["spool"]["accepted"]["lines"], accepted);

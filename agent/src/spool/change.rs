@@ -51,9 +51,12 @@ pub enum ChangeAction {
         confirmed_ms: RangeInclusive<i64>,
         /// Only metrics whose names match this pattern.
         pattern: Option<String>,
-        /// Leave out the batches that another replay sent in that time.
+        /// Leave out the batches that an earlier run of the same replay has sent.
         #[serde(default)]
         only_once: bool,
+        /// Whether the operator has named no end of that time.
+        #[serde(default)]
+        until_now: bool,
     },
 }
 
@@ -174,8 +177,8 @@ struct FoundDelivery {
     accepted_ms: (i64, i64),
     /// When the next hop confirmed it, if the link holds it.
     confirmed_ms: Option<i64>,
-    /// Whether a replay sent it. It counts as accepted at that time.
-    is_replayed: bool,
+    /// The marks of earlier replays, if the link holds it.
+    marks: String,
 }
 
 /// The deliveries that one step of a change touches.
@@ -248,7 +251,7 @@ impl ChangeProgress {
         let next = selected.get(at_once - 1).map(|last| last.batch);
         selected.retain(|found| found.accepted_ms.1 < self.accepted_before_ms);
         if let Some(replay) = &self.replay {
-            selected.retain(|found| replay.takes(found));
+            selected = replay.select(db, selected)?;
             if self.is_dry_run {
                 replay.count_lines(db, names, &mut selected)?;
             }
@@ -264,7 +267,7 @@ impl ChangeProgress {
     ) -> Result<Vec<FoundDelivery>, SpoolError> {
         let (link, state) = list;
         let mut found = db.prepare_cached(
-            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, reason IS 'replayed'
+            "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, confirmed_ms, coalesce(reason, '')
              FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
              WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch > ?3 AND delivery.batch <= ?4
              ORDER BY delivery.batch LIMIT ?5",
@@ -272,15 +275,7 @@ impl ChangeProgress {
         let found = found.query_map(params![link, state, self.after, self.last, at_once], |row| {
             let accepted_ms = (row.get(2)?, row.get(3)?);
             let (batch, lines, confirmed_ms) = (row.get(0)?, row.get(1)?, row.get(4)?);
-            Ok(FoundDelivery {
-                link,
-                state,
-                batch,
-                lines,
-                accepted_ms,
-                confirmed_ms,
-                is_replayed: row.get(5)?,
-            })
+            Ok(FoundDelivery { link, state, batch, lines, accepted_ms, confirmed_ms, marks: row.get(5)? })
         })?;
         Ok(found.collect::<Result<_, _>>()?)
     }

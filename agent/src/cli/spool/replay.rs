@@ -52,12 +52,12 @@ impl ReplayArguments {
             );
         }
         let pattern = self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned());
-        // Without `--to`, the time includes the confirmations of an earlier run of the same command.
-        let only_once = !self.again && self.to.is_none() && pattern.is_none();
+        let only_once = !self.again;
         let replay = |only_once| ChangeAction::Replay {
             confirmed_ms: from_ms..=to_ms,
             pattern: pattern.clone(),
             only_once,
+            until_now: self.to.is_none(),
         };
         let left_out = match only_once {
             true => self.lines_of(replay(false))?.saturating_sub(self.lines_of(replay(true))?),
@@ -106,7 +106,7 @@ impl ReplayArguments {
 }
 
 fn explain_left_out(lines: u64) -> Result<()> {
-    let why = "an earlier replay sent them in that time; to send them once more, add --again";
+    let why = "an earlier replay has sent them; to send them once more, add --again";
     Ok(writeln!(io::stdout(), "{} metrics are left out, because {why}", grouped(lines))?)
 }
 

@@ -6,6 +6,7 @@ use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::{ChangeAction, FoundDelivery};
+use crate::spool::tables::held::{self, COPY_OF, MATCHED, REPLAYED};
 use crate::spool::tables::schema::Names;
 use crate::spool::transaction::ReplayNumbers;
 use crate::spool::upkeep::hold::HeldLines;
@@ -13,6 +14,8 @@ use crate::spool::{Spool, SpoolError};
 
 /// The time of a confirmation is up to this much later than the spool says.
 const CONFIRMED_LATER_MS: i64 = 1000;
+/// A time that lies this far in the future is from a clock that was ahead.
+const AHEAD_MS: i64 = 60_000;
 
 /// The progress of a replay.
 #[derive(Debug, Clone)]
@@ -20,6 +23,7 @@ pub(super) struct Replay {
     confirmed_ms: RangeInclusive<i64>,
     pattern: Option<Pattern>,
     only_once: bool,
+    until_now: bool,
     /// The numbers for the present link, once it has a batch to send again.
     numbers: Option<ReplayNumbers>,
 }
@@ -27,19 +31,54 @@ pub(super) struct Replay {
 impl Replay {
     /// The replay that `action` asks for, if it is one.
     pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
-        let ChangeAction::Replay { confirmed_ms, pattern, only_once } = action else { return Ok(None) };
+        let ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } = action else {
+            return Ok(None);
+        };
         let from_ms = confirmed_ms.start().saturating_sub(CONFIRMED_LATER_MS);
         Ok(Some(Self {
             confirmed_ms: from_ms..=*confirmed_ms.end(),
             pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
             only_once: *only_once,
+            until_now: *until_now,
             numbers: None,
         }))
     }
 
-    pub(super) fn takes(&self, held: &FoundDelivery) -> bool {
-        let is_repeat = held.is_replayed && self.confirmed_ms.contains(&held.accepted_ms.0);
-        held.confirmed_ms.is_some_and(|at| self.confirmed_ms.contains(&at)) && !(self.only_once && is_repeat)
+    /// Those of the held batches `found` that the replay sends.
+    pub(super) fn select(
+        &self,
+        db: &Connection,
+        found: Vec<FoundDelivery>,
+    ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
+        let mut selected = Vec::new();
+        for found in found {
+            let is_due = self.covers(found.confirmed_ms) && !(self.only_once && self.is_repeat(&found));
+            if is_due && !self.covers_original(db, &found)? {
+                selected.push(found);
+            }
+        }
+        Ok(selected)
+    }
+
+    fn covers(&self, at_ms: Option<i64>) -> bool {
+        let future_ms = self.confirmed_ms.end().saturating_add(AHEAD_MS);
+        at_ms.is_some_and(|at| self.confirmed_ms.contains(&at) || self.until_now && at > future_ms)
+    }
+
+    /// Whether an earlier run has sent the lines. A replayed batch counts as accepted at the time of that run.
+    fn is_repeat(&self, found: &FoundDelivery) -> bool {
+        found.marks.split(' ').any(|mark| match mark.strip_prefix(MATCHED) {
+            Some(matched) => self.pattern.as_ref().is_some_and(|pattern| pattern.as_str() == matched),
+            None => mark == REPLAYED && self.until_now && self.covers(Some(found.accepted_ms.0)),
+        })
+    }
+
+    /// Whether `found` is a copy of lines that the replay also finds in their own batch. Without a pattern it cannot
+    /// tell, because it takes that batch away first.
+    fn covers_original(&self, db: &Connection, found: &FoundDelivery) -> Result<bool, rusqlite::Error> {
+        let original = found.marks.split(' ').find_map(|mark| mark.strip_prefix(COPY_OF)?.parse().ok());
+        let Some(original) = original.filter(|_| self.reads_lines()) else { return Ok(false) };
+        Ok(self.covers(held::confirmed_ms(db, found.link, original)?))
     }
 
     /// Sets the number of lines that each of `found` would send.

@@ -1,6 +1,26 @@
-//! Finds held batches.
+//! Finds held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
 
 use rusqlite::{Connection, OptionalExtension, Row};
+
+/// The mark of a delivery that a replay has added. It stays while the link holds the batch.
+pub(crate) const REPLAYED: &str = "replayed";
+/// Before a pattern: a replay has copied the lines that match it.
+pub(crate) const MATCHED: &str = "match:";
+/// Before the id of a held batch: this one is a copy of some of its lines.
+pub(crate) const COPY_OF: &str = "copy:";
+
+/// Adds marks to a delivery that waits or is held.
+pub(crate) fn mark(tx: &Connection, link: i64, batch: i64, marks: &str) -> Result<(), rusqlite::Error> {
+    let sql = "UPDATE delivery SET reason = concat_ws(' ', reason, ?3)
+               WHERE link = ?1 AND state IN (0, 2) AND batch = ?2";
+    tx.prepare_cached(sql)?.execute((link, batch, marks)).map(drop)
+}
+
+/// When the next hop confirmed a batch, if the link holds it.
+pub(crate) fn confirmed_ms(db: &Connection, link: i64, batch: i64) -> Result<Option<i64>, rusqlite::Error> {
+    let sql = "SELECT confirmed_ms FROM delivery WHERE link = ?1 AND state = 2 AND batch = ?2";
+    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0)).optional()
+}
 
 /// The batches that a link holds, in stored bytes.
 pub(crate) fn bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {

@@ -56,7 +56,7 @@ CREATE TABLE delivery (
     link         INTEGER NOT NULL,
     state        INTEGER NOT NULL, -- 0 waiting, 1 set aside, 2 held: confirmed, and kept for a replay
     batch        INTEGER NOT NULL,
-    reason       TEXT,
+    reason       TEXT,             -- why it is set aside; in other states the marks of `tables/held.rs`
     confirmed_ms INTEGER,          -- ms; when the next hop confirmed a held batch, to about a second
     PRIMARY KEY (link, state, batch)
 ) STRICT, WITHOUT ROWID;

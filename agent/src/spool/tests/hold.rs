@@ -41,6 +41,7 @@ fn replay(spool: &mut Spool, confirmed_ms: (i64, i64), pattern: Option<&str>) ->
         confirmed_ms: from_ms..=to_ms,
         pattern: pattern.map(str::to_owned),
         only_once: false,
+        until_now: false,
     };
     let selection = Selection::default();
     let planned =
@@ -92,7 +93,8 @@ fn an_interrupted_replay_goes_on_after_a_restart() {
     let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
     append_many(&mut spool, 0..450, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action = ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false };
+    let action =
+        ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false, until_now: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     assert!(spool.go_on(&mut progress, 0).unwrap());
@@ -149,7 +151,8 @@ fn replayed_batches_do_not_expire_at_once() {
     deliver(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 3..5, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    let action = ChangeAction::Replay { confirmed_ms: 0..=0, pattern: None, only_once: false };
+    let action =
+        ChangeAction::Replay { confirmed_ms: 0..=0, pattern: None, only_once: false, until_now: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     while spool.go_on(&mut progress, HOUR_MS).unwrap() {}
@@ -364,7 +367,8 @@ fn a_full_spool_refuses_a_replay() {
     let mut spool = Spool::open(holding(small), 0).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action = ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false };
+    let action =
+        ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false, until_now: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     for number in 0.. {
@@ -387,4 +391,35 @@ fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
     drop(spool);
     std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
     assert!(Inspection::open(dir.path()).unwrap().config().unwrap().max_size_bytes > Some(1 << 20));
+}
+
+/// Replays what was confirmed from `from_ms` to the end of the first hour, which is now. Returns the lines that leave.
+fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
+    let pattern = Some(pattern.to_owned());
+    let action =
+        ChangeAction::Replay { confirmed_ms: from_ms..=HOUR_MS, pattern, only_once, until_now: true };
+    change(spool, Change { selection: Selection::default(), action, is_dry_run: false });
+    deliver(spool, 0, Lane::Backlog, HOUR_MS)
+}
+
+#[test]
+fn a_replay_with_a_pattern_sends_each_line_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    append_now(&mut spool, "web.a 1 1\ndb.a 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "web.a 1 1\n");
+    assert_eq!(replay_until_now(&mut spool, 0, "db.*", true), "db.a 1 1\n");
+    assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "");
+    assert_eq!(replay_until_now(&mut spool, 0, "web.*", false), "web.a 1 1\n");
+    assert_eq!(replay_until_now(&mut spool, HOUR_MS, "db.*", false), "db.a 1 1\n", "only the copy was lost");
+}
+
+#[test]
+fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
+    assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
 }

@@ -314,7 +314,7 @@ proptest! {
                     waiting.append(&mut elsewhere);
                 }
                 Operation::Replay => {
-                    let action = ChangeAction::Replay { confirmed_ms: 0..=i64::MAX, pattern: None, only_once: false };
+                    let action = ChangeAction::Replay { confirmed_ms: 0..=i64::MAX, pattern: None, only_once: false, until_now: false };
                     let selection = Selection::default();
                     change(&mut spool, Change { selection, action, is_dry_run: false });
                     waiting.append(&mut held);

@@ -230,7 +230,12 @@ impl Model {
     /// Sends again what the first link holds. If the second link needs a batch too, the first one gets a copy.
     fn replay(&mut self) {
         finish_salvage(self.spool());
-        let action = ChangeAction::Replay { confirmed_ms: 0..=i64::MAX, pattern: None, only_once: false };
+        let action = ChangeAction::Replay {
+            confirmed_ms: 0..=i64::MAX,
+            pattern: None,
+            only_once: false,
+            until_now: false,
+        };
         change(self.spool(), Change { selection: Selection::default(), action, is_dry_run: false });
         for (mut number, body) in std::mem::take(&mut self.links[0].held) {
             self.numbered += 1;

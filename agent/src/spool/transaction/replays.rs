@@ -10,13 +10,12 @@ use topology::model::Pattern;
 use super::{Counted, RowLabel, SpoolTransaction};
 use crate::spool::RawBatch;
 use crate::spool::seal::CompressorPool;
+use crate::spool::tables::held::{self, COPY_OF, MATCHED, REPLAYED};
 use crate::spool::tables::schema::{self, Names, OriginEpoch, WAITING};
 use crate::spool::tables::seen;
 use crate::spool::tables::tally::Account;
 use crate::spool::upkeep::hold::HeldLines;
 
-/// The `reason` of a delivery that a replay has added. It stays while the link holds the batch.
-const REPLAYED: &str = "replayed";
 /// Gives a batch a new number and a new time.
 const RENUMBER: &str = "
     UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
@@ -102,8 +101,14 @@ impl SpoolTransaction<'_> {
         let copy = self.written.next_id;
         self.written.late.push(copy..=copy);
         self.append_for(&[link], &sealed, RowLabel { identity, origin, epoch, seq, hops, part_of, lane })?;
-        let mark = "UPDATE delivery SET reason = ?3 WHERE link = ?1 AND state = 0 AND batch = ?2";
-        self.tx.prepare_cached(mark)?.execute(params![self.links[link].row, copy, REPLAYED])?;
+        let row = self.links[link].row;
+        match pattern {
+            Some(pattern) => {
+                held::mark(self.tx, row, copy, &format!("{COPY_OF}{id} {REPLAYED}"))?;
+                held::mark(self.tx, row, id, &format!("{MATCHED}{}", pattern.as_str()))?;
+            }
+            None => held::mark(self.tx, row, copy, REPLAYED)?,
+        }
         Ok(sealed.lines.into())
     }
 

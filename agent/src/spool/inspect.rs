@@ -73,6 +73,8 @@ pub struct HeldTime {
     pub first_ms: i64,
     /// The last confirmation, in ms since the Unix epoch.
     pub last_ms: i64,
+    /// Whether the topology has the link.
+    pub is_declared: bool,
 }
 
 /// Selects the batches to show.
@@ -177,10 +179,16 @@ impl Inspection {
 
     /// When the next hops confirmed the held batches, for each link that holds any.
     pub fn held(&self) -> Result<Vec<HeldTime>, OpenError> {
-        let sql = "SELECT name, min(delivery.confirmed_ms), max(delivery.confirmed_ms)
+        let sql = "SELECT name, min(delivery.confirmed_ms), max(delivery.confirmed_ms), declared
                    FROM link CROSS JOIN delivery ON delivery.link = link.id AND delivery.state = 2 GROUP BY link.id";
-        let held =
-            |row: &Row<'_>| Ok(HeldTime { link: row.get(0)?, first_ms: row.get(1)?, last_ms: row.get(2)? });
+        let held = |row: &Row<'_>| {
+            Ok(HeldTime {
+                link: row.get(0)?,
+                first_ms: row.get(1)?,
+                last_ms: row.get(2)?,
+                is_declared: row.get(3)?,
+            })
+        };
         let read = self.db.prepare(sql).and_then(|mut rows| rows.query_map([], held)?.collect());
         read.map_err(|cause| self.failed(cause))
     }

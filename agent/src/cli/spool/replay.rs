@@ -16,6 +16,8 @@ use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
+const REMOVED: &str =
+    " (the topology no longer has it: add a link of that name with `hold`, reload, and replay)";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ReplayArguments {
@@ -88,15 +90,18 @@ impl ReplayArguments {
         let mut held = Inspection::open(&self.spool.dir)?.held()?;
         held.retain(|held| self.link.as_ref().is_none_or(|link| *link == held.link));
         if held.is_empty() {
-            let link =
-                self.link.as_ref().map_or("no link".to_owned(), |link| format!("link {link} does not"));
+            let link = self
+                .link
+                .as_ref()
+                .map_or("the links do not".to_owned(), |link| format!("link {link} does not"));
             bail!(
-                "{link} hold confirmed metrics: give the link `hold: {{ for: 24h }}` in the topology, and restart the agent"
+                "{link} hold confirmed metrics: give the link `hold: {{ for: 24h }}` in the topology, and reload the agent"
             );
         }
         let held = held.iter().map(|held| {
+            let remedy = if held.is_declared { "" } else { REMOVED };
             format!(
-                "link {} holds what was confirmed {} UTC",
+                "link {} holds what was confirmed {} UTC{remedy}",
                 held.link,
                 range(held.first_ms, held.last_ms, "")
             )

@@ -206,6 +206,7 @@ fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     let mut spool = Spool::open(with_one, 0).unwrap();
     spool.look_after(1000, || false).unwrap();
     drop(spool);
+    assert!(!Inspection::open(dir.path()).unwrap().held().unwrap()[0].is_declared);
     assert_eq!(counts(&Spool::open(with_both, 0).unwrap(), 0), [3, 0, 3]);
 }
 

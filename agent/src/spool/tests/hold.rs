@@ -424,3 +424,16 @@ fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
     deliver(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
     assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_jump_of_the_clock_does_not_shorten_a_hold() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    append_now(&mut spool, "a 1 1\n");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    for (passed_seconds, now_ms, held) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
+        tokio::time::advance(Duration::from_secs(passed_seconds)).await;
+        spool.look_after(now_ms, || false).unwrap();
+        assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
+    }
+}

@@ -57,6 +57,7 @@ impl Spool {
     /// Drops the batches that are too old for their link. Call it about once a second.
     pub(crate) fn drop_expired(&mut self, now_ms: i64) -> Result<(), SpoolError> {
         if self.upkeep.clock_jumps.has_jumped(Instant::now(), now_ms) {
+            self.upkeep.clock_jumped_at = Some(Instant::now());
             schema::note_clock_jump(&self.db, self.records.next_id - 1)?;
         }
         for link in 0..self.links.len() {

@@ -106,11 +106,19 @@ impl Spool {
             let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
             let before_ms = match held::time_ms(&self.db, row)?.unwrap_or(UNKNOWN_HOLD_MS) {
                 0 => i64::MAX,
+                // The batches from before a jump of the clock may be younger than they seem.
+                time_ms if self.has_clock_jumped_within(time_ms) => i64::MIN,
                 time_ms => now_ms.saturating_sub(time_ms),
             };
             while Instant::now() < until && self.drop_some_held(row, before_ms, bytes_max)? {}
         }
         Ok(())
+    }
+
+    fn has_clock_jumped_within(&self, time_ms: i64) -> bool {
+        self.upkeep
+            .clock_jumped_at
+            .is_some_and(|at| at.elapsed() < Duration::from_millis(time_ms.unsigned_abs()))
     }
 
     /// Deletes held batches whose room others need, in one transaction.

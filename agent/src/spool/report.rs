@@ -157,15 +157,17 @@ pub(super) fn report(
     file_bytes: u64,
     is_full: bool,
 ) -> Result<Report, rusqlite::Error> {
+    let links = links(db, Some(config))?;
+    let used_bytes = used_bytes(usage, &links);
     Ok(Report {
         accepted: amount(db, NODE, "accepted")?,
         dropped: dropped(db, NODE, &DropReason::OF_NODE)?,
-        links: links(db, Some(config))?,
+        links,
         rejects: rejects(db)?,
         rejects_trimmed: 0,
         missing: BTreeMap::new(),
         file_bytes,
-        used_bytes: usage.pages_bytes.saturating_sub(usage.records_bytes),
+        used_bytes,
         wal_bytes: usage.wal_bytes,
         limit_bytes: limits.max_size_bytes,
         disk_room_bytes: disk_free_bytes(&config.dir)
@@ -175,6 +177,14 @@ pub(super) fn report(
         is_full,
         full_queues: Vec::new(),
     })
+}
+
+/// The pages in use without the records. The estimate of these may be too high, but it must not hide batches.
+fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
+    const EMPTY_TABLES_BYTES: u64 = 80 * 1024;
+    let kept = links.iter().map(|link| link.backlog.plus(link.aside).plus(link.held).bytes).max();
+    let least = EMPTY_TABLES_BYTES + kept.unwrap_or(0).unsigned_abs();
+    usage.pages_bytes.saturating_sub(usage.records_bytes).max(least).min(usage.pages_bytes)
 }
 
 /// The number of dead letters. The oldest are deleted first, so their number follows from the

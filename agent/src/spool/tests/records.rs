@@ -35,7 +35,10 @@ fn records_take_no_room_from_metrics() {
         assert!(!spool.is_full(), "{:?}", spool.disk.usage);
     }
     assert!(spool.disk.usage.pages_bytes > spool.disk.limits.close_at_bytes, "{:?}", spool.disk.usage);
-    assert!(spool.report().unwrap().used_bytes < 256 * 1024, "{:?}", spool.disk.usage);
+    faults::append_now(&mut spool, &faults::noise(1));
+    let report = spool.report().unwrap();
+    let backlog = report.links[0].backlog.bytes.unsigned_abs();
+    assert!((backlog..256 * 1024).contains(&report.used_bytes), "{:?}", spool.disk.usage);
 }
 
 #[test]

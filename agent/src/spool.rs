@@ -41,9 +41,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forwarder::{Epoch, Lane, LeaseOwner, LogThrottle};
-use rusqlite::{Connection, TransactionBehavior, params};
-use topology::model::WhenFull;
+use forwarder::{Epoch, LogThrottle};
+use rusqlite::{Connection, TransactionBehavior};
 
 use crate::line::{Input, Sender};
 
@@ -68,14 +67,13 @@ pub use inspect::{
     BatchFilter, DeadLetter, EpochNumbers, EpochTimes, HeldTime, Inspection, NumberAccount, RestingBatch,
     StoredBatch,
 };
+use leases::LinkLeases;
 use leases::recent::RecentBatches;
-use leases::{LinkLeases, Span};
 pub use peer_batch::{Number, PeerBatch, StoredAs};
 pub use report::{Amount, LinkReport, Report};
 use salvage::Salvage;
 pub use seal::Sealed;
 use tables::dead_letters::DeadLetters;
-use tables::leased_batch::LeaseReply;
 pub use tables::leased_batch::LeasedBatch;
 pub use tables::losses::{DropReason, Loss};
 pub(crate) use tables::outages::KEPT_MAX as OUTAGES_MAX;
@@ -84,7 +82,7 @@ use tables::schema::Names;
 pub use tables::seen::Blocks;
 use tables::seen::SeenBatches;
 pub(crate) use tables::seen::{CONFIRMED, DROPPED, FORGOTTEN, LOST, NUMBERED, RENUMBERED};
-use tables::{losses, outages, schema};
+use tables::{losses, outages};
 use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};
 use upkeep::Upkeep;
@@ -321,152 +319,6 @@ impl Spool {
             self.measure();
         }
         Ok(done)
-    }
-
-    /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,
-    /// then batches that were given back, then batches that were never leased. Reads at most `raw_bytes_max`
-    /// bytes of lines, but at least one batch. Sets a batch aside if its bytes are damaged.
-    pub fn lease(
-        &mut self,
-        link: usize,
-        lane: Lane,
-        raw_bytes_max: usize,
-    ) -> Result<Vec<LeasedBatch>, SpoolError> {
-        let newest_lane = self.links[link].leases.newest_lane();
-        if lane == newest_lane
-            && let Some(due) = self.lease_set_aside(link)?
-        {
-            return Ok(vec![due]);
-        }
-        let span = self.links[link].leases.next_span(lane);
-        let mut portion = LeaseReply::new(raw_bytes_max);
-        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut portion) {
-            self.read_waiting(link, &span, &mut portion)?;
-        }
-        let mut leased = portion.into_leased();
-        let sent_in = if lane == newest_lane { Lane::Fresh } else { Lane::Backlog };
-        let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
-        labels.for_each(|label| label.lane = sent_in);
-        // Mark the batches as leased only after the read. If the read failed, they would stay
-        // leased until the next start.
-        let SpoolLink { row, leases, .. } = &self.links[link];
-        leases.leased(&span, &leased);
-        self.in_memory.recent.forget_leased(&self.links);
-        if span.is_given_back() {
-            // A limit may have dropped some of these batches. No late receipt can come for them any more.
-            span.rows.for_each(|id| drop(self.in_memory.dropped_while_leased.remove(&(*row, id))));
-        }
-        Ok(leased)
-    }
-
-    /// Lets the batches that have waited for too long go on as backlog. Call it about once a second.
-    fn move_borders(&mut self) {
-        let (freshness, now) = (&mut self.upkeep.freshness, tokio::time::Instant::now());
-        freshness.note(self.records.next_id - 1, now);
-        for SpoolLink { leases, .. } in &self.links {
-            leases.grow_old(freshness.border(leases.last_committed(), now));
-        }
-    }
-
-    /// Forgets the recent batches in memory. The next leases are read from the file, as after an idle second.
-    pub fn forget_recent(&mut self) {
-        self.in_memory.recent = RecentBatches::default();
-    }
-
-    fn read_waiting(&mut self, link: usize, span: &Span, portion: &mut LeaseReply) -> Result<(), SpoolError> {
-        let mut damaged = Vec::new();
-        let mut statement = self.db.prepare_cached(schema::LEASE)?;
-        let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
-        let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
-        while let Some(found) = rows.next()? {
-            if !span.is_free(found.get(0)?) {
-                continue;
-            }
-            let (id, batch) = schema::read_batch(found, &mut self.records.names, &self.db)?;
-            let Some(batch) = batch else {
-                damaged.push(id);
-                continue;
-            };
-            if !portion.add(id, batch) {
-                break;
-            }
-        }
-        drop(rows);
-        drop(statement);
-        for id in damaged {
-            self.transact(|transaction| {
-                transaction.settle(link, id..=id, &Verdict::SetAside("checksum".to_owned()))
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Gives back batches that were leased for a request whose sender no longer waits.
-    fn take_back(&self, link: usize, unwanted: &[LeasedBatch]) {
-        for leased in unwanted {
-            self.links[link].leases.release(leases::key_of(leased.first));
-        }
-    }
-
-    /// Whether the spool takes nothing more, because of its limit or a full disk.
-    pub fn is_full(&self) -> bool {
-        self.disk.is_full || self.disk.limits.is_full(self.disk.usage)
-    }
-
-    /// Whether a limit may drop the oldest batches before something is appended.
-    fn drops_oldest(&self) -> bool {
-        self.disk.limits.when_full == WhenFull::DropOldest
-            || self.config.links.iter().any(|link| link.max_size_bytes.is_some())
-    }
-
-    /// By queue number, whether the spool takes nothing more for the queue. The reason is the queue's own
-    /// limit, or [`Self::is_full`].
-    fn full_queues(&self) -> Arc<[bool]> {
-        let is_full = self.is_full();
-        let queues = self.config.queues.iter().enumerate();
-        queues.map(|(number, queue)| is_full || self.is_at_limit(number, queue)).collect()
-    }
-
-    fn is_at_limit(&self, number: usize, queue: &QueueConfig) -> bool {
-        let Some(limit) = queue.refuse_at_bytes else { return false };
-        let sets = self.config.link_sets.iter().filter(|set| set.queue == number);
-        let waits = |link: &usize| {
-            // If the tallies cannot be read, the next transaction reports the error.
-            let bytes = schema::backlog_bytes(&self.db, self.links[*link].row).unwrap_or(0);
-            u64::try_from(bytes).unwrap_or(0) >= limit
-        };
-        sets.flat_map(|set| &set.links).any(waits)
-    }
-
-    /// Whether the disk is full. Then the spool takes nothing, whatever its limit.
-    fn is_disk_full(&self) -> bool {
-        self.disk.is_full
-    }
-
-    /// Bytes of the oldest batches to drop before `sealed` is appended.
-    fn bytes_to_drop<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> u64 {
-        if self.disk.limits.when_full == WhenFull::Refuse {
-            return 0;
-        }
-        match self.excess_bytes() {
-            0 => 0,
-            excess => excess + sealed.map(Sealed::stored_bytes).sum::<u64>(),
-        }
-    }
-
-    /// Bytes that `sealed` takes in the file, by link.
-    fn incoming_bytes<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> Vec<u64> {
-        let mut incoming = vec![0; self.links.len()];
-        for sealed in sealed {
-            let bytes = schema::file_bytes_of(1, sealed.stored_bytes());
-            self.config.link_sets[sealed.link_set].links.iter().for_each(|&link| incoming[link] += bytes);
-        }
-        incoming
-    }
-
-    /// Bytes by which the pages in use exceed the limit.
-    fn excess_bytes(&self) -> u64 {
-        self.disk.limits.excess_bytes(self.disk.usage)
     }
 
     /// Continues in a new file. [`Spool::salvage`] then copies the readable batches of the corrupt file into

@@ -1,6 +1,7 @@
 //! The directory of a spool. This module locks it for one owner and opens the database in it. It replaces a
 //! corrupt database by a new one.
 
+mod full;
 pub(super) mod header;
 pub(super) mod kept;
 pub(super) mod limits;

@@ -6,6 +6,7 @@
 //! backlog lane, and no border.
 
 pub(super) mod freshness;
+mod leasing;
 pub(super) mod recent;
 
 use std::collections::BTreeMap;

@@ -4,13 +4,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use forwarder::{Clock, Source};
+use forwarder::{Clock, Lane, LeaseOwner, Source};
 use futures_util::FutureExt;
-use rusqlite::ffi;
+use rusqlite::{ffi, params};
 use tokio::task::unconstrained;
+use topology::model::WhenFull;
 
 use super::*;
 use crate::metrics::Metrics;
+use crate::spool::tables::schema;
 
 mod aside;
 mod change;

@@ -1,0 +1,97 @@
+//! Leases the batches of a link, from memory or from the file.
+
+use forwarder::{Lane, LeaseOwner};
+use rusqlite::params;
+
+use crate::spool::leases::recent::RecentBatches;
+use crate::spool::leases::{self, Span};
+use crate::spool::tables::leased_batch::LeaseReply;
+use crate::spool::tables::schema;
+use crate::spool::{LeasedBatch, Spool, SpoolError, SpoolLink, Verdict};
+
+impl Spool {
+    /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,
+    /// then batches that were given back, then batches that were never leased. Reads at most `raw_bytes_max`
+    /// bytes of lines, but at least one batch. Sets a batch aside if its bytes are damaged.
+    pub fn lease(
+        &mut self,
+        link: usize,
+        lane: Lane,
+        raw_bytes_max: usize,
+    ) -> Result<Vec<LeasedBatch>, SpoolError> {
+        let newest_lane = self.links[link].leases.newest_lane();
+        if lane == newest_lane
+            && let Some(due) = self.lease_set_aside(link)?
+        {
+            return Ok(vec![due]);
+        }
+        let span = self.links[link].leases.next_span(lane);
+        let mut portion = LeaseReply::new(raw_bytes_max);
+        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut portion) {
+            self.read_waiting(link, &span, &mut portion)?;
+        }
+        let mut leased = portion.into_leased();
+        let sent_in = if lane == newest_lane { Lane::Fresh } else { Lane::Backlog };
+        let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
+        labels.for_each(|label| label.lane = sent_in);
+        // Mark the batches as leased only after the read. If the read failed, they would stay
+        // leased until the next start.
+        let SpoolLink { row, leases, .. } = &self.links[link];
+        leases.leased(&span, &leased);
+        self.in_memory.recent.forget_leased(&self.links);
+        if span.is_given_back() {
+            // A limit may have dropped some of these batches. No late receipt can come for them any more.
+            span.rows.for_each(|id| drop(self.in_memory.dropped_while_leased.remove(&(*row, id))));
+        }
+        Ok(leased)
+    }
+
+    /// Lets the batches that have waited for too long go on as backlog. Call it about once a second.
+    pub(in crate::spool) fn move_borders(&mut self) {
+        let (freshness, now) = (&mut self.upkeep.freshness, tokio::time::Instant::now());
+        freshness.note(self.records.next_id - 1, now);
+        for SpoolLink { leases, .. } in &self.links {
+            leases.grow_old(freshness.border(leases.last_committed(), now));
+        }
+    }
+
+    /// Forgets the recent batches in memory. The next leases are read from the file, as after an idle second.
+    pub fn forget_recent(&mut self) {
+        self.in_memory.recent = RecentBatches::default();
+    }
+
+    fn read_waiting(&mut self, link: usize, span: &Span, portion: &mut LeaseReply) -> Result<(), SpoolError> {
+        let mut damaged = Vec::new();
+        let mut statement = self.db.prepare_cached(schema::LEASE)?;
+        let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
+        let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
+        while let Some(found) = rows.next()? {
+            if !span.is_free(found.get(0)?) {
+                continue;
+            }
+            let (id, batch) = schema::read_batch(found, &mut self.records.names, &self.db)?;
+            let Some(batch) = batch else {
+                damaged.push(id);
+                continue;
+            };
+            if !portion.add(id, batch) {
+                break;
+            }
+        }
+        drop(rows);
+        drop(statement);
+        for id in damaged {
+            self.transact(|transaction| {
+                transaction.settle(link, id..=id, &Verdict::SetAside("checksum".to_owned()))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Gives back batches that were leased for a request whose sender no longer waits.
+    pub(in crate::spool) fn take_back(&self, link: usize, unwanted: &[LeasedBatch]) {
+        for leased in unwanted {
+            self.links[link].leases.release(leases::key_of(leased.first));
+        }
+    }
+}

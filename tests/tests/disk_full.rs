@@ -418,6 +418,7 @@ fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
     };
     disk.make_read_only();
     assert_eq!(run(&["export"]).matches("stopped.").count(), 100);
+    assert!(run(&["discard", "--waiting", "--dry-run"]).contains("are discarded"), "a dry run only reads");
     disk.make_writable();
     disk.fill();
     assert_eq!(run(&["export"]).matches("stopped.").count(), 100);

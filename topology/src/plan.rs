@@ -361,6 +361,19 @@ mod tests {
     }
 
     #[test]
+    fn a_link_with_another_match_is_no_heir() {
+        check(
+            &agent("forward: [{ to: eu, name: auth, match: auth.** }, { to: eu }]"),
+            &agent("forward: [{ to: eu, name: billing, match: billing.** }, { to: eu }]"),
+            &[
+                "Orphan a: nothing sends the backlog of `auth` any more; let it drain first, or move it afterwards: packetboat spool \
+                 move --dir /var/lib/packetboat/a --from auth --to LINK",
+                "Reload a: systemctl reload packetboat@a",
+            ],
+        );
+    }
+
+    #[test]
     fn a_backlog_without_an_heir_is_an_orphan() {
         check(
             &agent("forward: [{ to: eu }, { to: us }]"),

@@ -208,3 +208,12 @@ fn a_lost_batch_is_taken_again() {
     assert!(record.enter("a", 1, 7));
     assert!(!record.enter("a", 1, 7));
 }
+
+#[test]
+fn an_idle_spool_counts_missing_batches_without_a_read() {
+    let mut record = Record::new();
+    assert!(record.enter("a", 1, 1) && record.enter("a", 1, 3));
+    for db in [&record.db, &Connection::open_in_memory().unwrap()] {
+        assert_eq!(record.seen.missing(db, "a").unwrap(), 1);
+    }
+}

@@ -1,7 +1,8 @@
 //! Keeps the file of a spool open during a reload. SQLite deletes its log when it closes the file. On a full disk,
 //! another program may take that room, and then the file cannot be opened again.
 
-use std::mem::replace;
+use std::collections::HashMap;
+use std::mem::{replace, take};
 
 use rusqlite::Connection;
 
@@ -9,6 +10,7 @@ use crate::spool::file::SpoolFile;
 use crate::spool::file::limits::SpoolLimits;
 use crate::spool::file::opened::{OpenedSpool, draw_epoch};
 use crate::spool::file::reserve::disk_free_bytes;
+use crate::spool::upkeep::aside::AsideRetries;
 use crate::spool::{Disk, OpenError, Spool, SpoolConfig, sqlite};
 
 /// The open and locked file of a spool that has ended. Dropping it closes the file.
@@ -17,6 +19,8 @@ pub(crate) struct KeptFile {
     disk: Disk,
     /// The limit, if it followed the disk.
     default_limit_bytes: Option<u64>,
+    /// By the row of their link.
+    retries: HashMap<i64, AsideRetries>,
 }
 
 /// The result of an attempt to go on in a kept file.
@@ -35,7 +39,8 @@ impl Spool {
             Disk::new(SpoolFile::missing(&self.config.dir), self.disk.reserve.clone(), limits, true);
         let default_limit_bytes = self.config.max_size_bytes.is_none().then_some(limits.max_size_bytes);
         let (db, disk) = (replace(&mut self.db, no_db), replace(&mut self.disk, no_disk));
-        Some(Box::new(KeptFile { db, disk, default_limit_bytes }))
+        let retries = self.links.iter_mut().map(|link| (link.row, take(&mut link.retries))).collect();
+        Some(Box::new(KeptFile { db, disk, default_limit_bytes, retries }))
     }
 }
 
@@ -54,8 +59,11 @@ impl KeptFile {
         let limits =
             SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes());
         match OpenedSpool::record(&mut self.db, &config, &limits, epoch) {
-            Ok((links, records)) => {
-                let Self { db, mut disk, .. } = *self;
+            Ok((mut links, records)) => {
+                let Self { db, mut disk, mut retries, .. } = *self;
+                for link in &mut links {
+                    link.retries.keep_earlier(&retries.remove(&link.row).unwrap_or_default());
+                }
                 disk.limits = limits;
                 disk.reserve.resize(limits.reserve_bytes);
                 let mut spool = Spool::new(config, disk, OpenedSpool { db, links, records });

@@ -96,6 +96,21 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn reloads_do_not_put_off_a_retry() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    set_aside(&mut spool, "a 1 1\n", "loop");
+    for _ in 0..2 {
+        assert!(!spool.can_lease(0, Lane::Backlog));
+        tokio::time::advance(MINUTE * 5).await;
+        let reopened = spool.keep_file().unwrap().reopen(config(dir.path()), 0).unwrap();
+        let file::kept::Reopened::Open(reopened) = reopened else { panic!("the disk is full") };
+        spool = *reopened;
+    }
+    assert!(spool.can_lease(0, Lane::Backlog));
+}
+
 /// A move makes the link look for its batches again, up to the last one that it knows of.
 #[test]
 fn retried_batches_are_found_after_a_move_of_older_ones() {

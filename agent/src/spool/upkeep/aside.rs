@@ -55,6 +55,16 @@ impl AsideRetries {
         }
     }
 
+    /// Keeps the times from before a reload where they are earlier. Otherwise frequent reloads would prevent every retry.
+    pub(crate) fn keep_earlier(&mut self, before: &Self) {
+        for (reason, retry) in &mut self.0 {
+            if let Some(before) = before.0.get(reason) {
+                retry.due = retry.due.min(before.due);
+                retry.tries = before.tries;
+            }
+        }
+    }
+
     /// A reason whose next retry is due.
     pub(crate) fn due(&self, now: Instant) -> Option<&str> {
         self.0.iter().find(|(_, retry)| retry.due <= now).map(|(reason, _)| reason.as_str())

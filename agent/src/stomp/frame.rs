@@ -86,6 +86,7 @@ pub(crate) struct Frame<'a> {
 impl<'a> Frame<'a> {
     /// The value of a header. If the header is repeated, the first one counts (STOMP 1.2,
     /// "Repeated Header Entries").
+    #[inline]
     pub(crate) fn header(&self, name: &str) -> Option<Cow<'a, [u8]>> {
         let named = |header: &&HeaderSpan| &self.bytes[header.name.0..header.name.1] == name.as_bytes();
         let header = self.headers.iter().find(named)?;

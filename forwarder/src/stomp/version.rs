@@ -73,10 +73,16 @@ impl Version {
     }
 
     /// Decodes the escapes in the name or the value of a header. An undefined escape stays as it is.
+    #[inline]
     pub fn unescape(self, written: &[u8]) -> Cow<'_, [u8]> {
         if self == Self::V1_0 || memchr::memchr(b'\\', written).is_none() {
             return Cow::Borrowed(written);
         }
+        Cow::Owned(self.decode_escapes(written))
+    }
+
+    #[cold]
+    fn decode_escapes(self, written: &[u8]) -> Vec<u8> {
         let mut plain = Vec::with_capacity(written.len());
         let mut rest = written;
         while let Some((&octet, after)) = rest.split_first() {
@@ -84,10 +90,11 @@ impl Version {
             plain.push(escaped.unwrap_or(octet));
             rest = if escaped.is_some() { &after[1..] } else { after };
         }
-        Cow::Owned(plain)
+        plain
     }
 
     /// Appends a header line, with escapes.
+    #[inline]
     pub(super) fn put_header(self, name: &str, value: &[u8], out: &mut impl BufMut) {
         self.put_escaped(name.as_bytes(), out);
         out.put_u8(b':');
@@ -95,6 +102,7 @@ impl Version {
         out.put_u8(b'\n');
     }
 
+    #[inline]
     fn put_escaped(self, plain: &[u8], out: &mut impl BufMut) {
         // Most headers need no escape.
         if !plain.iter().any(|octet| matches!(octet, 0 | b'\n' | b'\r' | b':' | b'\\')) {

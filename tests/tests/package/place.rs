@@ -24,7 +24,8 @@ pub(crate) fn build(into: &Path) -> Result<PathBuf> {
     };
     let package = into.join("packetboat.deb");
     let mut deb = Command::new(env!("CARGO"));
-    deb.args(["deb", "--package", "packetboat", "--no-build", "--fast", "--profile", profile, "--output"]);
+    deb.args(["deb", "--package", "packetboat", "--no-build", "--fast", "--compress-system"]);
+    deb.args(["--profile", profile, "--output"]);
     deb.arg(&package).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     output(&mut deb).context("cargo-deb is needed: cargo install cargo-deb --locked")?;
     Ok(package)

@@ -15,6 +15,7 @@
 //!   so no other code checks them again.
 //! - [`route`], [`plan`], [`flows`] and [`graph`] answer questions about a mesh: where a metric goes, what a change does, who
 //!   must reach whom, and what the mesh looks like.
+//! - [`text`] knows how people save text. The other crates use it for their files and inputs, too.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
 //! not know whether a directory exists, a host resolves or a port is free.
@@ -56,11 +57,13 @@ mod check;
 mod fault;
 pub mod flows;
 pub mod graph;
+mod invisible;
 pub mod model;
 mod names;
 pub mod plan;
 pub mod route;
 pub mod schema;
+pub mod text;
 mod warnings;
 mod yaml;
 
@@ -102,7 +105,9 @@ impl Topology {
             return Err(too_large().into());
         }
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        Ok(check::check(yaml::read(text)?)?)
+        let read = |text: &str| check::check(yaml::read(text).map_err(|fault| vec![fault])?);
+        let faults_of = |text: &str| read(text).err().unwrap_or_default();
+        Ok(read(text).map_err(|faults| invisible::blame(text, faults, faults_of))?)
     }
 }
 
@@ -112,6 +117,9 @@ fn read_text(path: &Path) -> Result<String, Fault> {
     })?;
     if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
         return Err(too_large());
+    }
+    if text::is_utf16(&bytes) {
+        return Err(Fault::of_file("is UTF-16", text::SAVE_AS_UTF8));
     }
     String::from_utf8(bytes).map_err(|cause| {
         let valid = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use crate::text::is_invisible;
+
 /// The longest name of a mesh, node or link, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// Minimum similarity (Jaro-Winkler, 0 to 1) at which a known name is suggested.
@@ -44,7 +46,7 @@ pub(crate) fn plain(text: &str) -> String {
             out.push_str("...");
             break;
         }
-        if char.is_control() || is_invisible(char) {
+        if is_invisible(char) {
             // Writing into a String does not fail.
             _ = write!(out, "{}", char.escape_unicode());
         } else {
@@ -52,11 +54,6 @@ pub(crate) fn plain(text: &str) -> String {
         }
     }
     out
-}
-
-/// Characters that are invisible or change the text direction. They could make a message misleading.
-fn is_invisible(char: char) -> bool {
-    matches!(char, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
 #[cfg(test)]

@@ -1,0 +1,79 @@
+//! Text as people save and send it: with a byte-order mark, in UTF-16, or with characters that nobody sees.
+
+use std::fmt::{self, Display, Write};
+
+/// Notepad, PowerShell and spreadsheets put this at the start of a file. `cat` moves it to the start of any line.
+pub const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// The remedy for a text in UTF-16.
+pub const SAVE_AS_UTF8: &str = "save it as UTF-8, in PowerShell with -Encoding utf8";
+
+/// Removes the byte-order marks at the start.
+pub fn without_mark(mut text: &[u8]) -> &[u8] {
+    while let Some(rest) = text.strip_prefix(BYTE_ORDER_MARK.as_bytes()) {
+        text = rest;
+    }
+    text
+}
+
+/// Whether `text` looks like UTF-16, or like a line of it. In Latin text, every second byte is NUL.
+pub fn is_utf16(text: &[u8]) -> bool {
+    let is_latin = |pair: &[u8]| pair.iter().filter(|byte| **byte == 0).count() == 1;
+    let pairs = text.chunks_exact(2).take(8);
+    matches!(text, [0xff, 0xfe, ..] | [0xfe, 0xff, ..])
+        || (pairs.len() >= 2 && pairs.into_iter().all(is_latin))
+}
+
+/// Whether a reader cannot see `char`, or takes it for a blank. These are Unicode's control characters, its white space
+/// apart from the blank, and its default ignorable code points.
+pub fn is_invisible(char: char) -> bool {
+    if char.is_ascii() {
+        return char.is_ascii_control();
+    }
+    char.is_control()
+        || char.is_whitespace()
+        || matches!(char,
+            '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}'..='\u{1160}' | '\u{17b4}'..='\u{17b5}' | '\u{180b}'..='\u{180f}'
+            | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{3164}'
+            | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{ffa0}' | '\u{fff0}'..='\u{fffb}' | '\u{1bca0}'..='\u{1bca3}'
+            | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
+}
+
+/// Shows bytes of a stranger so that a reader sees each of them: `a\u{200b}b`, `caf\xe9`, `\r`.
+#[derive(Debug, Clone, Copy)]
+pub struct Visible<'a>(pub &'a [u8]);
+
+impl Display for Visible<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for chunk in self.0.utf8_chunks() {
+            for char in chunk.valid().chars() {
+                if is_invisible(char) { write!(f, "{}", char.escape_default())? } else { f.write_char(char)? }
+            }
+            write!(f, "{}", chunk.invalid().escape_ascii())?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_byte_is_visible() {
+        let shown = |text: &[u8]| Visible(text).to_string();
+        assert_eq!(shown("größe \"a\\b\" 温度".as_bytes()), "größe \"a\\b\" 温度");
+        assert_eq!(shown(b"caf\xe9\r\x1b[2J\0"), r"caf\xe9\r\u{1b}[2J\u{0}");
+        assert_eq!(shown("\u{feff}a\u{a0}\u{202e}\u{3164}".as_bytes()), r"\u{feff}a\u{a0}\u{202e}\u{3164}");
+    }
+
+    #[test]
+    fn utf16_is_recognized_with_and_without_its_mark() {
+        for text in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0 \x001\0", b"\0a\0 \x001\0\r\0"] {
+            assert!(is_utf16(text), "{text:?}");
+        }
+        for text in [&b""[..], b"a\0", b"a 1\0", b"caf\xe9", b"\0\0\0\0"] {
+            assert!(!is_utf16(text), "{text:?}");
+        }
+    }
+}

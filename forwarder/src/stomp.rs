@@ -146,26 +146,25 @@ struct ConnectOptions<'a> {
 }
 
 impl ConnectOptions<'_> {
-    /// Logs in at one endpoint. RabbitMQ and ActiveMQ unescape the values of CONNECT, against
-    /// the specification, and other brokers do not. So if a login with a backslash is
-    /// refused, the other spelling is tried.
+    /// Logs in at one endpoint. If the login is refused, it tries each other way to write it.
     async fn enter(&self, endpoint: &Endpoint) -> Result<Connection<Transport>, EndpointError> {
-        let refused = match self.enter_spelled(endpoint, Spelling::Doubled).await {
-            Err(EndpointError::Handshake(refused @ HandshakeError::Refused(_))) => refused,
-            other => return other,
-        };
-        if self.login.differs_by_spelling() {
-            return self.enter_spelled(endpoint, Spelling::AsIs).await;
+        let mut refusal = String::new();
+        for (login, spelling) in self.login.ways() {
+            match self.enter_as(endpoint, &login, spelling).await {
+                Err(EndpointError::Handshake(HandshakeError::Refused(text))) => refusal = text,
+                other => return other,
+            }
         }
-        Err(refused.into())
+        Err(HandshakeError::Refused(refusal).into())
     }
 
-    async fn enter_spelled(
+    async fn enter_as(
         &self,
         endpoint: &Endpoint,
+        login: &Login,
         spelling: Spelling,
     ) -> Result<Connection<Transport>, EndpointError> {
-        let Self { login, settings, .. } = self;
+        let settings = self.settings;
         let (stream, path) = dial::dial_watched(endpoint, settings.connect_timeout).await?;
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {

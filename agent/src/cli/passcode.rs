@@ -2,6 +2,9 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
+use forwarder::dial::passcode::trim;
+use topology::text::{SAVE_AS_UTF8, is_utf16};
+
 use crate::cli::Failure;
 use crate::users::hash_passcode;
 
@@ -23,6 +26,8 @@ enum PasscodeError {
     Control,
     #[error("the passcode is not UTF-8, as STOMP headers must be")]
     NotUtf8,
+    #[error("the passcode is UTF-16: {SAVE_AS_UTF8}")]
+    Utf16,
     #[error("the passcodes differ: start again")]
     Differ,
     #[error("cannot read the passcode: {0}")]
@@ -36,7 +41,11 @@ pub(super) fn run() -> Result<(), Failure> {
     } else {
         read(stdin.lock())?
     };
-    writeln!(io::stdout(), "{}", hash_passcode(passcode.as_bytes())?)?;
+    if trim(&passcode) != passcode {
+        let note = "blanks or a byte-order mark stand around the passcode; they are not part of it";
+        writeln!(io::stderr(), "packetboat: {note}")?;
+    }
+    writeln!(io::stdout(), "{}", hash_passcode(trim(&passcode).as_bytes())?)?;
     Ok(())
 }
 
@@ -51,18 +60,21 @@ fn read(input: impl BufRead) -> Result<String, PasscodeError> {
     let mut line = Vec::new();
     // The limit has room for a line end of two bytes, and for the one byte that makes a passcode too long.
     input.take(BYTES_MAX as u64 + 3).read_until(b'\n', &mut line)?;
+    if is_utf16(&line) {
+        return Err(PasscodeError::Utf16);
+    }
     let line = line.strip_suffix(b"\n").unwrap_or(&line);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     checked(String::from_utf8(line.to_vec()).map_err(|_| PasscodeError::NotUtf8)?)
 }
 
 fn checked(passcode: String) -> Result<String, PasscodeError> {
-    match passcode {
-        passcode if passcode.is_empty() => Err(PasscodeError::Empty),
-        passcode if passcode.len() > BYTES_MAX => Err(PasscodeError::Long),
-        passcode if passcode.contains(char::is_control) => Err(PasscodeError::Control),
-        passcode if passcode.chars().count() < CHARACTERS_MIN => Err(PasscodeError::Short),
-        passcode => Ok(passcode),
+    match trim(&passcode) {
+        "" => Err(PasscodeError::Empty),
+        _ if passcode.len() > BYTES_MAX => Err(PasscodeError::Long),
+        meant if meant.contains(char::is_control) => Err(PasscodeError::Control),
+        meant if meant.chars().count() < CHARACTERS_MIN => Err(PasscodeError::Short),
+        _ => Ok(passcode),
     }
 }
 
@@ -73,16 +85,17 @@ mod tests {
     #[test]
     fn the_first_line_of_the_input_is_the_passcode() {
         let check = |input: &[u8], expected: &str| match read(input) {
-            Ok(passcode) => assert_eq!(passcode, expected),
+            Ok(passcode) => assert_eq!(trim(&passcode), expected),
             Err(error) => assert!(error.to_string().contains(expected), "{error}, not {expected}"),
         };
         check(b"correct horse", "correct horse");
-        check(b" correct:horse\\ \r\nmore\n", " correct:horse\\ ");
+        check(b" correct:horse\\ \r\nmore\n", "correct:horse\\");
+        check(b"\xef\xbb\xbfcorrect horse\r\r\n", "correct horse");
+        check(b"\xff\xfec\0o\0", "is UTF-16");
         check("pa\u{df}w\u{f6}rter".as_bytes(), "pa\u{df}w\u{f6}rter");
         check(b"", "is empty");
         check(b"\ncorrect horse\n", "is empty");
         check(b"correct\thorse\n", "has control characters");
-        check(b"correct horse\r\r\n", "has control characters");
         check(b"1234567\n", "has fewer than 8 characters");
         check("\u{df}\u{df}\u{df}\u{df}".as_bytes(), "has fewer than 8 characters");
         check(b"correct \xff horse\n", "is not UTF-8");

@@ -4,12 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use forwarder::dial::passcode::trim;
 use forwarder::log_throttle::Summary;
 use forwarder::{Clock, LogThrottle};
 use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
+use topology::text::{SAVE_AS_UTF8, is_utf16};
 
 use crate::fingerprint::FileFingerprint;
 use crate::users::stored_hash::{HashFault, StoredHash};
@@ -45,6 +47,8 @@ enum FileFault {
     NoFile,
     #[error("is larger than {FILE_BYTES_MAX} bytes: put the hash, and nothing else, on its first line")]
     Large,
+    #[error("is UTF-16: {SAVE_AS_UTF8}")]
+    Utf16,
     #[error("has a first line that {0}")]
     Hash(#[from] HashFault),
 }
@@ -108,8 +112,11 @@ impl HashFile {
         if content.len() as u64 > FILE_BYTES_MAX {
             return Err(FileFault::Large);
         }
+        if is_utf16(&content) {
+            return Err(FileFault::Utf16);
+        }
         let text = String::from_utf8(content).map_err(|_| HashFault::Form)?;
-        let hash = StoredHash::parse(text.lines().next().unwrap_or_default().trim())?;
+        let hash = StoredHash::parse(trim(text.lines().next().unwrap_or_default()))?;
         Ok((fingerprint, hash))
     }
 }
@@ -138,7 +145,7 @@ mod tests {
         let file = file(&path);
         // These writes keep the file and its length, and are faster than the file system's clock ticks.
         for passcode in ["first", "other", "third"] {
-            std::fs::write(&path, format!("{}\r\n# a note\n", quick(passcode))).unwrap();
+            std::fs::write(&path, format!("\u{feff}{} \r\n# a note\n", quick(passcode))).unwrap();
             assert!(file.hash().await.unwrap().fits(passcode.as_bytes()), "{passcode}");
         }
         let replacement = dir.path().join("new");

@@ -4,8 +4,11 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
+use topology::text::{is_invisible, is_utf16};
 
 /// A passcode file larger than this is the wrong file.
 const FILE_BYTES_MAX: usize = 4096;
@@ -23,6 +26,29 @@ impl Passcode {
     pub(crate) fn expose(&self) -> &str {
         &self.0
     }
+
+    /// The passcode as its owner means it, see [`trim`].
+    pub(crate) fn trimmed(&self) -> Self {
+        Self::new(trim(&self.0))
+    }
+}
+
+/// Removes everything around a passcode that nobody sees in an editor, such as blanks and a byte-order mark.
+pub fn trim(passcode: &str) -> &str {
+    passcode.trim_matches(|char| char == ' ' || is_invisible(char))
+}
+
+/// The value of HTTP's header `Authorization`. Without a login, the passcode is a token.
+pub async fn authorization(
+    login: Option<&str>,
+    file: Option<&Path>,
+) -> Result<Option<String>, PasscodeError> {
+    let Some(file) = file else { return Ok(None) };
+    let passcode = read(file).await?.trimmed();
+    Ok(Some(match login {
+        Some(login) => format!("Basic {}", BASE64_STANDARD.encode(format!("{login}:{}", passcode.expose()))),
+        None => format!("Bearer {}", passcode.expose()),
+    }))
 }
 
 impl fmt::Debug for Passcode {
@@ -52,7 +78,7 @@ pub enum PasscodeError {
     },
 }
 
-/// Reads the passcode that `file` has now.
+/// Reads the first line that `file` has now.
 pub(crate) async fn read(file: &Path) -> Result<Passcode, PasscodeError> {
     let content =
         read_bounded(file).await.map_err(|cause| PasscodeError::Read { file: file.to_owned(), cause })?;
@@ -60,13 +86,16 @@ pub(crate) async fn read(file: &Path) -> Result<Passcode, PasscodeError> {
     if content.len() > FILE_BYTES_MAX {
         return fail("is larger than 4096 bytes");
     }
+    if is_utf16(&content) {
+        return fail("is UTF-16, not UTF-8");
+    }
     let Ok(text) = String::from_utf8(content) else {
         return fail("is not UTF-8");
     };
     match text.lines().next().unwrap_or_default() {
-        "" => fail("has an empty first line"),
-        line if line.contains(char::is_control) => fail("holds control characters"),
-        line => Ok(Passcode::new(line)),
+        line if trim(line).is_empty() => fail("has an empty first line"),
+        line if trim(line).contains(char::is_control) => fail("holds control characters"),
+        line => Ok(Passcode::new(line.trim_matches(char::is_control))),
     }
 }
 
@@ -86,7 +115,7 @@ mod tests {
         let file = dir.path().join("eu.passcode");
         std::fs::write(&file, content).unwrap();
         match read(&file).await {
-            Ok(passcode) => Ok(passcode.expose().to_owned()),
+            Ok(passcode) => Ok(passcode.trimmed().expose().to_owned()),
             Err(error) => Err(error.to_string().replace(&file.display().to_string(), "FILE")),
         }
     }
@@ -94,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn the_first_line_is_the_passcode() {
         assert_eq!(passcode_of(b"se:cret\\1").await, Ok("se:cret\\1".to_owned()));
-        assert_eq!(passcode_of(b"secret \n").await, Ok("secret ".to_owned()));
+        assert_eq!(passcode_of(b"\xef\xbb\xbfse cret \t\n").await, Ok("se cret".to_owned()));
         assert_eq!(passcode_of(b"secret\r\n# a note\n").await, Ok("secret".to_owned()));
     }
 
@@ -104,6 +133,7 @@ mod tests {
         for (content, fault) in [
             (&b""[..], "has an empty first line"),
             (b"\nsecret\n", "has an empty first line"),
+            (b"\xff\xfea\0", "is UTF-16, not UTF-8"),
             (b"\xff\n", "is not UTF-8"),
             (b"a\0b\n", "holds control characters"),
             (&[b'a'; 5000], "is larger than 4096 bytes"),

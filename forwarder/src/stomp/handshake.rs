@@ -46,9 +46,18 @@ pub enum HandshakeError {
 }
 
 impl Login {
-    /// Whether the two spellings of the login differ.
-    pub(super) fn differs_by_spelling(&self) -> bool {
-        self.values().any(|(_, value)| value.contains('\\'))
+    /// The different ways to write this login, the likeliest first. Most logins have only one.
+    ///
+    /// RabbitMQ and ActiveMQ unescape the values of CONNECT, against the specification, and other brokers do not. Blanks
+    /// around a passcode are usually a slip, but an upstream may have stored them.
+    pub(super) fn ways(&self) -> Vec<(Self, Spelling)> {
+        let trimmed = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
+        let mut ways = vec![(trimmed, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
+        ways.dedup();
+        if self.values().any(|(_, value)| value.contains('\\')) {
+            ways.extend(ways.clone().into_iter().map(|(login, _)| (login, Spelling::AsIs)));
+        }
+        ways
     }
 
     /// Header names and values in the order of CONNECT.

@@ -45,4 +45,15 @@ mod tests {
         };
         assert!(!format!("{login:?}").contains("secret"));
     }
+
+    #[test]
+    fn a_passcode_is_tried_without_the_blanks_around_it_first() {
+        let tried = |written: &str| {
+            let login =
+                Login { host: "/".into(), login: None, passcode: Some(Passcode::new(written)), node: None };
+            login.ways().into_iter().filter_map(|(login, _)| login.passcode).collect::<Vec<_>>()
+        };
+        assert_eq!(tried("secret"), [Passcode::new("secret")]);
+        assert_eq!(tried("\u{feff}secret "), ["secret", "\u{feff}secret "].map(Passcode::new));
+    }
 }

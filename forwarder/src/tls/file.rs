@@ -6,6 +6,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
+use topology::text::{SAVE_AS_UTF8, is_utf16, without_mark};
 
 /// A larger file is the wrong file. A bundle of all public CAs has a quarter of this size.
 const FILE_BYTES_MAX: usize = 1024 * 1024;
@@ -83,7 +84,11 @@ impl<'a> PemFile<'a> {
             Err(cause) => Err(self.error(format!("cannot be read: {cause}"))),
             Ok(_) if content.len() > FILE_BYTES_MAX => Err(self
                 .error("is larger than 1 MiB: it should hold certificates or keys in PEM, and nothing else")),
-            Ok(_) => Ok(content),
+            Ok(_) if is_utf16(&content) => Err(self.error(format!("is UTF-16: {SAVE_AS_UTF8}"))),
+            // A byte-order mark would hide the -----BEGIN behind it, also in the middle of a bundle.
+            Ok(_) => {
+                Ok(content.split_inclusive(|byte| *byte == b'\n').flat_map(without_mark).copied().collect())
+            }
         }
     }
 

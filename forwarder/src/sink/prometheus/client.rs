@@ -2,8 +2,6 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use tokio::time::Instant;
 use topology::model::{LabelTemplate, PrometheusUpstream};
@@ -130,7 +128,8 @@ impl Client {
         upstream: &PrometheusUpstream,
         memory: LinkMemory,
     ) -> Result<Self, WriteError> {
-        let authorization = authorization(upstream).await?;
+        let authorization =
+            passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
         let (connection, path) = open(upstream, &memory).await?;
         let mut client = Self {
             authorization,
@@ -341,14 +340,4 @@ async fn open(
         HttpConnection::open(&url.endpoint, url.is_tls.then_some(&upstream.tls), CONNECT_TIMEOUT).await?;
     memory.connected_to(path.address);
     Ok((connection, path))
-}
-
-/// The header with the login. Without a login, the passcode is a token.
-async fn authorization(upstream: &PrometheusUpstream) -> Result<Option<String>, PasscodeError> {
-    let Some(file) = &upstream.passcode_file else { return Ok(None) };
-    let passcode = passcode::read(file).await?;
-    Ok(Some(match &upstream.login {
-        Some(login) => format!("Basic {}", BASE64_STANDARD.encode(format!("{login}:{}", passcode.expose()))),
-        None => format!("Bearer {}", passcode.expose()),
-    }))
 }

@@ -5,6 +5,7 @@
 //! subscriber that would empty it.
 
 pub(crate) mod accept_loop;
+pub(crate) mod bind;
 pub(crate) mod budget;
 pub mod neighbours;
 pub(crate) mod network;

@@ -17,22 +17,33 @@
 //! `name value timestamp` LF, with single blanks. Its fields stay byte for byte as they came, so checking a
 //! stored line again yields the same bytes.
 //!
+//! The lines of producers are also checked for the usual `slips`, such as a missing value or a time before 2000. The lines
+//! of other nodes are not: they have a receipt, perhaps from a version that knew fewer slips.
+//!
 //! This module knows no sockets and no spool.
 
+pub(crate) mod datagrams;
+mod hint;
 mod scan;
+mod secrets;
 mod sender;
+mod slips;
 pub(crate) mod unfinished;
 
 use std::io::Write;
 
 use memchr::memchr;
 
+pub(crate) use hint::hint;
 pub use sender::{Input, Sender};
 
 use scan::{digits, graphic_ascii, plain_number, short_integer};
 
 /// Bytes of the longest line that is accepted, without its LF.
 pub const LINE_BYTES_MAX: usize = 4096;
+/// The earliest timestamp that a producer may send: the start of 2000. A smaller number is something else, such as the
+/// second half of `1 234`.
+pub const TIMESTAMP_MIN: i64 = 946_684_800;
 /// The latest timestamp, in seconds since the Unix epoch: whisper stores 32 bits.
 pub const TIMESTAMP_MAX: i64 = u32::MAX as i64;
 /// How many digits every timestamp from 2001 to 2286 has.
@@ -71,6 +82,13 @@ pub struct Refused {
     pub line: Vec<u8>,
 }
 
+/// The sender of the lines that are checked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Author {
+    Producer,
+    Node,
+}
+
 /// Why a line did not pass. This is the `reason` label of the metrics and of the dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Reason {
@@ -78,15 +96,15 @@ pub enum Reason {
     TooLong,
     /// The line does not have two or three fields.
     Fields,
-    /// The name is not UTF-8, or has control characters or white space.
+    /// The name is not UTF-8, has an invisible character, or belongs to another kind of text, such as JSON.
     Name,
-    /// The value is not a finite decimal number.
+    /// The value is missing, or is not a finite decimal number.
     Value,
     /// The value is `nan`. Such a line is only counted, and does not count as refused.
     Nan,
-    /// The timestamp is not a number of seconds.
+    /// The timestamp is not a number of seconds from 2000 to 2106.
     Timestamp,
-    /// The last line has no line end, and may be the beginning of a longer line.
+    /// The line may be a part of a longer line.
     Unfinished,
     /// Its sender may not send a metric of that name.
     NotAllowed,
@@ -186,6 +204,15 @@ impl Checked {
         }
     }
 
+    /// Adds a line that is no metric. It may be any text, so a secret in it is hidden.
+    fn refuse_text(&mut self, reason: Reason, line: &[u8]) {
+        let kept = self.refused.len();
+        self.refuse(reason, line);
+        if let Some(refused) = self.refused.get_mut(kept) {
+            secrets::hide(&mut refused.line);
+        }
+    }
+
     /// Keeps the first `kept` of the refused lines and only counts the others.
     pub fn keep_refused(&mut self, kept: usize) {
         for refused in self.refused.drain(kept.min(self.refused.len())..) {
@@ -201,9 +228,18 @@ impl Checked {
     }
 }
 
-/// Checks every line of `body` by the line rule, and adds the results to `into`. The last line needs no LF.
+/// Checks every line of a producer's `body`, and adds the results to `into`. The last line needs no LF.
 /// Lines without a timestamp get `now_seconds` (since the Unix epoch).
 pub fn check(body: &[u8], now_seconds: i64, into: &mut Checked) {
+    check_lines(body, Author::Producer, now_seconds, into);
+}
+
+/// Does the same for lines that a node has accepted already.
+pub(crate) fn check_accepted(body: &[u8], now_seconds: i64, into: &mut Checked) {
+    check_lines(body, Author::Node, now_seconds, into);
+}
+
+fn check_lines(body: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
     let now_seconds = now_seconds.clamp(0, TIMESTAMP_MAX);
     let mut at = 0;
     // Lines that already have the stored form are copied together. This is where the next copy starts.
@@ -217,7 +253,7 @@ pub fn check(body: &[u8], now_seconds: i64, into: &mut Checked) {
         }
         into.lines.extend_from_slice(&body[copied..at]);
         let bytes = memchr(b'\n', rest).map_or(rest.len(), |lf| lf + 1);
-        check_line(&rest[..bytes], now_seconds, into);
+        check_line(&rest[..bytes], author, now_seconds, into);
         at += bytes;
         copied = at;
     }
@@ -228,19 +264,29 @@ pub fn check(body: &[u8], now_seconds: i64, into: &mut Checked) {
 /// line: `requests 123` may be the beginning of `requests 12345 1700000000`. So the line passes only with
 /// three fields and ten digits of seconds.
 pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
-    let is_whole = fields(line).nth(2).is_some_and(|timestamp| digits(timestamp) == TIMESTAMP_DIGITS);
-    if is_whole || line.trim_ascii().is_empty() {
+    if is_whole(line) {
         check(line, now_seconds, into);
     } else {
-        into.refuse(Reason::Unfinished, line);
+        into.refuse_text(Reason::Unfinished, line);
     }
+}
+
+/// Whether a line without a line end is certain to be complete.
+fn is_whole(line: &[u8]) -> bool {
+    let has_time = fields(line).nth(2).is_some_and(|timestamp| digits(timestamp) == TIMESTAMP_DIGITS);
+    has_time || slips::without_marks(line).trim_ascii().is_empty()
+}
+
+/// How many fields a line has.
+pub(crate) fn field_count(line: &[u8]) -> usize {
+    fields(line.trim_ascii()).count()
 }
 
 /// Recognizes a line at the start of `bytes` that already has the stored form, as most producers write it.
 /// Returns its length with LF, and its timestamp. `None` means only that the line needs a closer look.
 fn canonical_line(bytes: &[u8]) -> Option<(usize, i64)> {
     let name = graphic_ascii(bytes);
-    if name == 0 || bytes.get(name) != Some(&b' ') {
+    if bytes.get(name) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
         return None;
     }
     let value_at = name + 1;
@@ -252,23 +298,29 @@ fn canonical_line(bytes: &[u8]) -> Option<(usize, i64)> {
     let (whole, timestamp) = short_integer(&bytes[timestamp_at..]);
     let point = timestamp_at + whole;
     let lf = if bytes.get(point) == Some(&b'.') { point + 1 + digits(&bytes[point + 1..]) } else { point };
-    let good =
-        whole > 0 && timestamp <= TIMESTAMP_MAX && lf <= LINE_BYTES_MAX && bytes.get(lf) == Some(&b'\n');
+    let good = (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&timestamp)
+        && lf <= LINE_BYTES_MAX
+        && bytes.get(lf) == Some(&b'\n');
     good.then_some((lf + 1, timestamp))
 }
 
 /// Checks one line in any form that the rule allows.
-fn check_line(line: &[u8], now_seconds: i64, into: &mut Checked) {
+fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
-    let content = line.strip_suffix(b"\r").unwrap_or(line);
     if line.len() > LINE_BYTES_MAX {
-        return into.refuse(Reason::TooLong, line);
+        return into.refuse_text(Reason::TooLong, line);
     }
+    let content = line.strip_suffix(b"\r").unwrap_or(line);
+    let content = if author == Author::Producer { slips::without_marks(content) } else { content };
     let mut fields = fields(content);
     let Some(name) = fields.next() else { return };
     match parse(name, fields.next(), fields.next(), fields.next().is_some(), now_seconds) {
-        Ok(good) => store(&good, content, into),
-        Err(reason) => into.refuse(reason, content),
+        Ok(good) if author == Author::Node => store(&good, content, into),
+        Ok(good) => match slips::find(&good, content, now_seconds) {
+            None => store(&good, content, into),
+            Some(reason) => into.refuse_text(reason, content),
+        },
+        Err(reason) => into.refuse_text(reason, content),
     }
 }
 

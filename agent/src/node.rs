@@ -20,6 +20,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use topology::model::{TlsServer, User};
 
+use crate::clients::bind::{self, BindError};
 use crate::exchange::{Current, Exchange};
 use crate::http::{self, Pages};
 use crate::node::task_group::TaskGroup;
@@ -39,13 +40,13 @@ const REQUEST_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct HttpListeners(Listeners);
 
 impl HttpListeners {
-    /// Binds the addresses that the topology names.
-    pub(crate) async fn bind(
-        http: Option<SocketAddr>,
-        https: Option<SocketAddr>,
+    /// Binds the addresses that these keys of the topology name.
+    pub(crate) fn bind(
+        (plain_key, plain): (&'static str, Option<SocketAddr>),
+        (tls_key, tls): (&'static str, Option<SocketAddr>),
         acceptor: Current<Acceptor>,
     ) -> Result<Self> {
-        let (http, https) = (bind("http", http).await?, bind("https", https).await?);
+        let (http, https) = (bind(plain_key, plain)?, bind(tls_key, tls)?);
         Ok(Self(Listeners::new(http, https.map(|listener| (listener, acceptor)))))
     }
 
@@ -107,12 +108,11 @@ impl Guards {
 }
 
 /// Binds `address`, if there is one. `what` names the listener in an error.
-pub(crate) async fn bind(what: &str, address: Option<SocketAddr>) -> Result<Option<TcpListener>> {
-    let Some(address) = address else { return Ok(None) };
-    let bound = TcpListener::bind(address).await;
-    let listener =
-        bound.with_context(|| format!("cannot listen on {address} for {what}; is the port taken?"))?;
-    Ok(Some(listener))
+pub(crate) fn bind(
+    what: &'static str,
+    address: Option<SocketAddr>,
+) -> Result<Option<TcpListener>, BindError> {
+    address.map(|address| bind::tcp(what, address)).transpose()
 }
 
 /// Waits for the end of the spool's thread, and lets it end after `stop`.

@@ -36,7 +36,7 @@ const LIMIT: Duration = Duration::from_secs(240);
 /// Logs in, sends a metric, and keeps the session open.
 async fn standing<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> S {
     let said = "CONNECT\naccept-version:1.2\nhost:h\nheart-beat:0,0\n\n\0\
-                SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1\0";
+                SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1700000000\0";
     stream.write_all(said.as_bytes()).await.unwrap();
     stream.flush().await.unwrap();
     let mut heard = Vec::new();
@@ -103,7 +103,7 @@ async fn stand<S: AsyncRead + AsyncWrite + Unpin>(
     assert!(all < bytes_max, "{all} bytes with {PRODUCERS} sessions, of which {stand} stood");
     for number in [0, stand / 2, stand - 1] {
         let session = &mut standing[number];
-        session.write_all(b"SEND\ndestination:/queue/graphite\nreceipt:2\n\na 1 1\0").await.unwrap();
+        session.write_all(b"SEND\ndestination:/queue/graphite\nreceipt:2\n\na 1 1700000000\0").await.unwrap();
         session.flush().await.unwrap();
         assert_ne!(session.read(&mut [0; 100]).await.unwrap(), 0, "the session is still open");
     }

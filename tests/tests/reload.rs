@@ -148,12 +148,12 @@ fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
         reload(&mut agent, "the old one stays in use");
         assert!(agent.log().contains(expected), "no {expected:?} in {}", agent.log());
         assert!(is_stale(&agent));
-        producer.send(QUEUE, b"a 1 1").unwrap();
+        producer.send(QUEUE, b"a 1 1700000000").unwrap();
     }
     fixture.scratch.write("topology.yaml", &good);
     reload(&mut agent, RELOADED);
     assert!(!is_stale(&agent));
-    producer.send(QUEUE, b"a 1 1").unwrap();
+    producer.send(QUEUE, b"a 1 1700000000").unwrap();
     fixture.drained(&agent);
 }
 
@@ -169,13 +169,13 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
     reload(&mut agent, "some changes need a restart");
     assert!(agent.log().contains("link renamed added") && agent.log().contains("listen, spool.dir"));
     assert!(is_stale(&agent));
-    Stomp::connect(fixture.stomp(), &[]).unwrap().send(QUEUE, b"a 1 1").unwrap();
+    Stomp::connect(fixture.stomp(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
 
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
     agent.restart();
     agent.ready();
     assert!(!is_stale(&agent));
-    Stomp::connect(other.address(), &[]).unwrap().send(QUEUE, b"a 1 1").unwrap();
+    Stomp::connect(other.address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
     assert!(fixture.scratch.path().join("other").exists());
 }
 

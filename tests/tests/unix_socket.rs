@@ -93,7 +93,7 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
     let (topology, socket) = topology(&fixture);
     let mut agent = fixture.agent(&topology);
     let mut client = UnixStream::connect(&socket).unwrap();
-    client.write_all(b"a 1 1\n").unwrap();
+    client.write_all(b"a 1 1700000000\n").unwrap();
     until(LIMIT, "the line", || {
         let accepted = agent.metrics().get("packetboat_accepted_metrics_total{input=\"unix\"}");
         when(accepted == Some(1.0), format!("{accepted:?}"))
@@ -101,7 +101,7 @@ fn an_agent_that_stops_says_so_to_an_open_connection() {
     assert_eq!(agent.metrics().get("packetboat_connections{input=\"unix\"}"), Some(1.0));
     agent.signal(Signal::HUP);
     until(LIMIT, "a reload", || when(agent.log().contains("the topology is reloaded"), agent.log()));
-    client.write_all(b"b 1 1\n").unwrap();
+    client.write_all(b"b 1 1700000000\n").unwrap();
     assert!(agent.terminate(LIMIT).success());
     let mut said = String::new();
     client.read_to_string(&mut said).unwrap();
@@ -127,5 +127,5 @@ fn a_socket_in_use_is_left_alone() {
     assert!(!second.wait(LIMIT).success());
     let taken = format!("another program listens on {}", socket.display());
     assert!(second.log().contains(&taken), "{}", second.log());
-    assert_eq!(answer(&socket, "a 1 1\n").unwrap(), "ok\n");
+    assert_eq!(answer(&socket, "a 1 1700000000\n").unwrap(), "ok\n");
 }

@@ -4,7 +4,7 @@
 mod producer;
 mod stream;
 
-use std::io::{self, Write};
+use std::io::{self, Read as _, Write};
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use clap::Args;
 use forwarder::{Clock, Rounded};
+use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
+use topology::text::BYTE_ORDER_MARK;
 
 use crate::cli::emit::producer::{Producer, ProducerError};
 use crate::cli::emit::stream::{StreamError, stream};
@@ -71,8 +73,12 @@ enum EmitError {
     Usage(&'static str),
     #[error("the value `{0}` is not a decimal number")]
     Value(String),
-    #[error("the name `{0}` is empty, too long, or has blanks or control characters")]
+    #[error(
+        "the name `{0}` is empty or too long, has blanks or invisible characters, or begins like a comment or a quote"
+    )]
     Name(String),
+    #[error("the clock of this host is before 2000; set it")]
+    Clock,
     #[error(transparent)]
     Producer(#[from] ProducerError),
     #[error("{to} refused the metric; `packetboat spool dead-letters` on that host shows why")]
@@ -91,7 +97,10 @@ pub(super) fn run(args: &EmitArguments) -> ExitCode {
         Err(error) => return print_error(&format!("packetboat: cannot start: {error}"), 1),
     };
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let done = runtime.block_on(emit(args, &host, &Clock::system(), io::stdin()));
+    let is_file = fstat(io::stdin()).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
+    // The end of a file ends its last line. The writer of a pipe may die inside a line.
+    let input = io::stdin().chain(if is_file { &b"\n"[..] } else { b"" });
+    let done = runtime.block_on(emit(args, &host, &Clock::system(), input));
     // A name lookup may still run on another thread. The command does not wait for it.
     runtime.shutdown_background();
     match done {
@@ -126,6 +135,9 @@ async fn emit(
         (_, None) => Err(EmitError::Usage("a value is missing; see `packetboat emit --help`")),
         ("", _) => Err(EmitError::Name(String::new())),
         (name, Some(value)) => {
+            // `$(cat FILE)` passes on what Windows puts around a line.
+            let [name, value] =
+                [name, value].map(|it| it.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r'));
             let line = metric_line(&args.full_name(name, host), value, clock.now_seconds())?;
             let sent = timeout(args.timeout, send_one(args, &line)).await;
             sent.map_err(|_| EmitError::Timeout { to: args.endpoint(), limit: args.timeout })??;
@@ -158,6 +170,7 @@ fn metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, Emi
     match checked.refused.first().map(|refused| refused.reason) {
         None if checked.count == 1 => Ok(checked.lines),
         None | Some(Reason::Value) => Err(EmitError::Value(value.to_owned())),
+        Some(Reason::Timestamp) => Err(EmitError::Clock),
         Some(_) => Err(EmitError::Name(name.to_owned())),
     }
 }
@@ -222,7 +235,7 @@ fn address(text: &str) -> Result<Address, String> {
 }
 
 fn name_part(text: &str) -> Result<String, String> {
-    match metric_line(text, "0", 0) {
+    match metric_line(text, "0", line::TIMESTAMP_MIN) {
         Ok(_) => Ok(text.to_owned()),
         Err(_) => Err("expected a name without blanks and control characters".to_owned()),
     }

@@ -5,18 +5,19 @@
 
 use std::fmt::{self, Display, Write};
 
+use topology::text::Visible;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
 use tracing_subscriber::fmt::{FormatFields, SubscriberBuilder};
 
-/// Shows its content with each control character escaped.
+/// Shows its content with each invisible character escaped.
 pub(crate) struct OneLine<T>(pub(crate) T);
 
 /// Writes the fields of an event, its message among them, on one line.
 #[derive(Debug, Default)]
 pub(crate) struct OneLineFields;
 
-/// A writer that escapes control characters.
+/// A writer that escapes invisible characters.
 struct Escaping<W>(W);
 
 /// Returns a log that writes each event on one line, whatever text a peer has put into it.
@@ -38,15 +39,7 @@ impl<'w> FormatFields<'w> for OneLineFields {
 
 impl<W: Write> Write for Escaping<W> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let mut rest = text;
-        while let Some(at) = rest.find(char::is_control) {
-            let (plain, found) = rest.split_at(at);
-            let mut after = found.chars();
-            self.0.write_str(plain)?;
-            after.next().into_iter().flat_map(char::escape_default).try_for_each(|c| self.0.write_char(c))?;
-            rest = after.as_str();
-        }
-        self.0.write_str(rest)
+        write!(self.0, "{}", Visible(text.as_bytes()))
     }
 }
 
@@ -56,7 +49,7 @@ mod tests {
     use crate::demo::log_tail::LogTail;
 
     #[test]
-    fn only_control_characters_are_escaped() {
+    fn only_invisible_characters_are_escaped() {
         let shown = |text: &str| OneLine(text).to_string();
         assert_eq!(shown("größe \"a\\b\" 温度"), "größe \"a\\b\" 温度");
         assert_eq!(shown("a\nb\r\n\tc\u{1b}[2J\u{9b}\0"), "a\\nb\\r\\n\\tc\\u{1b}[2J\\u{9b}\\u{0}");

@@ -9,15 +9,17 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
+use topology::text::Visible;
 
 use crate::cli::{Failure, StopSignals};
+use crate::clients::bind;
 
 /// Different lines that are remembered to find copies. Beyond that it counts no more copies.
 const KNOWN_MAX: usize = 10_000_000;
@@ -42,8 +44,7 @@ pub(super) fn run(arguments: &SinkArguments) -> Result<(), Failure> {
     let listen = arguments.listen;
     let received: Received = Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut signals = StopSignals::new()?;
-        let listener = TcpListener::bind(listen).await;
-        let listener = listener.with_context(|| format!("cannot listen on {listen}; is the port taken?"))?;
+        let listener = bind::tcp("the sink", listen)?;
         writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
         serve(&listener, signals.next()).await
     })?;
@@ -76,7 +77,7 @@ async fn print(stream: TcpStream, received: Arc<Mutex<Received>>) -> io::Result<
     while let Ok(Some(line)) = lines.next_segment().await {
         let is_copy = received.lock().is_copy(&line);
         let note = if is_copy { "  (copy)" } else { "" };
-        writeln!(io::stdout(), "{}{note}", String::from_utf8_lossy(&line).trim_end().escape_debug())?;
+        writeln!(io::stdout(), "{}{note}", Visible(line.trim_ascii_end()))?;
     }
     Ok(())
 }

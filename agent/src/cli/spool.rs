@@ -11,6 +11,7 @@ use clap::Subcommand;
 use forwarder::Clock;
 
 use crate::cli::Failure;
+use crate::cli::one_line::OneLine;
 use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments, ask_agent};
 use crate::cli::spool::replay::ReplayArguments;
 use crate::figures::grouped;
@@ -185,10 +186,12 @@ fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), F
     Ok(())
 }
 
-/// Writes time, input, sender, reason and line, separated by tabs, so that `cut` can split them.
+/// Writes time, input, sender, reason, line and any hint, separated by tabs, so that `cut` can split them.
 fn show(out: &mut impl Write, letter: &DeadLetter) -> io::Result<()> {
     let at = Duration::from_millis(letter.at_ms.unsigned_abs());
     let at = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + at);
-    let DeadLetter { input, sender, reason, line, .. } = letter;
-    writeln!(out, "{at}\t{input}\t{sender}\t{reason}\t{}", line.escape_debug())
+    let DeadLetter { input, sender, reason, line, hint, .. } = letter;
+    let (sender, reason, line) = (OneLine(sender), OneLine(reason), OneLine(line));
+    let hint = hint.map(|hint| format!("\t({hint})")).unwrap_or_default();
+    writeln!(out, "{at}\t{input}\t{sender}\t{reason}\t{line}{hint}")
 }

@@ -1,12 +1,13 @@
 //! Bounds what all connections of a listener use together, such as the memory for large frames and transactions. All
-//! clients stay within one setting, and each client within a quarter of it. A client that gets nothing is refused. It
-//! does not wait, because two sessions could wait for each other for ever.
+//! clients stay within one setting, and each client within a quarter of it. Only a client that holds nothing may wait
+//! for its share. Otherwise two sessions could wait for each other for ever.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// An amount that all connections share. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -16,6 +17,8 @@ pub(crate) struct Budget(Arc<Shared>);
 struct Shared {
     most: usize,
     in_use: Mutex<InUse>,
+    /// Notified when a share shrinks.
+    returned: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -35,12 +38,24 @@ pub(crate) struct Share {
 
 impl Budget {
     pub(crate) fn new(most: usize) -> Self {
-        Self(Arc::new(Shared { most, in_use: Mutex::default() }))
+        Self(Arc::new(Shared { most, in_use: Mutex::default(), returned: Notify::new() }))
     }
 
     /// Returns an empty share. `client` may take a quarter of the budget; `None` may take all of it.
     pub(crate) fn share(&self, client: Option<IpAddr>) -> Share {
         Share { budget: self.clone(), client, amount: 0 }
+    }
+
+    /// Waits until there is a share of `amount` for `client`. Cancel-safe.
+    pub(crate) async fn wait_for(&self, client: Option<IpAddr>, amount: usize) -> Share {
+        let mut share = self.share(client);
+        loop {
+            let returned = self.0.returned.notified();
+            if share.resize(amount) {
+                return share;
+            }
+            returned.await;
+        }
     }
 }
 
@@ -50,7 +65,7 @@ impl Share {
         if amount == self.amount {
             return true;
         }
-        let Shared { most, in_use } = &*self.budget.0;
+        let Shared { most, in_use, returned } = &*self.budget.0;
         let mut in_use = in_use.lock();
         let by_client = self.client.and_then(|client| in_use.by_client.get(&client)).copied();
         let all = in_use.all - self.amount + amount;
@@ -67,7 +82,9 @@ impl Share {
                 in_use.by_client.remove(&client);
             }
         }
-        self.amount = amount;
+        if std::mem::replace(&mut self.amount, amount) > amount {
+            returned.notify_waiters();
+        }
         true
     }
 

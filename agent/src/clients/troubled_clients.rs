@@ -8,8 +8,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::network::Peer;
-use crate::line::Reason;
-use crate::line::{Input, Sender};
+use crate::line::{self, Input, Refused, Sender};
 
 /// The most entries. Beyond that the one that has been quiet for longest is forgotten.
 const KNOWN_MAX: usize = 100;
@@ -34,6 +33,9 @@ pub(crate) struct TroubledClient {
     pub(crate) count: u64,
     /// Why the last one was refused.
     pub(crate) reason: String,
+    /// The likely cause of refused lines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hint: Option<String>,
     pub(crate) first_ms: i64,
     pub(crate) last_ms: i64,
 }
@@ -55,20 +57,21 @@ impl TroubledClients {
         Arc::new(Self { known: Mutex::default(), clock })
     }
 
-    /// Notes that lines of `from` were refused, the last one for `reason`.
-    pub(crate) fn lines_refused(&self, from: &Sender, lines: u64, reason: Reason) {
+    /// Notes that lines of `from` were refused, and the `last` of them.
+    pub(crate) fn lines_refused(&self, from: &Sender, lines: u64, last: &Refused) {
         let trouble = if from.input == Input::Link { Trouble::Samples } else { Trouble::Lines };
-        self.note(&from.peer, trouble, lines, reason.as_str());
+        let reason = last.reason.as_str();
+        self.note(&from.peer, trouble, lines, reason, line::hint(reason, &last.line));
     }
 
     /// Notes that a session of `client` ended with an error.
     pub(crate) fn session_refused(&self, client: impl Into<Peer>, reason: &str) {
-        self.note(&client.into().to_string(), Trouble::Sessions, 1, reason);
+        self.note(&client.into().to_string(), Trouble::Sessions, 1, reason, None);
     }
 
     /// Notes that `node` did not tell its metrics.
     pub(crate) fn poll_failed(&self, node: &str, reason: &str) {
-        self.note(node, Trouble::Polls, 1, reason);
+        self.note(node, Trouble::Polls, 1, reason, None);
     }
 
     /// Forgets the troubles of `node`.
@@ -89,7 +92,7 @@ impl TroubledClients {
         known.iter().map(shown).collect()
     }
 
-    fn note(&self, client: &str, trouble: Trouble, count: u64, reason: &str) {
+    fn note(&self, client: &str, trouble: Trouble, count: u64, reason: &str, hint: Option<&str>) {
         let now_ms = self.clock.steady_ms();
         let mut known = self.known.lock();
         let place = known.iter().position(|it| it.trouble == trouble && it.client == client);
@@ -104,6 +107,7 @@ impl TroubledClients {
             trouble,
             count: before.as_ref().map_or(0, |it| it.count) + count,
             reason: reason.to_owned(),
+            hint: hint.map(str::to_owned),
             first_ms: before.map_or(now_ms, |it| it.first_ms),
             last_ms: now_ms,
         });
@@ -116,6 +120,7 @@ mod tests {
     use std::sync::atomic::{AtomicI64, Ordering};
 
     use super::*;
+    use crate::line::Reason;
 
     #[test]
     fn a_client_has_one_entry_until_it_is_quiet_for_ten_minutes() {
@@ -124,14 +129,23 @@ mod tests {
         let from = Sender { input: Input::Graphite, peer: "192.0.2.7".into() };
         let entry = |count, first_ms, last_ms| {
             let (client, reason) = ("192.0.2.7".to_owned(), "fields".to_owned());
-            vec![TroubledClient { client, trouble: Trouble::Lines, count, reason, first_ms, last_ms }]
+            vec![TroubledClient {
+                client,
+                trouble: Trouble::Lines,
+                count,
+                reason,
+                hint: None,
+                first_ms,
+                last_ms,
+            }]
         };
-        clients.lines_refused(&from, 3, Reason::Value);
+        let refused = |reason| Refused { reason, line: b"x".to_vec() };
+        clients.lines_refused(&from, 3, &refused(Reason::Value));
         now_ms.store(9, Ordering::Relaxed);
-        clients.lines_refused(&from, 4, Reason::Fields);
+        clients.lines_refused(&from, 4, &refused(Reason::Fields));
         assert_eq!(clients.shown(), entry(7, 5, 9));
         now_ms.store(9 + KEPT_MS, Ordering::Relaxed);
-        clients.lines_refused(&from, 1, Reason::Fields);
+        clients.lines_refused(&from, 1, &refused(Reason::Fields));
         assert_eq!(clients.shown(), entry(1, 9 + KEPT_MS, 9 + KEPT_MS));
         now_ms.store(9 + 2 * KEPT_MS, Ordering::Relaxed);
         assert_eq!(clients.shown(), []);

@@ -396,7 +396,7 @@ impl Intake {
     /// Counts the refused lines, and returns those to keep as dead letters.
     pub fn dead_letters(&self, from: &Sender, checked: &mut Checked) -> Vec<NewDeadLetter> {
         if let Some(last) = checked.refused.last() {
-            self.0.troubled_clients.lines_refused(from, checked.refused_count(), last.reason);
+            self.0.troubled_clients.lines_refused(from, checked.refused_count(), last);
         }
         for refused in &checked.refused {
             self.0.metrics.rejected(from.input, refused.reason, 1);

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::io;
 use std::net::IpAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,16 +20,18 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use forwarder::Clock;
 use futures_util::TryStreamExt as _;
+use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::io::StreamReader;
+use topology::text::Visible;
 
 use crate::clients::Clients;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
 use crate::exchange::{Current, InUse};
-use crate::ingest::intake::{Intake, PendingCommit};
+use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
 use crate::line;
 use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Refused};
@@ -45,6 +47,8 @@ const FULL_MAX: Duration = Duration::from_secs(30);
 const ZSTD_BYTES: usize = 8 * 1024 * 1024;
 /// The most memory for all decoders of zstd.
 const ZSTD_BYTES_ALL: usize = 16 * ZSTD_BYTES;
+/// How long a request waits for that memory.
+const ZSTD_WAIT: Duration = Duration::from_secs(10);
 /// Many clients read the answer only once they have sent their whole body. So after a refusal, the agent reads on for this
 /// long.
 const READ_ON_TIME: Duration = Duration::from_secs(5);
@@ -181,10 +185,10 @@ async fn take(
         return Err(PostError::WebPage);
     }
     let mut permit = shared.clients.enter(client.address, Input::Post).map_err(PostError::TooMany)?;
-    let mut zstd_memory = shared.zstd_memory.share(with_a_share(client.address));
-    let mut body = decoded(&head.headers, body, &mut zstd_memory)?;
+    let zstd_memory = shared.zstd_memory.wait_for(with_a_share(client.address), ZSTD_BYTES);
     let from = Sender { input: Input::Post, peer: client.address.to_canonical().to_string().into() };
     let mut post = PostRequest::open(shared, client, head.uri.path(), &head.headers).await?;
+    let (mut body, _memory) = post.wait(decoded(&head.headers, body, zstd_memory)).await??;
     let (mut posted, mut unfinished) = (Posted::default(), Unfinished::default());
     let (mut turn, mut pieces) = (Turn::default(), 0);
     let mut slowed_until = permit.sent(0, Instant::now());
@@ -201,7 +205,7 @@ async fn take(
         if !checked.is_empty() {
             // Only further lines wait. The receipt for earlier ones does not.
             if let Some(until) = slowed_until {
-                post.wait(until).await?;
+                post.wait(sleep_until(until)).await?;
             }
             slowed_until = permit.sent(checked.line_count(), Instant::now());
             post.hand_over(&from, &mut checked, &mut posted).await?;
@@ -218,27 +222,26 @@ async fn take(
     }
 }
 
-/// The body without its compression. A gzip file may consist of several, one behind the other.
-fn decoded<'a>(
+/// The body without its compression, and the memory of its decoder. A gzip file may consist of several, one behind the
+/// other.
+async fn decoded<'a>(
     headers: &HeaderMap,
     body: &'a mut (impl AsyncBufRead + Unpin + Send),
-    zstd_memory: &mut Share,
-) -> Result<Pin<Box<dyn AsyncRead + Send + 'a>>, PostError> {
+    zstd_memory: impl Future<Output = Share>,
+) -> Result<(Pin<Box<dyn AsyncRead + Send + 'a>>, Option<Share>), PostError> {
     let encoding = headers.get(header::CONTENT_ENCODING).map_or(&b"identity"[..], HeaderValue::as_bytes);
     match &*encoding.to_ascii_lowercase() {
-        b"identity" => Ok(Box::pin(body)),
+        b"identity" => Ok((Box::pin(body), None)),
         b"gzip" | b"x-gzip" => {
             let mut decoder = GzipDecoder::new(body);
             decoder.multiple_members(true);
-            Ok(Box::pin(decoder))
+            Ok((Box::pin(decoder), None))
         }
         b"zstd" => {
-            if !zstd_memory.resize(ZSTD_BYTES) {
-                return Err(PostError::TooMuchZstd);
-            }
+            let memory = timeout(ZSTD_WAIT, zstd_memory).await.map_err(|_| PostError::TooMuchZstd)?;
             let mut decoder = ZstdDecoder::new_for_http(body);
             decoder.multiple_members(true);
-            Ok(Box::pin(decoder))
+            Ok((Box::pin(decoder), Some(memory)))
         }
         _ => Err(PostError::Encoding),
     }
@@ -300,11 +303,12 @@ impl PostRequest {
         Ok(())
     }
 
-    /// Waits until `until`. A reload does not wait with it.
-    async fn wait(&mut self, until: Instant) -> Result<(), PostError> {
+    /// Waits for `event`. A reload does not wait with it.
+    async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, PostError> {
+        let mut event = pin!(event);
         loop {
             tokio::select! {
-                () = sleep_until(until) => return Ok(()),
+                happened = &mut event => return Ok(happened),
                 () = self.backend.withdrawn().cancelled() => {}
             }
             self.exchange().await?;
@@ -358,8 +362,16 @@ impl PostRequest {
 impl Backend {
     /// The number of the queue that `path` names, if these rights allow it.
     fn queue(&self, path: &str, rights: &Rights) -> Result<usize, PostError> {
-        let place = if path == "/" { Some(0) } else { self.queues.iter().position(|queue| queue == path) };
-        let queue = place.ok_or_else(|| PostError::NoQueue(path.to_owned(), self.queues.join(", ")))?;
+        let name = percent_decode_str(path).collect::<Vec<u8>>();
+        // A queue's name need not begin with a slash, and a path must.
+        let names = [path.as_bytes(), &name, name.get(1..).unwrap_or_default()];
+        let find = |name| self.queues.iter().position(|queue| queue.as_bytes() == name);
+        let place = if path == "/" { Some(DEFAULT_QUEUE) } else { names.into_iter().find_map(find) };
+        let queue = place.ok_or_else(|| {
+            let paths =
+                self.queues.iter().map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)));
+            PostError::NoQueue(Visible(&name).to_string(), paths.collect::<Vec<_>>().join(", "))
+        })?;
         if rights.may_send(&self.queues[queue]) {
             return Ok(queue);
         }
@@ -410,7 +422,8 @@ impl Posted {
         // Writing into a String cannot fail.
         _ = writeln!(text, "{} lines refused, such as:", self.refused);
         for Refused { reason, line } in &self.quoted {
-            _ = writeln!(text, "{}: {}", reason.as_str(), String::from_utf8_lossy(line));
+            let hint = line::hint(reason.as_str(), line).map(|hint| format!(" ({hint})")).unwrap_or_default();
+            _ = writeln!(text, "{}: {}{hint}", reason.as_str(), Visible(line));
         }
         let status = if self.accepted == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
         (status, [(REFUSED_LINES, self.refused.to_string())], text).into_response()

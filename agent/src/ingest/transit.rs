@@ -83,7 +83,7 @@ impl Transit<'_> {
             let (own, after) = rest.split_at(rest.len().min(part.raw_bytes as usize));
             rest = after;
             checked.clear();
-            line::check(own, now_seconds, &mut checked);
+            line::check_accepted(own, now_seconds, &mut checked);
             self.peer.rights().refuse_names(&mut checked, 0);
             let mut lost_lines = 0;
             let kept = match self.whole(part, own, &checked) {

@@ -64,9 +64,10 @@ fn seconds(timestamp: &[u8]) -> Option<(String, i64)> {
     digits.then(|| (timestamp.to_owned(), i64::try_from(seconds).unwrap()))
 }
 
+/// Checks by the rule alone. The slips of producers have tests of their own.
 fn check_now(body: &[u8]) -> Checked {
     let mut checked = Checked::default();
-    check(body, NOW, &mut checked);
+    check_accepted(body, NOW, &mut checked);
     checked
 }
 
@@ -247,8 +248,8 @@ fn garbage_is_counted_but_not_kept() {
 #[test]
 fn the_range_of_timestamps_covers_all_checked_lines() {
     let mut checked = Checked::default();
-    check(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut checked);
-    check(b"a 1 60\n", NOW, &mut checked);
+    check_accepted(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut checked);
+    check_accepted(b"a 1 60\n", NOW, &mut checked);
     assert_eq!((checked.count, checked.timestamps), (3, Some((40, 60))));
     checked.clear();
     assert!(checked.is_empty() && checked.lines.is_empty() && checked.timestamps.is_none());
@@ -258,7 +259,7 @@ fn the_range_of_timestamps_covers_all_checked_lines() {
 fn a_wrong_clock_still_gives_a_valid_timestamp() {
     for (now, timestamp) in [(-5, 0), (i64::MAX, TIMESTAMP_MAX)] {
         let mut checked = Checked::default();
-        check(b"a 1\n", now, &mut checked);
+        check_accepted(b"a 1\n", now, &mut checked);
         assert_eq!(checked.lines, format!("a 1 {timestamp}\n").into_bytes());
     }
 }
@@ -354,9 +355,25 @@ proptest! {
     fn stored_lines_pass_again_unchanged(body in near_bodies()) {
         let once = check_now(&body);
         let mut twice = Checked::default();
-        check(&once.lines, NOW + 1000, &mut twice);
+        check_accepted(&once.lines, NOW + 1000, &mut twice);
         prop_assert_eq!(&twice.lines, &once.lines);
         prop_assert_eq!((twice.count, twice.timestamps, twice.refused_count()), (once.count, once.timestamps, 0));
+    }
+
+    /// Otherwise a metric would have a receipt, and be refused by the next node.
+    #[test]
+    fn the_stored_lines_of_a_producer_pass_both_checks(body in near_bodies(), marks in "\u{feff}{0,2}") {
+        let mut once = Checked::default();
+        check(&[marks.as_bytes(), &body].concat(), NOW, &mut once);
+        prop_assert!(once.timestamps.is_none_or(|(earliest, _)| earliest >= TIMESTAMP_MIN));
+        for refused in &once.refused {
+            hint(refused.reason.as_str(), &refused.line);
+        }
+        for check in [check, check_accepted] {
+            let mut twice = Checked::default();
+            check(&once.lines, NOW, &mut twice);
+            prop_assert_eq!(&twice.lines, &once.lines);
+        }
     }
 
     #[test]
@@ -366,11 +383,11 @@ proptest! {
         let mut from = 0;
         for (lf, cut) in memchr::memchr_iter(b'\n', &body).zip(cuts) {
             if cut {
-                check(&body[from..=lf], NOW, &mut pieces);
+                check_accepted(&body[from..=lf], NOW, &mut pieces);
                 from = lf + 1;
             }
         }
-        check(&body[from..], NOW, &mut pieces);
+        check_accepted(&body[from..], NOW, &mut pieces);
         prop_assert_eq!(pieces.lines, whole.lines);
         prop_assert_eq!((pieces.count, pieces.timestamps), (whole.count, whole.timestamps));
         prop_assert_eq!(pieces.refused, whole.refused);

@@ -31,7 +31,7 @@ impl Unfinished {
         let (lines, rest) = read.split_at(memrchr(b'\n', read).map_or(0, |lf| lf + 1));
         line::check(lines, now_seconds, into);
         if rest.len() > LINE_BYTES_MAX {
-            into.refuse(Reason::TooLong, rest);
+            into.refuse_text(Reason::TooLong, rest);
             self.skipping = true;
         } else {
             // Exactly as large as needed: there are thousands of connections, and most have nothing here.
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_stream_may_be_cut_at_every_byte() {
-        let stream = b"a 1 1\nb 2\r\n\nbad\n\xff 1 1\nlast 3 3";
+        let stream = b"a 1 1700000001\nb 2\r\n\nbad\n\xff 1 1700000001\nlast 3 1700000003";
         for at in 0..=stream.len() {
             assert_same(stream, &[at]);
         }
@@ -92,8 +92,8 @@ mod tests {
     #[test]
     fn a_line_that_is_too_long_is_refused_once_and_not_buffered() {
         for bytes in [LINE_BYTES_MAX, LINE_BYTES_MAX + 1, 3 * LINE_BYTES_MAX, 100_000] {
-            for rest in ["", "\n", "\na 1 1\n", "\na 1 1"] {
-                let stream = format!("a 1 1\n{}{rest}", "x".repeat(bytes));
+            for rest in ["", "\n", "\na 1 1700000001\n", "\na 1 1700000001"] {
+                let stream = format!("a 1 1700000001\n{}{rest}", "x".repeat(bytes));
                 assert_same(stream.as_bytes(), &[10_000; 12]);
                 assert_same(stream.as_bytes(), &[6, LINE_BYTES_MAX, 1, 1]);
             }
@@ -103,7 +103,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_split_of_a_stream_gives_the_same_lines(
-            lines in vec(prop_oneof!["[ab]{1,3} [0-9]{1,3} [0-9]{1,9}", "\\PC{0,9}", "x{4000,9000}"], 0..8),
+            lines in vec(prop_oneof!["[ab]{1,3} [0-9]{1,3} 1[0-9]{8,9}", "\\PC{0,9}", "x{4000,9000}"], 0..8),
             ends in vec(prop_oneof![Just("\n"), Just("\r\n")], 8),
             last_lf in any::<bool>(),
             cuts in vec(0..6000usize, 0..20),

@@ -101,7 +101,8 @@ impl Store for SpoolStore {
             }
             None => {
                 let mut checked = Checked::default();
-                line::check(&lines, self.clock.now_seconds(), &mut checked);
+                // The inspector has checked these lines.
+                line::check_accepted(&lines, self.clock.now_seconds(), &mut checked);
                 // `accept` would wait for room if the spool became full just now.
                 self.intake.take(&self.from, self.queue, &mut checked).await
             }

@@ -74,11 +74,12 @@ impl Inspector {
 }
 
 impl Inspect for Inspector {
-    fn inspect(&self, body: &[u8], sender: &str) -> Inspected {
+    fn inspect(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected {
         // Most bodies pass unchanged and only get a last LF. The exact size matters, because a consumer holds
         // thousands.
         let mut checked = Checked { lines: Vec::with_capacity(body.len() + 1), ..Checked::default() };
-        line::check(body, self.clock.now_seconds(), &mut checked);
+        let check = if of_node { line::check_accepted } else { line::check };
+        check(body, self.clock.now_seconds(), &mut checked);
         let mut lines = std::mem::take(&mut checked.lines);
         lines.shrink_to_fit();
         Inspected { lines: Bytes::from(lines), bad_lines: self.keep_refused(sender, &mut checked) }

@@ -295,7 +295,7 @@ mod tests {
     struct Nothing;
 
     impl Inspect for Nothing {
-        fn inspect(&self, _: &[u8], _: &str) -> Inspected {
+        fn inspect(&self, _: &[u8], _: &str, _: bool) -> Inspected {
             unreachable!("no message comes in this test")
         }
 

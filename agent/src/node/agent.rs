@@ -92,16 +92,21 @@ impl AgentFront {
             acceptor: Exchange::new(producers.stop_token()),
         };
         let listen = &agent.listen;
-        let stomp = node::bind("stomp", listen.stomp).await?;
-        let stomp_tls = node::bind("stomp_tls", listen.stomp_tls).await?;
+        let stomp = node::bind("stomp", listen.stomp)?;
+        let stomp_tls = node::bind("stomp+tls", listen.stomp_tls)?;
         let (graphite, graphite_udp) = listen.graphite.map(graphite::bind).transpose()?.unzip();
-        let graphite_tls = listen.graphite_tls.map(graphite::bind_tls).transpose()?;
+        let graphite_tls = node::bind("graphite+tls", listen.graphite_tls)?;
         let unix = match &listen.unix {
             Some(path) => Some(graphite::UnixSocket::bind(path).await?),
             None => None,
         };
-        let posts = HttpListeners::bind(listen.post, listen.post_tls, front.stomp_acceptor.current()).await?;
-        let pages = HttpListeners::bind(listen.http, listen.https, front.acceptor.current()).await?;
+        let posts = HttpListeners::bind(
+            ("post", listen.post),
+            ("post+tls", listen.post_tls),
+            front.stomp_acceptor.current(),
+        )?;
+        let pages =
+            HttpListeners::bind(("http", listen.http), ("https", listen.https), front.acceptor.current())?;
 
         let stomp = Listeners::new(stomp, stomp_tls.map(|it| (it, front.stomp_acceptor.current())));
         let graphite = Listeners::new(graphite, graphite_tls.map(|it| (it, front.acceptor.current())));
@@ -111,17 +116,13 @@ impl AgentFront {
             producers
                 .start("stomp listener", |stop| stomp::serve(stomp, backend, clients(), clock.clone(), stop));
         }
+        let shared = |stop| graphite::SharedState::new(front.graphite.current(), clock.clone(), listen, stop);
         if !graphite.is_empty() {
-            let intake = front.graphite.current();
-            producers.start("graphite listener", |stop| {
-                graphite::serve_tcp(graphite, intake, clock.clone(), clients(), stop)
-            });
+            producers
+                .start("graphite listener", |stop| graphite::serve_tcp(graphite, clients(), shared(stop)));
         }
         if let Some(socket) = unix {
-            let intake = front.graphite.current();
-            producers.start("unix listener", |stop| {
-                graphite::serve_unix(socket, intake, clock.clone(), clients(), stop)
-            });
+            producers.start("unix listener", |stop| graphite::serve_unix(socket, clients(), shared(stop)));
         }
         if let Some(udp) = graphite_udp {
             let intake = front.graphite.current();

@@ -56,7 +56,8 @@ pub(crate) async fn run_consumer(
 ) -> Result<()> {
     let mut http = TaskGroup::default();
     let (pages, acceptor) = (Exchange::new(http.stop_token()), Exchange::new(http.stop_token()));
-    let listeners = HttpListeners::bind(consumer.http, consumer.https, acceptor.current()).await?;
+    let listeners =
+        HttpListeners::bind(("http", consumer.http), ("https", consumer.https), acceptor.current())?;
     listeners.start("http", &mut http, pages.current(), || http::CONNECTIONS_MAX);
     let memory = Memory::new(Limits::default(), clock.clone());
     let keeper = SpoolKeeper::new(stop.clone());

@@ -47,6 +47,9 @@ pub struct DeadLetter {
     pub reason: String,
     /// The line. Bytes that are not UTF-8 are replaced.
     pub line: String,
+    /// The likely cause and its remedy, if the reason does not tell them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint: Option<&'static str>,
 }
 
 /// A batch that a spool holds.
@@ -133,13 +136,15 @@ impl Spool {
 }
 
 fn dead_letter(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
+    let (reason, line): (String, _) = (row.get(4)?, row.get_ref(5)?.as_blob()?);
     Ok(DeadLetter {
         id: row.get(0)?,
         at_ms: row.get(1)?,
         input: row.get(2)?,
         sender: row.get(3)?,
-        reason: row.get(4)?,
-        line: String::from_utf8_lossy(row.get_ref(5)?.as_blob()?).into_owned(),
+        hint: crate::line::hint(&reason, line),
+        reason,
+        line: String::from_utf8_lossy(line).into_owned(),
     })
 }
 

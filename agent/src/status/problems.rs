@@ -272,12 +272,14 @@ fn troubled_clients(status: &Status) -> Vec<Problem> {
             more => format!(" and {more} more"),
         };
         let count = grouped(clients.iter().map(|client| client.count).sum());
+        let hint = clients.iter().find_map(|client| client.hint.as_deref());
         let (text, remedy) = match trouble {
             Trouble::Lines => (
                 format!("sends lines that are no metrics: {count} refused, reason {reason}"),
                 format!(
-                    "`packetboat spool dead-letters --dir {}` shows them; correct the sender",
-                    status.spool_dir.display()
+                    "`packetboat spool dead-letters --dir {}` shows them; {}",
+                    status.spool_dir.display(),
+                    hint.unwrap_or("correct the sender")
                 ),
             ),
             Trouble::Samples => (

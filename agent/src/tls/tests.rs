@@ -186,7 +186,7 @@ async fn verdict_on(opening: &[u8]) -> String {
 async fn clients_without_tls_and_slow_clients_get_different_errors() {
     let plain = "it does not use TLS, but this port requires it: use TLS, or a port without TLS";
     assert_eq!(verdict_on(b"CONNECT\n\n\0").await, plain);
-    assert_eq!(verdict_on(b"a 1 1\n").await, plain);
+    assert_eq!(verdict_on(b"a 1 1700000001\n").await, plain);
     assert_eq!(verdict_on(b"").await, "no TLS handshake within 100ms");
     assert_eq!(verdict_on(b"\x16\x03\x01\x02").await, "no TLS handshake within 100ms");
     assert!(verdict_on(b"\x16GET / HTTP/1.1\r\n\r\n").await.starts_with("the TLS handshake failed: "));

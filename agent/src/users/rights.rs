@@ -153,7 +153,7 @@ mod tests {
         let rights = Rights::of_everybody();
         assert!(rights.may_send("/queue/a") && rights.may_subscribe("/queue/a"));
         assert!(rights.allows_name(b"a.b"));
-        assert_eq!(rights.allows_lines(b"a.b 1 2\n"), Ok(()));
+        assert_eq!(rights.allows_lines(b"a.b 1 1700000002\n"), Ok(()));
         assert_eq!((rights.login(), rights.node()), (None, None));
     }
 
@@ -199,13 +199,13 @@ mod tests {
         let check = |lines: &[u8], expected| {
             assert_eq!(node.allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));
         };
-        check(b"carbon.packetboat.edge.backlog 1 2\neu.a 1 2\n", true);
-        check(b"carbon.packetboat.edge.backlog 1 2\n", false);
-        check(b"eu.a 1 2\ndmz.web.a 1 2\n", false);
-        check(b"eu.a 1 2\n", true);
+        check(b"carbon.packetboat.edge.backlog 1 1700000002\neu.a 1 1700000002\n", true);
+        check(b"carbon.packetboat.edge.backlog 1 1700000002\n", false);
+        check(b"eu.a 1 1700000002\ndmz.web.a 1 1700000002\n", false);
+        check(b"eu.a 1 1700000002\n", true);
         check(b"\n", false);
         assert!(node.allows_name(b"carbon.packetboat.edge.backlog"));
-        assert!(!Rights::of(&user("any")).allows_none(b"eu.a 1 2\n"));
+        assert!(!Rights::of(&user("any")).allows_none(b"eu.a 1 1700000002\n"));
     }
 
     #[test]
@@ -214,13 +214,13 @@ mod tests {
             assert_eq!(web().allows_lines(lines), expected, "{:?}", String::from_utf8_lossy(lines));
         };
         check(b"", Ok(()));
-        check(b"dmz.web.a 1 2\ndmz.web.b 1 2\n", Ok(()));
-        check(b"dmz.web.a 1 2\neu.a 1 2\neu.b 1 2\n", Err(b"eu.a 1 2"));
-        check(b"dmz.web.a 1 2\neu.a 1 2", Err(b"eu.a 1 2"));
-        check(b"eu.a 1 2\r\n", Err(b"eu.a 1 2"));
-        check(b" \tdmz.web.a 1 2\r\n\r\n \n", Ok(()));
+        check(b"dmz.web.a 1 1700000002\ndmz.web.b 1 1700000002\n", Ok(()));
+        check(b"dmz.web.a 1 1700000002\neu.a 1 1700000002\neu.b 1 1700000002\n", Err(b"eu.a 1 1700000002"));
+        check(b"dmz.web.a 1 1700000002\neu.a 1 1700000002", Err(b"eu.a 1 1700000002"));
+        check(b"eu.a 1 1700000002\r\n", Err(b"eu.a 1 1700000002"));
+        check(b" \tdmz.web.a 1 1700000002\r\n\r\n \n", Ok(()));
         check(b" eu.a dmz.web.a\n", Err(b" eu.a dmz.web.a"));
-        check(b"\x0cdmz.web.a 1 2\n", Err(b"\x0cdmz.web.a 1 2"));
-        assert_eq!(Rights::of(&user("any")).allows_lines(b"eu.a 1 2\n"), Ok(()));
+        check(b"\x0cdmz.web.a 1 1700000002\n", Err(b"\x0cdmz.web.a 1 1700000002"));
+        assert_eq!(Rights::of(&user("any")).allows_lines(b"eu.a 1 1700000002\n"), Ok(()));
     }
 }

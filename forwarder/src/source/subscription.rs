@@ -105,8 +105,9 @@ pub struct InspectError(pub String);
 
 /// Checks received lines, and keeps refused ones as dead letters.
 pub trait Inspect: Send + Sync {
-    /// Checks each line of `body`. `sender` tells people where the body came from.
-    fn inspect(&self, body: &[u8], sender: &str) -> Inspected;
+    /// Checks each line of `body`. `sender` tells people where the body came from. `of_node` means that a node
+    /// has accepted these lines already.
+    fn inspect(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected;
 
     /// Whether the sink checks the lines of batches from nodes. The subscription then leases these batches
     /// unchanged. So the sink can recognize each by its number and take it only once.

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 
 use forwarder::Clock;
 use tokio::sync::mpsc;
+use topology::text::Visible;
 
 use crate::cli::emit::EmitArguments;
 use crate::cli::emit::producer::{Producer, ProducerError};
@@ -17,6 +18,8 @@ use crate::line::{Checked, Reason, Refused};
 const READ_BYTES: usize = 64 * 1024;
 /// The most reads that wait to be sent.
 const READS_WAITING: usize = 4;
+/// An error quotes this much of a refused line.
+const QUOTED_BYTES_MAX: usize = 80;
 
 /// Counts the lines that were read, taken and refused.
 #[derive(Debug, Default)]
@@ -92,6 +95,8 @@ fn read_all(mut input: impl Read, reads: &mpsc::Sender<io::Result<Vec<u8>>>) {
 struct LineSender<'a> {
     prefix: Option<&'a str>,
     unfinished: Unfinished,
+    /// Whether the last whole line had a timestamp.
+    has_timestamps: bool,
     counts: LineCounts,
 }
 
@@ -129,8 +134,15 @@ impl LineSender<'_> {
                 self.unfinished.continue_in(&mut bytes);
                 bytes.extend_from_slice(&read);
                 self.unfinished.check(&bytes, now_seconds, &mut checked);
+                let mut whole_lines = bytes.rsplit(|byte| *byte == b'\n').skip(1).map(line::field_count);
+                self.has_timestamps =
+                    whole_lines.find(|fields| *fields > 0).map_or(self.has_timestamps, |it| it == 3);
             }
-            None => line::check_last(&self.unfinished.finish(), now_seconds, &mut checked),
+            // The last line needs no line end. But a line that lacks the timestamp of those before it was cut.
+            None if self.has_timestamps => {
+                line::check_last(&self.unfinished.finish(), now_seconds, &mut checked)
+            }
+            None => line::check(&self.unfinished.finish(), now_seconds, &mut checked),
         }
         self.counts.read += checked.line_count();
         self.counts.add_refused(&checked);
@@ -195,7 +207,7 @@ impl fmt::Display for LineCounts {
         for (place, (reason, count)) in by_reason.enumerate() {
             write!(f, "{}{} {count}", if place == 0 { " (" } else { ", " }, reason.as_str())?;
         }
-        let shown: String = String::from_utf8_lossy(&first.line).chars().take(80).collect();
-        write!(f, "), first {shown:?}")
+        write!(f, "), first \"{}\"", Visible(&first.line[..first.line.len().min(QUOTED_BYTES_MAX)]))?;
+        line::hint(first.reason.as_str(), &first.line).map_or(Ok(()), |hint| write!(f, ": {hint}"))
     }
 }

@@ -197,37 +197,45 @@ async fn the_text_of_an_error_frame_is_shown() {
 
 #[tokio::test]
 async fn lines_of_standard_input_are_sent_as_they_are() {
-    let input = "a 1 1\r\n\nb\t2\nlast.without.lf 3 1700000000";
+    let input = "a 1 1700000001\r\n\nb\t2\nlast.without.lf 3 1700000000";
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
     assert_eq!(told.unwrap().as_deref(), Some("taken 3 of 3"));
     let bodies: Vec<&str> = sends.iter().map(|send| send.body.as_str()).collect();
-    assert_eq!(bodies, ["a 1 1\nb 2 1700000000", "last.without.lf 3 1700000000"]);
+    assert_eq!(bodies, ["a 1 1700000001\nb 2 1700000000", "last.without.lf 3 1700000000"]);
     let (told, sends) =
         Peer::new(Script::Receipts).await.run(&["-", "--prefix", "p"], Cursor::new(input)).await;
     assert_eq!(told.unwrap().as_deref(), Some("taken 3 of 3"));
-    assert_eq!(sends[0].body, "p.a 1 1\np.b 2 1700000000");
+    assert_eq!(sends[0].body, "p.a 1 1700000001\np.b 2 1700000000");
 }
 
 /// The producer may have died while it wrote `requests 12345`.
 #[tokio::test]
 async fn an_unfinished_last_line_is_refused() {
-    let input = "a 1 1\nrequests 123";
+    let input = "a 1 1700000001\nrequests 123";
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
     let error = told.unwrap_err().to_string();
     assert!(error.contains("unfinished"), "{error}");
-    assert_eq!(sends.iter().map(|send| send.body.as_str()).collect::<Vec<_>>(), ["a 1 1"]);
+    assert_eq!(sends.iter().map(|send| send.body.as_str()).collect::<Vec<_>>(), ["a 1 1700000001"]);
+}
+
+#[tokio::test]
+async fn a_last_line_like_the_others_needs_no_line_end() {
+    for input in ["a 1\nb 2", "a 1 1700000000\nb 2 1700000000"] {
+        let (told, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
+        assert_eq!(told.unwrap().as_deref(), Some("taken 2 of 2"));
+    }
 }
 
 #[tokio::test]
 async fn refused_lines_are_counted_and_the_others_are_sent() {
-    let input = "a 1 1\nb x 1\nc\nd nan 1\ne 5 5\n";
+    let input = "a 1 1700000001\nb x 1\nc\nd nan 1700000001\ne 5 1700000005\n";
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new(input)).await;
     let error = told.unwrap_err();
     assert_eq!(
         error.to_string(),
         "taken 2 of 5, left out 1 nan, refused 2 (fields 1, value 1), first \"b x 1\""
     );
-    assert_eq!(sends[0].body, "a 1 1\ne 5 5");
+    assert_eq!(sends[0].body, "a 1 1700000001\ne 5 1700000005");
     let (told, _) = Peer::new(Script::Receipts).await.run(&["-"], Cursor::new("a nan\nb 1\n")).await;
     assert_eq!(told.unwrap().as_deref(), Some("taken 1 of 2, left out 1 nan"));
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], io::empty()).await;
@@ -239,7 +247,7 @@ async fn lines_that_the_agent_refuses_are_reported() {
     let (told, _) = Peer::new(Script::Refuses).await.run(&["a", "1"], io::empty()).await;
     let error = told.unwrap_err().to_string();
     assert!(error.contains("refused the metric; `packetboat spool dead-letters`"), "{error}");
-    let input = Cursor::new("a 1 1\nb 1 1\nc\n");
+    let input = Cursor::new("a 1 1700000001\nb 1 1700000001\nc\n");
     let (told, _) = Peer::new(Script::Refuses).await.run(&["-"], input).await;
     let error = told.unwrap_err().to_string();
     let expected = "taken 1 of 3, refused 1 by the agent (`packetboat spool dead-letters` on its host shows why), refused 1 ";
@@ -281,13 +289,13 @@ async fn a_read_error_is_reported_after_the_lines_before_it_are_taken() {
             if std::mem::replace(&mut self.0, true) {
                 return Err(io::Error::other("the disk is gone"));
             }
-            buffer[..6].copy_from_slice(b"a 1 1\n");
-            Ok(6)
+            buffer[..15].copy_from_slice(b"a 1 1700000001\n");
+            Ok(15)
         }
     }
     let (told, sends) = Peer::new(Script::Receipts).await.run(&["-"], FailingInput(false)).await;
     assert_eq!(told.unwrap_err().to_string(), "taken 1 of 1: cannot read standard input: the disk is gone");
-    assert_eq!(sends[0].body, "a 1 1");
+    assert_eq!(sends[0].body, "a 1 1700000001");
 }
 
 #[test]

@@ -25,6 +25,7 @@ use tokio::runtime::Builder;
 
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
+use crate::clients::bind;
 use crate::ingest::graphite::{UnixSocketError, is_left_over};
 use crate::ingest::poll::munin::Conversation;
 use crate::node::consumer::DEAD_LETTERS_BYTES_MAX;
@@ -49,7 +50,7 @@ pub(super) fn check(node: &Node<'_>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     for check in &checks {
         let (verdict, text) = match &check.found {
-            Ok(text) => ("ok", text.clone()),
+            Ok(text) => ("ok", OneLine(text).to_string()),
             Err(error) => ("FAULT", OneLine(format_args!("{error:#}")).to_string()),
         };
         writeln!(out, "{verdict:5}  {:11}  {}: {text}", check.kind, check.subject)?;
@@ -222,9 +223,7 @@ fn listen(key: &str, address: SocketAddr, process: &str) -> Result<String> {
             ensure!(is_own, "another program has this port; stop it, or choose another port");
             Ok(format!("is in use by this node, process {process}"))
         }
-        Err(error) => {
-            Err(error).context("cannot listen there; choose an address of this host, and a port above 1023")
-        }
+        Err(error) => bail!("cannot listen there: {}", bind::explain(&error, address)),
     }
 }
 

@@ -50,13 +50,14 @@ export function events({ outages, losses, now_ms }) {
 
 /** The latest lines that were refused. */
 export function deadLetters(letters, { spool, now_ms }) {
-  const row = ({ at_ms, input, sender, reason, line }) =>
+  const row = ({ at_ms, input, sender, reason, line, hint }) =>
     html(
       "li",
       {},
       html("time", {}, moment(at_ms, now_ms)),
       ` ${plain(sender)} over ${plain(input)}: ${plain(reason).replaceAll("_", " ")} `,
       html("code", {}, plain(line)),
+      hint ? ` ${plain(hint)}` : null,
     );
   const kept = `${count(spool.rejects)} refused lines are kept. These are the latest, cut to 200 bytes:`;
   return [

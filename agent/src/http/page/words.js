@@ -51,5 +51,5 @@ function iso(ms) {
 
 /** Text of a stranger. Characters that are invisible or change the direction of writing are shown as `\u{202e}`. */
 export function plain(text) {
-  return text.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
+  return text.replace(/(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use forwarder::Clock;
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use topology::model::Listen;
 
 use crate::clients::accept_loop::{Accept, AcceptLoop};
 use crate::clients::network::Peer;
@@ -13,7 +14,8 @@ use crate::clients::session_errors::SessionErrors;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
 use crate::ingest::graphite::scratch::Scratches;
-use crate::ingest::graphite::session::Reset;
+use crate::ingest::graphite::session::{Reset, Session};
+use crate::ingest::graphite::wire::Wire;
 use crate::ingest::intake::Intake;
 use crate::line::Input;
 
@@ -33,11 +35,42 @@ pub(super) trait Arrival {
 
 /// The state that all sessions of a listener share.
 #[derive(Clone)]
-pub(super) struct SharedState {
-    pub(super) intake: Current<Intake>,
-    pub(super) clock: Clock,
-    pub(super) scratches: Arc<Scratches>,
+pub(crate) struct SharedState {
+    intake: Current<Intake>,
+    clock: Clock,
+    scratches: Arc<Scratches>,
+    /// The ports for clients of other protocols.
+    listen: Arc<Listen>,
     pub(super) stop: CancellationToken,
+}
+
+impl SharedState {
+    /// The state of a listener that runs until `stop`.
+    pub(crate) fn new(
+        intake: impl Into<Current<Intake>>,
+        clock: Clock,
+        listen: &Listen,
+        stop: CancellationToken,
+    ) -> Self {
+        let (scratches, listen) = (Arc::new(Scratches::new()), Arc::new(listen.clone()));
+        Self { intake: intake.into(), clock, scratches, listen, stop }
+    }
+
+    /// Runs the session of one connection.
+    pub(super) async fn run<P>(self, wire: impl Wire, peer: P, permit: ConnectionPermit) -> Ended<P>
+    where
+        P: Into<Peer> + Display + Copy,
+    {
+        let Self { intake, clock, scratches, listen, stop } = self;
+        match Session::new(wire, (peer, permit), intake, clock, scratches, listen).run(stop).await {
+            Ok(()) => None,
+            Err(Reset::WrongPort(_, advice)) => Some((peer, advice)),
+            Err(reset) => {
+                tracing::debug!(%peer, %reset, "graphite client got no receipt");
+                None
+            }
+        }
+    }
 }
 
 /// The end of a session. `Some` tells which client was not served at all, and why.
@@ -45,19 +78,12 @@ pub(super) type Ended<P> = Option<(P, String)>;
 
 /// Takes metrics from the connections of `listeners` until `stop`. Then it accepts no new connections, and
 /// returns once every session has ended. It turns a connection away that `clients` does not allow.
-pub(super) async fn serve<L>(
-    listeners: L,
-    input: Input,
-    intake: Current<Intake>,
-    clock: Clock,
-    clients: Clients,
-    stop: CancellationToken,
-) where
+pub(super) async fn serve<L>(listeners: L, input: Input, clients: Clients, shared: SharedState)
+where
     L: Accept,
     L::Accepted: Arrival,
 {
     let mut accept_loop = AcceptLoop::new(listeners, input.as_str());
-    let shared = SharedState { intake, clock, scratches: Arc::new(Scratches::new()), stop: stop.clone() };
     let troubled_clients = shared.intake.get().await.troubled_clients();
     let mut errors = SessionErrors::of(input.as_str()).noted_in(troubled_clients);
     let mut sessions = JoinSet::new();
@@ -74,7 +100,7 @@ pub(super) async fn serve<L>(
                 }
             }
             Some(ended) = sessions.join_next() => report(ended, &mut errors),
-            () = stop.cancelled() => break,
+            () = shared.stop.cancelled() => break,
         }
     }
     drop(accept_loop);
@@ -103,17 +129,5 @@ fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, er
         Ok(None) => {}
         Ok(Some((peer, why))) => errors.log(peer, &why),
         Err(error) => tracing::error!(%error, "a graphite session failed; its client got no receipt"),
-    }
-}
-
-/// Turns the result of a session into what its listener logs.
-pub(super) fn ended<P: Display>(how: Result<(), Reset>, peer: P) -> Ended<P> {
-    match how {
-        Ok(()) => None,
-        Err(reset @ (Reset::SpeaksTls | Reset::SpeaksHttp)) => Some((peer, reset.to_string())),
-        Err(reset) => {
-            tracing::debug!(%peer, %reset, "graphite client got no receipt");
-            None
-        }
     }
 }

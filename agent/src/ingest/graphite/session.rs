@@ -9,6 +9,7 @@ use forwarder::Clock;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use topology::model::Listen;
 
 use crate::clients::ConnectionPermit;
 use crate::clients::network::Peer;
@@ -17,6 +18,7 @@ use crate::exchange::Current;
 use crate::ingest::graphite::outstanding::Outstanding;
 use crate::ingest::graphite::scratch::{READ_BYTES, Scratch, Scratches};
 use crate::ingest::graphite::wire::Wire;
+use crate::ingest::graphite::wrong_port::Protocol;
 use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line;
@@ -31,15 +33,10 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 4;
 
-/// The first bytes of a TLS client. No metric begins with them.
-const TLS_HANDSHAKE: &[u8] = b"\x16\x03";
-/// The first bytes of a web page that sends data. It must not be able to write metrics.
-const HTTP_REQUESTS: [&[u8]; 2] = [b"POST /", b"PUT /"];
-
 /// A connection from its accept to its end.
 pub(super) struct Session<W> {
     wire: W,
-    /// Whether nothing was read yet.
+    /// Whether the first line is still incomplete.
     fresh: bool,
     /// The client was too fast, and is not read until then.
     slowed_until: Option<Instant>,
@@ -50,6 +47,7 @@ pub(super) struct Session<W> {
     intake: Current<Intake>,
     clock: Clock,
     scratches: Arc<Scratches>,
+    listen: Arc<Listen>,
     unfinished: Unfinished,
     outstanding: Outstanding,
     turn: Turn,
@@ -64,12 +62,9 @@ pub(super) enum Reset {
     /// The connection broke, or the client reset it.
     #[error("the connection broke: {0}")]
     Broken(#[from] io::Error),
-    /// The client speaks TLS, and this port does not.
-    #[error("it speaks TLS, and this port does not: send to the port of listen.graphite+tls, or without TLS")]
-    SpeaksTls,
-    /// The client speaks HTTP.
-    #[error("it speaks HTTP: send to the port of listen.post")]
-    SpeaksHttp,
+    /// The client speaks another protocol.
+    #[error("{1}")]
+    WrongPort(Protocol, String),
     /// The agent stops, and the client has not ended its stream.
     #[error("the agent stops")]
     Stopped,
@@ -94,6 +89,7 @@ impl<W: Wire> Session<W> {
         intake: Current<Intake>,
         clock: Clock,
         scratches: Arc<Scratches>,
+        listen: Arc<Listen>,
     ) -> Self {
         let from = Sender { input: permit.input(), peer: peer.into().to_string().into() };
         let outstanding = Outstanding::new(intake.clone());
@@ -107,6 +103,7 @@ impl<W: Wire> Session<W> {
             intake,
             clock,
             scratches,
+            listen,
             unfinished: Unfinished::default(),
             outstanding,
             turn: Turn::default(),
@@ -122,7 +119,13 @@ impl<W: Wire> Session<W> {
         match carried {
             Ok(()) => Ok(self.wire.confirm(self.refused).await?),
             Err(reset) => {
-                self.wire.refuse(&reset);
+                if let Reset::WrongPort(protocol, advice) = &reset
+                    && let Some(answer) = protocol.answer(advice)
+                {
+                    Box::pin(self.wire.answer(&answer)).await;
+                } else {
+                    self.wire.refuse(&reset);
+                }
                 Err(reset)
             }
         }
@@ -196,13 +199,12 @@ impl<W: Wire> Session<W> {
         self.unfinished.continue_in(bytes);
         bytes.reserve(READ_BYTES);
         let end = self.wire.read_some(bytes)?;
-        if self.fresh && bytes.starts_with(TLS_HANDSHAKE) {
-            return Err(Reset::SpeaksTls);
+        if self.fresh {
+            if let Some(protocol) = Protocol::of(bytes) {
+                return Err(Reset::WrongPort(protocol, protocol.advice(&self.listen)));
+            }
+            self.fresh = !bytes.trim_ascii_start().contains(&b'\n');
         }
-        if self.fresh && HTTP_REQUESTS.iter().any(|request| bytes.starts_with(request)) {
-            return Err(Reset::SpeaksHttp);
-        }
-        self.fresh &= bytes.is_empty();
         let read = bytes.len();
         let now_seconds = self.clock.now_seconds();
         self.unfinished.check(bytes, now_seconds, checked);

@@ -3,31 +3,22 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forwarder::Clock;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
-use crate::ingest::graphite::server::{Arrival, Ended, SharedState, ended, serve};
-use crate::ingest::graphite::session::{Session, set_up};
+use crate::ingest::graphite::server::{Arrival, Ended, SharedState, serve};
+use crate::ingest::graphite::session::set_up;
 use crate::ingest::graphite::wire::TlsWire;
-use crate::ingest::intake::Intake;
 use crate::line::Input;
 use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners};
 
-/// Takes metrics from plaintext connections through `listeners` until `stop`, and returns once every session has
+/// Takes metrics from plaintext connections through `listeners` until the stop, and returns once every session has
 /// ended.
-pub(crate) async fn serve_tcp(
-    listeners: impl Into<Listeners>,
-    intake: impl Into<Current<Intake>>,
-    clock: Clock,
-    clients: Clients,
-    stop: CancellationToken,
-) {
-    serve(listeners.into(), Input::Graphite, intake.into(), clock, clients, stop).await;
+pub(crate) async fn serve_tcp(listeners: impl Into<Listeners>, clients: Clients, shared: SharedState) {
+    serve(listeners.into(), Input::Graphite, clients, shared).await;
 }
 
 impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
@@ -64,8 +55,7 @@ impl SharedState {
             tracing::debug!(%peer, %error, "graphite client was gone before its session began");
             return None;
         }
-        let session = Session::new(stream, (peer, permit), self.intake, self.clock, self.scratches);
-        ended(session.run(self.stop).await, peer)
+        self.run(stream, peer, permit).await
     }
 
     async fn receive_over_tls(
@@ -83,11 +73,7 @@ impl SharedState {
         let shaking = Box::pin(acceptor.accept(stream));
         let shaken = self.stop.run_until_cancelled(shaking).await;
         match shaken.unwrap_or(Err(HandshakeError::Left)) {
-            Ok(stream) => {
-                let wire = TlsWire::new(stream);
-                let session = Session::new(wire, (peer, permit), self.intake, self.clock, self.scratches);
-                ended(session.run(self.stop).await, peer)
-            }
+            Ok(stream) => self.run(TlsWire::new(stream), peer, permit).await,
             Err(HandshakeError::Left) => None,
             Err(error) => Some((peer, error.to_string())),
         }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use topology::model::Limits;
+use topology::model::{Limits, Listen};
 
 use super::*;
 use crate::clients::Clients;
@@ -74,10 +74,16 @@ impl Agent {
         let address = listener.local_addr().unwrap();
         assert_eq!(socket.local_addr().unwrap(), address);
         let mut tasks = JoinSet::new();
-        tasks.spawn(serve_tcp(listener, intake.clone(), clock.clone(), Clients::new(limits), stop.clone()));
+        let shared = SharedState::new(intake.clone(), clock.clone(), &Listen::default(), stop.clone());
+        tasks.spawn(serve_tcp(listener, Clients::new(limits), shared));
         tasks.spawn(serve_udp(socket, intake.clone(), clock, stop.clone()));
         let spool_thread: Box<dyn FnOnce() + Send> = Box::new(move || worker.run().unwrap());
         Self { address, spool, intake, spool_thread: Some(spool_thread), tasks, stop, read: Vec::new(), dir }
+    }
+
+    /// The state for a further listener.
+    fn shared(&self) -> SharedState {
+        SharedState::new(self.intake.clone(), Clock::system(), &Listen::default(), self.stop.clone())
     }
 
     /// Starts the spool's thread. From now on it commits lines.
@@ -170,12 +176,12 @@ async fn assert_no_answer(client: &mut TcpStream) {
 async fn a_half_close_is_answered_once_all_lines_are_committed() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
-    client.write_all(b"a 1 1\nb 2 2\r\nlast.without.lf 3 1700000000").await.unwrap();
+    client.write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Fin);
-    assert_eq!(agent.committed().await, "a 1 1\nb 2 2\nlast.without.lf 3 1700000000\n");
+    assert_eq!(agent.committed().await, "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n");
 }
 
 /// When a producer is killed, the kernel closes its connection as if the producer had finished.
@@ -185,11 +191,11 @@ async fn half_a_line_is_a_dead_letter() {
     agent.commit();
     for half in ["web.requests 123", "web.requests 12345 17000000"] {
         let mut client = agent.connect().await;
-        client.write_all(format!("a 1 1\n{half}").as_bytes()).await.unwrap();
+        client.write_all(format!("a 1 1700000001\n{half}").as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
         assert_eq!(answer(&mut client).await, Answer::Fin);
     }
-    assert_eq!(agent.until_committed(2).await, "a 1 1\na 1 1\n");
+    assert_eq!(agent.until_committed(2).await, "a 1 1700000001\na 1 1700000001\n");
     assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(2));
 }
 
@@ -206,13 +212,18 @@ async fn bad_lines_become_dead_letters_and_do_not_end_the_connection() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     let long = "x".repeat(300_000);
-    client.write_all(format!("a 1 1\nbad\nb inf 1\nsensor nan 1\n{long}\n").as_bytes()).await.unwrap();
-    client.write_all(b"\xff\xfe 1 1\n\x16\x03\x01\x02\x00\n\nz 9 9\n").await.unwrap();
+    client
+        .write_all(
+            format!("a 1 1700000001\nbad\nb inf 1700000001\nsensor nan 1700000001\n{long}\n").as_bytes(),
+        )
+        .await
+        .unwrap();
+    client.write_all(b"\xff\xfe 1 1700000001\n\x16\x03\x01\x02\x00\n\nz 9 1700000009\n").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Fin);
-    assert_eq!(agent.committed().await, "a 1 1\nz 9 9\n");
+    assert_eq!(agent.committed().await, "a 1 1700000001\nz 9 1700000009\n");
     assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(5));
 }
 
@@ -222,11 +233,15 @@ async fn a_stream_may_come_byte_by_byte() {
     agent.commit();
     let mut client = agent.connect().await;
     client.set_nodelay(true).unwrap();
-    for byte in b"a 1 1\r\nb 2 2\n" {
+    for byte in b"a 1 1700000001\r\nb 2 1700000002\n" {
         client.write_all(&[*byte]).await.unwrap();
         tokio::task::yield_now().await;
     }
-    assert_eq!(agent.until_committed(2).await, "a 1 1\nb 2 2\n", "lines are taken before the half-close");
+    assert_eq!(
+        agent.until_committed(2).await,
+        "a 1 1700000001\nb 2 1700000002\n",
+        "lines are taken before the half-close"
+    );
     client.shutdown().await.unwrap();
     assert_eq!(answer(&mut client).await, Answer::Fin);
 }
@@ -244,7 +259,7 @@ async fn the_lines_of_each_connection_are_committed_in_their_order() {
         let mut client = agent.connect().await;
         clients.spawn(async move {
             for number in (0..LINES).step_by(100) {
-                let line = |number| format!("m.{connection} {number}.{} 1\n", noise(number));
+                let line = |number| format!("m.{connection} {number}.{} 1700000001\n", noise(number));
                 let lines: String = (number..number + 100).map(line).collect();
                 client.write_all(lines.as_bytes()).await.unwrap();
             }
@@ -257,7 +272,8 @@ async fn the_lines_of_each_connection_are_committed_in_their_order() {
     for connection in 0..CONNECTIONS {
         let name = format!("m.{connection} ");
         let found = committed.lines().filter(|line| line.starts_with(&name));
-        let expected = (0..LINES).map(|number| format!("m.{connection} {number}.{} 1", noise(number)));
+        let expected =
+            (0..LINES).map(|number| format!("m.{connection} {number}.{} 1700000001", noise(number)));
         let first_astray = found.zip(expected).find(|(line, expected)| line != expected);
         assert_eq!(first_astray, None);
     }
@@ -275,9 +291,9 @@ fn noise(number: usize) -> String {
 async fn if_a_commit_fails_the_client_is_reset() {
     let mut agent = Agent::new().await;
     let (mut closed, mut open) = (agent.connect().await, agent.connect().await);
-    closed.write_all(b"a 1 1\n").await.unwrap();
+    closed.write_all(b"a 1 1700000001\n").await.unwrap();
     closed.shutdown().await.unwrap();
-    open.write_all(b"b 1 1\n").await.unwrap();
+    open.write_all(b"b 1 1700000001\n").await.unwrap();
     assert_no_answer(&mut open).await;
     agent.fail();
     assert_eq!(answer(&mut closed).await, Answer::Reset);
@@ -289,9 +305,9 @@ async fn when_the_agent_stops_only_half_closed_connections_get_a_receipt() {
     let mut agent = Agent::new().await;
     let (mut closed, mut open, mut idle) =
         (agent.connect().await, agent.connect().await, agent.connect().await);
-    closed.write_all(b"a 1 1\n").await.unwrap();
+    closed.write_all(b"a 1 1700000001\n").await.unwrap();
     closed.shutdown().await.unwrap();
-    open.write_all(b"b 1 1\nunfinished").await.unwrap();
+    open.write_all(b"b 1 1700000001\nunfinished").await.unwrap();
     assert_no_answer(&mut open).await;
     agent.stop.cancel();
     agent.commit();
@@ -300,7 +316,9 @@ async fn when_the_agent_stops_only_half_closed_connections_get_a_receipt() {
     assert_eq!(answer(&mut idle).await, Answer::Reset);
     let lines = agent.committed().await;
     assert!(
-        lines.contains("a 1 1\n") && lines.contains("b 1 1\n") && !lines.contains("unfinished"),
+        lines.contains("a 1 1700000001\n")
+            && lines.contains("b 1 1700000001\n")
+            && !lines.contains("unfinished"),
         "{lines}"
     );
 }
@@ -310,18 +328,18 @@ async fn a_stopping_agent_takes_lines_that_have_arrived() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     assert_no_answer(&mut client).await;
-    client.try_write(b"a 1 1\n").unwrap();
+    client.try_write(b"a 1 1700000001\n").unwrap();
     agent.stop.cancel();
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Reset);
-    assert_eq!(agent.committed().await, "a 1 1\n");
+    assert_eq!(agent.committed().await, "a 1 1700000001\n");
 }
 
 #[tokio::test]
 async fn a_cancelled_task_resets_its_connections() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
-    client.write_all(b"a 1 1\n").await.unwrap();
+    client.write_all(b"a 1 1700000001\n").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
     agent.tasks.abort_all();
@@ -340,7 +358,7 @@ async fn connections_over_the_limit_are_reset_until_one_closes() {
     let served = async {
         loop {
             let mut fourth = agent.connect().await;
-            if fourth.write_all(b"a 1 1\n").await.is_ok()
+            if fourth.write_all(b"a 1 1700000001\n").await.is_ok()
                 && fourth.shutdown().await.is_ok()
                 && answer(&mut fourth).await == Answer::Fin
             {
@@ -363,7 +381,7 @@ async fn many_connections_at_once_lose_no_lines() {
     for client in 0..CLIENTS {
         let mut stream = agent.connect().await;
         clients.spawn(async move {
-            let lines: String = (0..LINES).map(|line| format!("c{client}.l{line} 1 1\n")).collect();
+            let lines: String = (0..LINES).map(|line| format!("c{client}.l{line} 1 1700000001\n")).collect();
             stream.write_all(lines.as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
             answer(&mut stream).await
@@ -378,7 +396,7 @@ async fn many_connections_at_once_lose_no_lines() {
     for client in 0..CLIENTS {
         let prefix = format!("c{client}.");
         let in_order = lines.lines().filter(|line| line.starts_with(&prefix)).enumerate();
-        in_order.for_each(|(place, line)| assert_eq!(line, format!("c{client}.l{place} 1 1")));
+        in_order.for_each(|(place, line)| assert_eq!(line, format!("c{client}.l{place} 1 1700000001")));
     }
 }
 
@@ -387,7 +405,7 @@ async fn while_the_spool_is_full_no_line_is_taken_and_no_receipt_is_sent() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
     let mut client = agent.connect().await;
-    client.write_all(b"a 1 1\n").await.unwrap();
+    client.write_all(b"a 1 1700000001\n").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_answer(&mut client).await;
     agent.stop.cancel();
@@ -400,13 +418,17 @@ async fn datagrams_carry_several_lines_and_need_no_last_lf() {
     let mut agent = Agent::new().await;
     agent.commit();
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    client.send_to(b"a 1 1\nb 2 2", agent.address).await.unwrap();
+    client.send_to(b"a 1 1700000001\nb 2 1700000002", agent.address).await.unwrap();
     client.send_to(b"", agent.address).await.unwrap();
-    client.send_to(b"bad\nc 3 3\n", agent.address).await.unwrap();
-    let large: String = (0..4000).map(|line| format!("l{line} 1 1\n")).collect();
+    client.send_to(b"bad\nc 3 1700000003\n", agent.address).await.unwrap();
+    let large: String = (0..3000).map(|line| format!("l{line} 1 1700000001\n")).collect();
     client.send_to(large.as_bytes(), agent.address).await.unwrap();
-    let lines = agent.until_committed(4003).await;
-    assert!(lines.starts_with("a 1 1\nb 2 2\nc 3 3\nl0 1 1\n"), "{}", &lines[..40]);
+    let lines = agent.until_committed(3003).await;
+    assert!(
+        lines.starts_with("a 1 1700000001\nb 2 1700000002\nc 3 1700000003\nl0 1 1700000001\n"),
+        "{}",
+        &lines[..40]
+    );
     assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(1));
 }
 
@@ -418,7 +440,7 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     agent.commit_until_full().await;
     let listener = tokio::net::TcpListener::bind(OWN_LOOPBACK).await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    client.write_all(b"a 1 1\n").await.unwrap();
+    client.write_all(b"a 1 1700000001\n").await.unwrap();
     client.shutdown().await.unwrap();
     let (stream, peer) = listener.accept().await.unwrap();
     let permit = Clients::new(Limits::default()).enter(peer.ip(), Input::Graphite).unwrap();
@@ -429,6 +451,7 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
         agent.intake.clone().into(),
         Clock::system(),
         scratches,
+        Arc::default(),
     );
     let mut running = std::pin::pin!(session.run(CancellationToken::new()));
     for _ in 0..10 {
@@ -452,7 +475,7 @@ async fn datagrams_that_come_while_the_spool_is_full_are_counted() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    client.send_to(b"a 1 1\nb 1 1\nbad\n", agent.address).await.unwrap();
+    client.send_to(b"a 1 1700000001\nb 1 1700000001\nbad\n", agent.address).await.unwrap();
     let loss = agent.loss().await;
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("", "spool_full", 2));
     assert_eq!(agent.committed().await, "");
@@ -478,8 +501,6 @@ async fn the_error_for_a_taken_port_names_the_port() {
     let taken = std::net::UdpSocket::bind(OWN_LOOPBACK).unwrap();
     let address = taken.local_addr().unwrap();
     let error = bind(address).unwrap_err();
-    let text = format!(
-        "cannot listen for graphite on UDP {address}; choose another address, or stop the program that uses it"
-    );
-    assert_eq!(error.to_string(), text);
+    let text = format!("cannot listen on {address} for graphite over UDP: another program has this port");
+    assert!(error.to_string().starts_with(&text), "{error}");
 }

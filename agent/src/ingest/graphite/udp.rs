@@ -5,16 +5,17 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use forwarder::Clock;
+use futures_util::future::OptionFuture;
 use tokio::net::UdpSocket;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::exchange::Current;
 use crate::ingest::graphite::udp_drops::SocketDrops;
 use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::line;
 use crate::line::Checked;
+use crate::line::datagrams::Datagrams;
 use crate::line::{Input, Sender};
 use crate::spool::DropReason;
 
@@ -36,6 +37,7 @@ pub(crate) async fn serve_udp(
         intake: intake.into(),
         clock,
         from: sender(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        datagrams: Datagrams::default(),
         checked: Checked::default(),
     };
     tokio::select! {
@@ -49,6 +51,7 @@ struct DatagramReader {
     clock: Clock,
     /// The sender of the latest datagram.
     from: (IpAddr, Sender),
+    datagrams: Datagrams,
     checked: Checked,
 }
 
@@ -59,12 +62,14 @@ impl DatagramReader {
         let mut look = interval(LOOK_FOR_DROPS);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            let due = self.datagrams.due();
             tokio::select! {
                 received = socket.recv_from(&mut datagram) => match received {
                     Ok((bytes, peer)) => self.take(&datagram[..bytes], peer).await,
                     // An ICMP error for some other datagram, or a short lack of memory.
                     Err(error) => tracing::debug!(%error, "a graphite datagram was not received"),
                 },
+                Some(()) = OptionFuture::from(due.map(sleep_until)) => self.take_oldest().await,
                 _ = look.tick() => self.intake.get().await.lose(DropReason::UdpBuffer, kernel.take()),
                 () = stop.cancelled() => break,
             }
@@ -76,11 +81,28 @@ impl DatagramReader {
             };
             self.take(&datagram[..bytes], peer).await;
         }
+        while self.datagrams.due().is_some() {
+            self.take_oldest().await;
+        }
         self.intake.get().await.lose(DropReason::UdpBuffer, kernel.take());
     }
 
     async fn take(&mut self, datagram: &[u8], peer: SocketAddr) {
-        line::check(datagram, self.clock.now_seconds(), &mut self.checked);
+        if self.datagrams.is_full() {
+            self.take_oldest().await;
+        }
+        self.datagrams.check(datagram, peer, self.clock.now_seconds(), &mut self.checked);
+        self.hand_over(peer).await;
+    }
+
+    async fn take_oldest(&mut self) {
+        if let Some(peer) = self.datagrams.check_oldest(&mut self.checked) {
+            self.hand_over(peer).await;
+        }
+    }
+
+    /// Hands the checked lines of `peer` to the intake.
+    async fn hand_over(&mut self, peer: SocketAddr) {
         let intake = self.intake.get().await;
         if intake.full()[DEFAULT_QUEUE] {
             intake.lose(DropReason::SpoolFull, self.checked.count);

@@ -5,20 +5,15 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use forwarder::Clock;
 use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use crate::clients::accept_loop::Accept;
 use crate::clients::network::Peer;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::exchange::Current;
 use crate::ingest::graphite::scratch::READ_BYTES;
-use crate::ingest::graphite::server::{Arrival, Ended, SharedState, ended, serve};
-use crate::ingest::graphite::session::Session;
-use crate::ingest::intake::Intake;
+use crate::ingest::graphite::server::{Arrival, Ended, SharedState, serve};
 use crate::line::Input;
 
 /// Every local user may connect, as to a port on loopback.
@@ -100,15 +95,9 @@ pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
     Err(UnixSocketError::InUse { path: path.to_owned(), process })
 }
 
-/// Takes metrics from the clients of `socket` until `stop`, and returns once every session has ended.
-pub(crate) async fn serve_unix(
-    socket: UnixSocket,
-    intake: impl Into<Current<Intake>>,
-    clock: Clock,
-    clients: Clients,
-    stop: CancellationToken,
-) {
-    serve(socket, Input::Unix, intake.into(), clock, clients, stop).await;
+/// Takes metrics from the clients of `socket` until the stop, and returns once every session has ended.
+pub(crate) async fn serve_unix(socket: UnixSocket, clients: Clients, shared: SharedState) {
+    serve(socket, Input::Unix, clients, shared).await;
 }
 
 impl Accept for UnixSocket {
@@ -134,9 +123,7 @@ impl Arrival for (UnixStream, Peer) {
 
     fn begin(self, permit: ConnectionPermit, shared: SharedState, sessions: &mut JoinSet<Ended<Peer>>) {
         let (stream, peer) = self;
-        let SharedState { intake, clock, scratches, stop } = shared;
-        let session = Session::new(stream, (peer, permit), intake, clock, scratches);
-        sessions.spawn(async move { ended(session.run(stop).await, peer) });
+        sessions.spawn(shared.run(stream, peer, permit));
     }
 }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use socket2::SockRef;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use crate::ingest::graphite::session::Reset;
 use crate::ingest::graphite::unix::{say, say_error};
-use crate::tls::TlsStream;
+use crate::tls::{TlsStream, linger};
 
 /// How long a client may take to receive the end of its TLS session.
 const FAREWELL_TIME: Duration = Duration::from_secs(10);
@@ -36,6 +36,20 @@ pub(super) trait Wire: Send {
 
     /// Tells the client why it gets no receipt. Over TCP the close is a reset, and says enough.
     fn refuse(&mut self, _why: &Reset) {}
+
+    /// Sends the only answer that a client of another protocol gets.
+    fn answer(&mut self, text: &str) -> impl Future<Output = ()> + Send;
+}
+
+/// Sends `text`, and waits a moment for the client to close. A reset could overtake the text.
+async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) {
+    let sent = async {
+        stream.write_all(text.as_bytes()).await?;
+        stream.shutdown().await
+    };
+    if let Ok(Ok(())) = timeout(FAREWELL_TIME, sent).await {
+        linger(stream).await;
+    }
 }
 
 /// Reads available bytes, as [`Wire::read_some`] does.
@@ -75,6 +89,12 @@ impl Wire for TcpStream {
     async fn confirm(&mut self, _refused: u64) -> io::Result<()> {
         SockRef::from(&*self).set_linger(None)
     }
+
+    async fn answer(&mut self, text: &str) {
+        answer(self, text).await;
+        // The last close must not discard an answer that is still on its way.
+        drop(SockRef::from(&*self).set_linger(None));
+    }
 }
 
 impl Wire for UnixStream {
@@ -105,6 +125,10 @@ impl Wire for UnixStream {
 
     fn refuse(&mut self, why: &Reset) {
         say_error(self, &why.to_string());
+    }
+
+    async fn answer(&mut self, text: &str) {
+        answer(self, text).await;
     }
 }
 
@@ -181,5 +205,9 @@ impl Wire for TlsWire {
             self.socket().set_linger(Some(Duration::ZERO))?;
         }
         done
+    }
+
+    async fn answer(&mut self, text: &str) {
+        answer(&mut self.stream, text).await;
     }
 }

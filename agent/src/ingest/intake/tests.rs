@@ -47,7 +47,7 @@ impl Agent {
 
 fn checked(lines: usize) -> Checked {
     let mut checked = Checked::default();
-    line::check("a 1 1\n".repeat(lines).as_bytes(), 0, &mut checked);
+    line::check("a 1 1700000001\n".repeat(lines).as_bytes(), 0, &mut checked);
     checked
 }
 
@@ -117,7 +117,8 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
     assert_eq!(*intake.full(), [true, false]);
     std::thread::spawn(move || worker.run());
     let reason = "its bytes are damaged".into();
-    let dead_letter = NewDeadLetter { at_ms: 1, from: sender("broker"), reason, line: b"a 1 1\n".to_vec() };
+    let dead_letter =
+        NewDeadLetter { at_ms: 1, from: sender("broker"), reason, line: b"a 1 1700000001\n".to_vec() };
     tokio::select! {
         kept = timeout(LIMIT, intake.keep(vec![dead_letter])) => assert_eq!(kept, Ok(Ok(()))),
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),

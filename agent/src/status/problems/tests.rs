@@ -345,6 +345,7 @@ fn an_input_that_fell_quiet() {
 #[test]
 fn clients_that_send_garbage_or_the_old_passcode() {
     let client = |client: &str, trouble, reason: &str| TroubledClient {
+        hint: None,
         client: client.to_owned(),
         trouble,
         count: 1200,

@@ -235,15 +235,16 @@ fn a_send_without_receipt_is_not_answered() {
 #[test]
 fn packetboat_headers_are_ignored() {
     let mut client = TestClient::connected("1.2");
-    let input = "SEND\ndestination:/queue/graphite\npacketboat-origin:x\npacketboat-seq:1-1\n\na 1 2\n\0";
+    let input =
+        "SEND\ndestination:/queue/graphite\npacketboat-origin:x\npacketboat-seq:1-1\n\na 1 1700000002\n\0";
     assert_eq!(client.hears(input), "");
-    assert_eq!(client.gathered(), "a 1 2\n");
+    assert_eq!(client.gathered(), "a 1 1700000002\n");
 }
 
 /// STOMP 1.2, "SEND": the destination.
 #[test]
 fn the_error_for_an_unknown_destination_lists_the_known_ones() {
-    let send = |destination: &str| format!("SEND\n{destination}receipt:9\n\na 1 2\n\0");
+    let send = |destination: &str| format!("SEND\n{destination}receipt:9\n\na 1 1700000002\n\0");
     let error = TestClient::connected("1.2").refuses(&send("destination:/queue/x\n"), "use /queue/graphite");
     assert!(error.contains("\nreceipt-id:9\n"), "{error}");
     TestClient::connected("1.2").refuses(&send("destination:/topic/graphite\n"), "only queues are supported");
@@ -254,15 +255,18 @@ fn the_error_for_an_unknown_destination_lists_the_known_ones() {
 #[test]
 fn frames_before_an_error_count() {
     let mut client = TestClient::connected("1.2");
-    client.refuses(&format!("{SEND}SEND\ndestination:/queue/x\n\na 1 2\n\0"), "no destination");
+    client.refuses(&format!("{SEND}SEND\ndestination:/queue/x\n\na 1 1700000002\n\0"), "no destination");
     assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\n\n^@\n");
 }
 
 #[test]
 fn bad_lines_among_good_ones_do_not_stop_the_receipt() {
     let mut client = TestClient::connected("1.2");
-    assert_eq!(client.hears("SEND\ndestination:/queue/graphite\nreceipt:1\n\nbad\na 1 2\nb x 2\n\0"), "");
-    assert_eq!(client.gathered(), "a 1 2\n");
+    assert_eq!(
+        client.hears("SEND\ndestination:/queue/graphite\nreceipt:1\n\nbad\na 1 1700000002\nb x 2\n\0"),
+        ""
+    );
+    assert_eq!(client.gathered(), "a 1 1700000002\n");
     assert_eq!(client.session.gathered.checked[0].refused.len(), 2);
     assert_eq!(client.commits(), "RECEIPT\nreceipt-id:1\npacketboat-refused-lines:2\n\n^@\n");
 }
@@ -271,9 +275,10 @@ fn bad_lines_among_good_ones_do_not_stop_the_receipt() {
 fn a_receipt_counts_the_refused_lines_of_its_own_frame() {
     let mut client = TestClient::connected("1.2");
     let send = |receipt, body| format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\n{body}\0");
-    let sends = send(1, "a b c d\na inf 2") + &send(2, " \n\n") + &send(3, "") + &send(4, "a 1 2");
+    let sends =
+        send(1, "a b c d\na inf 1700000002") + &send(2, " \n\n") + &send(3, "") + &send(4, "a 1 1700000002");
     assert_eq!(client.hears(&sends), "");
-    assert_eq!(client.gathered(), "a 1 2\n");
+    assert_eq!(client.gathered(), "a 1 1700000002\n");
     assert_eq!(client.session.gathered.checked[0].refused.len(), 2);
     let others: String = (2..=4).map(|id| format!("RECEIPT\nreceipt-id:{id}\n\n^@\n")).collect();
     assert_eq!(
@@ -284,8 +289,9 @@ fn a_receipt_counts_the_refused_lines_of_its_own_frame() {
 
 #[test]
 fn an_encoded_body_is_refused() {
-    let send =
-        |encoding| format!("SEND\ndestination:/queue/graphite\ncontent-encoding:{encoding}\n\na 1 2\n\0");
+    let send = |encoding| {
+        format!("SEND\ndestination:/queue/graphite\ncontent-encoding:{encoding}\n\na 1 1700000002\n\0")
+    };
     TestClient::connected("1.2").refuses(&send("zstd"), "content-encoding \"zstd\" is not supported");
     assert_eq!(TestClient::connected("1.2").hears(&send("identity")), "");
 }
@@ -310,13 +316,13 @@ fn without_serve_subscriber_frames_are_refused_with_the_reason() {
 fn a_transaction_is_buffered_until_its_commit() {
     let mut client = TestClient::connected("1.2");
     assert_eq!(client.hears("BEGIN\ntransaction:t\nreceipt:1\n\n\0"), "RECEIPT\nreceipt-id:1\n\n^@\n");
-    let send = "SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 2\nbad\n\0";
+    let send = "SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\nbad\n\0";
     let buffered = "RECEIPT\nreceipt-id:2\npacketboat-receipt:buffered\n";
     assert_eq!(client.hears(send), format!("{buffered}packetboat-refused-lines:1\n\n^@\n"));
-    assert_eq!(client.hears(&send.replace("a 1 2\nbad", " ")), format!("{buffered}\n^@\n"));
+    assert_eq!(client.hears(&send.replace("a 1 1700000002\nbad", " ")), format!("{buffered}\n^@\n"));
     assert_eq!(client.gathered(), "");
     assert_eq!(client.hears("COMMIT\ntransaction:t\nreceipt:3\n\n\0"), "");
-    assert_eq!(client.committed.as_deref(), Some("a 1 2\n"));
+    assert_eq!(client.committed.as_deref(), Some("a 1 1700000002\n"));
     assert_eq!(client.commits(), "RECEIPT\nreceipt-id:3\npacketboat-refused-lines:1\n\n^@\n");
 }
 
@@ -324,7 +330,9 @@ fn a_transaction_is_buffered_until_its_commit() {
 #[test]
 fn an_aborted_transaction_is_dropped() {
     let mut client = TestClient::connected("1.2");
-    client.hears("BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 2\n\0");
+    client.hears(
+        "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0",
+    );
     assert_eq!(client.hears("ABORT\ntransaction:t\nreceipt:3\n\n\0"), "RECEIPT\nreceipt-id:3\n\n^@\n");
     assert_eq!(client.gathered(), "");
     client.refuses("COMMIT\ntransaction:t\n\n\0", "there is no open transaction \"t\"");
@@ -334,15 +342,16 @@ fn an_aborted_transaction_is_dropped() {
 #[test]
 fn transactions_do_not_mix() {
     let mut client = TestClient::connected("1.2");
-    let send =
-        |header: &str, name: &str| format!("SEND\ndestination:/queue/graphite\n{header}\n{name} 1 2\n\0");
+    let send = |header: &str, name: &str| {
+        format!("SEND\ndestination:/queue/graphite\n{header}\n{name} 1 1700000002\n\0")
+    };
     client.hears("BEGIN\ntransaction:t\n\n\0BEGIN\ntransaction:u\n\n\0");
     client.hears(&(send("transaction:t\n", "t1") + &send("transaction:u\n", "u1") + &send("", "out")));
     client.hears(&(send("transaction:t\n", "t2") + "COMMIT\ntransaction:t\n\n\0"));
-    assert_eq!(client.committed.as_deref(), Some("t1 1 2\nt2 1 2\n"));
-    assert_eq!(client.gathered(), "out 1 2\n");
+    assert_eq!(client.committed.as_deref(), Some("t1 1 1700000002\nt2 1 1700000002\n"));
+    assert_eq!(client.gathered(), "out 1 1700000002\n");
     client.hears("COMMIT\ntransaction:u\n\n\0");
-    assert_eq!(client.committed.as_deref(), Some("u1 1 2\n"));
+    assert_eq!(client.committed.as_deref(), Some("u1 1 1700000002\n"));
 }
 
 #[test]
@@ -352,7 +361,7 @@ fn transactions_need_a_name_that_is_free_or_open() {
         TestClient::connected("1.2").refuses(&format!("{command}\n\n\0"), "without the header transaction");
     }
     TestClient::connected("1.2").refuses(&format!("{begin}{begin}"), "the transaction \"t\" is already open");
-    let send = "SEND\ndestination:/queue/graphite\ntransaction:u\n\na 1 2\n\0";
+    let send = "SEND\ndestination:/queue/graphite\ntransaction:u\n\na 1 1700000002\n\0";
     TestClient::connected("1.2").refuses(&format!("{begin}{send}"), "there is no open transaction \"u\"");
     TestClient::connected("1.2").refuses("ABORT\ntransaction:u\n\n\0", "there is no open transaction \"u\"");
 }
@@ -422,7 +431,7 @@ fn a_transaction_has_a_time_limit() {
 /// While the spool is full, a producer waits at its SEND. One with an open transaction is refused.
 #[test]
 fn a_full_spool_refuses_sessions_with_a_transaction() {
-    let in_it = "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 2\n\0";
+    let in_it = "SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0";
     for frame in [SEND, in_it, "COMMIT\ntransaction:t\n\n\0"] {
         let mut client = TestClient::connected("1.2");
         client.hears(&format!("BEGIN\ntransaction:t\n\n\0{in_it}"));
@@ -463,7 +472,7 @@ fn disconnect_is_receipted_last() {
 fn a_receipt_id_is_returned_exactly_as_it_was_sent() {
     for (version, receipt) in [("1.0", "a\\cb:c"), ("1.1", "a\\cb\\n"), ("1.2", "a\\cb\\r\\n\\\\")] {
         let mut client = TestClient::connected(version);
-        client.hears(&format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\na 1 2\n\0"));
+        client.hears(&format!("SEND\ndestination:/queue/graphite\nreceipt:{receipt}\n\na 1 1700000002\n\0"));
         assert_eq!(client.commits(), format!("RECEIPT\nreceipt-id:{receipt}\n\n^@\n"));
     }
 }
@@ -480,11 +489,11 @@ fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
         client.context.full = &[false, false];
         client.hears(
             "CONNECT\naccept-version:1.2\nhost:h\n\n\0BEGIN\ntransaction:t\n\n\0\
-             SEND\ndestination:/queue/b\ntransaction:t\n\na 1 1\0",
+             SEND\ndestination:/queue/b\ntransaction:t\n\na 1 1700000001\0",
         );
         let reloaded = client.session.reloaded(Arc::new(queues(&[left])), Some(Rights::of_everybody()));
         assert_eq!(reloaded, expected);
         client.hears("COMMIT\ntransaction:t\n\n\0");
-        assert_eq!(client.committed.as_deref(), Some(if expected.is_ok() { "a 1 1\n" } else { "" }));
+        assert_eq!(client.committed.as_deref(), Some(if expected.is_ok() { "a 1 1700000001\n" } else { "" }));
     }
 }

@@ -99,7 +99,8 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
         wait_for_text(&rig, None, ports.us_https, "/readyz", "accepting").await;
         wait_for_text(&rig, Some(&client), ports.eu_https, "/readyz", "accepting").await;
         let mut producer = TcpStream::connect((Ipv4Addr::LOCALHOST, ports.us_stomp)).await.unwrap();
-        let send = "CONNECT\naccept-version:1.2\nhost:h\n\n\0SEND\ndestination:/queue/graphite\n\na 1 1\0";
+        let send =
+            "CONNECT\naccept-version:1.2\nhost:h\n\n\0SEND\ndestination:/queue/graphite\n\na 1 1700000001\0";
         producer.write_all(send.as_bytes()).await.unwrap();
         wait_for_text(
             &rig,

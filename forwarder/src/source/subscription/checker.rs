@@ -93,14 +93,14 @@ impl<I: Inspect> MessageChecker<I> {
         match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
             Ok(Some(Decoded { lines, other_mesh: Some(mesh), .. })) => {
                 self.other_meshes.came(&mesh, &self.sender_of(message));
-                self.inspect(message, &lines, None)
+                self.inspect(message, Some(&lines), None)
             }
             Ok(Some(decoded)) if self.inspect.sink_checks_batches() => {
                 self.inspect.heard(decoded.waiting);
                 Outcome::Taken(vec![decoded.into_batch()], None)
             }
-            Ok(Some(Decoded { batch, lines, .. })) => self.inspect(message, &lines, Some(batch)),
-            Ok(None) => self.inspect(message, &message.body, None),
+            Ok(Some(Decoded { batch, lines, .. })) => self.inspect(message, Some(&lines), Some(batch)),
+            Ok(None) => self.inspect(message, None, None),
             Err(error @ WireError::Version(_)) => {
                 self.warn_of_later(message, &error);
                 Outcome::Later
@@ -109,10 +109,11 @@ impl<I: Inspect> MessageChecker<I> {
         }
     }
 
-    /// Checks the lines of a message. If every line passes unchanged, the `labelled` batch goes on as it
-    /// came. Otherwise only the good lines go on, like those of an ordinary producer.
-    fn inspect(&self, message: &Message, lines: &[u8], labelled: Option<Batch>) -> Outcome {
-        let inspected = self.inspect.inspect(lines, &self.sender_of(message));
+    /// Checks the `decoded` lines of a node's message, or else its body. If every line passes unchanged, the `labelled`
+    /// batch goes on as it came. Otherwise only the good lines go on, like those of an ordinary producer.
+    fn inspect(&self, message: &Message, decoded: Option<&[u8]>, labelled: Option<Batch>) -> Outcome {
+        let lines = decoded.unwrap_or(&message.body);
+        let inspected = self.inspect.inspect(lines, &self.sender_of(message), decoded.is_some());
         let good = match labelled {
             Some(batch) if inspected.lines == lines => vec![batch],
             _ => batches(inspected.lines, self.clock.now_ms()),

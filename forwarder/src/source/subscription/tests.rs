@@ -46,7 +46,7 @@ impl LineKeeper {
 }
 
 impl Inspect for LineKeeper {
-    fn inspect(&self, body: &[u8], _: &str) -> Inspected {
+    fn inspect(&self, body: &[u8], _: &str, _: bool) -> Inspected {
         let text = String::from_utf8_lossy(body).into_owned();
         let (bad, good): (Vec<_>, Vec<_>) = text.lines().partition(|line| line.contains("bad"));
         let lines: String = good.iter().map(|line| format!("{line}\n")).collect();

@@ -9,12 +9,12 @@ use crate::tls::{ClientCertificate, Listeners};
 /// Adds a listener with TLS to `agent`.
 async fn secured(agent: &mut Agent, tls: &Tls) -> SocketAddr {
     let certificates = tls.certificates(&tls.server()).await;
-    let listener = bind_tls("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = bind::tcp("graphite+tls", "127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
     let listeners =
         Listeners::new(None, Some((listener, certificates.acceptor(ClientCertificate::Required))));
-    let (intake, stop) = (agent.intake.clone(), agent.stop.clone());
-    agent.tasks.spawn(serve_tcp(listeners, intake, Clock::system(), Clients::new(Limits::default()), stop));
+    let shared = agent.shared();
+    agent.tasks.spawn(serve_tcp(listeners, Clients::new(Limits::default()), shared));
     address
 }
 
@@ -37,12 +37,12 @@ async fn a_close_notify_is_answered_once_all_lines_are_committed() {
     let (mut agent, tls) = (Agent::new().await, Tls::new());
     let address = secured(&mut agent, &tls).await;
     let mut client = tls.dial(address, None).await.unwrap();
-    client.write_all(b"a 1 1\nb 2 2\r\nlast.without.lf 3 1700000000").await.unwrap();
+    client.write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await.unwrap();
     client.shutdown().await.unwrap();
     assert_no_tls_answer(&mut client).await;
     agent.commit();
     assert_eq!(tls_answer(&mut client).await, Answer::Fin);
-    assert_eq!(agent.committed().await, "a 1 1\nb 2 2\nlast.without.lf 3 1700000000\n");
+    assert_eq!(agent.committed().await, "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n");
 }
 
 #[tokio::test]
@@ -51,12 +51,12 @@ async fn lines_are_committed_while_the_connection_is_open() {
     let address = secured(&mut agent, &tls).await;
     agent.commit();
     let mut client = tls.dial(address, None).await.unwrap();
-    for byte in b"a 1 1\r\nb 2 2\n" {
+    for byte in b"a 1 1700000001\r\nb 2 1700000002\n" {
         client.write_all(&[*byte]).await.unwrap();
         client.flush().await.unwrap();
         tokio::task::yield_now().await;
     }
-    assert_eq!(agent.until_committed(2).await, "a 1 1\nb 2 2\n");
+    assert_eq!(agent.until_committed(2).await, "a 1 1700000001\nb 2 1700000002\n");
     client.shutdown().await.unwrap();
     assert_eq!(tls_answer(&mut client).await, Answer::Fin);
 }
@@ -68,7 +68,7 @@ async fn a_long_stream_arrives_complete_and_in_order() {
     let address = secured(&mut agent, &tls).await;
     agent.commit();
     let mut client = tls.dial(address, None).await.unwrap();
-    let lines: String = (0..LINES).map(|number| format!("m {number} 1\n")).collect();
+    let lines: String = (0..LINES).map(|number| format!("m {number} 1700000001\n")).collect();
     client.write_all(lines.as_bytes()).await.unwrap();
     client.shutdown().await.unwrap();
     assert_eq!(tls_answer(&mut client).await, Answer::Fin);
@@ -82,9 +82,9 @@ async fn if_a_commit_fails_a_tls_client_is_reset() {
     let address = secured(&mut agent, &tls).await;
     let (mut closed, mut open) =
         (tls.dial(address, None).await.unwrap(), tls.dial(address, None).await.unwrap());
-    closed.write_all(b"a 1 1\n").await.unwrap();
+    closed.write_all(b"a 1 1700000001\n").await.unwrap();
     closed.shutdown().await.unwrap();
-    open.write_all(b"b 1 1\n").await.unwrap();
+    open.write_all(b"b 1 1700000001\n").await.unwrap();
     open.flush().await.unwrap();
     assert_no_tls_answer(&mut open).await;
     agent.fail();
@@ -98,12 +98,12 @@ async fn a_cut_connection_gets_no_receipt_and_its_unfinished_line_is_ignored() {
     let (mut agent, tls) = (Agent::new().await, Tls::new());
     let address = secured(&mut agent, &tls).await;
     let mut client = tls.dial(address, None).await.unwrap();
-    client.write_all(b"a 1 1\nb 17").await.unwrap();
+    client.write_all(b"a 1 1700000001\nb 17").await.unwrap();
     client.flush().await.unwrap();
     socket2::SockRef::from(client.socket()).shutdown(std::net::Shutdown::Write).unwrap();
     agent.commit();
     assert_eq!(tls_answer(&mut client).await, Answer::Reset);
-    assert_eq!(agent.until_committed(1).await, "a 1 1\n");
+    assert_eq!(agent.until_committed(1).await, "a 1 1700000001\n");
     assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(0));
 }
 
@@ -114,9 +114,9 @@ async fn when_the_agent_stops_only_closed_tls_sessions_get_a_receipt() {
     let (mut closed, mut open) =
         (tls.dial(address, None).await.unwrap(), tls.dial(address, None).await.unwrap());
     let mut silent = TcpStream::connect(address).await.unwrap();
-    closed.write_all(b"a 1 1\n").await.unwrap();
+    closed.write_all(b"a 1 1700000001\n").await.unwrap();
     closed.shutdown().await.unwrap();
-    open.write_all(b"b 1 1\nunfinished").await.unwrap();
+    open.write_all(b"b 1 1700000001\nunfinished").await.unwrap();
     open.flush().await.unwrap();
     assert_no_tls_answer(&mut open).await;
     agent.stop.cancel();
@@ -125,7 +125,7 @@ async fn when_the_agent_stops_only_closed_tls_sessions_get_a_receipt() {
     assert_eq!(tls_answer(&mut open).await, Answer::Reset);
     assert_eq!(answer(&mut silent).await, Answer::Reset);
     let lines = agent.committed().await;
-    assert!(lines.contains("a 1 1\n") && lines.contains("b 1 1\n"), "{lines}");
+    assert!(lines.contains("a 1 1700000001\n") && lines.contains("b 1 1700000001\n"), "{lines}");
     assert!(!lines.contains("unfinished"), "{lines}");
 }
 
@@ -135,7 +135,7 @@ async fn a_client_on_the_wrong_port_is_reset_and_its_lines_are_ignored() {
     let address = secured(&mut agent, &tls).await;
     agent.commit();
     let mut plain = TcpStream::connect(address).await.unwrap();
-    plain.write_all(b"a 1 1\n").await.unwrap();
+    plain.write_all(b"a 1 1700000001\n").await.unwrap();
     plain.shutdown().await.unwrap();
     assert_eq!(answer(&mut plain).await, Answer::Reset);
     let error = tls.dial(agent.address, None).await.unwrap_err();

@@ -14,8 +14,8 @@ use super::*;
 async fn with_socket(agent: &mut Agent, limits: Limits) -> PathBuf {
     let path = agent.dir.path().join("edge.sock");
     let socket = UnixSocket::bind(&path).await.unwrap();
-    let (intake, stop) = (agent.intake.clone(), agent.stop.clone());
-    agent.tasks.spawn(serve_unix(socket, intake, Clock::system(), Clients::new(limits), stop));
+    let shared = agent.shared();
+    agent.tasks.spawn(serve_unix(socket, Clients::new(limits), shared));
     path
 }
 
@@ -43,11 +43,11 @@ async fn ok_comes_once_all_lines_are_committed() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o666);
-    let mut client = sent(&path, b"a 1 1\nb 2 2\r\nlast.without.lf 3 1700000000").await;
+    let mut client = sent(&path, b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await;
     assert_nothing_is_heard(&mut client).await;
     agent.commit();
     assert_eq!(heard(client).await, "ok\n");
-    assert_eq!(agent.committed().await, "a 1 1\nb 2 2\nlast.without.lf 3 1700000000\n");
+    assert_eq!(agent.committed().await, "a 1 1700000001\nb 2 1700000002\nlast.without.lf 3 1700000000\n");
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn refused_lines_are_counted_and_kept_under_the_name_of_their_user() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     agent.commit();
-    let said = heard(sent(&path, b"a 1 1\nbad\nsensor nan 1\n").await).await;
+    let said = heard(sent(&path, b"a 1 1700000001\nbad\nsensor nan 1700000001\n").await).await;
     assert_eq!(said, "1 lines refused, the others are on disk; see `packetboat spool dead-letters`\n");
     let troubled = agent.intake.troubled_clients().shown();
     assert_eq!(troubled[0].client, format!("uid {}", getuid().as_raw()));
@@ -65,8 +65,9 @@ async fn refused_lines_are_counted_and_kept_under_the_name_of_their_user() {
 async fn if_a_commit_fails_the_client_hears_why() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
-    let (closed, mut open) = (sent(&path, b"a 1 1\n").await, UnixStream::connect(&path).await.unwrap());
-    open.write_all(b"b 1 1\n").await.unwrap();
+    let (closed, mut open) =
+        (sent(&path, b"a 1 1700000001\n").await, UnixStream::connect(&path).await.unwrap());
+    open.write_all(b"b 1 1700000001\n").await.unwrap();
     assert_nothing_is_heard(&mut open).await;
     agent.fail();
     for client in [closed, open] {
@@ -79,8 +80,9 @@ async fn if_a_commit_fails_the_client_hears_why() {
 async fn when_the_agent_stops_only_half_closed_connections_hear_ok() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
-    let (closed, mut open) = (sent(&path, b"a 1 1\n").await, UnixStream::connect(&path).await.unwrap());
-    open.write_all(b"b 1 1\nunfinished").await.unwrap();
+    let (closed, mut open) =
+        (sent(&path, b"a 1 1700000001\n").await, UnixStream::connect(&path).await.unwrap());
+    open.write_all(b"b 1 1700000001\nunfinished").await.unwrap();
     assert_nothing_is_heard(&mut open).await;
     agent.stop.cancel();
     agent.commit();
@@ -94,7 +96,7 @@ async fn a_client_whose_lines_are_not_read_hears_why() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
     let path = with_socket(&mut agent, Limits { connections: 1, ..Limits::default() }).await;
-    let mut first = sent(&path, b"a 1 1\n").await;
+    let mut first = sent(&path, b"a 1 1700000001\n").await;
     assert_nothing_is_heard(&mut first).await;
     assert_eq!(heard(sent(&path, b"").await).await, "error: the limit of 1 connections is reached\n");
     agent.stop.cancel();

@@ -7,11 +7,11 @@ async fn a_body_of_the_largest_size_is_taken_and_one_more_byte_is_not() {
     let limits = SessionLimits { body_bytes: 300_000, ..SessionLimits::default() };
     with_server(with_limits(limits), async |rig: Rig| {
         let mut client = rig.connect().await;
-        let body = format!("{}\n", "a 1 2\n".repeat(300_000 / 6 - 1) + "a 1 2");
+        let body = format!("{}\n", "a 1 1700000002\n".repeat(300_000 / 15 - 1) + "a 1 1700000002");
         assert_eq!(body.len(), 300_000);
         client.say(&send(1, &body)).await;
         client.hears(&receipt(1)).await;
-        assert_eq!(rig.report().await.accepted.lines, 50_000);
+        assert_eq!(rig.report().await.accepted.lines, 20_000);
         client.say(&send(2, &(body + "\n"))).await;
         assert!(error_text(&client.hears_the_end().await).contains("longer than 300000 bytes"));
         rig.stop();
@@ -25,7 +25,7 @@ async fn many_large_frames_share_a_bounded_memory() {
     let limits = SessionLimits { body_bytes: 600_000, shared_bytes: 1_000_000, ..SessionLimits::default() };
     with_server(with_limits(limits), async |rig: Rig| {
         let (mut one, mut other) = (rig.connect().await, rig.connect().await);
-        let frame = send(1, &"a 1 2\n".repeat(100_000));
+        let frame = send(1, &"a 1 1700000002\n".repeat(40_000));
         let unfinished = &frame[..frame.len() - 10];
         tokio::join!(one.say(unfinished), other.say(unfinished));
         let (heard, taken) = tokio::select! {
@@ -82,7 +82,7 @@ async fn the_time_of_a_frame_is_limited() {
             }
         }
         assert!(error_text(&slow.hears_the_end().await).contains("a frame took more than 0.06 s"));
-        idle.say(&send(1, "a 1 2")).await;
+        idle.say(&send(1, "a 1 1700000002")).await;
         idle.hears(&receipt(1)).await;
         rig.stop();
     })
@@ -187,7 +187,7 @@ async fn a_full_spool_holds_producers_back() {
         let mut client =
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
         client.say("CONNECT\naccept-version:1.2\nheart-beat:10,10\n\n\0").await;
-        let sent = send(1, "a 1 2");
+        let sent = send(1, "a 1 1700000002");
         client.say(&sent[..sent.len() - 5]).await;
         client.hears("\n\n\0\n").await;
         for _ in 0..20 {
@@ -214,7 +214,7 @@ async fn a_full_spool_does_not_keep_clients_that_have_left() {
     with_server(settings(), async |rig: Rig| {
         rig.fill().await;
         let mut client = rig.connect().await;
-        client.say(&send(1, "a 1 2").repeat(1000)).await;
+        client.say(&send(1, "a 1 1700000002").repeat(1000)).await;
         client.stream.shutdown().await.unwrap();
         assert!(error_text(&client.hears_the_end().await).contains("the spool is full"));
         let mut idle = rig.connect().await;
@@ -223,7 +223,9 @@ async fn a_full_spool_does_not_keep_clients_that_have_left() {
         assert_eq!(rig.spool.look(|spool| spool.losses(0).unwrap()).await.unwrap(), []);
 
         let mut client = rig.connect().await;
-        client.say(&"SEND\ndestination:/queue/graphite\n\na 1 2\nb 1 2\n\0".repeat(1000)).await;
+        client
+            .say(&"SEND\ndestination:/queue/graphite\n\na 1 1700000002\nb 1 1700000002\n\0".repeat(1000))
+            .await;
         client.stream.shutdown().await.unwrap();
         client.hears_the_end().await;
         let losses = rig.spool.look(|spool| spool.losses(0).unwrap()).await.unwrap();
@@ -240,7 +242,7 @@ async fn a_full_spool_refuses_sends_in_a_transaction() {
         client.say("BEGIN\ntransaction:t\nreceipt:1\n\n\0").await;
         client.hears(&receipt(1)).await;
         rig.fill().await;
-        client.say("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 2\n\0").await;
+        client.say("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:2\n\na 1 1700000002\n\0").await;
         let heard = client.hears_the_end().await;
         assert!(heard.contains("\nreceipt-id:2\n"), "{heard}");
         assert!(error_text(&heard).contains("the spool is full"), "{heard}");
@@ -259,7 +261,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
     };
     with_server(with_limits(limits), async |rig: Rig| {
         let mut client = rig.connect().await;
-        let frames = send("x".repeat(1000), "a 1 2").repeat(1000);
+        let frames = send("x".repeat(1000), "a 1 1700000002").repeat(1000);
         let writing = async { while client.stream.write_all(frames.as_bytes()).await.is_ok() {} };
         timeout(TIME_LIMIT, writing).await.expect("the client is never disconnected");
         rig.stop();
@@ -288,7 +290,7 @@ async fn a_session_with_many_receipts_outstanding_is_not_read() {
             stop: CancellationToken::new(),
         });
         let client = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
-        let frames = CONNECT.to_owned() + &send("x".repeat(1000), "a 1 2").repeat(1000);
+        let frames = CONNECT.to_owned() + &send("x".repeat(1000), "a 1 1700000002").repeat(1000);
         let mut session_reader = SessionReader::new(
             frames.as_bytes(),
             common,

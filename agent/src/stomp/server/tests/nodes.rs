@@ -129,10 +129,10 @@ async fn a_refused_batch_is_named_in_its_receipt_and_the_session_goes_on() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         let round = ["web", "us-east", "dmz", "us-east"];
-        node.say(&sent(&batch("web", 1, &round, "a 1 1\n"), "1")).await;
+        node.say(&sent(&batch("web", 1, &round, "a 1 1700000001\n"), "1")).await;
         node.hears(&refused("1", "loop\\c it has passed `us-east` twice")).await;
         assert_eq!(rig.report().await.accepted.lines, 0);
-        node.say(&sent(&batch("web", 2, &["web", "dmz"], "a 1 1\n"), "2")).await;
+        node.say(&sent(&batch("web", 2, &["web", "dmz"], "a 1 1700000001\n"), "2")).await;
         node.hears(&receipt("2")).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
         rig.stop();
@@ -144,8 +144,8 @@ async fn a_refused_batch_is_named_in_its_receipt_and_the_session_goes_on() {
 async fn a_node_that_knows_no_refused_receipt_gets_an_error_that_names_the_batch() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node_with("dmz", "").await;
-        let good = sent(&batch("web", 1, &["web"], "a 1 1\n"), "1");
-        let round = sent(&batch("web", 2, &["us-east", "web", "us-east"], "a 1 1\n"), "2");
+        let good = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1");
+        let round = sent(&batch("web", 2, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "2");
         node.say(&(good + &round)).await;
         node.hears(&receipt("1")).await;
         let heard = node.hears_the_end().await;
@@ -160,7 +160,7 @@ async fn a_node_that_knows_no_refused_receipt_gets_an_error_that_names_the_batch
 async fn a_node_that_has_told_its_backlog_knows_a_refused_receipt() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node_with("dmz", "").await;
-        let round = sent(&batch("web", 1, &["us-east", "web", "us-east"], "a 1 1\n"), "1");
+        let round = sent(&batch("web", 1, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "1");
         for frame in [round.replacen("\n\n", "\npacketboat-waiting:1\\c5\n\n", 1), round] {
             node.say(&frame).await;
             node.hears(&refused("1", "loop\\c it has passed `us-east` twice")).await;
@@ -178,7 +178,7 @@ async fn a_batch_that_returns_because_the_route_was_reversed_is_no_duplicate() {
         for (number, hops) in [&["web"][..], &["web", "us-east"], &["web", "us-east"]].into_iter().enumerate()
         {
             let id = (number + 1).to_string();
-            node.say(&sent(&batch("web", 1, hops, "a 1 1\n"), &id)).await;
+            node.say(&sent(&batch("web", 1, hops, "a 1 1700000001\n"), &id)).await;
             node.hears(&receipt(&id)).await;
         }
         assert_eq!(rig.report().await.accepted.lines, 2);
@@ -193,10 +193,13 @@ async fn batches_of_an_unexpected_origin_are_taken_once_and_renumbered() {
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         for seq in [1, 2, 1, 2] {
-            node.say(&sent(&batch("new", seq, &["new"], &format!("a {seq} 1\n")), "1")).await;
+            node.say(&sent(&batch("new", seq, &["new"], &format!("a {seq} 1700000001\n")), "1")).await;
             node.hears(&receipt("1")).await;
         }
-        assert_eq!(rig.waiting().await, [("us-east".to_owned(), "a 1 1\na 2 1\n".to_owned())]);
+        assert_eq!(
+            rig.waiting().await,
+            [("us-east".to_owned(), "a 1 1700000001\na 2 1700000001\n".to_owned())]
+        );
         rig.stop();
     })
     .await;
@@ -205,13 +208,16 @@ async fn batches_of_an_unexpected_origin_are_taken_once_and_renumbered() {
 #[tokio::test]
 async fn a_node_cannot_use_up_the_numbers_of_another() {
     with_server(trusting(), async |rig: Rig| {
-        for (name, line) in [("dmz", "forged 1 1\n"), ("bank", "true 1 1\n")] {
+        for (name, line) in [("dmz", "forged 1 1700000001\n"), ("bank", "true 1 1700000001\n")] {
             let mut node = rig.node_called(name).await;
             node.say(&sent(&batch("bank", 1, &["bank"], line), "1")).await;
             node.hears(&receipt("1")).await;
         }
         let pair = |origin: &str, lines: &str| (origin.to_owned(), lines.to_owned());
-        assert_eq!(rig.waiting().await, [pair("us-east", "forged 1 1\n"), pair("bank", "true 1 1\n")]);
+        assert_eq!(
+            rig.waiting().await,
+            [pair("us-east", "forged 1 1700000001\n"), pair("bank", "true 1 1700000001\n")]
+        );
         rig.stop();
     })
     .await;
@@ -222,14 +228,17 @@ async fn bad_lines_of_a_node_are_dead_letters_and_the_good_ones_are_taken_once()
     with_server(trusting(), async |rig: Rig| {
         let mut node = rig.node().await;
         let long = "x".repeat(20_000);
-        let lines = format!("a 1 1\nb inf 1\n{long} 1 1\nc 3 1\n");
+        let lines = format!("a 1 1700000001\nb inf 1700000001\n{long} 1 1700000001\nc 3 1700000001\n");
         for receipts in ["1", "2"] {
             node.say(&sent(&batch("web", 1, &["web"], &lines), receipts)).await;
             node.hears(&receipt(receipts)).await;
         }
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.rejects), (2, 2));
-        assert_eq!(rig.waiting().await, [("us-east".to_owned(), "a 1 1\nc 3 1\n".to_owned())]);
+        assert_eq!(
+            rig.waiting().await,
+            [("us-east".to_owned(), "a 1 1700000001\nc 3 1700000001\n".to_owned())]
+        );
         rig.stop();
     })
     .await;
@@ -257,12 +266,15 @@ async fn forged_node_headers_of_a_producer_are_ignored() {
 #[tokio::test]
 async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
     with_server(trusting(), async |rig: Rig| {
-        let batch = batch("web", 1, &["us-east"], "a 1 1\nb inf 1\n");
+        let batch = batch("web", 1, &["us-east"], "a 1 1700000001\nb inf 1700000001\n");
         for mut client in [rig.node().await, rig.connect().await] {
             client.say(&sent(&batch, "1").replace("mesh:acme", "mesh:other")).await;
             client.hears("RECEIPT\nreceipt-id:1\npacketboat-refused-lines:1\n\n\0\n").await;
         }
-        assert_eq!(rig.waiting().await, [("us-east".to_owned(), "a 1 1\na 1 1\n".to_owned())]);
+        assert_eq!(
+            rig.waiting().await,
+            [("us-east".to_owned(), "a 1 1700000001\na 1 1700000001\n".to_owned())]
+        );
         rig.stop();
     })
     .await;
@@ -273,7 +285,7 @@ async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
 async fn a_batch_that_was_here_before_is_refused_from_an_undeclared_node() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
-        client.say(&sent(&batch("web", 1, &["us-east", "web"], "a 1 1\n"), "1")).await;
+        client.say(&sent(&batch("web", 1, &["us-east", "web"], "a 1 1700000001\n"), "1")).await;
         assert!(error_text(&client.hears_the_end().await).contains("have been here before"));
         rig.stop();
     })
@@ -283,18 +295,20 @@ async fn a_batch_that_was_here_before_is_refused_from_an_undeclared_node() {
 #[tokio::test]
 async fn a_damaged_batch_is_refused() {
     with_server(trusting(), async |rig: Rig| {
-        let refused =
-            [("a 1 1", "a 2 1", "CRC32C"), ("packetboat-count:1", "packetboat-count:2", "whole lines")];
+        let refused = [
+            ("a 1 1700000001", "a 2 1700000001", "CRC32C"),
+            ("packetboat-count:1", "packetboat-count:2", "whole lines"),
+        ];
         for (from, to, says) in refused {
             let mut node = rig.node().await;
-            let damaged = sent(&batch("web", 1, &["web"], "a 1 1\n"), "1").replace(from, to);
+            let damaged = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace(from, to);
             node.say(&damaged).await;
             let heard = node.hears("\n\n\0\n").await;
             assert!(heard.starts_with("RECEIPT\n") && heard.contains("\npacketboat-refused:"), "{heard}");
             assert!(heard.contains(says), "{heard}");
         }
         let mut node = rig.node().await;
-        let later = sent(&batch("web", 1, &["web"], "a 1 1\n"), "1").replace("-wire:1", "-wire:2");
+        let later = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace("-wire:1", "-wire:2");
         node.say(&later).await;
         let heard = node.hears_the_end().await;
         assert!(error_text(&heard).contains("wire version `2` is unknown here"), "{heard}");
@@ -331,7 +345,7 @@ async fn a_node_to_which_this_one_sends_is_refused() {
     let reversed = Settings { next_hops: vec!["eu".to_owned()], ..settings() };
     with_server(reversed, async |rig: Rig| {
         let mut next_hop = rig.node_called("eu").await;
-        next_hop.say(&send(1, "a 1 2")).await;
+        next_hop.say(&send(1, "a 1 1700000002")).await;
         let error = error_text(&next_hop.hears_the_end().await).to_owned();
         assert!(
             error.starts_with("eu sends metrics here, but this agent sends its metrics to eu"),

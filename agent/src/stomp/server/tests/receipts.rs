@@ -7,7 +7,7 @@ async fn a_receipt_means_that_the_lines_are_on_disk() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
         for number in 1..=20 {
-            client.say(&send(number, "a 1 2\nb 2 3\nbad\n")).await;
+            client.say(&send(number, "a 1 1700000002\nb 2 1700000003\nbad\n")).await;
             assert_eq!(client.hears(&receipt_refusing(number, 1)).await, "");
             assert_eq!(rig.report().await.accepted.lines, 2 * number);
             assert_eq!(rig.report().await.rejects, number);
@@ -25,7 +25,7 @@ async fn receipts_are_pipelined_in_order() {
         let client = rig.connect().await;
         let (mut reader, mut writer) = client.stream.into_split();
         let saying = async {
-            let frames: String = (0..FRAMES).map(|number| send(number, "a 1 2")).collect();
+            let frames: String = (0..FRAMES).map(|number| send(number, "a 1 1700000002")).collect();
             writer.write_all(frames.as_bytes()).await.unwrap();
         };
         let hearing = async {
@@ -56,7 +56,7 @@ async fn no_receipt_leaves_before_its_commit() {
         });
         let test = async {
             begun.await.unwrap();
-            client.say(&send(1, "a 1 2")).await;
+            client.say(&send(1, "a 1 1700000002")).await;
             client.say("BEGIN\ntransaction:t\nreceipt:2\n\n\0").await;
             assert_eq!(client.hears(&receipt(2)).await, "");
             client.say("ABORT\ntransaction:t\nreceipt:3\n\n\0DISCONNECT\nreceipt:4\n\n\0").await;
@@ -86,9 +86,9 @@ async fn each_receipt_waits_for_its_own_commit() {
             begun.await.unwrap();
             // A transaction has a commit of its own; the other line waits in the open batch.
             client.say("BEGIN\ntransaction:t\n\n\0").await;
-            client.say("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 2\n\0").await;
+            client.say("SEND\ndestination:/queue/graphite\ntransaction:t\n\na 1 1700000002\n\0").await;
             client.say("COMMIT\ntransaction:t\nreceipt:whole\n\n\0").await;
-            client.say(&send("open", "b 1 2")).await;
+            client.say(&send("open", "b 1 1700000002")).await;
             assert_eq!(client.is_answered("1").await, "");
             assert_eq!(client.is_answered("2").await, "");
             open_disk.send(()).unwrap();
@@ -109,16 +109,17 @@ async fn each_receipt_waits_for_its_own_commit() {
 async fn an_error_comes_after_the_receipts_and_before_the_end() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
-        let mut frames =
-            send(1, "a 1 2") + &send(2, "b 1 2") + "SEND\nreceipt:3\ndestination:/queue/x\n\na 1 2\0\n";
-        frames += &send(4, "never 1 2").repeat(1000);
+        let mut frames = send(1, "a 1 1700000002")
+            + &send(2, "b 1 1700000002")
+            + "SEND\nreceipt:3\ndestination:/queue/x\n\na 1 1700000002\0\n";
+        frames += &send(4, "never 1 1700000002").repeat(1000);
         client.say(&frames).await;
         let before = client.hears("\nmessage:").await;
         assert_eq!(before, receipt(1) + &receipt(2) + "ERROR");
         assert!(client.hears("\nreceipt-id:3\n").await.contains("no destination"));
         assert!(client.hears("\0\n").await.contains("use /queue/graphite"));
         for _ in 0..50 {
-            client.say(&send(5, "never 1 2")).await;
+            client.say(&send(5, "never 1 1700000002")).await;
             tokio::task::yield_now().await;
         }
         assert_eq!(client.hears_the_end().await, "");
@@ -138,7 +139,7 @@ async fn a_send_without_a_good_line_does_not_end_the_session() {
         client.say(&send(2, "a b c d\n")).await;
         assert_eq!(client.hears(&receipt_refusing(2, 1)).await, "");
         assert_eq!(rig.report().await.rejects, 1, "the dead letter is on disk before the RECEIPT leaves");
-        client.say(&(send(3, "\n \n") + &send(4, "a 1 2") + &send(5, ""))).await;
+        client.say(&(send(3, "\n \n") + &send(4, "a 1 1700000002") + &send(5, ""))).await;
         assert_eq!(client.hears(&(receipt(3) + &receipt(4) + &receipt(5))).await, "");
         let report = rig.report().await;
         assert_eq!((report.accepted.lines, report.rejects), (1, 1));
@@ -152,7 +153,7 @@ async fn a_send_without_a_good_line_does_not_end_the_session() {
 async fn disconnect_is_receipted_after_all_is_on_disk() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
-        let frames = "SEND\ndestination:/queue/graphite\n\na 1 2\0".repeat(3000);
+        let frames = "SEND\ndestination:/queue/graphite\n\na 1 1700000002\0".repeat(3000);
         client.say(&(frames + "DISCONNECT\nreceipt:bye\n\n\0")).await;
         assert_eq!(client.hears_the_end().await, receipt("bye"));
         assert_eq!(rig.report().await.accepted.lines, 3000);
@@ -167,19 +168,24 @@ async fn a_transaction_is_committed_whole_or_dropped() {
         let mut client = rig.connect().await;
         let in_transaction =
             |body| format!("SEND\ndestination:/queue/graphite\ntransaction:t\nreceipt:s\n\n{body}\0");
-        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 2\nb 1 2"))).await;
+        client
+            .say(
+                &("BEGIN\ntransaction:t\n\n\0".to_owned()
+                    + &in_transaction("a 1 1700000002\nb 1 1700000002")),
+            )
+            .await;
         assert_eq!(client.hears("\0\n").await, "RECEIPT\nreceipt-id:s\npacketboat-receipt:buffered\n\n");
         assert_eq!(rig.report().await.accepted.lines, 0);
         client.say("COMMIT\ntransaction:t\nreceipt:c\n\n\0").await;
         assert_eq!(client.hears(&receipt("c")).await, "");
         assert_eq!(rig.report().await.accepted.lines, 2);
 
-        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 2"))).await;
+        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
         client.say("ABORT\ntransaction:t\nreceipt:a\n\n\0").await;
         client.hears(&receipt("a")).await;
         client.say("BEGIN\ntransaction:t\n\n\0COMMIT\ntransaction:t\nreceipt:empty\n\n\0").await;
         assert_eq!(client.hears(&receipt("empty")).await, "");
-        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 2"))).await;
+        client.say(&("BEGIN\ntransaction:t\n\n\0".to_owned() + &in_transaction("a 1 1700000002"))).await;
         client.say("DISCONNECT\nreceipt:d\n\n\0").await;
         client.hears(&receipt("d")).await;
         assert_eq!(rig.report().await.accepted.lines, 2);
@@ -194,7 +200,7 @@ async fn a_transaction_is_committed_whole_or_dropped() {
 async fn complete_frames_are_kept_after_their_client_has_left() {
     with_server(settings(), async |rig: Rig| {
         let mut stream = TcpStream::connect(rig.address).await.unwrap();
-        let send = "SEND\ncontent-length:5\ndestination:/queue/graphite\n\na 1 2\0\n";
+        let send = "SEND\ncontent-length:14\ndestination:/queue/graphite\n\na 1 1700000002\0\n";
         let frames =
             format!("CONNECT\ncontent-length:0\n\n\0\n{}{}", send.repeat(100), &send[..send.len() - 2]);
         stream.write_all(frames.as_bytes()).await.unwrap();
@@ -209,7 +215,9 @@ async fn complete_frames_are_kept_after_their_client_has_left() {
 async fn a_client_that_half_closes_still_gets_its_receipts() {
     with_server(settings(), async |rig: Rig| {
         let mut client = rig.connect().await;
-        client.say(&(send(1, "a 1 2") + &send(2, "a 1 2") + "SEND\nreceipt:3\n\ncut")).await;
+        client
+            .say(&(send(1, "a 1 1700000002") + &send(2, "a 1 1700000002") + "SEND\nreceipt:3\n\ncut"))
+            .await;
         client.stream.shutdown().await.unwrap();
         assert_eq!(client.hears_the_end().await, receipt(1) + &receipt(2));
         assert_eq!(rig.report().await.accepted.lines, 2);
@@ -226,8 +234,8 @@ async fn frames_may_be_cut_anywhere() {
         client.stream.set_nodelay(true).unwrap();
         let session = format!(
             "\n\r\nSTOMP\r\naccept-version:1.2\r\n\r\n\0\n\n{}SEND\r\nreceipt:2\r\ndestination:/queue/graphite\r\n\
-             content-length:7\r\n\r\na 1 2\r\n\0DISCONNECT\nreceipt:3\n\n\0",
-            send(1, "a 1 2")
+             content-length:16\r\n\r\na 1 1700000002\r\n\0DISCONNECT\nreceipt:3\n\n\0",
+            send(1, "a 1 1700000002")
         );
         for byte in session.bytes() {
             client.stream.write_all(&[byte]).await.unwrap();
@@ -246,7 +254,7 @@ async fn a_failed_commit_is_an_error_for_its_frame() {
     let sealing = CancellationToken::new();
     with_server_that_seals(settings(), sealing.clone(), false, async |rig: Rig| {
         let mut client = rig.connect().await;
-        client.say(&(send("first", "a 1 2") + &send("second", "a 1 2"))).await;
+        client.say(&(send("first", "a 1 1700000002") + &send("second", "a 1 1700000002"))).await;
         // Once these are answered, the lines are in the open batch.
         client.is_answered("1").await;
         client.is_answered("2").await;
@@ -271,7 +279,7 @@ async fn a_stopping_server_sends_receipts_for_all_received_frames() {
     with_server(settings(), async |rig: Rig| {
         let mut idle = rig.connect().await;
         let mut busy = rig.connect().await;
-        busy.say(&(0..1000).map(|number| send(number, "a 1 2")).collect::<String>()).await;
+        busy.say(&(0..1000).map(|number| send(number, "a 1 1700000002")).collect::<String>()).await;
         // All of it is in the server's socket by now. How much of it the server has read is chance.
         rig.stop.cancel();
         let heard = busy.hears_the_end().await;
@@ -289,9 +297,9 @@ async fn a_stopping_server_sends_receipts_for_all_received_frames() {
 async fn a_transaction_does_not_overtake_earlier_sends() {
     with_server_that_seals(settings(), CancellationToken::new(), false, async |rig: Rig| {
         let mut client = rig.connect().await;
-        let transaction = "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 2 2\0\n\
+        let transaction = "BEGIN\ntransaction:t\n\n\0SEND\ndestination:/queue/graphite\ntransaction:t\n\na 2 1700000002\0\n\
                            COMMIT\ntransaction:t\nreceipt:2\n\n\0";
-        client.say(&(send(1, "a 1 2") + transaction)).await;
+        client.say(&(send(1, "a 1 1700000002") + transaction)).await;
         assert_eq!(client.hears(&receipt(2)).await, receipt(1));
         let lines = rig.spool.look(|spool| {
             let mut lines = Vec::new();
@@ -300,7 +308,7 @@ async fn a_transaction_does_not_overtake_earlier_sends() {
             }
             String::from_utf8(lines).unwrap()
         });
-        assert_eq!(lines.await.unwrap(), "a 1 2\na 2 2\n");
+        assert_eq!(lines.await.unwrap(), "a 1 1700000002\na 2 1700000002\n");
         rig.stop();
     })
     .await;

@@ -399,7 +399,8 @@ async fn leases_of_a_former_subscriber_are_released_while_it_waits_for_room() {
         let mut formers = Vec::new();
         for _ in 0..20 {
             let mut former = rig.connect().await;
-            let frames = subscribe("s", "") + "UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0" + &send(1, "a 1 2");
+            let frames =
+                subscribe("s", "") + "UNSUBSCRIBE\nid:s\nreceipt:u\n\n\0" + &send(1, "a 1 1700000002");
             former.say(&frames).await;
             former.is_told("u").await;
             formers.push(former);

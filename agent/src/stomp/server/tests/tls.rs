@@ -57,18 +57,18 @@ async fn a_send_gets_its_receipt_over_tls() {
     let acceptor = certificates(&tls).await.acceptor(ClientCertificate::Required);
     with_both_ports(settings(), acceptor, async |rig: Rig, address| {
         let mut client = tls.dial(address, None).await.unwrap();
-        client.write_all((CONNECT.to_owned() + &send(1, "a 1 2")).as_bytes()).await.unwrap();
+        client.write_all((CONNECT.to_owned() + &send(1, "a 1 1700000002")).as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt(1)).await;
         assert_eq!(rig.report().await.accepted.lines, 1);
         // This frame is larger than any TLS record.
-        let body = "a 1 2\n".repeat(100_000);
+        let body = "a 1 1700000002\n".repeat(40_000);
         client.write_all(send(2, &body).as_bytes()).await.unwrap();
         client.write_all(b"DISCONNECT\nreceipt:bye\n\n\0").await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt("bye")).await;
         assert_eq!(client.read(&mut [0; 1]).await.unwrap(), 0, "ended by close_notify");
-        assert_eq!(rig.report().await.accepted.lines, 100_001);
+        assert_eq!(rig.report().await.accepted.lines, 40_001);
         rig.stop();
     })
     .await;
@@ -81,7 +81,10 @@ async fn a_full_spool_does_not_keep_tls_clients_that_have_left() {
     with_both_ports(settings(), acceptor, async |rig: Rig, address| {
         rig.fill().await;
         let mut client = tls.dial(address, None).await.unwrap();
-        client.write_all((CONNECT.to_owned() + &send(1, "a 1 2").repeat(1000)).as_bytes()).await.unwrap();
+        client
+            .write_all((CONNECT.to_owned() + &send(1, "a 1 1700000002").repeat(1000)).as_bytes())
+            .await
+            .unwrap();
         client.shutdown().await.unwrap();
         heard_until(&mut client, "the spool is full").await;
         rig.stop();
@@ -99,7 +102,8 @@ async fn many_receipts_reach_a_client_that_reads_late() {
         client.flush().await.unwrap();
         heard_until(&mut client, "\0").await;
         let long = "r".repeat(2000);
-        let frames: String = (0..2000).map(|number| send(format_args!("{long}{number}"), "a 1 2")).collect();
+        let frames: String =
+            (0..2000).map(|number| send(format_args!("{long}{number}"), "a 1 1700000002")).collect();
         let (mut reader, mut writer) = tokio::io::split(client);
         let say = async {
             writer.write_all(frames.as_bytes()).await.unwrap();
@@ -152,7 +156,7 @@ async fn a_silent_client_is_closed_in_time_while_others_are_served() {
         let mut slow = TcpStream::connect(address).await.unwrap();
         slow.write_all(b"\x16\x03\x01\x02").await.unwrap();
         let mut client = tls.dial(address, None).await.unwrap();
-        client.write_all((CONNECT.to_owned() + &send(1, "a 1 2")).as_bytes()).await.unwrap();
+        client.write_all((CONNECT.to_owned() + &send(1, "a 1 1700000002")).as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt(1)).await;
         for stalled in [&mut silent, &mut slow] {
@@ -161,7 +165,7 @@ async fn a_silent_client_is_closed_in_time_while_others_are_served() {
                 .expect("the server closes the connection");
             assert!(!matches!(ended, Ok(1..)), "{ended:?}");
         }
-        client.write_all(send(2, "a 1 2").as_bytes()).await.unwrap();
+        client.write_all(send(2, "a 1 1700000002").as_bytes()).await.unwrap();
         client.flush().await.unwrap();
         heard_until(&mut client, &receipt(2)).await;
         rig.stop();

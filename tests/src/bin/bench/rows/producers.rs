@@ -30,7 +30,7 @@ const ADDRESSES: usize = 64;
 /// The number of sessions that are opened together.
 const AT_A_TIME: usize = 100;
 const ANSWER_LIMIT: Duration = Duration::from_secs(30);
-const METRIC: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1\0";
+const METRIC: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 1700000000\0";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();

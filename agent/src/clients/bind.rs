@@ -1,0 +1,88 @@
+//! Opens the sockets on which a node listens, and tells why one cannot be opened.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::{TcpListener, UdpSocket};
+
+/// How many connections the kernel holds until they are accepted. A client beyond that tries again a second later.
+const LISTEN_BACKLOG: i32 = 1024;
+/// The receive buffer that the agent asks for. The kernel may grant less (`net.core.rmem_max`).
+const UDP_RECEIVE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+
+/// A listener could not be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {address} for {what}: {}", explain(.cause, *.address))]
+pub(crate) struct BindError {
+    what: &'static str,
+    address: SocketAddr,
+    cause: io::Error,
+}
+
+/// Binds a TCP listener. `what` names it in an error. Must be called within a tokio runtime.
+pub(crate) fn tcp(what: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
+    let bind = || {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(LISTEN_BACKLOG)?;
+        socket.set_nonblocking(true)?;
+        TcpListener::from_std(socket.into())
+    };
+    bind().map_err(|cause| BindError { what, address, cause })
+}
+
+/// Does the same for UDP.
+pub(crate) fn udp(what: &'static str, address: SocketAddr) -> Result<UdpSocket, BindError> {
+    let bind = || {
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+        socket.set_recv_buffer_size(UDP_RECEIVE_BUFFER_BYTES)?;
+        socket.bind(&address.into())?;
+        socket.set_nonblocking(true)?;
+        UdpSocket::from_std(socket.into())
+    };
+    bind().map_err(|cause| BindError { what, address, cause })
+}
+
+/// The cause of a failed bind, and its remedy.
+pub(crate) fn explain(error: &io::Error, address: SocketAddr) -> String {
+    let (ip, port) = (address.ip(), address.port());
+    match error.kind() {
+        ErrorKind::AddrInUse => format!(
+            "another program has this port, and `ss -tulpn sport = :{port}` names it; stop it, or choose another port"
+        ),
+        ErrorKind::AddrNotAvailable => format!(
+            "{ip} is not an address of this host; choose one that `ip address` shows, or 0.0.0.0 for all of them"
+        ),
+        ErrorKind::PermissionDenied if port < 1024 => {
+            "a port below 1024 needs the right CAP_NET_BIND_SERVICE; choose a higher port".to_owned()
+        }
+        ErrorKind::PermissionDenied => {
+            format!("{error}; a policy such as SELinux or AppArmor forbids this port")
+        }
+        _ if error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error()) => {
+            "this host has no IPv6; choose an IPv4 address".to_owned()
+        }
+        _ => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_cause_has_its_own_remedy() {
+        let taken = tcp("stomp", ([127, 0, 0, 1], 0).into()).unwrap();
+        let address = taken.local_addr().unwrap();
+        let said = tcp("post", address).unwrap_err().to_string();
+        assert!(
+            said.starts_with(&format!("cannot listen on {address} for post: another program has")),
+            "{said}"
+        );
+        let said = |kind: ErrorKind| explain(&kind.into(), ([192, 0, 2, 1], 80).into());
+        assert!(said(ErrorKind::AddrNotAvailable).starts_with("192.0.2.1 is not an address of this host"));
+        assert!(said(ErrorKind::PermissionDenied).starts_with("a port below 1024 needs"));
+    }
+}

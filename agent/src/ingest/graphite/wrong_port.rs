@@ -1,0 +1,96 @@
+//! Recognizes a client that speaks another protocol, and tells it the right port. Its headers must neither become metrics
+//! nor dead letters, because they may hold a passcode.
+
+use std::net::SocketAddr;
+
+use memchr::memchr;
+use topology::model::Listen;
+
+const HTTP_METHODS: [&str; 8] = ["GET", "POST", "PUT", "HEAD", "OPTIONS", "PATCH", "DELETE", "TRACE"];
+
+/// A protocol that is not Graphite's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Tls,
+    Http,
+    Stomp,
+}
+
+impl Protocol {
+    /// The protocol of a stream that begins like this. No metric does.
+    pub(super) fn of(start: &[u8]) -> Option<Self> {
+        let start = start.trim_ascii_start();
+        let lf = memchr(b'\n', start);
+        let line = lf.map(|lf| start[..lf].trim_ascii_end()).unwrap_or_default();
+        let is_request =
+            |method: &&str| start.strip_prefix(method.as_bytes()).is_some_and(|it| it.starts_with(b" /"));
+        let version = line.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
+        if start.starts_with(b"\x16\x03") {
+            Some(Self::Tls)
+        } else if HTTP_METHODS.iter().any(is_request)
+            || matches!(version, b"HTTP/1.0" | b"HTTP/1.1" | b"HTTP/2.0")
+        {
+            Some(Self::Http)
+        } else {
+            matches!(line, b"CONNECT" | b"STOMP").then_some(Self::Stomp)
+        }
+    }
+
+    /// Tells where such a client belongs.
+    pub(super) fn advice(self, listen: &Listen) -> String {
+        let port = |key: &str, plain: Option<SocketAddr>, tls: Option<SocketAddr>| match (plain, tls) {
+            (Some(address), _) => format!("port {} (listen.{key})", address.port()),
+            (None, Some(address)) => format!("port {} with TLS", address.port()),
+            (None, None) => format!("the port of listen.{key}, which this agent lacks"),
+        };
+        match self {
+            Self::Tls => {
+                let port = port("graphite+tls", listen.graphite_tls, None);
+                format!("it speaks TLS, and this port does not: send without TLS, or to {port}")
+            }
+            Self::Http => format!(
+                "it speaks HTTP, and this port takes Graphite lines: POST metrics to {}, and get pages from {}",
+                port("post", listen.post, listen.post_tls),
+                port("http", listen.http, listen.https),
+            ),
+            Self::Stomp => format!(
+                "it speaks STOMP, and this port takes Graphite lines: send to {}",
+                port("stomp", listen.stomp, listen.stomp_tls),
+            ),
+        }
+    }
+
+    /// The `advice` in this protocol. TLS has no way to say it.
+    pub(super) fn answer(self, advice: &str) -> Option<String> {
+        let text = advice.replacen("it speaks", "the client speaks", 1);
+        let head = format!("content-type:text/plain\r\ncontent-length:{}\r\n", text.len() + 1);
+        match self {
+            Self::Tls => None,
+            Self::Http => Some(format!("HTTP/1.1 400 Bad Request\r\n{head}connection:close\r\n\r\n{text}\n")),
+            Self::Stomp => Some(format!("ERROR\nmessage:{}\n\n\0\n", text.replace(':', ";"))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_line_shows_the_protocol() {
+        for (start, protocol) in [
+            ("\x16\x03\x01", Some(Protocol::Tls)),
+            ("GET /metr", Some(Protocol::Http)),
+            ("CONNECT eu:443 HTTP/1.1\r\n", Some(Protocol::Http)),
+            ("PRI * HTTP/2.0\r\n", Some(Protocol::Http)),
+            ("\nCONNECT\r\nlogin:a", Some(Protocol::Stomp)),
+            ("STOMP\n", Some(Protocol::Stomp)),
+            ("CONNECT", None),
+            ("CONNECT 1\n", None),
+            ("GET 1 1700000000\n", None),
+            ("", None),
+        ] {
+            assert_eq!(Protocol::of(start.as_bytes()), protocol, "{start:?}");
+        }
+    }
+}

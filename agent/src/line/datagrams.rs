@@ -1,0 +1,172 @@
+//! Tells whole lines from halves in UDP datagrams. It knows no socket.
+//!
+//! Many senders leave out the last LF of a datagram. Others, such as `cat FILE | nc -u`, cut their text anywhere. So a last
+//! line that may be a half waits a moment for the next datagram of its socket. Both halves are refused and never joined,
+//! because a datagram between them may be lost.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use memchr::{memchr, memrchr};
+use tokio::time::Instant;
+
+use super::{Checked, LINE_BYTES_MAX, Reason, check, is_whole};
+
+/// How long a last line without LF waits.
+const WAIT: Duration = Duration::from_millis(200);
+/// The most sockets that are remembered in each list.
+const SOCKETS_MAX: usize = 256;
+/// Programs that cut their text send blocks of this size, or of a multiple.
+const BLOCK_BYTES: usize = 1024;
+
+/// The ends of the latest datagrams.
+#[derive(Debug, Default)]
+pub(crate) struct Datagrams {
+    /// The oldest first.
+    waiting: VecDeque<Tail>,
+    /// The next datagram of these sockets begins inside a line, however late it comes.
+    cut: VecDeque<SocketAddr>,
+}
+
+/// A last line without LF.
+#[derive(Debug)]
+struct Tail {
+    from: SocketAddr,
+    line: Vec<u8>,
+    /// Whether an LF stood before it in its datagram.
+    follows_lf: bool,
+    came_seconds: i64,
+    due: Instant,
+}
+
+impl Datagrams {
+    /// Checks the lines of a datagram, and a line that has waited for it.
+    pub(crate) fn check(&mut self, datagram: &[u8], from: SocketAddr, now_seconds: i64, into: &mut Checked) {
+        let (head, behind) = datagram.split_at(memchr(b'\n', datagram).unwrap_or(datagram.len()));
+        let rest = if self.refuse_half(head, !behind.is_empty(), from, into) { behind } else { datagram };
+        let (lines, last) = rest.split_at(memrchr(b'\n', rest).map_or(0, |lf| lf + 1));
+        check(lines, now_seconds, into);
+        if is_whole(last) || last.len() > LINE_BYTES_MAX {
+            check(last, now_seconds, into);
+        } else if datagram.len().is_multiple_of(BLOCK_BYTES) {
+            into.refuse_text(Reason::Unfinished, last);
+            self.cut.truncate(SOCKETS_MAX - 1);
+            self.cut.push_front(from);
+        } else {
+            let (line, due) = (last.to_vec(), Instant::now() + WAIT);
+            self.waiting.push_back(Tail {
+                from,
+                line,
+                follows_lf: !lines.is_empty(),
+                came_seconds: now_seconds,
+                due,
+            });
+        }
+    }
+
+    /// Refuses the `head` of a datagram if it is the second half of a line. Returns whether it did.
+    fn refuse_half(&mut self, head: &[u8], has_lf: bool, from: SocketAddr, into: &mut Checked) -> bool {
+        if let Some(place) = self.cut.iter().position(|cut| *cut == from) {
+            self.cut.remove(place);
+            if !head.trim_ascii().is_empty() {
+                into.refuse_text(Reason::Unfinished, head);
+            }
+            return true;
+        }
+        let place = self.waiting.iter().position(|tail| tail.from == from);
+        let Some(tail) = place.and_then(|place| self.waiting.remove(place)) else { return false };
+        let (joined, mut tried) = ([&tail.line, head].concat(), Checked::default());
+        check(&joined, tail.came_seconds, &mut tried);
+        // A sender without any LF sends one line a datagram.
+        let are_halves =
+            (tail.follows_lf || has_lf) && !head.trim_ascii().is_empty() && tried.refused.is_empty();
+        if are_halves {
+            into.refuse_text(Reason::Unfinished, &joined);
+        } else {
+            check(&tail.line, tail.came_seconds, into);
+        }
+        are_halves
+    }
+
+    /// When the oldest line has waited long enough.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.waiting.front().map(|tail| tail.due)
+    }
+
+    /// Whether the oldest line has to make room.
+    pub(crate) fn is_full(&self) -> bool {
+        self.waiting.len() >= SOCKETS_MAX
+    }
+
+    /// Checks the oldest line as a whole one, and returns its sender.
+    pub(crate) fn check_oldest(&mut self, into: &mut Checked) -> Option<SocketAddr> {
+        let tail = self.waiting.pop_front()?;
+        check(&tail.line, tail.came_seconds, into);
+        Some(tail.from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The stored lines and the refused ones, if one socket sends these datagrams.
+    fn read<'a>(sent: impl IntoIterator<Item = &'a [u8]>) -> (String, Vec<String>) {
+        let (mut datagrams, mut checked) = (Datagrams::default(), Checked::default());
+        for datagram in sent {
+            datagrams.check(datagram, ([192, 0, 2, 1], 4000).into(), 1_700_000_009, &mut checked);
+        }
+        while datagrams.check_oldest(&mut checked).is_some() {}
+        let refused = checked.refused.iter().map(|it| String::from_utf8_lossy(&it.line).into_owned());
+        (String::from_utf8_lossy(&checked.lines).into_owned(), refused.collect())
+    }
+
+    #[test]
+    fn no_cut_makes_a_wrong_metric() {
+        let text = "a 1 1700000000\nweb.requests 12345 1700000000\nz 9 1700000000\n";
+        for at in 0..=text.len() {
+            let (first, second) = text.as_bytes().split_at(at);
+            let (stored, refused) = read([first, second]);
+            let mut all: Vec<&str> = stored.lines().chain(refused.iter().map(String::as_str)).collect();
+            all.sort_unstable();
+            assert_eq!(all, text.lines().collect::<Vec<_>>(), "cut at {at}");
+        }
+    }
+
+    #[test]
+    fn senders_may_leave_out_the_last_lf() {
+        let (stored, refused) =
+            read(["a 1", "bad", "b 2", "c 3\nd 4", "e 5\n", "f 6", "\n"].map(str::as_bytes));
+        let expected = ["a 1", "b 2", "c 3", "d 4", "e 5", "f 6"].map(|line| format!("{line} 1700000009\n"));
+        assert_eq!((stored, refused), (expected.concat(), vec!["bad".to_owned()]));
+    }
+
+    proptest! {
+        /// `nc` sends blocks, and the kernel may drop some behind a cut line.
+        #[test]
+        fn blocks_of_a_file_make_no_wrong_metric(
+            lines in vec("[a-z]{1,9}\\.[a-z]{1,20} [0-9]{1,9} 17000000[0-9]{2}", 0..300),
+            lost in 1..9usize,
+        ) {
+            let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+            let mut blocks: Vec<&[u8]> = text.as_bytes().chunks(BLOCK_BYTES).collect();
+            let is_cut = |block: &[u8]| !is_whole(block.rsplit(|byte| *byte == b'\n').next().unwrap());
+            if lost < blocks.len() && is_cut(blocks[lost - 1]) {
+                blocks.remove(lost);
+            }
+            let (stored, _) = read(blocks);
+            prop_assert!(stored.lines().all(|line| lines.iter().any(|sent| sent == line)), "{}", stored);
+            prop_assert!(stored.lines().count() + 70 >= lines.len());
+        }
+
+        #[test]
+        fn any_datagrams_give_lines_that_pass_again(sent in vec("[a1 .\n\r\u{feff}]{0,12}|\\PC{0,9}", 0..9)) {
+            let (stored, _) = read(sent.iter().map(String::as_bytes));
+            prop_assert_eq!(read([stored.as_bytes()]), (stored.clone(), Vec::new()));
+        }
+    }
+}

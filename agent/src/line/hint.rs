@@ -1,0 +1,106 @@
+//! Names the likely cause of a refused line, where its reason and its text do not show it.
+
+use topology::text::is_utf16;
+
+use super::slips::has_invisible;
+use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
+
+/// The cause, and its remedy. `reason` is the word of a [`Reason`], as a dead letter has it.
+pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
+    let reason = Reason::ALL.into_iter().find(|known| known.as_str() == reason)?;
+    if reason == Reason::NotAllowed || reason.is_of_database() {
+        return None;
+    }
+    of_encoding(line).or_else(|| of_fields(reason, &fields(line).collect::<Vec<_>>()))
+}
+
+fn of_encoding(line: &[u8]) -> Option<&'static str> {
+    // The end of a line may cut a character.
+    let is_utf8 = std::str::from_utf8(line).err().is_none_or(|error| error.error_len().is_none());
+    Some(match line {
+        // A lone NUL is the rest of the last line end.
+        _ if is_utf16(line) || line == [0] || line == [0, b'\r', 0] => {
+            "the text is UTF-16; save it as UTF-8, in PowerShell with -Encoding utf8"
+        }
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] => {
+            "the text is compressed; POST it with Content-Encoding"
+        }
+        _ if !is_utf8 => "the text is not UTF-8; save it as UTF-8",
+        _ if line.contains(&b'\r') => "a CR ends no line; end each line with LF",
+        _ if has_invisible(line) => "the line has an invisible character or a no-break space",
+        _ => return None,
+    })
+}
+
+fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
+    let has_separators = |field: &[u8]| field.iter().any(|byte| matches!(byte, b',' | b';'));
+    let begins_with_time = |field: &[u8]| field.get(..10).and_then(whole_seconds).is_some();
+    Some(match (reason, fields) {
+        (Reason::Unfinished, _) => {
+            "the line was cut, or has no line end; send files over TCP, and end each line with LF"
+        }
+        (Reason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
+        (Reason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
+        (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
+            "this looks like JSON, YAML or a comment; a metric has a name, a value and a time"
+        }
+        (Reason::Value, [_, value]) if is_finite_decimal(value) => "the value before the time is missing",
+        (Reason::Value, [_, value, ..]) if value.contains(&b',') => {
+            "write the value with a decimal point, and without commas"
+        }
+        (Reason::Timestamp, [_, _] | [_, _, b"-1"]) => "the clock of this host is before 2000",
+        (Reason::Timestamp, [_, _, time]) if whole_seconds(time).is_some_and(|time| time < TIMESTAMP_MIN) => {
+            "the time is before 2000; has the name or the value a blank?"
+        }
+        (Reason::Timestamp, _) => "write the time in seconds since 1970",
+        (Reason::Fields, [only]) if has_separators(only) => "separate name, value and time by blanks",
+        (Reason::Fields | Reason::TooLong, [_, _, time, _, ..]) if begins_with_time(time) => {
+            "more follows the time; end each line with LF, and give curl --data-binary instead of -d"
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::line::{Checked, check};
+
+    fn hints(text: &[u8]) -> Vec<&'static str> {
+        let mut checked = Checked::default();
+        check(text, 1_700_000_000, &mut checked);
+        checked.refused.iter().map(|it| hint(it.reason.as_str(), &it.line).unwrap_or("none")).collect()
+    }
+
+    #[test]
+    fn the_hint_names_the_cause() {
+        for (line, cause) in [
+            (&b"caf\xe9 1"[..], "not UTF-8"),
+            (b"\x1f\x8b\x08", "compressed"),
+            (b"a 1\rb 2\r", "CR"),
+            (b"a\xc2\xa01", "no-break space"),
+            (b"\xe2\x80\x8ba 1", "invisible"),
+            (b" 1 1700000000", "name is missing"),
+            (b"\"a\" 1 1700000000", "quotes"),
+            (b"\"users\": 3", "JSON"),
+            (b"a  1700000000", "value before the time is missing"),
+            (b"a 1,5", "decimal point"),
+            (b"a 1 234", "before 2000"),
+            (b"a 1 1700000000000", "seconds"),
+            (b"a;1;1700000000", "by blanks"),
+            (b"a 1 1700000000b 2 1700000000", "--data-binary"),
+            (b"nonsense", "none"),
+        ] {
+            assert!(matches!(hints(line)[..], [hint] if hint.contains(cause)), "{cause}: {:?}", hints(line));
+        }
+    }
+
+    #[test]
+    fn each_line_of_utf16_is_named_so() {
+        let text = "\u{feff}a 1 1700000000\r\n\r\nb 2\r\n".encode_utf16();
+        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+            let hints = hints(&text.clone().flat_map(bytes).collect::<Vec<u8>>());
+            assert!(hints.len() >= 3 && hints.iter().all(|hint| hint.contains("UTF-16")), "{hints:?}");
+        }
+    }
+}

@@ -118,6 +118,7 @@ agents:
     #poll:
       #- { munin: [web1.example.net, web2.example.net], every: 1m }
       #- { prometheus: ["web1.example.net:9100"], every: 15s }
+      #- { prometheus: ["https://db1.example.net:9187"], login: metrics, passcode_file: /etc/packetboat/db1.passcode }
 
     # Keep a backlog for subscribers. This is the default for an agent without `forward`, and for one that a `collect` or a
     # consumer names.

@@ -9,6 +9,8 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::iter;
 
+use topology::text::is_invisible;
+
 /// The first character of a value that holds a label. Nodes that do not know this form write the smaller of two values
 /// into Prometheus. This character is larger than letters and digits.
 const MARK: char = '|';
@@ -18,7 +20,7 @@ pub fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
     // Writing into a String cannot fail.
     _ = write!(name, ";{tag}={MARK}{label}=");
     for char in value.chars() {
-        if matches!(char, ';' | '%') || char.is_whitespace() || char.is_control() {
+        if matches!(char, ';' | '%' | ' ') || is_invisible(char) {
             char.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| _ = write!(name, "%{byte:02X}"));
         } else {
             name.push(char);

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{Fuse, FusedFuture};
 use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderValue, InvalidHeaderValue};
 pub use hyper::{Request, Response, StatusCode, Uri, header};
@@ -20,10 +21,12 @@ use topology::model::{Endpoint, TlsClient};
 use crate::dial::path::PathWatch;
 use crate::dial::{Transport, Unreachable, dial_watched};
 use crate::tls::{FileError, TlsError, TlsFiles};
-pub use get::{GetError, get};
+pub use get::{GetError, Page, get};
 
 /// A TLS handshake may stand still for this long.
 const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The most memory for the reads of a connection. The head of an answer must fit.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +88,8 @@ impl HttpConnection {
                 Transport::Tls(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
             }
         };
-        let (requests, driver) = http1::handshake(TokioIo::new(transport)).await?;
+        let (requests, driver) =
+            http1::Builder::new().max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(transport)).await?;
         let usual_port = if tls.is_some() { ":443" } else { ":80" };
         let address = endpoint.to_string();
         let host = HeaderValue::from_str(address.strip_suffix(usual_port).unwrap_or(&address))?;
@@ -100,19 +104,26 @@ impl HttpConnection {
     /// Sends a request and reads the whole answer, which may have `bytes_max`.
     pub async fn exchange(
         &mut self,
-        mut request: Request<Bytes>,
+        request: Request<Bytes>,
         bytes_max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
+        let (head, body) = self.send(request).await?.into_parts();
+        let body = Limited::new(body, bytes_max).collect();
+        let body =
+            self.drive(body.map(|body| body.map_err(|error| HttpError::Body(error.to_string())))).await?;
+        Ok(Response::from_parts(head, body.to_bytes()))
+    }
+
+    /// Sends a request and reads the head of the answer.
+    async fn send(&mut self, mut request: Request<Bytes>) -> Result<Response<Incoming>, HttpError> {
         request.headers_mut().insert(HOST, self.host.clone());
-        let requests = &mut self.requests;
-        let mut answer = pin!(async {
-            let (head, body) = requests.send_request(request.map(Full::new)).await?.into_parts();
-            let body = Limited::new(body, bytes_max)
-                .collect()
-                .await
-                .map_err(|error| HttpError::Body(error.to_string()))?;
-            Ok(Response::from_parts(head, body.to_bytes()))
-        });
+        let answer = self.requests.send_request(request.map(Full::new));
+        self.drive(async { Ok(answer.await?) }).await
+    }
+
+    /// Moves the bytes of the connection until `answer` is there.
+    async fn drive<T>(&mut self, answer: impl Future<Output = Result<T, HttpError>>) -> Result<T, HttpError> {
+        let mut answer = pin!(answer);
         tokio::select! {
             answer = &mut answer => answer,
             // The server has closed the connection; the end of its answer may still be unread.

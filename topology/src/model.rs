@@ -179,16 +179,24 @@ pub enum PollTarget {
         rate: bool,
     },
     /// An exporter for Prometheus.
-    Prometheus {
-        /// The page with its metrics.
-        url: HttpUrl,
-        /// Its name: host and port. If other exporters share them, the path belongs to the name.
-        instance: String,
-        /// The names of its metrics. `None`: labels become tags.
-        name: Option<NameTemplate>,
-        /// How to connect to https://.
-        tls: TlsClient,
-    },
+    Prometheus(Exporter),
+}
+
+/// An exporter for Prometheus.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exporter {
+    /// The page with its metrics.
+    pub url: HttpUrl,
+    /// Its name: host and port. If other exporters share them, the path belongs to the name.
+    pub instance: String,
+    /// The names of its metrics. `None`: labels become tags.
+    pub name: Option<NameTemplate>,
+    /// How to connect to https://.
+    pub tls: TlsClient,
+    /// The user for Basic authentication.
+    pub login: Option<String>,
+    /// The file with the passcode. Without a login, it holds a bearer token.
+    pub passcode_file: Option<PathBuf>,
 }
 
 impl PollTarget {
@@ -196,7 +204,7 @@ impl PollTarget {
     pub fn endpoint(&self) -> &Endpoint {
         match self {
             Self::Munin { node, .. } => node,
-            Self::Prometheus { url, .. } => &url.endpoint,
+            Self::Prometheus(Exporter { url, .. }) => &url.endpoint,
         }
     }
 
@@ -204,7 +212,7 @@ impl PollTarget {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Munin { .. } => "munin-node",
-            Self::Prometheus { .. } => "exporter",
+            Self::Prometheus(_) => "exporter",
         }
     }
 }
@@ -214,7 +222,7 @@ impl fmt::Display for PollTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Munin { node, .. } => node.fmt(f),
-            Self::Prometheus { url, .. } => url.fmt(f),
+            Self::Prometheus(Exporter { url, .. }) => url.fmt(f),
         }
     }
 }

@@ -15,8 +15,9 @@ use forwarder::Clock;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::clients::budget::Budget;
 use crate::clients::troubled_clients::TroubledClients;
-use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
+use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
 use crate::line;
 use crate::line::Checked;
 use crate::line::Sender;
@@ -25,6 +26,10 @@ use crate::spool::CommitError;
 
 /// The intake gets this much at a time.
 const PIECE_BYTES: usize = 64 * 1024;
+/// The memory that all questions share for the parts of their answers that have to wait.
+pub(crate) const MEMORY_BYTES: usize = 64 * 1024 * 1024;
+/// At the start, each program is asked this long after the one before.
+const FIRST_GAP: Duration = Duration::from_millis(100);
 
 /// A program that tells its metrics when it is asked.
 pub(crate) trait Ask: Send {
@@ -49,6 +54,8 @@ pub(crate) struct Feed {
     pub(crate) intake: Intake,
     pub(crate) from: Sender,
     pub(crate) clock: Clock,
+    /// See [`MEMORY_BYTES`].
+    pub(crate) memory: Budget,
 }
 
 /// Asks one program.
@@ -63,8 +70,11 @@ pub(crate) struct Poller<A> {
 }
 
 impl<A: Ask> Poller<A> {
-    /// Asks at once, and then again and again until `stop`.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
+    /// Asks again and again until `stop`. `place` counts the programs that are asked before this one at the start.
+    pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
+        if stop.run_until_cancelled(sleep(first_wait(place, self.every))).await.is_none() {
+            return;
+        }
         let mut due_ms = self.feed.clock.now_ms();
         loop {
             // While the spool is full, the metrics would only have to wait.
@@ -99,6 +109,11 @@ impl<A: Ask> Poller<A> {
     }
 }
 
+/// The time until the first question. It is less than `every`.
+fn first_wait(place: u32, every: Duration) -> Duration {
+    Duration::from_secs_f64((FIRST_GAP * place).as_secs_f64() % every.as_secs_f64())
+}
+
 /// The next moment after `now_ms` at which a question is due. It follows from the address of the program, so that the
 /// programs are asked one after the other.
 fn next_due_ms(target: &str, every: Duration, now_ms: i64) -> i64 {
@@ -110,12 +125,19 @@ fn next_due_ms(target: &str, every: Duration, now_ms: i64) -> i64 {
 }
 
 impl Feed {
-    /// Hands lines to the intake, empties them, and waits until they are on disk.
-    async fn commit(&self, lines: &mut String) -> Result<(), CommitError> {
+    /// Hands lines to the intake, and empties them.
+    async fn hand_over(&self, lines: &mut String) -> PendingCommit {
         let mut checked = Checked::default();
         line::check(lines.as_bytes(), self.clock.now_seconds(), &mut checked);
+        let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, &mut checked).await;
+        // If a deadline ends the wait, the lines are still there.
         lines.clear();
-        self.intake.accept(&self.from, DEFAULT_QUEUE, &mut checked).await.committed().await
+        pending
+    }
+
+    /// Does the same, and waits until they are on disk.
+    async fn commit(&self, lines: &mut String) -> Result<(), CommitError> {
+        self.hand_over(lines).await.committed().await
     }
 }
 
@@ -132,5 +154,11 @@ mod tests {
         assert_eq!(next_due_ms("web1:4949", every, first), first + 60_000);
         assert_eq!(next_due_ms("web1:4949", every, first + 61_000), first + 120_000);
         assert_ne!(next_due_ms("web2:4949", every, 1_000_000), first, "each has a moment of its own");
+    }
+
+    #[test]
+    fn each_program_has_a_moment_of_its_own_at_the_start() {
+        let waits = [0, 1, 99, 105].map(|place| first_wait(place, Duration::from_secs(10)).as_millis());
+        assert_eq!(waits, [0, 100, 9900, 500]);
     }
 }

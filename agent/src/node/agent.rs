@@ -15,14 +15,15 @@ use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
 use topology::model::{Agent, Database, Link, Mesh, Poll, PollTarget, TlsIdentity, Upstream};
 
+use crate::clients::budget::Budget;
 use crate::clients::neighbours::Neighbours;
 use crate::exchange::Exchange;
 use crate::http::{self, Pages};
 use crate::ingest::graphite;
 use crate::ingest::intake::Intake;
 use crate::ingest::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positions};
-use crate::ingest::poll::prometheus::Exporter;
-use crate::ingest::poll::{Ask, Feed, Poller};
+use crate::ingest::poll::prometheus::Scraper;
+use crate::ingest::poll::{self, Ask, Feed, Poller};
 use crate::ingest::post;
 use crate::ingest::self_metrics::{SelfMetrics, Totals};
 use crate::line::{Input, Sender};
@@ -346,40 +347,43 @@ impl Parts<'_> {
     /// Starts a task for each program that the agent asks for its metrics.
     async fn start_polling(&self, tasks: &mut TaskGroup) {
         let (positions, claimed) = (Positions::read(&self.agent.spool.dir).await, ClaimedNames::default());
-        for poll in &self.agent.poll {
+        let memory = Budget::new(poll::MEMORY_BYTES);
+        for (place, poll) in (0..).zip(&self.agent.poll) {
             // The next question must not be missed because of a slow answer.
             let limit = poll.every / 10 * 9;
+            let name = format!("asking {}", poll.target);
             match poll.target.clone() {
-                PollTarget::Munin { node, name, rate } => {
-                    let settings = MuninSettings { name, rate, limit };
+                PollTarget::Munin { node, name: template, rate } => {
+                    let settings = MuninSettings { name: template, rate, limit };
                     let node = MuninNode::new(node, settings, positions.clone(), claimed.clone());
-                    self.keep_asking(poll, Input::Munin, node, tasks);
+                    tasks.start(name, |stop| self.poller(poll, Input::Munin, node, &memory).run(place, stop));
                 }
-                PollTarget::Prometheus { url, instance, name, tls } => {
-                    self.keep_asking(
-                        poll,
-                        Input::Prometheus,
-                        Exporter { url, instance, name, tls, limit },
-                        tasks,
-                    );
+                PollTarget::Prometheus(exporter) => {
+                    let scraper = Scraper { exporter, limit };
+                    tasks.start(name, |stop| {
+                        self.poller(poll, Input::Prometheus, scraper, &memory).run(place, stop)
+                    });
                 }
             }
         }
     }
 
-    fn keep_asking(&self, poll: &Poll, input: Input, asks: impl Ask + 'static, tasks: &mut TaskGroup) {
+    fn poller<A: Ask>(&self, poll: &Poll, input: Input, asks: A, memory: &Budget) -> Poller<A> {
         let target = poll.target.to_string();
         let from = Sender { input, peer: target.as_str().into() };
-        let name = format!("asking {target}");
-        let poller = Poller {
+        Poller {
             target,
             every: poll.every,
             asks,
-            feed: Feed { intake: self.intake.clone(), from, clock: self.clock.clone() },
+            feed: Feed {
+                intake: self.intake.clone(),
+                from,
+                clock: self.clock.clone(),
+                memory: memory.clone(),
+            },
             troubled: Arc::clone(&self.memory.troubled_clients),
             metrics: Arc::clone(&self.metrics),
-        };
-        tasks.start(name, |stop| poller.run(stop));
+        }
     }
 
     /// The links, each once for each queue that it carries.

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::timeout;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
+use tokio::time::{Instant, timeout_at};
 use topology::model::{Endpoint, TlsClient};
 
 use super::{HttpConnection, HttpError, Request, StatusCode, Uri, header};
@@ -24,6 +26,12 @@ pub enum GetError {
     /// The page is at another address now.
     #[error("it has moved to {0}; use that address")]
     Moved(String),
+    /// The page has no end, or is the wrong one.
+    #[error("the answer is longer than {} MiB", ANSWER_BYTES_MAX >> 20)]
+    TooLong,
+    /// A header has characters that HTTP does not allow.
+    #[error("the value of the header `{0}` is not valid")]
+    Header(&'static str),
     /// The page is not UTF-8.
     #[error("the answer is no text")]
     NoText,
@@ -34,17 +42,66 @@ pub enum GetError {
 
 /// Returns the answer to `GET url`, if its status is one of success.
 pub async fn get(url: &Uri, limit: Duration, tls: &TlsClient) -> Result<String, GetError> {
-    timeout(limit, exchange(url, limit, tls)).await.unwrap_or(Err(GetError::Silent(Rounded(limit))))
+    let (mut page, mut text) = (Page::open(url, &[], limit, tls).await?, Vec::new());
+    while let Some(piece) = page.next().await? {
+        text.extend_from_slice(&piece);
+    }
+    String::from_utf8(text).map_err(|_| GetError::NoText)
 }
 
-async fn exchange(url: &Uri, limit: Duration, tls: &TlsClient) -> Result<String, GetError> {
+/// A page that is read piece by piece, so that its size costs no memory.
+pub struct Page {
+    connection: HttpConnection,
+    body: Incoming,
+    bytes: usize,
+    deadline: Instant,
+    limit: Duration,
+}
+
+impl Page {
+    /// Sends `GET url` with `headers`, and checks that the status is one of success. The whole page may take `limit`.
+    pub async fn open(
+        url: &Uri,
+        headers: &[(&'static str, String)],
+        limit: Duration,
+        tls: &TlsClient,
+    ) -> Result<Self, GetError> {
+        let deadline = Instant::now() + limit;
+        let asked = timeout_at(deadline, ask(url, headers, limit, tls)).await;
+        let (connection, body) = asked.map_err(|_| GetError::Silent(Rounded(limit)))??;
+        if body.size_hint().lower() > ANSWER_BYTES_MAX as u64 {
+            return Err(GetError::TooLong);
+        }
+        Ok(Self { connection, body, bytes: 0, deadline, limit })
+    }
+
+    /// The next piece. `None` means that the page is complete.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, GetError> {
+        let frame = async { self.body.frame().await.transpose().map_err(HttpError::from) };
+        let frame = timeout_at(self.deadline, self.connection.drive(frame)).await;
+        let Some(frame) = frame.map_err(|_| GetError::Silent(Rounded(self.limit)))?? else { return Ok(None) };
+        let piece = frame.into_data().unwrap_or_default();
+        self.bytes += piece.len();
+        if self.bytes > ANSWER_BYTES_MAX { Err(GetError::TooLong) } else { Ok(Some(piece)) }
+    }
+}
+
+async fn ask(
+    url: &Uri,
+    headers: &[(&'static str, String)],
+    limit: Duration,
+    tls: &TlsClient,
+) -> Result<(HttpConnection, Incoming), GetError> {
     let is_tls = url.scheme_str() == Some("https");
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let endpoint = Endpoint { host, port: url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }) };
     let (mut connection, _) = HttpConnection::open(&endpoint, is_tls.then_some(tls), limit).await?;
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-    let response = connection.exchange(request, ANSWER_BYTES_MAX).await?;
+    for (name, value) in headers {
+        request.headers_mut().insert(*name, value.parse().map_err(|_| GetError::Header(name))?);
+    }
+    let response = connection.send(request).await?;
     if response.status().is_redirection()
         && let Some(place) = response.headers().get(header::LOCATION)
     {
@@ -53,7 +110,7 @@ async fn exchange(url: &Uri, limit: Duration, tls: &TlsClient) -> Result<String,
     if !response.status().is_success() {
         return Err(GetError::Status(response.status()));
     }
-    String::from_utf8(response.into_body().into()).map_err(|_| GetError::NoText)
+    Ok((connection, response.into_body()))
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use crate::text::is_invisible;
+
 /// A template for the names of polled metrics. `check` makes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameTemplate(pub(crate) Vec<NamePart>);
@@ -59,9 +61,14 @@ pub fn write_path<'a>(words: impl Iterator<Item = &'a str>, line: &mut String) {
     }
 }
 
-/// Appends one part of a name. Characters that would disturb Graphite become `_`.
+/// Appends one part of a name. ASCII's punctuation and invisible characters would disturb Graphite, and become `_`.
 pub fn write_word(word: &str, line: &mut String) {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
+    let is_plain = |char: char| match char {
+        '-' | '_' => true,
+        char::REPLACEMENT_CHARACTER => false,
+        _ if char.is_ascii() => char.is_ascii_alphanumeric(),
+        _ => !is_invisible(char),
+    };
     line.extend(word.chars().map(|char| if is_plain(char) { char } else { '_' }));
 }
 

@@ -1,7 +1,7 @@
 //! `packetboat topology check --node`: checks whether a node can run on this host. It tries everything that the node
 //! will do: read its files, listen on its ports, write its spool, and log in at its upstreams.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -18,7 +18,8 @@ use forwarder::dial::{CONNECT_TIMEOUT, dial_endpoint};
 use forwarder::sink::prometheus;
 use forwarder::stomp::{self, Login, StompSettings};
 use forwarder::tls::{Authorities, Identity, TlsFiles};
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use tokio::runtime::Builder;
@@ -28,6 +29,7 @@ use crate::cli::one_line::OneLine;
 use crate::clients::bind;
 use crate::ingest::graphite::{UnixSocketError, is_left_over};
 use crate::ingest::poll::munin::Conversation;
+use crate::ingest::poll::prometheus as exporters;
 use crate::node::consumer::DEAD_LETTERS_BYTES_MAX;
 use crate::spool::disk_free_bytes;
 use crate::users::check_hash_file;
@@ -36,6 +38,8 @@ use crate::users::check_hash_file;
 const STATE: &str = "/var/lib/packetboat";
 /// systemd makes this one, too.
 const RUNTIME: &str = "/run/packetboat";
+/// The most checks at a time. Each takes a file, and an agent may poll thousands of programs.
+const AT_ONCE: usize = 32;
 /// Graphite's protocol does not tell which program answers.
 const GRAPHITE_REMARK: &str = "; whether it keeps every metric depends on the program and its settings, see \
      \"Graphite's receipt\" in /usr/share/doc/packetboat/docs/databases.md";
@@ -118,7 +122,7 @@ impl<'m> Node<'m> {
         })
     }
 
-    /// Makes all checks. The upstreams are dialled at the same time.
+    /// Makes all checks. Several upstreams are dialled at the same time.
     async fn check(&self) -> Vec<Check> {
         // The process that runs the node, or ran it last.
         let process = fs::read_to_string(self.dir.join("spool.lock")).unwrap_or_default();
@@ -165,14 +169,20 @@ impl<'m> Node<'m> {
                             let answered = prometheus::try_out(upstream).await;
                             answered.map(|()| "it accepts remote write".to_owned()).map_err(Into::into)
                         }
-                        Server::Database(Database::Graphite(_)) => accepts(endpoint, GRAPHITE_REMARK).await,
-                        Server::Polled(PollTarget::Prometheus { .. }) => accepts(endpoint, "").await,
+                        Server::Database(Database::Graphite(_)) => accepts(endpoint).await,
+                        Server::Polled(PollTarget::Prometheus(exporter)) => {
+                            let opened = exporters::open(exporter, CONNECT_TIMEOUT).await;
+                            opened.map(|_| "it answers".to_owned()).map_err(Into::into)
+                        }
                     };
                     Check::new("upstream", format!("{endpoint} ({})", dial.purpose), found)
                 }));
             }
         }
-        checks.extend(join_all(waiting).await);
+        let numbered =
+            waiting.into_iter().enumerate().map(|(place, check)| async move { (place, check.await) });
+        let done: BTreeMap<usize, Check> = stream::iter(numbered).buffer_unordered(AT_ONCE).collect().await;
+        checks.extend(done.into_values());
         checks
     }
 
@@ -263,10 +273,10 @@ fn listens(process: &str, port: u16) -> bool {
     })
 }
 
-/// Checks that a server accepts connections. Nothing more can be asked without sending a metric.
-async fn accepts(endpoint: &Endpoint, remark: &str) -> Result<String> {
+/// Checks that a Graphite accepts connections. Nothing more can be asked without sending a metric.
+async fn accepts(endpoint: &Endpoint) -> Result<String> {
     dial_endpoint(endpoint, CONNECT_TIMEOUT, None).await?;
-    Ok(format!("it accepts connections{remark}"))
+    Ok(format!("it accepts connections{GRAPHITE_REMARK}"))
 }
 
 /// Checks the certificate of the listeners, its key, and the CAs of their clients.

@@ -7,19 +7,20 @@ mod answers;
 mod claimed_names;
 mod conversation;
 mod positions;
+mod rates;
 
 use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::Rounded;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use topology::model::{Endpoint, NameTemplate};
 
-use self::answers::{Answers, Newest, TooMany};
+use self::answers::{Answers, Newest, TooMany, kept_bytes};
 pub(crate) use self::claimed_names::ClaimedNames;
-use self::conversation::LIST_BYTES_MAX;
 pub(crate) use self::conversation::{AskError, Conversation};
 pub(crate) use self::positions::Positions;
+use self::rates::{UpdateRates, update_rate};
 use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
 use crate::spool::CommitError;
 
@@ -38,8 +39,17 @@ pub(crate) struct MuninNode {
     positions: Positions,
     claimed: ClaimedNames,
     newest: Newest,
-    /// The plugins that took too long.
+    plugins: Plugins,
+}
+
+/// The plugins of a node, as far as the agent knows them.
+#[derive(Debug, Default)]
+struct Plugins {
+    /// Those that took too long.
     slow: HashSet<String>,
+    rates: UpdateRates,
+    /// The one that is being asked.
+    present: String,
 }
 
 /// How the agent treats the values of a munin-node.
@@ -48,7 +58,7 @@ pub(crate) struct MuninSettings {
     pub(crate) name: NameTemplate,
     /// Whether counters become rates per second.
     pub(crate) rate: bool,
-    /// All plugins together may take this long.
+    /// A whole question may take this long.
     pub(crate) limit: Duration,
 }
 
@@ -65,6 +75,8 @@ enum MuninError {
         "its plugin `{0}` did not answer within {1}, together with those before it; ask less often with `every`"
     )]
     Slow(String, Rounded),
+    #[error("its history did not end within {0}; the next poll goes on with it")]
+    LongHistory(Rounded),
     #[error(
         "it calls itself `{host}`, and so does {other}, so their metrics would have the same names; set `host_name` in its munin-node.conf"
     )]
@@ -79,6 +91,7 @@ impl Ask for MuninNode {
         if matches!(asked, Err(MuninError::NotCommitted(_))) {
             // The agent has to take these values when they come again.
             self.newest = Newest::default();
+            self.plugins.rates = UpdateRates::default();
         }
         self.newest.forget_old(due_seconds);
         match asked {
@@ -100,35 +113,28 @@ impl MuninNode {
         positions: Positions,
         claimed: ClaimedNames,
     ) -> Self {
-        Self { address, settings, positions, claimed, newest: Newest::default(), slow: HashSet::new() }
+        Self { address, settings, positions, claimed, newest: Newest::default(), plugins: Plugins::default() }
     }
 
     /// Fetches the present values, or the history if the node keeps one.
     async fn fetch(&mut self, due_seconds: i64, feed: &Feed) -> Result<(), MuninError> {
-        let address = self.address.to_string();
-        let opened = Conversation::open(&self.address).await;
-        let mut node = opened.inspect_err(|_| self.claimed.release(&address))?;
+        let (address, limit) = (self.address.to_string(), self.settings.limit);
+        let (deadline, silent) = (Instant::now() + limit, AskError::Silent(Rounded(limit)));
+        let opened = timeout_at(deadline, Conversation::open(&self.address)).await;
+        let mut node = opened.unwrap_or(Err(silent)).inspect_err(|_| self.claimed.release(&address))?;
         let host = name_of(&node.host, &self.address).to_owned();
         if let Err(other) = self.claimed.claim(&self.settings.name, &host, &address) {
             return Err(MuninError::SameName { host, other });
         }
-        let abilities = node.ask("cap multigraph dirtyconfig").await?;
-        let mut answers = Answers::new(&self.settings, &mut self.newest, due_seconds);
-        let asked = if abilities.split(' ').any(|ability| ability == "spool") {
+        let mut answers =
+            Answers::new(&self.settings, &mut self.newest, due_seconds, feed.memory.share(None));
+        let asked = if node.has_history {
             answers.begin(&host, "");
-            let known = (&self.positions, &*address);
-            fetch_history(&mut node, &mut answers, known, feed).await
+            let fetched = fetch_history(&mut node, &mut answers, (&self.positions, &address), feed);
+            timeout_at(deadline, fetched).await.unwrap_or(Err(MuninError::LongHistory(Rounded(limit))))
         } else {
-            let (mut present, limit) = (String::new(), self.settings.limit);
-            let of_node = (&self.address, &self.slow, &mut present);
-            match timeout(limit, ask_plugins(&mut node, &mut answers, of_node, feed)).await {
-                Ok(asked) => asked,
-                Err(_) if present.is_empty() => Err(AskError::Silent(Rounded(limit)).into()),
-                Err(_) => {
-                    self.slow.insert(present.clone());
-                    Err(MuninError::Slow(present, Rounded(limit)))
-                }
-            }
+            let asked = self.plugins.ask_all(&mut node, &mut answers, (&self.address, due_seconds), feed);
+            timeout_at(deadline, asked).await.unwrap_or_else(|_| Err(self.plugins.too_slow(limit)))
         };
         // After an error, too: the agent leaves these values out when they come again.
         feed.commit(answers.lines()).await?;
@@ -141,50 +147,80 @@ fn name_of<'a>(host: &'a str, address: &'a Endpoint) -> &'a str {
     if host.starts_with("localhost") { &address.host } else { host }
 }
 
-/// Asks every plugin of every host, the `slow` ones last. A node may also speak for hosts that it watches over SNMP.
-/// `present` is the plugin that is being asked.
-async fn ask_plugins(
+impl Plugins {
+    /// Asks every plugin of every host that is due, the slow ones last. A node may also speak for hosts that it watches over
+    /// SNMP.
+    async fn ask_all(
+        &mut self,
+        node: &mut Conversation,
+        answers: &mut Answers<'_>,
+        (address, due_seconds): (&Endpoint, i64),
+        feed: &Feed,
+    ) -> Result<(), MuninError> {
+        self.present.clear();
+        self.rates.forget_due(due_seconds);
+        let (mut plugins, mut failed) = (Vec::new(), Ok(()));
+        for host in node.hosts().await? {
+            let listed = node.ask(&format!("list {host}")).await?;
+            let host = name_of(&host, address);
+            for plugin in listed.split_whitespace().filter(|plugin| !self.rates.rests(host, plugin)) {
+                answers.count(kept_bytes(host, plugin))?;
+                plugins.push((host.to_owned(), plugin.to_owned()));
+            }
+        }
+        plugins.sort_by_key(|(_, plugin)| self.slow.contains(plugin));
+        for (host, plugin) in plugins {
+            plugin.clone_into(&mut self.present);
+            answers.begin(&host, &plugin);
+            match ask_plugin(&plugin, node, answers, feed).await {
+                Ok(Some(rate_seconds)) => self.rates.ran(&host, &plugin, due_seconds, rate_seconds),
+                Ok(None) => {}
+                Err(fault @ MuninError::Plugin(..)) => failed = Err(fault),
+                Err(error) => return Err(error),
+            }
+            answers.end()?;
+        }
+        failed
+    }
+
+    /// Blames the present plugin for the end of the `limit`.
+    fn too_slow(&mut self, limit: Duration) -> MuninError {
+        if self.present.is_empty() {
+            return AskError::Silent(Rounded(limit)).into();
+        }
+        self.slow.insert(self.present.clone());
+        MuninError::Slow(self.present.clone(), Rounded(limit))
+    }
+}
+
+/// Asks one plugin for its settings and values. Returns its `update_rate` in seconds, if it has one.
+async fn ask_plugin(
+    plugin: &str,
     node: &mut Conversation,
     answers: &mut Answers<'_>,
-    (address, slow, present): (&Endpoint, &HashSet<String>, &mut String),
     feed: &Feed,
-) -> Result<(), MuninError> {
-    let (mut plugins, mut bytes, mut failed) = (Vec::new(), 0, Ok(()));
-    for host in node.hosts().await? {
-        let listed = node.ask(&format!("list {host}")).await?;
-        bytes += listed.len();
-        if bytes > LIST_BYTES_MAX {
-            return Err(TooMany.into());
+) -> Result<Option<i64>, MuninError> {
+    let mut rate_seconds = None;
+    for command in ["config", "fetch"] {
+        node.send(&format!("{command} {plugin}")).await?;
+        let mut fault = None;
+        while let Some(line) = node.next().await? {
+            if PLUGIN_FAULTS.contains(&&*line) {
+                fault = Some(line[2..].to_owned());
+            }
+            rate_seconds = rate_seconds.into_iter().chain(update_rate(&line)).min();
+            take(&line, answers, feed).await?;
         }
-        let host = name_of(&host, address);
-        plugins.extend(listed.split_whitespace().map(|plugin| (host.to_owned(), plugin.to_owned())));
-    }
-    plugins.sort_by_key(|(_, plugin)| slow.contains(plugin));
-    for (host, plugin) in plugins {
-        plugin.clone_into(present);
-        answers.begin(&host, &plugin);
-        for command in ["config", "fetch"] {
-            node.send(&format!("{command} {plugin}")).await?;
-            let mut fault = None;
-            while let Some(line) = node.next().await? {
-                if PLUGIN_FAULTS.contains(&&*line) {
-                    fault = Some(line[2..].to_owned());
-                }
-                take(&line, answers, feed).await?;
-            }
-            if let Some(fault) = fault {
-                failed = Err(MuninError::Plugin(plugin.clone(), fault));
-                // Without its settings, its values would get wrong names.
-                break;
-            }
-            // With `dirtyconfig`, the answer to `config` may have the values.
-            if answers.has_values() {
-                break;
-            }
+        // Without its settings, its values would get wrong names.
+        if let Some(fault) = fault {
+            return Err(MuninError::Plugin(plugin.to_owned(), fault));
         }
-        answers.end();
+        // With `dirtyconfig`, the answer to `config` may have the values.
+        if answers.has_values() {
+            break;
+        }
     }
-    failed
+    Ok(rate_seconds)
 }
 
 /// Reads a line of an answer, and commits the finished metrics once there are enough.
@@ -212,7 +248,7 @@ async fn fetch_history(
         while let Some(line) = node.next().await? {
             take(&line, answers, feed).await?;
         }
-        answers.end();
+        answers.end()?;
         feed.commit(answers.lines()).await?;
         since = match answers.take_progress() {
             Some((earliest, latest)) => {

@@ -1,241 +1,112 @@
-//! Scrapes an exporter for Prometheus.
+//! Scrapes an exporter for Prometheus. The page goes into the spool piece by piece, so its size costs no memory.
 //!
-//! Labels become the tags of a Graphite name, or parts of its path if the topology has a template. If Graphite cannot keep
-//! a label as it is, it travels beside its tag, see [`exporter_label`]. Like Prometheus, the agent adds the metrics `up`,
-//! `scrape_duration_seconds` and `scrape_samples_scraped`.
+//! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`.
 
+mod names;
+mod samples;
 mod text;
 
-use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use axum::http::Uri;
+use axum::http::StatusCode;
 use axum::http::uri::InvalidUri;
-use forwarder::exporter_label;
-use forwarder::http::{self, GetError};
+use forwarder::dial::passcode::{self, PasscodeError};
+use forwarder::http::{GetError, Page};
 use tokio::time::Instant;
-use topology::model::{HttpUrl, NameTemplate, TlsClient, write_path, write_word};
+use topology::model::Exporter;
 
-use self::text::{Labels, Sample};
+use self::samples::{PageFault, Samples};
+use self::text::Labels;
 use crate::clients::turn::Turn;
+use crate::ingest::intake::PendingCommit;
 use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
-use crate::line::LINE_BYTES_MAX;
 use crate::spool::CommitError;
 
-/// The placeholder for the name of the metric.
-const METRIC: &str = "metric";
-/// The placeholder for the port of the exporter.
-const PORT: &str = "port";
-/// The tag and the placeholder for the name of the exporter.
-const INSTANCE: &str = "instance";
-/// The placeholder for the values of all labels that the template does not name.
-const OTHER_LABELS: &str = "labels";
-/// A longer name leaves no room for value and time in a line.
-const NAME_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
-
-/// An exporter.
-pub(crate) struct Exporter {
-    pub(crate) url: HttpUrl,
-    /// Its name in the topology.
-    pub(crate) instance: String,
-    pub(crate) name: Option<NameTemplate>,
-    pub(crate) tls: TlsClient,
+/// Asks an exporter.
+pub(crate) struct Scraper {
+    pub(crate) exporter: Exporter,
     /// It may take this long to answer.
     pub(crate) limit: Duration,
 }
 
 /// Why a scrape brought no metrics, or not all.
 #[derive(Debug, thiserror::Error)]
-enum ScrapeError {
+pub(crate) enum ScrapeError {
     #[error("its address is not valid: {0}")]
     Address(#[from] InvalidUri),
     #[error(transparent)]
+    Passcode(#[from] PasscodeError),
+    #[error(transparent)]
     Http(#[from] GetError),
-    #[error("line {line} of its answer is no metric: `{text}`")]
-    Text { line: usize, text: String },
+    #[error(
+        "the answer is {0}; give the poll its `login` and `passcode_file`, or a bearer token in `passcode_file` alone"
+    )]
+    Denied(StatusCode),
+    #[error(transparent)]
+    Page(#[from] PageFault),
     #[error("its metrics were not committed: {0}")]
     NotCommitted(#[from] CommitError),
 }
 
-impl Ask for Exporter {
+/// Asks `exporter` for its page, which may take `limit`.
+pub(crate) async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, ScrapeError> {
+    let mut headers = vec![
+        ("accept", "text/plain;version=0.0.4,*/*;q=0.1".to_owned()),
+        ("user-agent", format!("packetboat/{}", env!("CARGO_PKG_VERSION"))),
+        // An exporter that probes a dead target gives up in time, and reports that as a metric.
+        ("x-prometheus-scrape-timeout-seconds", limit.as_secs_f64().to_string()),
+    ];
+    let login = passcode::authorization(exporter.login.as_deref(), exporter.passcode_file.as_deref()).await?;
+    headers.extend(login.map(|login| ("authorization", login)));
+    match Page::open(&exporter.url.to_string().parse()?, &headers, limit, &exporter.tls).await {
+        Err(GetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) => {
+            Err(ScrapeError::Denied(status))
+        }
+        opened => Ok(opened?),
+    }
+}
+
+impl Ask for Scraper {
     async fn ask(&mut self, due_seconds: i64, feed: &Feed) -> Answer {
         let began = Instant::now();
-        let scraped = self.scrape(due_seconds, feed).await;
+        let mut samples = Samples::new(&self.exporter, due_seconds, feed.memory.share(None));
+        let scraped = self.scrape(&mut samples, feed).await;
         let own = [
             ("up", f64::from(u8::from(scraped.is_ok()))),
             ("scrape_duration_seconds", began.elapsed().as_secs_f64()),
-            ("scrape_samples_scraped", scraped.as_ref().map_or(0.0, |samples| f64::from(*samples))),
+            ("scrape_samples_scraped", scraped.as_ref().map_or(0.0, |()| f64::from(samples.count()))),
         ];
         let mut lines = String::new();
         for (name, value) in own {
-            self.write_name(name, &Labels::default(), &mut lines);
+            names::write(&self.exporter, name, &Labels::default(), &mut lines);
             // Writing into a String cannot fail.
             _ = writeln!(lines, " {value} {due_seconds}");
         }
         let told = feed.commit(&mut lines).await;
-        match scraped.and_then(|_| Ok(told?)) {
-            Ok(()) => Answer::Complete,
+        match scraped.and_then(|()| Ok(told?)) {
+            Ok(()) => samples.left_out().map_or(Answer::Complete, Answer::Partial),
             Err(error) => Answer::Failed(error.to_string()),
         }
     }
 }
 
-impl Exporter {
-    /// Hands all samples to `feed`, and counts them. A faulty line makes the whole answer suspect, as for Prometheus.
-    async fn scrape(&self, due_seconds: i64, feed: &Feed) -> Result<u32, ScrapeError> {
-        let url: Uri = self.url.to_string().parse()?;
-        let body = http::get(&url, self.limit, &self.tls).await?;
-        let mut turn = Turn::default();
-        // The first pass keeps nothing, so a large page takes no more memory than its text.
-        for (number, line) in body.lines().enumerate() {
-            if text::read(line).is_err() {
-                const SHOWN_CHARS: usize = 60;
-                let text = line.chars().take(SHOWN_CHARS).collect();
-                return Err(ScrapeError::Text { line: number + 1, text });
-            }
-            turn.processed(line.len()).await;
-        }
-        let (mut lines, mut samples) = (String::new(), 0);
-        for Sample { name, labels, value, timestamp_ms } in
-            body.lines().filter_map(|line| text::read(line).ok()?)
-        {
-            samples += 1;
-            // Graphite cannot store NaN and infinite values.
-            if !value.parse().is_ok_and(f64::is_finite) {
-                continue;
-            }
-            let seconds = timestamp_ms.map_or(due_seconds, |ms| ms.div_euclid(1000));
-            self.write_name(name, &labels, &mut lines);
-            _ = writeln!(lines, " {value} {seconds}");
-            if lines.len() >= PIECE_BYTES {
-                feed.commit(&mut lines).await?;
-            }
-        }
-        feed.commit(&mut lines).await?;
-        Ok(samples)
-    }
-
-    fn write_name(&self, metric: &str, labels: &Labels<'_>, line: &mut String) {
-        match &self.name {
-            Some(template) => self.write_path(template, metric, labels, line),
-            None => self.write_tagged(metric, labels, line),
-        }
-    }
-
-    fn write_path(&self, template: &NameTemplate, metric: &str, labels: &Labels<'_>, line: &mut String) {
-        template.write(&self.url.endpoint.host, line, |told, line| match told {
-            METRIC => write_word(metric, line),
-            PORT => write_word(&self.url.endpoint.port.to_string(), line),
-            // The exporter may speak for others, and name them by this label.
-            INSTANCE if labels.value(INSTANCE).is_empty() => write_word(&self.instance, line),
-            OTHER_LABELS => {
-                let others = labels.0.iter().filter(|(label, _)| !template.names(label));
-                write_path(others.map(|(_, value)| &**value), line);
-            }
-            label => write_word(labels.value(label), line),
-        });
-    }
-
-    /// `name;label=value`, with the address of the exporter as `instance`.
-    fn write_tagged(&self, metric: &str, labels: &Labels<'_>, line: &mut String) {
-        let start = line.len();
-        for keep in [true, false] {
-            line.truncate(start);
-            line.push_str(metric);
-            write_tag(INSTANCE, (INSTANCE, &self.instance), keep, line);
-            for (label, value) in labels.0.iter().filter(|(_, value)| !value.is_empty()) {
-                match *label {
-                    // Prometheus renames this label, too.
-                    INSTANCE => write_tag("exported_instance", ("exported_instance", value), keep, line),
-                    // Graphite has a tag `name` of its own.
-                    "name" => write_tag("exported_name", ("name", value), keep, line),
-                    label => write_tag(label, (label, value), keep, line),
+impl Scraper {
+    /// Hands the samples of the page to `feed`.
+    async fn scrape(&self, samples: &mut Samples<'_>, feed: &Feed) -> Result<(), ScrapeError> {
+        let mut page = open(&self.exporter, self.limit).await?;
+        let (mut pending, mut turn) = (PendingCommit::of_nothing(), Turn::default());
+        while let Some(piece) = page.next().await? {
+            // Names may be much longer than the lines of the page.
+            for part in piece.chunks(PIECE_BYTES / 16) {
+                samples.read(part);
+                if samples.waiting_bytes() >= PIECE_BYTES {
+                    pending = pending.and(feed.hand_over(samples.lines()?).await);
                 }
             }
-            if line.len() - start <= NAME_BYTES_MAX {
-                return;
-            }
+            turn.processed(piece.len()).await;
         }
-    }
-}
-
-/// Adds a tag for a label. With `keep`, the label travels beside it if they differ.
-fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
-    let tag_value = tag_value(value);
-    if keep && (tag != label || tag_value != value) {
-        exporter_label::write(tag, (label, value), line);
-    }
-    _ = write!(line, ";{tag}={tag_value}");
-}
-
-/// Graphite splits names at `;` and at blanks, and a value must not begin with `~`.
-fn tag_value(value: &str) -> Cow<'_, str> {
-    let is_unfit = |char: char| char == ';' || char.is_whitespace() || char.is_control();
-    if !value.contains(is_unfit) && !value.starts_with('~') {
-        return value.into();
-    }
-    let value = value.strip_prefix('~').map_or(Cow::Borrowed(value), |rest| format!("_{rest}").into());
-    value.replace(is_unfit, "_").into()
-}
-
-#[cfg(test)]
-mod tests {
-    use topology::Topology;
-    use topology::model::PollTarget;
-
-    use super::*;
-
-    /// The name that a sample gets.
-    fn name(settings: &str, sample: &str) -> String {
-        name_at("w.example.net:9100", settings, sample)
-    }
-
-    fn name_at(address: &str, settings: &str, sample: &str) -> String {
-        let text = format!("mesh: m\nagents: {{ a: {{ poll: {{ prometheus: {address}{settings} }} }} }}");
-        let poll = Topology::parse(&text).unwrap().agents.remove(0).poll.remove(0);
-        let PollTarget::Prometheus { url, instance, name, tls } = poll.target else { panic!() };
-        let exporter = Exporter { url, instance, name, tls, limit: poll.every };
-        let (sample, mut line) = (text::read(sample).unwrap().unwrap(), String::new());
-        exporter.write_name(sample.name, &sample.labels, &mut line);
-        line
-    }
-
-    #[test]
-    fn labels_become_tags() {
-        let sample = r#"cpu{mode="idle",instance="x",name="n",empty="",bad="~a b;c"} 1"#;
-        let expected = "cpu;instance=w.example.net:9100;mode=idle;exported_instance=x;\
-                        exported_name=|name=n;exported_name=n;bad=|bad=~a%20b%3Bc;bad=_a_b_c";
-        assert_eq!(name("", sample), expected);
-        let long = "x".repeat(LINE_BYTES_MAX / 2);
-        let expected = format!("cpu;instance=w.example.net:9100;exported_name={long}");
-        assert_eq!(name("", &format!("cpu{{name=\"{long}\"}} 1")), expected, "the line has no room for more");
-        assert_eq!(name("", "up 1"), "up;instance=w.example.net:9100");
-    }
-
-    #[test]
-    fn exporters_at_one_port_have_names_of_their_own() {
-        let (one, two) = ("['w:9115/probe?a;b']", "['w:9115/probe?a;b', 'w:9115/probe?c']");
-        assert_eq!(name_at(one, "", "up 1"), "up;instance=w:9115");
-        assert_eq!(
-            name_at(two, "", "up 1"),
-            "up;instance=|instance=w:9115/probe?a%3Bb;instance=w:9115/probe?a_b"
-        );
-        let settings = ", name: '{host}.{instance}.{metric}.{labels}'";
-        assert_eq!(name_at(two, settings, "up 1"), "w.w_9115_probe_a_b.up");
-        assert_eq!(name_at(two, settings, r#"up{instance="x"} 1"#), "w.x.up");
-    }
-
-    #[test]
-    fn labels_become_a_path_with_a_template() {
-        let check = |template: &str, expected: &str| {
-            let settings = format!(", name: '{template}'");
-            assert_eq!(name(&settings, r#"cpu{mode="idle",cpu="0",dev="/dev/sda.1"} 1"#), expected);
-        };
-        check("p.{short_host}.{metric}.{labels}", "p.w.cpu.idle.0._dev_sda_1");
-        check("{short_host}_{port}.{metric}.{labels}", "w_9100.cpu.idle.0._dev_sda_1");
-        check("{host}.{metric}.{cpu}.{labels}.x", "w_example_net.cpu.0.idle._dev_sda_1.x");
-        let settings = ", name: '{short_host}.{metric}.{cpu}.{labels}'";
-        assert_eq!(name(settings, "up 1"), "w.up", "a missing label leaves no dot");
+        samples.end();
+        Ok(pending.and(feed.hand_over(samples.lines()?).await).committed().await?)
     }
 }

@@ -90,7 +90,8 @@ pub(crate) fn split_scheme(text: &str) -> Result<Option<(&str, &str)>, FaultText
             "remove it, and use `login` and `passcode_file`",
         ));
     }
-    Ok(text.split_once("://"))
+    // The query of an address without a scheme may hold a URL: `web1:9115/probe?target=https://shop`.
+    Ok(text.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])))
 }
 
 fn endpoint(text: &str, default_port: u16) -> Result<Endpoint, FaultText> {

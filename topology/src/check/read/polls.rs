@@ -1,14 +1,15 @@
 //! Reads the `poll` of an agent: the programs that it asks for their metrics.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use super::credentials::Credentials;
 use super::fault_list::{Checked, every};
 use super::section::Section;
 use super::shape::{Key, Shape, TEXTS};
 use super::value::Value;
 use super::{addresses, measures, name_templates, tls};
-use crate::model::{Endpoint, HttpUrl, NameTemplate, Poll, PollTarget, write_word};
+use crate::model::{Endpoint, Exporter, HttpUrl, NameTemplate, Poll, PollTarget, write_word};
 use crate::yaml::Node;
 
 const KEYS: &[Key] = &[
@@ -27,6 +28,12 @@ const KEYS: &[Key] = &[
         Shape::Map(tls::CLIENT_KEYS),
         "The CA to trust for https://, and the certificate to show.",
     ),
+    Key::new("login", Shape::Text, "The login at the exporters."),
+    Key::new(
+        "passcode_file",
+        Shape::Text,
+        "A file whose first line is the passcode. Without a login, it is a bearer token. Each scrape reads it again.",
+    ),
 ];
 /// A map or a list of maps.
 pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Shape::Map(KEYS))]);
@@ -42,10 +49,13 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Poll>> {
     let mut taken = Taken::default();
     let mut polls = every(items.iter().map(|item| entry(item, &mut taken)))?.concat();
     // Only exporters that share host and port need the path in their names.
-    let endpoints: Vec<Endpoint> = polls.iter().map(|poll| poll.target.endpoint().clone()).collect();
+    let mut programs: HashMap<Endpoint, usize> = HashMap::new();
+    for poll in &polls {
+        *programs.entry(poll.target.endpoint().clone()).or_default() += 1;
+    }
     for poll in &mut polls {
-        if let PollTarget::Prometheus { url, instance, .. } = &mut poll.target
-            && endpoints.iter().filter(|other| **other == url.endpoint).count() == 1
+        if let PollTarget::Prometheus(Exporter { url, instance, .. }) = &mut poll.target
+            && programs[&url.endpoint] == 1
         {
             *instance = url.endpoint.to_string();
         }
@@ -56,7 +66,7 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Poll>> {
 /// The programs so far.
 #[derive(Default)]
 struct Taken {
-    programs: Vec<String>,
+    programs: HashSet<String>,
     /// The exporters by the names of their metrics.
     names: HashMap<String, String>,
 }
@@ -79,20 +89,20 @@ fn entry(at: &Value<'_>, taken: &mut Taken) -> Checked<Vec<Poll>> {
         if taken.programs.contains(&name) {
             return Err(at.fault(format!("`{name}` is asked twice"), "remove one of the two"));
         }
-        if let PollTarget::Prometheus { url, instance, name: Some(template), .. } = &target
+        if let PollTarget::Prometheus(Exporter { url, instance, name: Some(template), .. }) = &target
             && let Some(other) = taken.names.insert(names(template, url, instance), instance.clone())
         {
             let message = format!("the metrics of `{other}` and `{instance}` would get the same names");
             return Err(at.fault(message, "add {host}, {port} or {instance} to `name`"));
         }
-        taken.programs.push(name);
+        taken.programs.insert(name);
         Ok(Poll { every: interval, target })
     };
     every(targets.into_iter().map(once))
 }
 
 fn munin<'c>(section: &Section<'c>, nodes: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
-    if let Some(at) = section.get("tls") {
+    if let Some(at) = ["tls", "login", "passcode_file"].into_iter().find_map(|key| section.get(key)) {
         return Err(at.fault("has no effect on munin-nodes", "remove the key"));
     }
     let name = match section.get("name") {
@@ -113,14 +123,22 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
     }
     let name = section.read("name", |at| at.parse(name_templates::prometheus))?;
     let tls = section.read("tls", tls::client)?;
+    let (login, passcode_file) = Credentials::read(section)?.for_http(section)?;
     let urls = urls.one_or_more("list the exporters, such as [web1:9100, web2:9100]")?;
     let targets = every(urls.into_iter().map(|at| {
         let url = at.parse(addresses::exporter)?;
         let path = if url.path == "/metrics" { "" } else { &url.path };
-        let (instance, tls) = (format!("{}{path}", url.endpoint), tls.clone().unwrap_or_default());
-        Ok((at, PollTarget::Prometheus { url, instance, name: name.clone(), tls }))
+        let exporter = Exporter {
+            instance: format!("{}{path}", url.endpoint),
+            url,
+            name: name.clone(),
+            tls: tls.clone().unwrap_or_default(),
+            login: login.clone(),
+            passcode_file: passcode_file.clone(),
+        };
+        Ok((at, PollTarget::Prometheus(exporter)))
     }))?;
-    let is_tls = |target: &PollTarget| matches!(target, PollTarget::Prometheus { url, .. } if url.is_tls);
+    let is_tls = |target: &PollTarget| matches!(target, PollTarget::Prometheus(it) if it.url.is_tls);
     if let Some(at) = section.get("tls")
         && !targets.iter().any(|(_, target)| is_tls(target))
     {
@@ -164,6 +182,12 @@ mod tests {
     }
 
     #[test]
+    fn the_address_of_a_probe_may_hold_a_url() {
+        let probe = "{ prometheus: 'web1:9115/probe?target=https://shop/' }";
+        assert_eq!(targets(probe), ["http://web1:9115/probe?target=https://shop/"]);
+    }
+
+    #[test]
     fn bad_polls_are_faults() {
         let check = |poll: &str, rest: &str| {
             check_agent(&format!("poll: {poll}"), &format!("line 4: agents.a.poll{rest}"));
@@ -180,6 +204,11 @@ mod tests {
         );
         check("{ munin: w, every: 1s }", ".every: `1s` is out of range; write 10s to 1d");
         check("{ munin: 'munin://w' }", ".munin: `munin://w` is a URL; write HOST or HOST:PORT");
+        check("{ munin: w, login: a }", ".login: has no effect on munin-nodes; remove the key");
+        check(
+            "{ prometheus: w, login: a }",
+            ".login: is given without a `passcode_file`; add the `passcode_file`",
+        );
         check("{ munin: w, tls: {} }", ".tls: has no effect on munin-nodes; remove the key");
         check(
             "{ prometheus: w, tls: {} }",

@@ -9,24 +9,29 @@ use std::fmt::Write as _;
 use topology::model::{write_path, write_word};
 
 use super::MuninSettings;
+use crate::clients::budget::Share;
 use crate::line::LINE_BYTES_MAX;
 
 /// The category of a graph that has none.
 const NO_CATEGORY: &str = "other";
 /// No munin-node has more metrics than this.
 const METRICS_MAX: usize = 100_000;
-/// The names, settings and values that wait at the same time take no more memory than this.
-const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The most memory for one node: its names, and the settings and values that wait.
+const KEPT_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The memory of an entry besides its texts.
-const ENTRY_BYTES: usize = 100;
+const ENTRY_BYTES: usize = 128;
 /// A value of a later time comes from a wrong clock.
 const AHEAD_SECONDS_MAX: i64 = 10 * 60;
-/// A counter that was missing for longer than this starts anew.
-const REMEMBERED_SECONDS: i64 = 24 * 3600;
+/// A counter that was missing for longer than this starts anew. A plugin may run only once a day.
+const REMEMBERED_SECONDS: i64 = 25 * 3600;
 
 /// The newest value of each metric of a node, by the metric's name.
 #[derive(Debug, Default)]
-pub(super) struct Newest(HashMap<String, Reading>);
+pub(super) struct Newest {
+    readings: HashMap<String, Reading>,
+    /// Their memory.
+    bytes: usize,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -51,11 +56,13 @@ pub(super) struct Answers<'a> {
     categories: HashMap<String, String>,
     /// By graph and field.
     counters: HashMap<(String, String), Counter>,
-    /// The size of all these.
-    kept_bytes: usize,
-    lines: String,
     /// The newest time of each graph that had new values.
     progress: HashMap<String, i64>,
+    /// The size of all these.
+    kept_bytes: usize,
+    /// The same, as a part of the memory of all polls.
+    memory: Share,
+    lines: String,
 }
 
 /// A field that is no gauge.
@@ -78,27 +85,45 @@ enum Kind {
     Absolute,
 }
 
-/// The answers are no answers of a munin-node.
+/// The answers need too much memory.
 #[derive(Debug, thiserror::Error)]
-#[error("it has more than {METRICS_MAX} metrics, or its answers are too long")]
-pub(super) struct TooMany;
+pub(super) enum TooMany {
+    #[error("it has more than {METRICS_MAX} metrics, or its answers take more than {} MiB", KEPT_BYTES_MAX >> 20)]
+    OfNode,
+    #[error("the answers of all polls together take too much memory; look for another one that fails")]
+    OfAll,
+}
 
 impl Newest {
     /// Whether a question at this time brought any value.
     pub(super) fn has_values_of(&self, seconds: i64) -> bool {
-        self.0.values().any(|reading| reading.seconds >= seconds)
+        self.readings.values().any(|reading| reading.seconds >= seconds)
     }
 
     /// Forgets the metrics that are gone.
     pub(super) fn forget_old(&mut self, now_seconds: i64) {
         // The clock may have been set back.
         let remembered = now_seconds - REMEMBERED_SECONDS..=now_seconds + AHEAD_SECONDS_MAX;
-        self.0.retain(|_, reading| remembered.contains(&reading.seconds));
+        self.readings.retain(|_, reading| remembered.contains(&reading.seconds));
+        self.bytes = self.readings.keys().map(|name| kept_bytes(name, "")).sum();
+    }
+
+    /// Remembers a reading. A name that is too long for a metric must not fill the memory.
+    fn note(&mut self, name: String, reading: Reading) {
+        if name.len() <= LINE_BYTES_MAX {
+            let bytes = kept_bytes(&name, "");
+            self.bytes += self.readings.insert(name, reading).map_or(bytes, |_| 0);
+        }
     }
 }
 
 impl<'a> Answers<'a> {
-    pub(super) fn new(settings: &'a MuninSettings, newest: &'a mut Newest, now_seconds: i64) -> Self {
+    pub(super) fn new(
+        settings: &'a MuninSettings,
+        newest: &'a mut Newest,
+        now_seconds: i64,
+        memory: Share,
+    ) -> Self {
         Self {
             settings,
             newest,
@@ -109,6 +134,7 @@ impl<'a> Answers<'a> {
             categories: HashMap::new(),
             counters: HashMap::new(),
             kept_bytes: 0,
+            memory,
             lines: String::new(),
             progress: HashMap::new(),
         }
@@ -126,7 +152,7 @@ impl<'a> Answers<'a> {
         let value = value.trim();
         match key.rsplit_once('.') {
             None if key == "multigraph" => {
-                self.end();
+                self.end()?;
                 value.clone_into(&mut self.graph);
             }
             None if key == "graph_category" => {
@@ -142,8 +168,18 @@ impl<'a> Answers<'a> {
             Some((field, "min")) => self.counter(field).min = value.parse().ok(),
             _ => {}
         }
-        let are_too_many = self.newest.0.len() > METRICS_MAX || self.kept_bytes > KEPT_BYTES_MAX;
-        if are_too_many { Err(TooMany) } else { Ok(()) }
+        self.count(0)
+    }
+
+    /// Counts `bytes` more that are kept for this question, and checks the limits.
+    pub(super) fn count(&mut self, bytes: usize) -> Result<(), TooMany> {
+        self.kept_bytes += bytes;
+        let waiting = self.kept_bytes + self.lines.len();
+        if self.newest.readings.len() > METRICS_MAX || self.newest.bytes + waiting > KEPT_BYTES_MAX {
+            return Err(TooMany::OfNode);
+        }
+        // Most lines do not change the share.
+        self.memory.resize(waiting.next_multiple_of(16 * 1024)).then_some(()).ok_or(TooMany::OfAll)
     }
 
     /// Whether the present graph has values.
@@ -152,11 +188,13 @@ impl<'a> Answers<'a> {
     }
 
     /// Finishes the present graph.
-    pub(super) fn end(&mut self) {
+    pub(super) fn end(&mut self) -> Result<(), TooMany> {
         for (field, value) in std::mem::take(&mut self.values) {
             self.kept_bytes -= kept_bytes(&field, &value);
             self.finish(&field, &value);
+            self.count(0)?;
         }
+        Ok(())
     }
 
     /// The finished lines.
@@ -168,6 +206,7 @@ impl<'a> Answers<'a> {
     /// value since the last call.
     pub(super) fn take_progress(&mut self) -> Option<(i64, i64)> {
         let times = std::mem::take(&mut self.progress);
+        self.kept_bytes -= times.keys().map(|graph| kept_bytes(graph, "")).sum::<usize>();
         times.values().copied().min().zip(times.values().copied().max())
     }
 
@@ -196,12 +235,15 @@ impl<'a> Answers<'a> {
             _ => write_word(field, name),
         });
         let now = Reading { seconds, value: value.parse().unwrap_or(f64::NAN) };
-        let before = self.newest.0.get(&name).copied();
+        let before = self.newest.readings.get(&name).copied();
         // A node repeats the values of the last rounds.
         if before.is_some_and(|before| before.seconds >= seconds) {
             return;
         }
-        let newest = self.progress.entry(self.graph.clone()).or_insert(seconds);
+        let newest = self.progress.entry(self.graph.clone()).or_insert_with(|| {
+            self.kept_bytes += kept_bytes(&self.graph, "");
+            seconds
+        });
         *newest = seconds.max(*newest);
         let counter = self.counters.get(&(self.graph.clone(), field.to_owned())).copied().unwrap_or_default();
         let is_rate = self.settings.rate && counter.kind != Kind::Gauge && now.value.is_finite();
@@ -211,10 +253,7 @@ impl<'a> Answers<'a> {
         } else if let Some(rate) = before.and_then(|before| counter.rate(before, now)) {
             _ = writeln!(self.lines, "{name} {rate} {seconds}");
         }
-        // A longer name is no metric, and must not fill the memory.
-        if name.len() <= LINE_BYTES_MAX {
-            self.newest.0.insert(name, now);
-        }
+        self.newest.note(name, now);
     }
 
     /// The category of the present graph. A nested graph may have that of its parent.
@@ -231,7 +270,7 @@ impl<'a> Answers<'a> {
 }
 
 /// The memory that an entry with these texts takes.
-fn kept_bytes(name: &str, text: &str) -> usize {
+pub(super) fn kept_bytes(name: &str, text: &str) -> usize {
     name.len() + text.len() + ENTRY_BYTES
 }
 

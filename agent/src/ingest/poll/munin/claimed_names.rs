@@ -41,7 +41,7 @@ mod tests {
             let text = format!("mesh: m\nagents: {{ a: {{ poll: {{ munin: w, name: '{name}' }} }} }}");
             match Topology::parse(&text).unwrap().agents.remove(0).poll.remove(0).target {
                 PollTarget::Munin { name, .. } => name,
-                PollTarget::Prometheus { .. } => panic!("not munin"),
+                PollTarget::Prometheus(_) => panic!("not munin"),
             }
         };
         let claimed = ClaimedNames::default();

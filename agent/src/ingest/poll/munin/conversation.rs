@@ -17,11 +17,16 @@ const LINE_TIME: Duration = Duration::from_secs(70);
 /// The longest line. A list of plugins is one line.
 const LINE_BYTES_MAX: u64 = 256 * 1024;
 
-/// No munin-node has a longer list of hosts or plugins.
-pub(super) const LIST_BYTES_MAX: usize = 1024 * 1024;
+/// No munin-node has a longer list of hosts.
+const LIST_BYTES_MAX: usize = 1024 * 1024;
+
+/// No host has a longer name.
+const NAME_BYTES_MAX: usize = 255;
 
 /// The first line of a munin-node begins with this.
 const GREETING: &str = "# munin node at ";
+/// A node with `tls enabled` or `tls paranoid` answers the first command like this.
+const WANTS_TLS: &str = "# I require TLS";
 
 /// A munin-node that listens to commands.
 #[derive(Debug)]
@@ -29,6 +34,8 @@ pub(crate) struct Conversation {
     stream: BufReader<TcpStream>,
     /// The host's name, as the node tells it.
     pub(crate) host: String,
+    /// Whether it keeps a history, as `munin-async` does.
+    pub(super) has_history: bool,
 }
 
 /// Why a munin-node did not tell its metrics.
@@ -42,6 +49,10 @@ pub(crate) enum AskError {
         "it closes the connection at once; does an `allow` or `cidr_allow` in its munin-node.conf fit this host?"
     )]
     NotAllowed,
+    #[error(
+        "it requires TLS, which the agent does not speak with munin-nodes; set `tls auto` in its munin-node.conf"
+    )]
+    WantsTls,
     #[error("it closed the connection inside an answer")]
     Closed,
     #[error("it says nothing for {0}")]
@@ -51,18 +62,25 @@ pub(crate) enum AskError {
 }
 
 impl Conversation {
-    /// Connects to a node and reads its greeting.
+    /// Connects to a node reads its greeting, and asks what it can do.
     pub(crate) async fn open(node: &Endpoint) -> Result<Self, AskError> {
         let stream = dial_endpoint(node, CONNECT_TIMEOUT, None).await?;
-        let mut conversation = Self { stream: BufReader::new(stream), host: String::new() };
+        let mut conversation =
+            Self { stream: BufReader::new(stream), host: String::new(), has_history: false };
         let greeting = match conversation.line(GREETING_TIME).await {
             Err(AskError::Closed) => return Err(AskError::NotAllowed),
             greeting => greeting?,
         };
-        match greeting.strip_prefix(GREETING) {
+        match greeting.strip_prefix(GREETING).filter(|host| host.len() <= NAME_BYTES_MAX) {
             Some(host) => conversation.host = host.trim().to_owned(),
             None => return Err(not_munin(&greeting)),
         }
+        conversation.send("cap multigraph dirtyconfig").await?;
+        let abilities = conversation.line(GREETING_TIME).await?;
+        if abilities.starts_with(WANTS_TLS) {
+            return Err(AskError::WantsTls);
+        }
+        conversation.has_history = abilities.split(' ').any(|ability| ability == "spool");
         Ok(conversation)
     }
 
@@ -86,10 +104,10 @@ impl Conversation {
         while line != "." {
             // An empty line takes memory, too.
             bytes += line.len() + size_of::<String>();
-            hosts.push(line);
-            if bytes > LIST_BYTES_MAX {
-                return Err(not_munin("too many hosts"));
+            if bytes > LIST_BYTES_MAX || line.len() > NAME_BYTES_MAX {
+                return Err(not_munin(&line));
             }
+            hosts.push(line);
             line = self.line(LINE_TIME).await?;
         }
         Ok(hosts)

@@ -13,7 +13,7 @@ pub(super) struct Sample<'a> {
     pub(super) timestamp_ms: Option<i64>,
 }
 
-/// The names and values of labels, in the order of the line.
+/// The names and values of labels, ordered by name. `le` and `quantile` come last, where most exporters write them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Labels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
 
@@ -73,6 +73,7 @@ fn labels(mut rest: &str) -> Option<(Labels<'_>, &str)> {
     loop {
         rest = rest.trim_start();
         if let Some(rest) = rest.strip_prefix('}') {
+            labels.sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
             return Some((Labels(labels), rest));
         }
         let (label, behind) = name(rest)?;
@@ -96,7 +97,9 @@ fn value(quoted: &str) -> Option<(Cow<'_, str>, &str)> {
             '"' => return Some((value.into(), chars.as_str())),
             '\\' => match chars.next()? {
                 'n' => value.push('\n'),
-                char => value.push(char),
+                char @ ('"' | '\\') => value.push(char),
+                // Prometheus keeps other backslashes, as in `domain\anna`.
+                char => value.extend(['\\', char]),
             },
             char => value.push(char),
         }
@@ -121,6 +124,7 @@ mod tests {
         check("a 1 1700000000.5", ("a", &[], "1", Some(1_700_000_000_500)));
         check(r#"x { a = "1" , b="2", } 3e-2"#, ("x", &[("a", "1"), ("b", "2")], "3e-2", None));
         check(r#"x{a="q\"\\\n}é,"} NaN"#, ("x", &[("a", "q\"\\\n}é,")], "NaN", None));
+        check(r#"x{user="domain\anna"} 1"#, ("x", &[("user", r"domain\anna")], "1", None));
         check(r#"b{le="1"} 2 # {trace="x"} 0.5"#, ("b", &[("le", "1")], "2", None));
         assert_eq!([read("# HELP x y"), read(" ")], [Ok(None), Ok(None)]);
     }

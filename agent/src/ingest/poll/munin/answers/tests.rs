@@ -5,6 +5,11 @@ use topology::Topology;
 use topology::model::PollTarget;
 
 use super::*;
+use crate::clients::budget::Budget;
+
+fn memory() -> Share {
+    Budget::new(usize::MAX).share(None)
+}
 
 fn settings(rate: bool) -> MuninSettings {
     let text = "mesh: m
@@ -18,10 +23,10 @@ agents: { a: { poll: { munin: w } } }";
 fn lines(rate: bool, answers: &[(i64, &str)]) -> Vec<String> {
     let (settings, mut newest, mut lines) = (settings(rate), Newest::default(), Vec::new());
     for (now_seconds, answer) in answers {
-        let mut reader = Answers::new(&settings, &mut newest, *now_seconds);
+        let mut reader = Answers::new(&settings, &mut newest, *now_seconds, memory());
         reader.begin("h", "load");
         answer.lines().for_each(|line| reader.read(line).unwrap());
-        reader.end();
+        reader.end().unwrap();
         lines.extend(reader.lines().lines().map(|line| line.strip_prefix("servers.h.").unwrap().to_owned()));
     }
     lines
@@ -66,13 +71,27 @@ fn a_value_from_the_future_is_left_out() {
 
 #[test]
 fn endless_answers_end_with_an_error() {
-    let (settings, mut newest) = (settings(false), Newest::default());
-    for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x"] {
-        let mut answers = Answers::new(&settings, &mut newest, 1);
+    let settings = settings(false);
+    for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x", "multigraph g#\na.value 1"]
+    {
+        let mut newest = Newest::default();
+        let mut answers = Answers::new(&settings, &mut newest, 1, memory());
         let line = |number: i32| line.replace('#', &format!("{number:0300}"));
         let lines = (0..).flat_map(|number| line(number).lines().map(str::to_owned).collect::<Vec<_>>());
         assert!(lines.map(|line| answers.read(&line)).any(|read| read.is_err()));
     }
+}
+
+/// Each such graph has a name that is too long for a metric, and is remembered all the same.
+#[test]
+fn the_memory_of_all_polls_counts_everything_that_waits() {
+    let (settings, mut newest) = (settings(false), Newest::default());
+    let mut answers = Answers::new(&settings, &mut newest, 1, Budget::new(1 << 20).share(None));
+    let failed = (0..200).find_map(|number| {
+        answers.lines().clear();
+        answers.read(&format!("multigraph {number:010000}")).and_then(|()| answers.read("a.value 1")).err()
+    });
+    assert!(matches!(failed, Some(TooMany::OfAll)), "{failed:?}");
 }
 
 #[test]
@@ -97,11 +116,11 @@ fn counters_become_rates_if_wanted() {
 #[test]
 fn the_history_is_known_up_to_the_slowest_graph() {
     let (settings, mut newest) = (settings(false), Newest::default());
-    let mut answers = Answers::new(&settings, &mut newest, 1000);
+    let mut answers = Answers::new(&settings, &mut newest, 1000, memory());
     let history = "multigraph a\nx.value 300:1\nx.value 600:1\nmultigraph b\nx.value 300:1\nmultigraph a\n";
     for expected in [Some((300, 600)), None] {
         history.lines().for_each(|line| answers.read(line).unwrap());
-        answers.end();
+        answers.end().unwrap();
         assert_eq!(answers.take_progress(), expected);
     }
 }
@@ -110,12 +129,12 @@ proptest! {
     #[test]
     fn no_answer_makes_it_panic(text in any::<Vec<String>>(), rate: bool) {
         let (settings, mut newest) = (settings(rate), Newest::default());
-        let mut answers = Answers::new(&settings, &mut newest, 1);
+        let mut answers = Answers::new(&settings, &mut newest, 1, memory());
         answers.begin("h", "p");
         for line in text {
             answers.read(&line).unwrap();
         }
-        answers.end();
+        answers.end().unwrap();
     }
 
     #[test]
@@ -124,11 +143,11 @@ proptest! {
         rate: bool,
     ) {
         let (settings, mut newest) = (settings(rate), Newest::default());
-        let mut answers = Answers::new(&settings, &mut newest, 1);
+        let mut answers = Answers::new(&settings, &mut newest, 1, memory());
         for line in lines {
             answers.read(&line).unwrap();
         }
-        answers.end();
+        answers.end().unwrap();
         prop_assert!(answers.lines().lines().all(|line| line.starts_with("servers.")));
     }
 }

@@ -1,0 +1,185 @@
+//! Makes the Graphite name of a sample. Labels become tags, or parts of the path if the topology has a template. If
+//! Graphite cannot keep a label as it is, it travels beside its tag, see [`exporter_label`].
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use forwarder::exporter_label;
+use topology::model::{Exporter, NameTemplate, write_path, write_word};
+use topology::text::is_invisible;
+
+use super::text::Labels;
+use crate::line::LINE_BYTES_MAX;
+
+/// The placeholder for the name of the metric.
+const METRIC: &str = "metric";
+/// The placeholder for the port of the exporter.
+const PORT: &str = "port";
+/// The tag and the placeholder for the name of the exporter.
+const INSTANCE: &str = "instance";
+/// The placeholder for the values of all labels that the template does not name.
+const OTHER_LABELS: &str = "labels";
+/// A longer name leaves no room for value and time in a line.
+const NAME_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
+
+/// Appends the name of a sample of `exporter`.
+pub(super) fn write(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &mut String) {
+    match &exporter.name {
+        Some(template) => write_by_template(exporter, template, metric, labels, line),
+        None => write_tagged(exporter, metric, labels, line),
+    }
+}
+
+fn write_by_template(
+    exporter: &Exporter,
+    template: &NameTemplate,
+    metric: &str,
+    labels: &Labels<'_>,
+    line: &mut String,
+) {
+    let has_a_place = |label: &str| template.names(label) && ![METRIC, PORT, OTHER_LABELS].contains(&label);
+    template.write(&exporter.url.endpoint.host, line, |told, line| match told {
+        METRIC => write_word(metric, line),
+        PORT => write_word(&exporter.url.endpoint.port.to_string(), line),
+        // The exporter may speak for others, and name them by this label.
+        INSTANCE if labels.value(INSTANCE).is_empty() => write_word(&exporter.instance, line),
+        OTHER_LABELS => {
+            let others = labels.0.iter().filter(|(label, _)| !has_a_place(label));
+            write_path(others.map(|(_, value)| &**value), line);
+        }
+        label => write_word(labels.value(label), line),
+    });
+}
+
+/// `name;label=value`, with the address of the exporter as `instance`.
+fn write_tagged(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &mut String) {
+    let start = line.len();
+    for keep in [true, false] {
+        line.truncate(start);
+        line.push_str(metric);
+        write_tag(INSTANCE, (INSTANCE, &exporter.instance), keep, line);
+        for (label, value) in labels.0.iter().filter(|(_, value)| !value.is_empty()) {
+            match *label {
+                INSTANCE => {
+                    let exported = exported(label, labels);
+                    write_tag(&exported, (&exported, value), keep, line);
+                }
+                // Graphite has a tag `name` of its own.
+                "name" => write_tag(&exported(label, labels), (label, value), keep, line),
+                label => write_tag(label, (label, value), keep, line),
+            }
+        }
+        if line.len() - start <= NAME_BYTES_MAX {
+            return;
+        }
+    }
+}
+
+/// Puts `exported_` in front of a label until no other one has that name, as Prometheus does.
+fn exported(label: &str, labels: &Labels<'_>) -> String {
+    let mut name = format!("exported_{label}");
+    while !labels.value(&name).is_empty() {
+        name.insert_str(0, "exported_");
+    }
+    name
+}
+
+/// Adds a tag for a label. With `keep`, the label travels beside it if they differ.
+fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
+    let tag_value = tag_value(value);
+    if keep && (tag != label || tag_value != value) {
+        exporter_label::write(tag, (label, value), line);
+    }
+    _ = write!(line, ";{tag}={tag_value}");
+}
+
+/// Graphite splits names at `;` and at blanks, and a value must not begin with `~`.
+fn tag_value(value: &str) -> Cow<'_, str> {
+    let is_unfit = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
+    if !value.contains(is_unfit) && !value.starts_with('~') {
+        return value.into();
+    }
+    let value = value.strip_prefix('~').map_or(Cow::Borrowed(value), |rest| format!("_{rest}").into());
+    value.replace(is_unfit, "_").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ingest::poll::prometheus::{samples::tests::exporter, text};
+
+    /// The name that a sample gets.
+    fn name(settings: &str, sample: &str) -> String {
+        name_at("w.example.net:9100", settings, sample)
+    }
+
+    fn name_at(address: &str, settings: &str, sample: &str) -> String {
+        let (sample, mut line) = (text::read(sample).unwrap().unwrap(), String::new());
+        write(&exporter(&format!("{address}{settings}")), sample.name, &sample.labels, &mut line);
+        line
+    }
+
+    #[test]
+    fn labels_become_tags() {
+        let sample = r#"cpu{mode="idle",instance="x",name="n",empty="",bad="~a b;c"} 1"#;
+        let expected = "cpu;instance=w.example.net:9100;bad=|bad=~a%20b%3Bc;bad=_a_b_c;exported_instance=x;\
+                        mode=idle;exported_name=|name=n;exported_name=n";
+        assert_eq!(name("", sample), expected);
+        let long = "x".repeat(LINE_BYTES_MAX / 2);
+        let expected = format!("cpu;instance=w.example.net:9100;exported_name={long}");
+        assert_eq!(name("", &format!("cpu{{name=\"{long}\"}} 1")), expected, "the line has no room for more");
+        assert_eq!(name("", "up 1"), "up;instance=w.example.net:9100");
+    }
+
+    #[test]
+    fn exporters_at_one_port_have_names_of_their_own() {
+        let (one, two) = ("['w:9115/probe?a;b']", "['w:9115/probe?a;b', 'w:9115/probe?c']");
+        assert_eq!(name_at(one, "", "up 1"), "up;instance=w:9115");
+        assert_eq!(
+            name_at(two, "", "up 1"),
+            "up;instance=|instance=w:9115/probe?a%3Bb;instance=w:9115/probe?a_b"
+        );
+        let settings = ", name: '{host}.{instance}.{metric}.{labels}'";
+        assert_eq!(name_at(two, settings, "up 1"), "w.w_9115_probe_a_b.up");
+        assert_eq!(name_at(two, settings, r#"up{instance="x"} 1"#), "w.x.up");
+    }
+
+    #[test]
+    fn labels_become_a_path_with_a_template() {
+        let check = |template: &str, expected: &str| {
+            let settings = format!(", name: '{template}'");
+            assert_eq!(name(&settings, r#"cpu{mode="idle",cpu="0",dev="/dev/sda.1"} 1"#), expected);
+        };
+        check("p.{short_host}.{metric}.{labels}", "p.w.cpu.0._dev_sda_1.idle");
+        check("{short_host}_{port}.{metric}.{labels}", "w_9100.cpu.0._dev_sda_1.idle");
+        check("{host}.{metric}.{cpu}.{labels}.x", "w_example_net.cpu.0._dev_sda_1.idle.x");
+        let settings = ", name: '{short_host}.{metric}.{cpu}.{labels}'";
+        assert_eq!(name(settings, "up 1"), "w.up", "a missing label leaves no dot");
+    }
+
+    #[test]
+    fn a_renamed_label_replaces_no_other() {
+        let found = name_at("w:1", "", r#"a{instance="x",exported_instance="y"} 1"#);
+        assert_eq!(found, "a;instance=w:1;exported_instance=y;exported_exported_instance=x");
+        let found = name_at("w:1", "", r#"a{name="x",exported_name="y"} 1"#);
+        assert_eq!(
+            found,
+            "a;instance=w:1;exported_name=y;exported_exported_name=|name=x;exported_exported_name=x"
+        );
+    }
+
+    #[test]
+    fn different_series_keep_different_names() {
+        let name = |sample| name_at("w:1", ", name: '{host}_{port}.{metric}.{labels}'", sample);
+        assert_eq!(name(r#"a{city="Москва"} 1"#), "w_1.a.Москва");
+        assert_eq!(name(r#"a{city="北京 市"} 1"#), "w_1.a.北京_市");
+        assert_eq!(name(r#"a{port="eth0",metric="rx"} 1"#), "w_1.a.rx.eth0");
+    }
+
+    #[test]
+    fn the_order_of_the_labels_changes_no_name() {
+        for sample in [r#"a{le="5",path="x",code="200"} 1"#, r#"a{code="200",path="x",le="5"} 1"#] {
+            assert_eq!(name_at("w:1", ", name: '{host}.{metric}.{labels}'", sample), "w.a.200.x.5");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Makes metric lines of an exporter's page. Pure: it gets the page in pieces.
+//!
+//! A faulty line is left out and named. Only if such lines prevail is the whole page taken for another kind of text.
+
+use std::collections::HashSet;
+use std::fmt::Write as _;
+use std::hash::{BuildHasher, RandomState};
+
+use topology::model::Exporter;
+use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
+
+use super::names;
+use super::text::{self, Sample};
+use crate::clients::budget::Share;
+
+/// A longer line could not become a metric.
+const LINE_BYTES_MAX: usize = 32 * 1024;
+/// A fault quotes this much of its line.
+const SHOWN_BYTES: usize = 60;
+/// The memory for each remembered name, also while the set grows.
+const NAME_BYTES: usize = 32;
+
+/// Reads one page.
+#[derive(Debug)]
+pub(super) struct Samples<'a> {
+    exporter: &'a Exporter,
+    /// The time of samples without a time of their own.
+    due_seconds: i64,
+    /// The beginning of the next line.
+    unfinished: Vec<u8>,
+    /// How many lines were read.
+    number: usize,
+    samples: u32,
+    /// How many lines are no samples at all.
+    strange: u32,
+    left_out: u32,
+    first_fault: Option<PageFault>,
+    lines: String,
+    /// Hashes of the names and times so far. Only a template can give two series one name.
+    taken: HashSet<u64>,
+    hasher: RandomState,
+    memory: Share,
+}
+
+/// A line that is left out.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum PageFault {
+    #[error("its answer is UTF-16; {SAVE_AS_UTF8}")]
+    Utf16,
+    #[error("line {0} of its answer is no metric: `{1}`")]
+    NoSample(usize, String),
+    #[error("line {0} of its answer is not UTF-8: `{1}`")]
+    NotUtf8(usize, String),
+    #[error(
+        "line {0} of its answer gets the name of an earlier one: `{1}`; use tags, or place each label in `name`"
+    )]
+    SameName(usize, String),
+}
+
+impl<'a> Samples<'a> {
+    /// `memory` bounds how many names it remembers.
+    pub(super) fn new(exporter: &'a Exporter, due_seconds: i64, memory: Share) -> Self {
+        Self {
+            exporter,
+            due_seconds,
+            unfinished: Vec::new(),
+            number: 0,
+            samples: 0,
+            strange: 0,
+            left_out: 0,
+            first_fault: None,
+            lines: String::new(),
+            taken: HashSet::new(),
+            hasher: RandomState::new(),
+            memory,
+        }
+    }
+
+    /// Reads the next piece of the page.
+    pub(super) fn read(&mut self, piece: &[u8]) {
+        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+            let room = (LINE_BYTES_MAX + 1).saturating_sub(self.unfinished.len());
+            self.unfinished.extend_from_slice(&part[..part.len().min(room)]);
+            if part.ends_with(b"\n") {
+                self.end();
+            }
+        }
+    }
+
+    /// Ends the present line.
+    pub(super) fn end(&mut self) {
+        let mut line = std::mem::take(&mut self.unfinished);
+        self.number += 1;
+        if let Err(fault) = self.take(&line) {
+            self.strange += u32::from(matches!(fault, PageFault::NoSample(..) | PageFault::Utf16));
+            self.left_out += 1;
+            self.first_fault.get_or_insert(fault);
+        }
+        line.clear();
+        self.unfinished = line;
+    }
+
+    /// How many samples there were.
+    pub(super) fn count(&self) -> u32 {
+        self.samples
+    }
+
+    /// The size of the finished lines.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.lines.len()
+    }
+
+    /// The finished lines. Fails if the page is another kind of text, such as HTML.
+    pub(super) fn lines(&mut self) -> Result<&mut String, PageFault> {
+        match &self.first_fault {
+            Some(fault) if self.strange > self.samples => Err(fault.clone()),
+            _ => Ok(&mut self.lines),
+        }
+    }
+
+    /// Tells which lines were left out, if any.
+    pub(super) fn left_out(&self) -> Option<String> {
+        Some(format!("{}; lines left out: {}", self.first_fault.as_ref()?, self.left_out))
+    }
+
+    fn take(&mut self, line: &[u8]) -> Result<(), PageFault> {
+        let (number, content) = (self.number, without_mark(line).trim_ascii());
+        let shown = |text: &[u8]| Visible(&text[..text.len().min(SHOWN_BYTES)]).to_string();
+        let text = String::from_utf8_lossy(content);
+        let Sample { name, labels, value, timestamp_ms } = match text::read(&text) {
+            Ok(None) => return Ok(()),
+            Ok(Some(sample)) if line.len() <= LINE_BYTES_MAX => sample,
+            _ if is_utf16(line) => return Err(PageFault::Utf16),
+            _ => return Err(PageFault::NoSample(number, shown(content))),
+        };
+        self.samples += 1;
+        if text.as_bytes() != content {
+            return Err(PageFault::NotUtf8(number, shown(content)));
+        }
+        // Graphite cannot store NaN and infinite values.
+        if !value.parse().is_ok_and(f64::is_finite) {
+            return Ok(());
+        }
+        let (start, seconds) =
+            (self.lines.len(), timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000)));
+        names::write(self.exporter, name, &labels, &mut self.lines);
+        if self.exporter.name.is_some() && !self.is_new(self.hasher.hash_one((&self.lines[start..], seconds)))
+        {
+            return Err(PageFault::SameName(number, self.lines.split_off(start)));
+        }
+        // Writing into a String cannot fail.
+        _ = writeln!(self.lines, " {value} {seconds}");
+        Ok(())
+    }
+
+    /// Remembers a name, as long as the polls have memory left.
+    fn is_new(&mut self, name: u64) -> bool {
+        let has_room = self.memory.resize((self.taken.len() + 1).next_multiple_of(1024) * NAME_BYTES);
+        if has_room { self.taken.insert(name) } else { !self.taken.contains(&name) }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use topology::Topology;
+    use topology::model::PollTarget;
+
+    use super::*;
+    use crate::clients::budget::Budget;
+    use crate::line::{Checked, Reason, check};
+
+    const NOW: i64 = 1_700_000_000;
+
+    /// The first exporter of a poll with this `prometheus`.
+    pub(crate) fn exporter(settings: &str) -> Exporter {
+        let text = format!("mesh: m\nagents: {{ a: {{ poll: {{ prometheus: {settings} }} }} }}");
+        let poll = Topology::parse(&text).unwrap().agents.remove(0).poll.remove(0);
+        let PollTarget::Prometheus(exporter) = poll.target else { panic!() };
+        exporter
+    }
+
+    /// The lines of a page that comes in pieces of `bytes`, and what is told about it.
+    fn read(settings: &str, page: &[u8], bytes: usize) -> (String, String) {
+        let exporter = exporter(settings);
+        let mut samples = Samples::new(&exporter, NOW, Budget::new(1 << 20).share(None));
+        page.chunks(bytes).for_each(|piece| samples.read(piece));
+        samples.end();
+        match samples.lines().cloned() {
+            Ok(lines) => (lines, samples.left_out().unwrap_or_default()),
+            Err(fault) => (String::new(), fault.to_string()),
+        }
+    }
+
+    fn check_page(page: &[u8], lines: &str, told: &str) {
+        let found = read("w, name: '{host}.{metric}.{labels}'", page, 5);
+        assert_eq!((&*found.0.replace(" 1700000000\n", ","), &*found.1), (lines, told));
+    }
+
+    #[test]
+    fn a_faulty_line_is_named_and_the_rest_is_read() {
+        check_page(b"\xef\xbb\xbf# HELP a caf\xe9\r\na 1\r\n\xef\xbb\xbfb 2", "w.a 1,w.b 2,", "");
+        let told = r#"line 1 of its answer is not UTF-8: `a{l="caf\xe9"} 1`; lines left out: 1"#;
+        check_page(b"a{l=\"caf\xe9\"} 1\nb 2\n", "w.b 2,", told);
+        check_page(
+            b"a 1\nb 1,5\n",
+            "w.a 1,",
+            "line 2 of its answer is no metric: `b 1,5`; lines left out: 1",
+        );
+        let long = format!("a 1\nb {}\nc 3\n", "1".repeat(100_000));
+        assert_eq!(read("w", long.as_bytes(), 4096).0.lines().count(), 2);
+    }
+
+    #[test]
+    fn another_kind_of_text_gives_no_metrics() {
+        check_page(b"<html>\nerror 404\n</html>\n", "", "line 1 of its answer is no metric: `<html>`");
+        check_page(b"\xff\xfea\0 \x001\0\n\0", "", &PageFault::Utf16.to_string());
+    }
+
+    #[test]
+    fn a_series_never_overwrites_another() {
+        let told = format!("{}; lines left out: 1", PageFault::SameName(2, "w.a.x_y".to_owned()));
+        check_page(b"a{l=\"x.y\"} 1\na{l=\"x y\"} 2\nb 3\n", "w.a.x_y 1,w.b 3,", &told);
+    }
+
+    proptest! {
+        #[test]
+        fn any_page_gives_the_same_metrics_in_any_pieces(
+            lines in vec("[ab](\\{([ab]|name|instance)=\"(\\PC{0,4}|[ ;~\u{200b}\u{a0}\\\\n]{0,3})\",?\\})? [0-9.e-]{1,3}|\\PC{0,9}", 0..9),
+            bytes in 1..40usize,
+            settings in prop_oneof![Just("w"), Just("w, name: '{host}.{metric}.{labels}'")],
+        ) {
+            let page = lines.join("\n");
+            let whole = read(settings, page.as_bytes(), usize::MAX);
+            prop_assert_eq!(&read(settings, page.as_bytes(), bytes), &whole);
+            let mut checked = Checked::default();
+            check(whole.0.as_bytes(), NOW, &mut checked);
+            prop_assert!(checked.refused.iter().all(|it| it.reason == Reason::Timestamp), "{:?}", checked.refused);
+        }
+    }
+}

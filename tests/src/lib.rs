@@ -17,7 +17,8 @@
 //! - [`sink`]: a Graphite that counts lines, or a counter in front of a real one. [`ledger`]: the record of
 //!   these lines.
 //! - [`agent_fixture`]: the surroundings of one agent, for tests that kill and start it. [`mesh_agent_fixture`]:
-//!   the same for one of several agents. [`disk`]: a small disk.
+//!   the same for one of several agents. [`open_agent`]: one that keeps the metrics of every input. [`disk`]: a small
+//!   disk.
 //! - [`strace`]: the system calls of a process. [`fsynced`]: a check that its receipts leave only after an
 //!   fsync.
 //! - [`node_js`]: scripts for Node.js, such as those that drive a browser.
@@ -51,6 +52,7 @@ pub mod mimir;
 pub mod munin;
 pub mod network;
 pub mod node_js;
+pub mod open_agent;
 pub mod packetboat;
 pub mod points;
 pub mod ports;

@@ -37,6 +37,11 @@ pub struct MuninHistory {
 impl MuninNode {
     /// Starts one that calls itself `host`. A plugin is a name and the text of a shell script.
     pub fn start(host: &str, plugins: &[(String, String)]) -> Self {
+        Self::start_with(host, plugins, "")
+    }
+
+    /// Does the same, with further lines in its `munin-node.conf`.
+    pub fn start_with(host: &str, plugins: &[(String, String)], settings: &str) -> Self {
         let (scratch, port) = (Scratch::new("munin"), Port::free());
         let dir = scratch.path().display();
         for folder in ["plugins", "plugin-conf.d"] {
@@ -51,7 +56,7 @@ impl MuninNode {
         scratch.write("plugin-conf.d/all", "[*]\nuser root\ngroup root\n");
         let text = format!(
             "log_file {dir}/node.log\npid_file {dir}/node.pid\nbackground 0\nsetsid 0\nuser root\ngroup root\n\
-             host_name {host}\nallow ^127\\.0\\.0\\.1$\nhost 127.0.0.1\nport {}\n",
+             host_name {host}\nallow ^127\\.0\\.0\\.1$\nhost 127.0.0.1\nport {}\n{settings}",
             port.number()
         );
         let mut command = Process::command("/usr/bin/perl");

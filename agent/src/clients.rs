@@ -7,6 +7,7 @@
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
 pub(crate) mod budget;
+pub(crate) mod files;
 pub mod neighbours;
 pub(crate) mod network;
 pub(crate) mod session_errors;
@@ -14,8 +15,8 @@ pub(crate) mod troubled_clients;
 pub(crate) mod turn;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -59,6 +60,8 @@ pub struct ConnectionPermit {
     input: Input,
     /// When the connection would have finished sending its lines with its share of the rate.
     paid_up: Option<Instant>,
+    /// Lives from [`ConnectionPermit::silence`] until the first line.
+    silence: Option<Arc<()>>,
 }
 
 impl Clients {
@@ -107,7 +110,7 @@ impl Clients {
         let left_to_wait = std::mem::take(&mut client.left_to_wait);
         drop(present);
         let paid_up = (!left_to_wait.is_zero()).then(|| Instant::now() + left_to_wait);
-        Ok(ConnectionPermit { clients: self.clone(), client: client_id, input, paid_up })
+        Ok(ConnectionPermit { clients: self.clone(), client: client_id, input, paid_up, silence: None })
     }
 
     /// How many connections of one protocol a client may have. By default a quarter of all,
@@ -161,9 +164,15 @@ impl ConnectionPermit {
         self.input
     }
 
+    /// A reference that lives until the connection has sent a line, or has ended.
+    pub(crate) fn silence(&mut self) -> Weak<()> {
+        Arc::downgrade(self.silence.get_or_insert_default())
+    }
+
     /// Counts `lines` that the client has sent. If it was too fast, returns when it may be read again. A connection that sends
     /// less than its share of the rate does not wait for the client's other connections.
     pub fn sent(&mut self, lines: u64, now: Instant) -> Option<Instant> {
+        self.silence.take_if(|_| lines > 0);
         let rate = self.clients.limits().lines_per_second?;
         let cost = Duration::from_secs_f64(lines as f64 / f64::from(rate));
         let mut present = self.clients.present();

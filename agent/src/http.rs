@@ -40,9 +40,6 @@ impl IntoResponse for ShowError {
 /// The HTTP pages of a node.
 pub(crate) type Pages = Router;
 
-/// The most connections to the pages at a time.
-pub(crate) const CONNECTIONS_MAX: usize = 1024;
-
 /// The pages that show the state of a node.
 pub(crate) fn pages(monitor: Monitor) -> Pages {
     let [metrics_page, status_page, numbers_page, dead_letters_page] = Default::default();

@@ -65,6 +65,10 @@ pub(crate) async fn serve(
                 Some(connection) => {
                     let client = (stream, peer, kind);
                     conversations.spawn(converse(client, connection, pages.clone(), stop.clone()));
+                    // The connection that has made room holds its file until its task has ended.
+                    if conversations.len() > most() && let Some(ended) = conversations.join_next().await {
+                        report(ended, &mut errors);
+                    }
                 }
                 None => errors.log(peer, &"too many of its requests are being answered"),
             },

@@ -37,8 +37,9 @@ async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
         test.await;
         stop.cancel();
     };
-    let served =
-        async { tokio::join!(server::serve(listeners, pages, || CONNECTIONS_MAX, stop.clone()), test) };
+    let served = async {
+        tokio::join!(server::serve(listeners, pages, crate::clients::files::for_pages, stop.clone()), test)
+    };
     timeout(LIMIT, served).await.expect("silent clients block others");
 }
 

@@ -21,6 +21,7 @@ mod outstanding;
 mod scratch;
 mod server;
 mod session;
+mod silent;
 mod tcp;
 mod udp;
 mod udp_drops;

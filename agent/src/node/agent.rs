@@ -16,6 +16,7 @@ use topology::NoSuchNode;
 use topology::model::{Agent, Database, Link, Mesh, Poll, PollTarget, TlsIdentity, Upstream};
 
 use crate::clients::budget::Budget;
+use crate::clients::files;
 use crate::clients::neighbours::Neighbours;
 use crate::exchange::Exchange;
 use crate::http::{self, Pages};
@@ -131,11 +132,11 @@ impl AgentFront {
         }
         let service = post::service(front.posts.current(), clients(), front.clock.clone());
         // Beyond the limit of the topology, a request still gets an answer.
-        let (clients, spare) = (clients(), http::CONNECTIONS_MAX);
+        let (clients, spare) = (clients(), files::for_pages());
         posts.start("post listener", &mut producers, service.into(), move || {
             clients.connections_max() + spare
         });
-        pages.start("http", &mut http, front.pages.current(), || http::CONNECTIONS_MAX);
+        pages.start("http", &mut http, front.pages.current(), files::for_pages);
         Ok((front, [producers, http]))
     }
 
@@ -153,7 +154,7 @@ impl AgentFront {
             self.stomp_acceptor.offer(certificates.acceptor(stomp_clients(agent)));
             self.acceptor.offer(certificates.acceptor(ClientCertificate::Required));
         }
-        self.memory.clients.limit(agent.limits);
+        self.memory.clients.limit(files::fit(agent, parts.mesh.queues.len()));
         let (settings, intake) = (Arc::new(parts.stomp_settings()), parts.intake.clone());
         let queues = settings.destinations.clone();
         self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone() });

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
 use topology::model::{Consumer, Database, Limits, Mesh, WhenFull};
 
+use crate::clients::files;
 use crate::clients::neighbours::Neighbours;
 use crate::exchange::Exchange;
 use crate::http::{self, Pages};
@@ -58,7 +59,7 @@ pub(crate) async fn run_consumer(
     let (pages, acceptor) = (Exchange::new(http.stop_token()), Exchange::new(http.stop_token()));
     let listeners =
         HttpListeners::bind(("http", consumer.http), ("https", consumer.https), acceptor.current())?;
-    listeners.start("http", &mut http, pages.current(), || http::CONNECTIONS_MAX);
+    listeners.start("http", &mut http, pages.current(), files::for_pages);
     let memory = Memory::new(Limits::default(), clock.clone());
     let keeper = SpoolKeeper::new(stop.clone());
     let front = ConsumerFront { name: consumer.name.clone(), dir, clock, memory, keeper, pages, acceptor };

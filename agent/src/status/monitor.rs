@@ -36,6 +36,8 @@ struct Inner {
     neighbours: Neighbours,
     memory: Arc<Memory>,
     clock: Clock,
+    /// Held by the thread that reads the records, also if its client has left.
+    reading_numbers: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A link, and the nodes at its far end.
@@ -94,7 +96,17 @@ impl Monitor {
         clock: Clock,
     ) -> Result<Self, MetricsError> {
         let gauges = Gauges::new(&metrics)?;
-        Ok(Self(Arc::new(Inner { node, metrics, gauges, spool, links, neighbours, memory, clock })))
+        Ok(Self(Arc::new(Inner {
+            node,
+            metrics,
+            gauges,
+            spool,
+            links,
+            neighbours,
+            memory,
+            clock,
+            reading_numbers: Arc::default(),
+        })))
     }
 
     /// Updates the forecasts, reports the backlog to the next nodes, and logs losses and stalled links. The node
@@ -266,11 +278,13 @@ impl Monitor {
     /// Which batch numbers are where, as JSON. Reads the file beside the spool thread, because that takes a second for a million batches.
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
         let (node, dir) = (self.0.node.clone(), self.0.spool.look(|spool| spool.dir().to_owned()).await?);
+        let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,
             reason = "producers must not wait for it, and one runs at a time"
         )]
         let page = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
             let account = Inspection::open_own(&dir)?.numbers()?;
             Ok::<_, ShowError>(serde_json::to_vec(&Numbers { node, account })?)
         });

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use forwarder::Clock;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use topology::model::Listen;
 
@@ -15,8 +15,9 @@ use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
 use crate::ingest::graphite::scratch::Scratches;
 use crate::ingest::graphite::session::{Reset, Session};
+use crate::ingest::graphite::silent::SilentConnections;
 use crate::ingest::graphite::wire::Wire;
-use crate::ingest::intake::Intake;
+use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line::Input;
 
 /// A connection that was just accepted.
@@ -30,7 +31,12 @@ pub(super) trait Arrival {
     fn turn_away(self, why: &str);
 
     /// Adds its session to `sessions`.
-    fn begin(self, permit: ConnectionPermit, shared: SharedState, sessions: &mut JoinSet<Ended<Self::Peer>>);
+    fn begin(
+        self,
+        permit: ConnectionPermit,
+        shared: SharedState,
+        sessions: &mut JoinSet<Ended<Self::Peer>>,
+    ) -> AbortHandle;
 }
 
 /// The state that all sessions of a listener share.
@@ -86,13 +92,21 @@ where
     let mut accept_loop = AcceptLoop::new(listeners, input.as_str());
     let troubled_clients = shared.intake.get().await.troubled_clients();
     let mut errors = SessionErrors::of(input.as_str()).noted_in(troubled_clients);
-    let mut sessions = JoinSet::new();
+    let (mut sessions, mut silent) = (JoinSet::new(), SilentConnections::default());
     loop {
         tokio::select! {
             arrival = accept_loop.accept() => {
                 let peer = arrival.peer();
+                // While the spool is full, no connection is read, and all look silent.
+                if sessions.len() >= clients.connections_max()
+                    && !shared.intake.get().await.full()[DEFAULT_QUEUE]
+                    && silent.close_oldest().await
+                    && let Some(ended) = sessions.join_next().await
+                {
+                    report(ended, &mut errors);
+                }
                 match admit(&clients, sessions.len(), peer, input) {
-                    Ok(permit) => arrival.begin(permit, shared.clone(), &mut sessions),
+                    Ok(mut permit) => silent.add(permit.silence(), arrival.begin(permit, shared.clone(), &mut sessions)),
                     Err(why) => {
                         arrival.turn_away(&why);
                         errors.log(peer, &why);
@@ -128,6 +142,9 @@ fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, er
     match ended {
         Ok(None) => {}
         Ok(Some((peer, why))) => errors.log(peer, &why),
+        Err(error) if error.is_cancelled() => {
+            tracing::debug!("a silent connection has made room for a new one")
+        }
         Err(error) => tracing::error!(%error, "a graphite session failed; its client got no receipt"),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use socket2::SockRef;
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
@@ -33,12 +33,17 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
         SockRef::from(&self.0).set_linger(Some(Duration::ZERO)).unwrap_or_default();
     }
 
-    fn begin(self, permit: ConnectionPermit, shared: SharedState, sessions: &mut JoinSet<Ended<SocketAddr>>) {
+    fn begin(
+        self,
+        permit: ConnectionPermit,
+        shared: SharedState,
+        sessions: &mut JoinSet<Ended<SocketAddr>>,
+    ) -> AbortHandle {
         let (stream, peer, kind) = self;
         match kind {
-            ListenerKind::Plain => drop(sessions.spawn(shared.receive(stream, peer, permit))),
+            ListenerKind::Plain => sessions.spawn(shared.receive(stream, peer, permit)),
             ListenerKind::Tls(acceptor) => {
-                drop(sessions.spawn(shared.receive_over_tls(acceptor, stream, peer, permit)));
+                sessions.spawn(shared.receive_over_tls(acceptor, stream, peer, permit))
             }
         }
     }

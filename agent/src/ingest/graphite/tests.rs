@@ -351,6 +351,10 @@ async fn connections_over_the_limit_are_reset_until_one_closes() {
     let mut agent = Agent::with(Limits { connections: 2, ..Limits::default() }, None);
     agent.commit();
     let (mut first, mut second) = (agent.connect().await, agent.connect().await);
+    for client in [&mut first, &mut second] {
+        client.write_all(b"a 1 1700000000\n").await.unwrap();
+    }
+    agent.until_committed(2).await;
     let mut third = agent.connect().await;
     assert_eq!(answer(&mut third).await, Answer::Reset);
     first.shutdown().await.unwrap();
@@ -369,6 +373,22 @@ async fn connections_over_the_limit_are_reset_until_one_closes() {
     timeout(LIMIT, served).await.unwrap();
     second.shutdown().await.unwrap();
     assert_eq!(answer(&mut second).await, Answer::Fin);
+}
+
+#[tokio::test]
+async fn at_the_limit_the_oldest_silent_connection_makes_room() {
+    let mut agent = Agent::with(Limits { connections: 3, ..Limits::default() }, None);
+    agent.commit();
+    let mut producer = agent.connect().await;
+    producer.write_all(b"a 1 1700000000\n").await.unwrap();
+    agent.until_committed(1).await;
+    let (mut oldest, mut silent, mut new) =
+        (agent.connect().await, agent.connect().await, agent.connect().await);
+    assert_eq!(answer(&mut oldest).await, Answer::Reset);
+    for client in [&mut new, &mut silent, &mut producer] {
+        client.shutdown().await.unwrap();
+        assert_eq!(answer(client).await, Answer::Fin);
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::clients::accept_loop::Accept;
 use crate::clients::network::Peer;
@@ -121,9 +121,14 @@ impl Arrival for (UnixStream, Peer) {
         say_error(&self.0, why);
     }
 
-    fn begin(self, permit: ConnectionPermit, shared: SharedState, sessions: &mut JoinSet<Ended<Peer>>) {
+    fn begin(
+        self,
+        permit: ConnectionPermit,
+        shared: SharedState,
+        sessions: &mut JoinSet<Ended<Peer>>,
+    ) -> AbortHandle {
         let (stream, peer) = self;
-        sessions.spawn(shared.run(stream, peer, permit));
+        sessions.spawn(shared.run(stream, peer, permit))
     }
 }
 

@@ -6,8 +6,7 @@ use super::shape::{Key, Shape};
 use super::value::Value;
 use crate::model::Limits;
 
-/// More connections need a higher `LimitNOFILE` in the systemd unit, and more memory than an edge host can
-/// spare.
+/// `LimitNOFILE` of the systemd unit has room for this many on each input.
 const CONNECTIONS_MAX: usize = 60_000;
 /// A node has one connection for fresh metrics, and one for its backlog.
 const NODE_CONNECTIONS: usize = 2;

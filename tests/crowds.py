@@ -38,9 +38,9 @@ def free_port():
 class Scene:
     """An agent between a crowd and a Graphite that counts."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, keys):
         self.folder = Path(folder)
-        self.ports = {key: free_port() for key in ["graphite", "stomp", "post", *OVER_TLS]}
+        self.ports = {key: free_port() for key in ["graphite", *keys]}
         self.arrived = 0
         self.slowest = 0
         self.clients = []
@@ -54,22 +54,24 @@ class Scene:
 
     async def start(self, poll):
         graphite = await serve(self.count)
-        listen = ", ".join(f"{key}: {HOST}:{port}" for key, port in self.ports.items())
+        listen = {key: f"{self.folder}/edge.sock" if key == "unix" else f"{HOST}:{port}" for key, port in self.ports.items()}
+        tls = f"tls: {{ cert: {self.folder}/cert.pem, key: {self.folder}/key.pem }}" if "stomp+tls" in listen else ""
         topology = self.folder / "topology.yaml"
         topology.write_text(f"""mesh: crowds
 self_metrics: off
 agents:
   edge:
-    listen: {{ {listen}, unix: {self.folder}/edge.sock }}
-    tls: {{ cert: {self.folder}/cert.pem, key: {self.folder}/key.pem }}
+    listen: {listen}
+    {tls}
+    limits: {{ connections_per_client: 16384 }}
     spool: {{ dir: {self.folder}/spool }}
     forward: {{ name: graphite, to: "graphite://{graphite}" }}
     poll: {poll}
 """)
         log = self.folder / "log"
-        self.agent = subprocess.Popen([sys.argv[1], "agent", "edge", "-t", topology], stderr=log.open("w"))
-        await until(lambda: "ready" in log.read_text() or self.agent.poll() is not None)
-        assert self.agent.poll() is None, log.read_text()
+        self.agent = await asyncio.create_subprocess_exec(sys.argv[1], "agent", "edge", "-t", topology, stderr=log.open("w"))
+        await until(lambda: "ready" in log.read_text() or self.agent.returncode is not None)
+        assert self.agent.returncode is None, log.read_text()
 
     async def count(self, reader, writer):
         rest = b""
@@ -123,8 +125,10 @@ async def until(condition):
 
 
 async def producers(scene, keys, count):
-    for _ in range(10):
-        await asyncio.gather(*(scene.produce(key) for key in keys for _ in range(count // 10)))
+    # Python needs long for a handshake of TLS.
+    at_once = 10 if keys == OVER_TLS else count // 10
+    for _ in range(count // at_once):
+        await asyncio.gather(*(scene.produce(key) for key in keys for _ in range(at_once)))
     await until(lambda: scene.arrived >= len(keys) * count * LINES.count(b"\n"))
 
 
@@ -154,9 +158,9 @@ async def endless_munin_nodes(count, ended):
     return str({"munin": [await serve(answer) for _ in range(count)], "every": "1h"})
 
 
-async def row(name, poll, work):
+async def row(name, work, keys=(), poll="[]"):
     with tempfile.TemporaryDirectory() as folder:
-        scene = Scene(folder)
+        scene = Scene(folder, keys)
         await scene.start(poll)
         others, began = asyncio.create_task(scene.send_others()), time.monotonic()
         try:
@@ -167,25 +171,25 @@ async def row(name, poll, work):
         finally:
             others.cancel()
             scene.agent.kill()
-            scene.agent.wait()
+            await scene.agent.wait()
             for client in scene.clients:
                 client.transport.abort()
 
 
 async def main():
     print("| crowd | time | CPU | peak memory | slowest other metric |\n|---|---|---|---|---|")
-    # The agent keeps an eighth of its files for other work.
-    most = min(5000, (files * 7 // 8 - 200) // len(PLAIN) // 100 * 100)
     for keys in [*([key] for key in PLAIN), PLAIN, OVER_TLS]:
+        # The agent keeps an eighth of its files for other work.
+        most = min(5000, (files * 7 // 8 - 200) // len(keys) // 100 * 100)
         for count in [most // 10, most]:
-            await row(f"{count} producers on {', '.join(keys)}", "[]", lambda it, k=keys, n=count: producers(it, k, n))
+            await row(f"{count} producers on {', '.join(keys)}", lambda it, k=keys, n=count: producers(it, k, n), keys)
     for count, lines in [(30, 2000), (300, 2000), (3, 200_000), (30, 200_000)]:
         poll = await exporters(count, lines)
-        await row(f"{count} exporters of {lines} lines", poll, lambda it, n=count * lines: until(lambda: it.arrived >= n))
+        await row(f"{count} exporters of {lines} lines", lambda it, n=count * lines: until(lambda: it.arrived >= n), poll=poll)
     for count in [1, 10]:
         ended = []
         poll = await endless_munin_nodes(count, ended)
-        await row(f"{count} munin-nodes without an end", poll, lambda _, e=ended, n=count: until(lambda: len(e) >= n))
+        await row(f"{count} munin-nodes without an end", lambda _, e=ended, n=count: until(lambda: len(e) >= n), poll=poll)
 
 
 if len(sys.argv) != 2:

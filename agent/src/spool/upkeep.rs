@@ -42,7 +42,6 @@ const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
 pub(super) struct Upkeep {
     pub(super) freshness: Freshness,
     pub(super) clock_jumps: ClockJumps,
-    clock_jumped_at: Option<Instant>,
     /// By link, the row after which the search for expired batches goes on.
     pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,

@@ -11,6 +11,7 @@ use crate::spool::file::limits::SpoolLimits;
 use crate::spool::file::opened::{OpenedSpool, draw_epoch};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::upkeep::aside::AsideRetries;
+use crate::spool::upkeep::expiry::ClockJumps;
 use crate::spool::{Disk, OpenError, Spool, SpoolConfig, sqlite};
 
 /// The open and locked file of a spool that has ended. Dropping it closes the file.
@@ -21,6 +22,7 @@ pub(crate) struct KeptFile {
     default_limit_bytes: Option<u64>,
     /// By the row of their link.
     retries: HashMap<i64, AsideRetries>,
+    clock_jumps: ClockJumps,
 }
 
 /// The result of an attempt to go on in a kept file.
@@ -40,7 +42,8 @@ impl Spool {
         let default_limit_bytes = self.config.max_size_bytes.is_none().then_some(limits.max_size_bytes);
         let (db, disk) = (replace(&mut self.db, no_db), replace(&mut self.disk, no_disk));
         let retries = self.links.iter_mut().map(|link| (link.row, take(&mut link.retries))).collect();
-        Some(Box::new(KeptFile { db, disk, default_limit_bytes, retries }))
+        let clock_jumps = take(&mut self.upkeep.clock_jumps);
+        Some(Box::new(KeptFile { db, disk, default_limit_bytes, retries, clock_jumps }))
     }
 }
 
@@ -60,13 +63,14 @@ impl KeptFile {
             SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes());
         match OpenedSpool::record(&mut self.db, &config, &limits, epoch) {
             Ok((mut links, records)) => {
-                let Self { db, mut disk, mut retries, .. } = *self;
+                let Self { db, mut disk, mut retries, clock_jumps, .. } = *self;
                 for link in &mut links {
                     link.retries.keep_earlier(&retries.remove(&link.row).unwrap_or_default());
                 }
                 disk.limits = limits;
                 disk.reserve.resize(limits.reserve_bytes);
                 let mut spool = Spool::new(config, disk, OpenedSpool { db, links, records });
+                spool.upkeep.clock_jumps = clock_jumps;
                 spool.measure();
                 Ok(Reopened::Open(Box::new(spool)))
             }

@@ -437,3 +437,23 @@ async fn a_jump_of_the_clock_does_not_shorten_a_hold() {
         assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
     }
 }
+
+/// The clock jumps before the first reload, or during it.
+#[tokio::test(start_paused = true)]
+async fn a_reload_does_not_forget_a_jump_of_the_clock() {
+    for before_ms in [5 * HOUR_MS, 0] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+        append_now(&mut spool, "a 1 1\n");
+        deliver(&mut spool, 0, Lane::Backlog, 0);
+        [0, before_ms].into_iter().for_each(|now_ms| spool.look_after(now_ms, || false).unwrap());
+        for (passed_seconds, now_ms, held) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
+            tokio::time::advance(Duration::from_secs(passed_seconds)).await;
+            let reopened = spool.keep_file().unwrap().reopen(holding(config(dir.path())), now_ms).unwrap();
+            let file::kept::Reopened::Open(reopened) = reopened else { panic!("the disk is full") };
+            spool = *reopened;
+            spool.look_after(now_ms, || false).unwrap();
+            assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
+        }
+    }
+}

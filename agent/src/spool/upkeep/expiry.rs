@@ -31,14 +31,26 @@ const DROPS_FOR: Duration = Duration::from_millis(20);
 
 /// Notices jumps of the clock. Pure: the caller passes both times.
 #[derive(Debug, Default)]
-pub(crate) struct ClockJumps(Option<(Instant, i64)>);
+pub(crate) struct ClockJumps {
+    /// Both times of the last call.
+    last: Option<(Instant, i64)>,
+    jumped_at: Option<Instant>,
+}
 
 impl ClockJumps {
     /// Returns whether the clock has jumped since the last call. `now_ms` is in ms since the Unix epoch.
     fn has_jumped(&mut self, now: Instant, now_ms: i64) -> bool {
-        let Some((last, last_ms)) = self.0.replace((now, now_ms)) else { return false };
+        let Some((last, last_ms)) = self.last.replace((now, now_ms)) else { return false };
         let passed = i128::try_from((now - last).as_millis()).unwrap_or(i128::MAX);
-        (i128::from(now_ms) - i128::from(last_ms) - passed).unsigned_abs() > JUMP.as_millis()
+        let has_jumped =
+            (i128::from(now_ms) - i128::from(last_ms) - passed).unsigned_abs() > JUMP.as_millis();
+        self.jumped_at = has_jumped.then_some(now).or(self.jumped_at);
+        has_jumped
+    }
+
+    /// Whether the last jump is less than `time` ago.
+    pub(super) fn has_jumped_within(&self, time: Duration, now: Instant) -> bool {
+        self.jumped_at.is_some_and(|at| now - at < time)
     }
 }
 
@@ -57,7 +69,6 @@ impl Spool {
     /// Drops the batches that are too old for their link. Call it about once a second.
     pub(crate) fn drop_expired(&mut self, now_ms: i64) -> Result<(), SpoolError> {
         if self.upkeep.clock_jumps.has_jumped(Instant::now(), now_ms) {
-            self.upkeep.clock_jumped_at = Some(Instant::now());
             schema::note_clock_jump(&self.db, self.records.next_id - 1)?;
         }
         for link in 0..self.links.len() {

@@ -117,8 +117,8 @@ impl Spool {
 
     fn has_clock_jumped_within(&self, time_ms: i64) -> bool {
         self.upkeep
-            .clock_jumped_at
-            .is_some_and(|at| at.elapsed() < Duration::from_millis(time_ms.unsigned_abs()))
+            .clock_jumps
+            .has_jumped_within(Duration::from_millis(time_ms.unsigned_abs()), Instant::now())
     }
 
     /// Deletes held batches whose room others need, in one transaction.

@@ -40,16 +40,21 @@ pub(crate) struct HeldBatch {
     pub(crate) link: i64,
     /// When the next hop confirmed it, in ms since the Unix epoch.
     pub(crate) confirmed_ms: i64,
+    /// The latest timestamp of its lines, in seconds since the Unix epoch.
+    pub(crate) timestamp_max: i64,
 }
 
 /// The oldest batch that one of `links` holds.
 pub(crate) fn oldest(db: &Connection, links: &[i64]) -> Result<Option<HeldBatch>, rusqlite::Error> {
     let mut first = db.prepare_cached(
-        "SELECT batch, confirmed_ms FROM delivery WHERE link = ?1 AND state = 2 ORDER BY batch LIMIT 1",
+        "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
+         FROM delivery WHERE link = ?1 AND state = 2 ORDER BY batch LIMIT 1",
     )?;
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
-        let held = |row: &Row<'_>| Ok(HeldBatch { batch: row.get(0)?, link, confirmed_ms: row.get(1)? });
+        let held = |row: &Row<'_>| {
+            Ok(HeldBatch { batch: row.get(0)?, link, confirmed_ms: row.get(1)?, timestamp_max: row.get(2)? })
+        };
         let first = first.query_row([link], held).optional()?;
         oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);
     }

@@ -457,3 +457,20 @@ async fn a_reload_does_not_forget_a_jump_of_the_clock() {
         }
     }
 }
+
+/// The clock was five hours behind at the confirmation.
+#[test]
+fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
+    for (timestamp_hours, now_hours, held) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+        let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw("a 1 1\n") };
+        let sealed = seal::CompressorPool::default().seal(batch, 0);
+        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        deliver(&mut spool, 0, Lane::Backlog, 0);
+        drop(spool);
+        let mut spool = Spool::open(holding(config(dir.path())), now_hours * HOUR_MS).unwrap();
+        spool.look_after(now_hours * HOUR_MS, || false).unwrap();
+        assert_eq!(counts(&spool, 0)[0], held, "timestamp in hour {timestamp_hours}, now {now_hours}");
+    }
+}

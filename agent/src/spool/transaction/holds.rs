@@ -4,8 +4,9 @@ use rusqlite::params;
 
 use super::{Counted, SpoolTransaction};
 use crate::spool::Amount;
+use crate::spool::tables::held::{self, HeldBatch};
 use crate::spool::tables::schema::{self, HELD};
-use crate::spool::tables::{held, tally::Account};
+use crate::spool::tables::tally::Account;
 
 /// Held batches that one transaction deletes to make room.
 pub(in crate::spool) const DELETED_AT_ONCE: i64 = 1000;
@@ -22,15 +23,15 @@ impl SpoolTransaction<'_> {
     }
 
     /// Deletes the oldest batches that `links` hold, as long as `is_wanted`. It gets what is deleted already, and
-    /// the time at which the next hop confirmed the next batch. Returns what was deleted.
+    /// the next batch. Returns what was deleted.
     pub(in crate::spool) fn drop_held(
         &mut self,
         links: &[i64],
-        is_wanted: impl Fn(&Amount, i64) -> bool,
+        is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
     ) -> Result<Amount, rusqlite::Error> {
         let mut dropped = Amount::default();
         while let Some(oldest) = held::oldest(self.tx, links)?
-            && is_wanted(&dropped, oldest.confirmed_ms)
+            && is_wanted(&dropped, oldest)
         {
             let held = self.end_hold(oldest.link, oldest.batch)?;
             dropped = dropped.plus(held.map(|held| held.amount).unwrap_or_default());

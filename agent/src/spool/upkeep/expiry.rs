@@ -6,6 +6,7 @@
 //!
 //! Old batches usually come first. But one from another agent may lie anywhere, so a slow sweep looks at all of them.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rusqlite::params;
@@ -19,15 +20,21 @@ const JUMP: Duration = Duration::from_secs(60);
 const SLICE: usize = 200;
 /// The sweep of a link pauses for a second after this many slices without an expired batch.
 const SWEPT_SLICES: usize = 10;
-/// The batches after a row that wait for a link, and whether they are from before `?3`. `?4` is the latest timestamp
-/// that counts, because a line from the future would keep its batch for ever.
+/// The batches after a row that wait for a link, and whether they are from before `?3`. `?4` and `?5` are the bounds of
+/// [`young_timestamps`].
 const FIND: &str = "
-    SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?3 / 1000 + 1 AND ?4
+    SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
     WHERE delivery.link = ?1 AND delivery.state = 0 AND delivery.batch > max(?2, (SELECT clock_jump FROM owner))
-    ORDER BY delivery.batch LIMIT ?5";
+    ORDER BY delivery.batch LIMIT ?6";
 /// The spool drops batches of a link for about this long in a second.
 const DROPS_FOR: Duration = Duration::from_millis(20);
+
+/// The timestamps that show that a batch is not from before `before_ms`, in seconds. A line from the future does not count,
+/// because it would keep its batch for ever.
+pub(super) fn young_timestamps(before_ms: i64, now_ms: i64) -> RangeInclusive<i64> {
+    before_ms / 1000 + 1..=now_ms / 1000 + JUMP.as_secs().cast_signed()
+}
 
 /// Notices jumps of the clock. Pure: the caller passes both times.
 #[derive(Debug, Default)]
@@ -99,8 +106,8 @@ impl Spool {
     /// Drops the expired batches of the next slice, except leased ones. Returns whether any were expired.
     fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
         let SpoolLink { row, ref leases, .. } = self.links[sweep.link];
-        let latest = sweep.now_ms / 1000 + JUMP.as_secs().cast_signed();
-        let values = params![row, sweep.after, sweep.before_ms, latest, SLICE];
+        let young = young_timestamps(sweep.before_ms, sweep.now_ms);
+        let values = params![row, sweep.after, sweep.before_ms, young.start(), young.end(), SLICE];
         let found: Vec<(i64, bool)> = self
             .db
             .prepare_cached(FIND)?

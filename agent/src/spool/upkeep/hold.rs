@@ -9,9 +9,10 @@ use rusqlite::{Connection, OptionalExtension, params};
 use tokio::time::Instant;
 use topology::model::Pattern;
 
-use crate::spool::tables::held;
+use crate::spool::tables::held::{self, HeldBatch};
 use crate::spool::tables::schema::{self, HELD, Names};
 use crate::spool::transaction::DELETED_AT_ONCE;
+use crate::spool::upkeep::expiry::young_timestamps;
 use crate::spool::{Amount, Number, RawBatch, Spool, SpoolError};
 
 /// The spool deletes held batches for no longer than this in a second.
@@ -110,7 +111,7 @@ impl Spool {
                 time_ms if self.has_clock_jumped_within(time_ms) => i64::MIN,
                 time_ms => now_ms.saturating_sub(time_ms),
             };
-            while Instant::now() < until && self.drop_some_held(row, before_ms, bytes_max)? {}
+            while Instant::now() < until && self.drop_some_held(row, before_ms, bytes_max, now_ms)? {}
         }
         Ok(())
     }
@@ -131,14 +132,23 @@ impl Spool {
 
     /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before_ms` or
     /// exceed `bytes_max`. Returns whether there may be more.
-    fn drop_some_held(&mut self, link: i64, before_ms: i64, bytes_max: i64) -> Result<bool, SpoolError> {
+    fn drop_some_held(
+        &mut self,
+        link: i64,
+        before_ms: i64,
+        bytes_max: i64,
+        now_ms: i64,
+    ) -> Result<bool, SpoolError> {
         let excess = held::bytes(&self.db, link)?.saturating_sub(bytes_max);
-        let is_wanted = |dropped: &Amount, confirmed_ms: i64| {
-            dropped.batches < DELETED_AT_ONCE && (confirmed_ms < before_ms || dropped.bytes < excess)
+        // The clock may have been corrected between two starts.
+        let young = young_timestamps(before_ms, now_ms);
+        let is_wanted = |dropped: &Amount, held: HeldBatch| {
+            let is_old = held.confirmed_ms < before_ms && !young.contains(&held.timestamp_max);
+            dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
         };
         // An idle spool must stay idle, so look before the transaction.
         match held::oldest(&self.db, &[link])? {
-            Some(oldest) if is_wanted(&Amount::default(), oldest.confirmed_ms) => {}
+            Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
             _ => return Ok(false),
         }
         let dropped = self.transact(|transaction| transaction.drop_held(&[link], is_wanted))?;

@@ -221,8 +221,14 @@ impl ChangeProgress {
         let replay = Replay::of(&action)?;
         let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
         let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
-        let links =
-            known.iter().rev().filter(|link| selection.link.as_ref().is_none_or(|only| only == *link));
+        let mut links = Vec::new();
+        for link in known.iter().rev().filter(|link| selection.link.as_ref().is_none_or(|only| only == *link))
+        {
+            let (_, is_declared) = schema::queue_of_link(db, link).map_err(SpoolError::from)?;
+            // Nobody would send the replay of a link that the topology no longer has.
+            links.extend((is_declared || replay.is_none()).then_some(link));
+        }
+        let links = links.into_iter();
         let lists = links.flat_map(|link| states.clone().map(|(_, state)| (link.clone(), state))).collect();
         Ok(Self {
             action,

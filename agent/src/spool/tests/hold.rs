@@ -474,3 +474,19 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
         assert_eq!(counts(&spool, 0)[0], held, "timestamp in hour {timestamp_hours}, now {now_hours}");
     }
 }
+
+/// No link would send them.
+#[test]
+fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut both = holding(two_links(dir.path()));
+    both.links[1].hold = both.links[0].hold;
+    let mut spool = Spool::open(both, 0).unwrap();
+    append_many(&mut spool, 0..3, 0);
+    (0..2).for_each(|link| drop(deliver(&mut spool, link, Lane::Backlog, 0)));
+    drop(spool);
+    drop(Spool::open(holding(config(dir.path())), 0).unwrap());
+    let mut spool = Spool::open(Inspection::open(dir.path()).unwrap().config().unwrap(), 0).unwrap();
+    assert_eq!(replay(&mut spool, (0, 0), None).len(), 1);
+    assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
+}

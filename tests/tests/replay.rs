@@ -13,6 +13,7 @@ use tests::mesh_agent_fixture::MeshAgentFixture;
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::scratch::Scratch;
+use tests::sink::Sink;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -101,6 +102,26 @@ fn without_hold_a_replay_says_how_to_turn_it_on() {
     let edge = Edge::keeping();
     let (is_done, error) = spool(&edge.spool(), &["replay", "--from", "1h"]);
     assert!(!is_done && error.contains("`hold: { for: 24h }`"), "{error}");
+}
+
+#[test]
+fn a_replay_that_ends_in_the_future_sends_nothing_twice() {
+    let (edge, _sink) = holding_100();
+    let replay = || spool(&edge.spool(), &["replay", "--from", "1h", "--to", "2999-01-01 00:00"]).1;
+    assert!(replay().ends_with("done: 100 metrics\n"));
+    has(&edge.agent, "graphite", "delivered", 200);
+    let twice = replay();
+    assert!(twice.starts_with("100 metrics are left out"), "{twice}");
+}
+
+/// An agent whose link holds 100 metrics.
+fn holding_100() -> (Edge, Sink) {
+    let sink = Sink::alone();
+    let forward = format!("{{ name: graphite, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address());
+    let edge = Edge::start(Scratch::new("replay"), "", &forward);
+    plaintext(edge.graphite(), &Points::new("held", 10, 100), 0..100).unwrap();
+    has(&edge.agent, "graphite", "held", 100);
+    (edge, sink)
 }
 
 /// The next agent remembers the numbers of the batches that it took.

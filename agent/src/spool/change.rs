@@ -54,7 +54,7 @@ pub enum ChangeAction {
         /// Leave out the batches that an earlier run of the same replay has sent.
         #[serde(default)]
         only_once: bool,
-        /// Whether the operator has named no end of that time.
+        /// Whether that time reaches up to now. Then it includes the confirmations of earlier replays.
         #[serde(default)]
         until_now: bool,
     },

@@ -46,7 +46,8 @@ pub(in crate::cli) struct ReplayArguments {
 
 impl ReplayArguments {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let (from_ms, to_ms) = (self.from, self.to.unwrap_or_else(|| Clock::system().now_ms()));
+        let now_ms = Clock::system().now_ms();
+        let (from_ms, to_ms) = (self.from, self.to.unwrap_or(now_ms));
         if to_ms < from_ms {
             let (from, to) = (range(from_ms, from_ms, ""), range(to_ms, to_ms, ""));
             return Err(
@@ -59,7 +60,7 @@ impl ReplayArguments {
             confirmed_ms: from_ms..=to_ms,
             pattern: pattern.clone(),
             only_once,
-            until_now: self.to.is_none(),
+            until_now: to_ms >= now_ms,
         };
         let left_out = match only_once {
             true => self.lines_of(replay(false))?.saturating_sub(self.lines_of(replay(true))?),

@@ -114,6 +114,16 @@ fn a_replay_that_ends_in_the_future_sends_nothing_twice() {
     assert!(twice.starts_with("100 metrics are left out"), "{twice}");
 }
 
+#[test]
+fn a_second_replay_tells_that_the_first_one_still_waits() {
+    let (edge, sink) = holding_100();
+    sink.proxy().leave();
+    let replay = || spool(&edge.spool(), &["replay", "--from", "1h"]).1;
+    assert!(replay().ends_with("done: 100 metrics\n"));
+    let twice = replay();
+    assert!(twice.contains("100 metrics still wait"), "{twice}");
+}
+
 /// An agent whose link holds 100 metrics.
 fn holding_100() -> (Edge, Sink) {
     let sink = Sink::alone();

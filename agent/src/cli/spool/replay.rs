@@ -16,6 +16,7 @@ use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
+const TURN_ON: &str = "give the link `hold: { for: 24h }` in the topology, and reload the agent";
 const REMOVED: &str =
     " (the topology no longer has it: add a link of that name with `hold`, reload, and replay)";
 
@@ -88,16 +89,24 @@ impl ReplayArguments {
 
     /// Fails with the reason why there is nothing to send again.
     fn explain_nothing(&self) -> Result<()> {
-        let mut held = Inspection::open(&self.spool.dir)?.held()?;
-        held.retain(|held| self.link.as_ref().is_none_or(|link| *link == held.link));
+        let spool = Inspection::open(&self.spool.dir)?;
+        let is_selected = |name: &str| self.link.as_ref().is_none_or(|link| link == name);
+        let mut held = spool.held()?;
+        held.retain(|held| is_selected(&held.link));
         if held.is_empty() {
             let link = self
                 .link
                 .as_ref()
                 .map_or("the links do not".to_owned(), |link| format!("link {link} does not"));
-            bail!(
-                "{link} hold confirmed metrics: give the link `hold: {{ for: 24h }}` in the topology, and reload the agent"
-            );
+            let links = spool.links()?.into_iter().filter(|link| is_selected(&link.name));
+            match links.map(|link| link.backlog.lines.unsigned_abs()).sum() {
+                0 => bail!("{link} hold confirmed metrics: {TURN_ON}"),
+                lines => bail!(
+                    "{link} hold confirmed metrics now; {} metrics still wait, and those of an earlier replay are among \
+                     them. If the link has no `hold`, {TURN_ON}",
+                    grouped(lines)
+                ),
+            }
         }
         let held = held.iter().map(|held| {
             let remedy = if held.is_declared { "" } else { REMOVED };

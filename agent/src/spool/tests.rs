@@ -34,6 +34,14 @@ mod records;
 mod salvage;
 mod siblings;
 
+/// The result of `work`, and the lines that it logs.
+fn with_log<T>(work: impl FnOnce() -> T) -> (T, String) {
+    let log = crate::demo::log_tail::LogTail::default();
+    let writer = log.clone();
+    let logging = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
+    (tracing::subscriber::with_default(logging, work), log.lines().concat())
+}
+
 fn config(dir: &Path) -> SpoolConfig {
     SpoolConfig::for_test(dir)
 }

@@ -80,6 +80,15 @@ impl Spool {
         }
         drop(rows);
         drop(statement);
+        if !damaged.is_empty() {
+            tracing::error!(
+                link = self.config.links[link].name,
+                batches = damaged.len(),
+                "batches are damaged on disk, so they are set aside and cannot be sent; check the disk. Once the other \
+                 set-aside batches have left, `packetboat spool discard --dir {}` drops them",
+                self.config.dir.display()
+            );
+        }
         for id in damaged {
             self.transact(|transaction| {
                 transaction.settle(link, id..=id, &Verdict::SetAside("checksum".to_owned()))

@@ -341,7 +341,8 @@ fn a_batch_damaged_on_disk_is_set_aside() {
     let mut spool = Spool::open(config(dir.path()), 0).unwrap();
     let faults = Inspection::open(dir.path()).unwrap().verify().unwrap();
     assert_eq!(faults, ["batch 1: its bytes are missing or damaged"]);
-    let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+    let (leased, log) = with_log(|| spool.lease(0, Lane::Backlog, usize::MAX).unwrap());
+    assert!(log.contains("ERROR") && log.contains("damaged on disk"), "{log}");
     assert_eq!(leased.len(), 1);
     assert_eq!(leased[0].first, 2);
     let report = spool.report().unwrap();

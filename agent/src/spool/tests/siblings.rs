@@ -2,15 +2,10 @@
 
 use super::faults::append_now;
 use super::*;
-use crate::demo::log_tail::LogTail;
 
 /// Returns the log lines of the agent `node` before it opens a spool in `dir`.
 fn log_of_open(dir: &Path, node: &str) -> String {
-    let log = LogTail::default();
-    let writer = log.clone();
-    let logging = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
-    tracing::subscriber::with_default(logging, || warn_of_siblings(dir, node));
-    log.lines().concat()
+    with_log(|| warn_of_siblings(dir, node)).1
 }
 
 #[test]

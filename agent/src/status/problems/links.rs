@@ -112,16 +112,35 @@ pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
     let reports = &status.spool.links;
     reports
         .iter()
-        .flat_map(|report| [unfetched(status, report), orphaned(report), aside(status, report)])
+        .flat_map(|report| [of_subscribers(status, report), orphaned(report), aside(status, report)])
         .flatten()
         .collect()
 }
 
-/// A backlog that other nodes or clients should fetch, and do not.
-fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
+/// The problem of a backlog that other nodes or clients should fetch.
+fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
     if !report.is_configured || status.links.iter().any(|link| link.name == report.name) {
         return None;
     }
+    unfetched(status, report).or_else(|| fetched_slowly(status, report))
+}
+
+/// An old backlog that does not shrink, although subscribers fetch metrics.
+fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
+    let oldest_ms = report.oldest_ms.filter(|oldest_ms| status.now_ms - oldest_ms >= CRITICAL_AFTER_MS)?;
+    let (waits, oldest) = (metrics(report.backlog.lines), age(status, oldest_ms));
+    (!status.forecast.drain_seconds.contains_key(&report.name)).then(|| Problem {
+        severity: Severity::Warning,
+        subject: format!("queue {}", report.name.trim_start_matches("subscribers:")),
+        text: format!("its subscribers do not keep up: {waits} wait, the oldest {oldest}"),
+        since_ms: Some(oldest_ms),
+        remedy: "run `packetboat status` on the node that collects them, and look at its `max_rate`"
+            .to_owned(),
+    })
+}
+
+/// A backlog that nobody fetches.
+fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
     let since_ms = report.confirmed_ms.max(report.oldest_ms)?;
     let oldest_ms = report.oldest_ms.filter(|_| status.now_ms - since_ms >= CRITICAL_AFTER_MS)?;
     let waits = metrics(report.backlog.lines);

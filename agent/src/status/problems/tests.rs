@@ -414,3 +414,20 @@ fn backlogs_that_no_link_carries() {
         ],
     );
 }
+
+#[test]
+fn subscribers_that_are_slower_than_the_metrics_come() {
+    let mut status = with_link("up", HOUR_MS, "", broker());
+    status.links.clear();
+    let name = "subscribers:/queue/graphite".to_owned();
+    (status.spool.links[0].name, status.spool.links[0].confirmed_ms) = (name.clone(), Some(NOW_MS));
+    check(
+        status.clone(),
+        &[
+            "Warning queue /queue/graphite: its subscribers do not keep up: 3,100,000 metrics wait, the oldest 1h | run \
+           `packetboat status` on the node that collects them, and look at its `max_rate`",
+        ],
+    );
+    status.forecast.drain_seconds.insert(name, 60);
+    check(status, &[]);
+}

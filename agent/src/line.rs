@@ -35,6 +35,7 @@ use std::io::Write;
 use memchr::memchr;
 
 pub(crate) use hint::hint;
+pub(crate) use secrets::hide as hide_secret;
 pub use sender::{Input, Sender};
 
 use scan::{digits, graphic_ascii, plain_number, short_integer};
@@ -262,7 +263,7 @@ fn check_lines(body: &[u8], author: Author, now_seconds: i64, into: &mut Checked
 
 /// Checks the last line of a sender that has left without a line end. The sender may have died inside the
 /// line: `requests 123` may be the beginning of `requests 12345 1700000000`. So the line passes only with
-/// three fields and ten digits of seconds.
+/// three fields, of which the last is `-1` or has ten digits of seconds.
 pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
     if is_whole(line) {
         check(line, now_seconds, into);
@@ -273,7 +274,7 @@ pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
 
 /// Whether a line without a line end is certain to be complete.
 fn is_whole(line: &[u8]) -> bool {
-    let has_time = fields(line).nth(2).is_some_and(|timestamp| digits(timestamp) == TIMESTAMP_DIGITS);
+    let has_time = fields(line).nth(2).is_some_and(|time| digits(time) == TIMESTAMP_DIGITS || time == b"-1");
     has_time || slips::without_marks(line).trim_ascii().is_empty()
 }
 

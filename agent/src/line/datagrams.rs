@@ -51,8 +51,7 @@ impl Datagrams {
             check(last, now_seconds, into);
         } else if datagram.len().is_multiple_of(BLOCK_BYTES) {
             into.refuse_text(Reason::Unfinished, last);
-            self.cut.truncate(SOCKETS_MAX - 1);
-            self.cut.push_front(from);
+            self.note_cut(from);
         } else {
             let (line, due) = (last.to_vec(), Instant::now() + WAIT);
             self.waiting.push_back(Tail {
@@ -89,6 +88,11 @@ impl Datagrams {
         are_halves
     }
 
+    fn note_cut(&mut self, from: SocketAddr) {
+        self.cut.truncate(SOCKETS_MAX - 1);
+        self.cut.push_front(from);
+    }
+
     /// When the oldest line has waited long enough.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.waiting.front().map(|tail| tail.due)
@@ -102,6 +106,10 @@ impl Datagrams {
     /// Checks the oldest line as a whole one, and returns its sender.
     pub(crate) fn check_oldest(&mut self, into: &mut Checked) -> Option<SocketAddr> {
         let tail = self.waiting.pop_front()?;
+        // The rest of a name would pass as a name of its own.
+        if tail.follows_lf && !tail.line.iter().any(u8::is_ascii_whitespace) {
+            self.note_cut(tail.from);
+        }
         check(&tail.line, tail.came_seconds, into);
         Some(tail.from)
     }
@@ -143,6 +151,16 @@ mod tests {
             read(["a 1", "bad", "b 2", "c 3\nd 4", "e 5\n", "f 6", "\n"].map(str::as_bytes));
         let expected = ["a 1", "b 2", "c 3", "d 4", "e 5", "f 6"].map(|line| format!("{line} 1700000009\n"));
         assert_eq!((stored, refused), (expected.concat(), vec!["bad".to_owned()]));
+    }
+
+    #[test]
+    fn the_rest_of_a_name_is_refused_however_late_it_comes() {
+        let (mut datagrams, mut checked) = (Datagrams::default(), Checked::default());
+        for datagram in ["a 1\nservers.we", "b1.load 34\n"] {
+            datagrams.check(datagram.as_bytes(), ([192, 0, 2, 1], 4000).into(), 1_700_000_000, &mut checked);
+            datagrams.check_oldest(&mut checked);
+        }
+        assert_eq!((checked.count, checked.refused_count()), (1, 2));
     }
 
     proptest! {

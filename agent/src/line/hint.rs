@@ -2,7 +2,8 @@
 
 use topology::text::is_utf16;
 
-use super::slips::has_invisible;
+use super::secrets::HIDDEN;
+use super::slips::{MARK_IN_LATIN1, has_invisible};
 use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 
 /// The cause, and its remedy. `reason` is the word of a [`Reason`], as a dead letter has it.
@@ -10,6 +11,9 @@ pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
     let reason = Reason::ALL.into_iter().find(|known| known.as_str() == reason)?;
     if reason == Reason::NotAllowed || reason.is_of_database() {
         return None;
+    }
+    if let Some(beginning) = line.strip_suffix(HIDDEN) {
+        return of_encoding(beginning);
     }
     of_encoding(line).or_else(|| of_fields(reason, &fields(line).collect::<Vec<_>>()))
 }
@@ -36,11 +40,12 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
     let has_separators = |field: &[u8]| field.iter().any(|byte| matches!(byte, b',' | b';'));
     let begins_with_time = |field: &[u8]| field.get(..10).and_then(whole_seconds).is_some();
     Some(match (reason, fields) {
-        (Reason::Unfinished, _) => {
-            "the line was cut, or has no line end; send files over TCP, and end each line with LF"
-        }
+        (Reason::Unfinished, _) => "the line may be cut; end each line with LF, and send no files over UDP",
         (Reason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
         (Reason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
+        (Reason::Name, [name, ..]) if name.starts_with(MARK_IN_LATIN1.as_bytes()) => {
+            "a program has read a byte-order mark as Latin-1; let it read UTF-8"
+        }
         (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
             "this looks like JSON, YAML or a comment; a metric has a name, a value and a time"
         }
@@ -50,7 +55,7 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
         }
         (Reason::Timestamp, [_, _] | [_, _, b"-1"]) => "the clock of this host is before 2000",
         (Reason::Timestamp, [_, _, time]) if whole_seconds(time).is_some_and(|time| time < TIMESTAMP_MIN) => {
-            "the time is before 2000; has the name or the value a blank?"
+            "the time is before 2000, or a blank splits the name or the value"
         }
         (Reason::Timestamp, _) => "write the time in seconds since 1970",
         (Reason::Fields, [only]) if has_separators(only) => "separate name, value and time by blanks",

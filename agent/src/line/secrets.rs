@@ -2,31 +2,66 @@
 //! dead letters, which the page of the node shows.
 
 use memchr::memmem;
+use topology::text::is_utf16;
 
-/// A key with one of these words may name a secret.
-const KEYS: [&str; 8] = ["auth", "cookie", "credential", "key", "pass", "pwd", "secret", "token"];
-/// A secret follows these words at once.
-const SCHEMES: [&str; 2] = ["basic ", "bearer "];
-const HIDDEN: &[u8] = b" (hidden)";
+use super::{TIMESTAMP_DIGITS, digits, fields};
+
+/// A secret may follow a key that ends with one of these words. `-u` is curl's option for a login.
+const KEYS: [&str; 17] = [
+    "auth",
+    "authorization",
+    "basic",
+    "bearer",
+    "cookie",
+    "credential",
+    "credentials",
+    "key",
+    "pass",
+    "passcode",
+    "passphrase",
+    "passwd",
+    "password",
+    "pwd",
+    "secret",
+    "token",
+    " -u",
+];
+/// A word of so many letters and digits may be a token, or a line of a private key.
+const TOKEN_BYTES_MIN: usize = 32;
+/// Stands in place of a secret.
+pub(super) const HIDDEN: &[u8] = b"(hidden)";
 
 /// Cuts `line` where a secret may begin.
-pub(super) fn hide(line: &mut Vec<u8>) {
-    if let Some(at) = start_of_secret(&line.to_ascii_lowercase()) {
-        line.truncate(at);
+pub(crate) fn hide(line: &mut Vec<u8>) {
+    let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
+    if let Some(at) = start_of_secret(&text) {
+        // A few characters still show the encoding.
+        line.truncate(if is_utf16(line) { 2 * at } else { at });
         line.extend_from_slice(HIDDEN);
     }
 }
 
 fn start_of_secret(line: &[u8]) -> Option<usize> {
-    let find = |word: &str| memmem::find(line, word.as_bytes());
-    let key = KEYS.into_iter().filter_map(find).min();
-    let behind_key = key.and_then(|key| Some(key + memchr::memchr2(b':', b'=', &line[key..])? + 1));
-    // The words may also end a metric's name: `plans.basic 1 x`.
-    let is_word = |at: &usize| *at == 0 || matches!(line[at - 1], b' ' | b':' | b'"' | b'\'');
-    let schemes =
-        SCHEMES.into_iter().filter_map(|scheme| Some(find(scheme).filter(is_word)? + scheme.len() - 1));
-    let url = find("://").filter(|at| line[*at..].contains(&b'@')).map(|at| at + "://".len());
-    schemes.chain(behind_key).chain(url).min()
+    let word = line.trim_ascii();
+    if word.len() >= TOKEN_BYTES_MIN
+        && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(byte))
+        && word.iter().any(u8::is_ascii_digit)
+    {
+        return Some(0);
+    }
+    let ends = KEYS.iter().flat_map(|key| memmem::find_iter(line, key).map(|at| at + key.len()));
+    let url = memmem::find(line, b"://").filter(|at| line[*at..].contains(&b'@')).map(|at| at + "://".len());
+    ends.filter_map(|end| start_of_value(line, end)).chain(url).min()
+}
+
+/// Where the value of the key begins that ends at `end`.
+fn start_of_value(line: &[u8], end: usize) -> Option<usize> {
+    let between = line[end..].iter().take_while(|byte| b"\"' \t:=>".contains(byte)).count();
+    let is_assigned = line[end..end + between].iter().any(|byte| b":=>".contains(byte));
+    // A blank also follows the name of a metric: `cache.token 1,5`.
+    let has_time = fields(line).last().is_some_and(|last| digits(last) >= TIMESTAMP_DIGITS);
+    let is_metric = has_time || fields(&line[..end]).last().is_some_and(|key| key.contains(&b'.'));
+    (is_assigned || (between > 0 && !is_metric)).then_some(end + between)
 }
 
 #[cfg(test)]
@@ -38,12 +73,19 @@ mod tests {
         for (line, kept) in [
             ("Authorization: Basic d2ViOnNlY3JldA==", "Authorization: (hidden)"),
             ("X-Api-Key: 12345678", "X-Api-Key: (hidden)"),
-            ("passcode:correct horse", "passcode: (hidden)"),
-            ("  \"db_password\": \"x\",", "  \"db_password\": (hidden)"),
+            ("passcode:correct horse", "passcode:(hidden)"),
+            ("  \"db.password\": \"x\",", "  \"db.password\": \"(hidden)"),
             ("SECRET = 7", "SECRET = (hidden)"),
             ("Bearer abc", "Bearer (hidden)"),
-            ("url = https://web:x@db/", "url = https:// (hidden)"),
-            ("auth.tokens 1,5 1700000000", "auth.tokens 1,5 1700000000"),
+            ("password 12345678", "password (hidden)"),
+            ("machine a.b login bob password x", "machine a.b login bob password (hidden)"),
+            ("<password>x</password>", "<password>(hidden)"),
+            ("curl -u bob:x db", "curl -u (hidden)"),
+            ("MC4CAQAwBQYDK2VwBCIEIAAAAAAAAAAAAAAAAAAA", "(hidden)"),
+            ("p\0w\0d\0=\0x\0", "p\0w\0d\0=\0(hidden)"),
+            ("url = https://web:x@db/", "url = https://(hidden)"),
+            ("auth.logins;host=a 1 234", "auth.logins;host=a 1 234"),
+            ("token 1,5 1700000000", "token 1,5 1700000000"),
             ("plans.basic 1 x", "plans.basic 1 x"),
         ] {
             let mut checked = Checked::default();

@@ -5,6 +5,8 @@ use topology::text::{is_invisible, without_mark};
 use super::{LineFields, Reason, TIMESTAMP_MIN, is_finite_decimal, whole_seconds};
 
 const DAY_SECONDS: u64 = 24 * 3600;
+/// A byte-order mark that was read as Latin-1, and written as UTF-8.
+pub(super) const MARK_IN_LATIN1: &str = "ï»¿";
 
 /// Removes the byte-order marks in front of the name.
 pub(super) fn without_marks(line: &[u8]) -> &[u8] {
@@ -36,7 +38,8 @@ pub(super) fn has_invisible(text: &[u8]) -> bool {
 
 /// `#web.load 1 1797524628`, `; 5`, `"users": 3`
 fn is_comment_or_quote(name: &[u8]) -> bool {
-    matches!(name, [b'#' | b';' | b'"' | b'\'', ..] | [b'/', b'/' | b'*', ..])
+    let starts = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", MARK_IN_LATIN1];
+    !name[0].is_ascii_alphanumeric() && starts.iter().any(|start| name.starts_with(start.as_bytes()))
 }
 
 /// `users: 3`, `{"users": 3`, `users= 3`, `- 3`, and `42 1797524628`, whose name is missing.
@@ -44,6 +47,7 @@ fn is_key_or_item(name: &[u8]) -> bool {
     match name {
         // Windows names a drive like this: `disk.free.C:`.
         [.., b'.' | b'_' | b'=', drive, b':'] if drive.is_ascii_uppercase() => false,
+        b"password" | b"passwd" | b"passcode" => true,
         [b'{' | b'[' | b'<', ..] | [.., b':' | b'=' | b','] => true,
         _ => name.iter().all(u8::is_ascii_punctuation) || is_finite_decimal(name),
     }
@@ -53,7 +57,12 @@ fn is_key_or_item(name: &[u8]) -> bool {
 /// blanks in a row. More blanks usually align columns, so there only the present time counts. After a single blank, a time
 /// is a value like any other: `backup.finished 1797524628`.
 fn lacks_value(line: &[u8], last: &[u8], now_seconds: i64) -> bool {
-    let Some(time) = whole_seconds(last) else { return false };
+    let in_ms = || {
+        last.get(..last.len().checked_sub(3)?)
+            .and_then(whole_seconds)
+            .filter(|it| it.abs_diff(now_seconds) < DAY_SECONDS)
+    };
+    let Some(time) = whole_seconds(last).or_else(in_ms) else { return false };
     let is_now = time.abs_diff(now_seconds) < DAY_SECONDS;
     let line = line.trim_ascii();
     match line[..line.len() - last.len()].iter().rev().take_while(|byte| byte.is_ascii_whitespace()).count() {
@@ -76,7 +85,15 @@ mod tests {
     }
 
     const SLIPS: [(Reason, &[&str]); 3] = [
-        (Reason::Value, &["web.cpu  1700000000", "web.cpu\t\t1500000000.5 ", "web.cpu        1699999999"]),
+        (
+            Reason::Value,
+            &[
+                "web.cpu  1700000000",
+                "web.cpu  1700000000123",
+                "web.cpu\t\t1500000000.5 ",
+                "web.cpu        1699999999",
+            ],
+        ),
         (
             Reason::Timestamp,
             &["web.net 1234 5678", "web.free 1 234", "a 1 0", "a 1 20231114", "a 1 946684799"],
@@ -98,6 +115,8 @@ mod tests {
                 "#a 1 1700000000",
                 ";a 1 1700000000",
                 "// 3",
+                "“a” 1 1700000000",
+                "ï»¿a 1 1700000000",
                 "\"a\"\t1\t1700000000",
                 " 42 1700000000",
             ],

@@ -123,18 +123,16 @@ pub(crate) enum Refusal {
     Stopping,
 }
 
-/// The beginning of client data, short enough for a message.
+/// The beginning of client data, short enough for a message and without a secret.
 pub(super) fn quoted(bytes: &[u8]) -> String {
     const QUOTED_BYTES_MAX: usize = 60;
-    beginning(bytes, QUOTED_BYTES_MAX)
+    let mut quoted = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
+    crate::line::hide_secret(&mut quoted);
+    String::from_utf8_lossy(&quoted).into_owned()
 }
 
 /// The reason that a node gives for refusing a batch, cut at 1000 bytes.
 pub(super) fn reason(bytes: &[u8]) -> String {
     const REASON_BYTES_MAX: usize = 1000;
-    beginning(bytes, REASON_BYTES_MAX)
-}
-
-fn beginning(bytes: &[u8], bytes_max: usize) -> String {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]).into_owned()
+    String::from_utf8_lossy(&bytes[..bytes.len().min(REASON_BYTES_MAX)]).into_owned()
 }

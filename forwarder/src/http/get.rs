@@ -7,8 +7,9 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
 use topology::model::{Endpoint, TlsClient};
+use topology::text::Visible;
 
-use super::{HttpConnection, HttpError, Request, StatusCode, Uri, header};
+use super::{HttpConnection, HttpError, Request, Response, StatusCode, Uri, header};
 use crate::duration::Rounded;
 
 /// The longest answer that is read.
@@ -20,9 +21,9 @@ pub enum GetError {
     /// The exchange failed.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The status is not one of success.
-    #[error("the answer is {0}")]
-    Status(StatusCode),
+    /// The status is not one of success. The text is empty, or gives the server's reason.
+    #[error("the answer is {0}{1}")]
+    Status(StatusCode, String),
     /// The page is at another address now.
     #[error("it has moved to {0}; use that address")]
     Moved(String),
@@ -105,12 +106,29 @@ async fn ask(
     if response.status().is_redirection()
         && let Some(place) = response.headers().get(header::LOCATION)
     {
-        return Err(GetError::Moved(String::from_utf8_lossy(place.as_bytes()).into_owned()));
+        // The query of a page for logins may hold a token.
+        let place = place.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
+        return Err(GetError::Moved(Visible(place).to_string()));
     }
     if !response.status().is_success() {
-        return Err(GetError::Status(response.status()));
+        return Err(GetError::Status(response.status(), reason(&mut connection, response).await));
     }
     Ok((connection, response.into_body()))
+}
+
+/// The first line of a plain text that tells what is wrong with a request, such as a probe of an unknown module.
+async fn reason(connection: &mut HttpConnection, mut response: Response<Incoming>) -> String {
+    const SHOWN_BYTES: usize = 100;
+    let kind = response.headers().get(header::CONTENT_TYPE);
+    if response.status() != StatusCode::BAD_REQUEST
+        || !kind.is_some_and(|it| it.as_bytes().starts_with(b"text/plain"))
+    {
+        return String::new();
+    }
+    let frame = connection.drive(async { Ok(response.frame().await.transpose()?) }).await;
+    let text = frame.ok().flatten().and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
+    format!(": {}", Visible(&line[..line.len().min(SHOWN_BYTES)]))
 }
 
 #[cfg(test)]
@@ -127,7 +145,7 @@ mod tests {
         let server = async {
             let (mut client, _) = listener.accept().await.unwrap();
             client.read_buf(&mut Vec::new()).await.unwrap();
-            let answer = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://new.example/\r\nContent-Length: 0\r\n\r\n";
+            let answer = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://new.example/?token=x\r\nContent-Length: 0\r\n\r\n";
             client.write_all(answer.as_bytes()).await.unwrap();
             client
         };

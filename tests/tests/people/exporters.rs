@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use tests::open_agent::OpenAgent;
+use tests::packetboat::command;
 use tests::ports::Port;
 use tests::process::Process;
 use tests::scratch::Scratch;
@@ -62,6 +63,12 @@ fn a_probe_of_a_dead_target_reports_the_target() {
     let agent = OpenAgent::start(scratch, &[&poll]);
     stores(&agent, &format!("probe_success;instance={at} 0 "));
     stores(&agent, &format!("up;instance={at} 1 "));
+
+    let text =
+        format!("mesh: m\nagents: {{ a: {{ poll: {{ prometheus: '{at}/probe?module=typo&target=x' }} }} }}");
+    let topology = agent.scratch.write("typo.yaml", &text);
+    let checked = command(&["topology", "check", topology.to_str().unwrap(), "--node", "a"]);
+    assert!(crate::text(&checked.stdout).contains("400 Bad Request: Unknown module"), "{checked:?}");
 }
 
 /// A script on Windows serves this page, to those with its token.

@@ -57,7 +57,7 @@ pub(super) fn check(node: &Node<'_>) -> Result<(), Failure> {
             Ok(text) => ("ok", OneLine(text).to_string()),
             Err(error) => ("FAULT", OneLine(format_args!("{error:#}")).to_string()),
         };
-        writeln!(out, "{verdict:5}  {:11}  {}: {text}", check.kind, check.subject)?;
+        writeln!(out, "{verdict:5}  {:11}  {}: {text}", check.kind, OneLine(&check.subject))?;
     }
     if geteuid().is_root() {
         writeln!(out, "root may read every file; to check what the node may read, use sudo -u packetboat")?;
@@ -171,8 +171,8 @@ impl<'m> Node<'m> {
                         }
                         Server::Database(Database::Graphite(_)) => accepts(endpoint).await,
                         Server::Polled(PollTarget::Prometheus(exporter)) => {
-                            let opened = exporters::open(exporter, CONNECT_TIMEOUT).await;
-                            opened.map(|_| "it answers".to_owned()).map_err(Into::into)
+                            let tried = exporters::try_out(exporter).await;
+                            tried.with_context(|| exporter.url.path.clone())
                         }
                     };
                     Check::new("upstream", format!("{endpoint} ({})", dial.purpose), found)

@@ -20,7 +20,7 @@ use self::answers::{Answers, Newest, TooMany, kept_bytes};
 pub(crate) use self::claimed_names::ClaimedNames;
 pub(crate) use self::conversation::{AskError, Conversation};
 pub(crate) use self::positions::Positions;
-use self::rates::{UpdateRates, update_rate};
+use self::rates::{RateReader, UpdateRates};
 use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
 use crate::spool::CommitError;
 
@@ -173,8 +173,8 @@ impl Plugins {
             plugin.clone_into(&mut self.present);
             answers.begin(&host, &plugin);
             match ask_plugin(&plugin, node, answers, feed).await {
-                Ok(Some(rate_seconds)) => self.rates.ran(&host, &plugin, due_seconds, rate_seconds),
-                Ok(None) => {}
+                Ok(0) => {}
+                Ok(rate_seconds) => self.rates.ran(&host, &plugin, due_seconds, rate_seconds),
                 Err(fault @ MuninError::Plugin(..)) => failed = Err(fault),
                 Err(error) => return Err(error),
             }
@@ -193,14 +193,14 @@ impl Plugins {
     }
 }
 
-/// Asks one plugin for its settings and values. Returns its `update_rate` in seconds, if it has one.
+/// Asks one plugin for its settings and values. Returns its `update_rate` in seconds, or 0.
 async fn ask_plugin(
     plugin: &str,
     node: &mut Conversation,
     answers: &mut Answers<'_>,
     feed: &Feed,
-) -> Result<Option<i64>, MuninError> {
-    let mut rate_seconds = None;
+) -> Result<i64, MuninError> {
+    let mut rate = RateReader::default();
     for command in ["config", "fetch"] {
         node.send(&format!("{command} {plugin}")).await?;
         let mut fault = None;
@@ -208,7 +208,9 @@ async fn ask_plugin(
             if PLUGIN_FAULTS.contains(&&*line) {
                 fault = Some(line[2..].to_owned());
             }
-            rate_seconds = rate_seconds.into_iter().chain(update_rate(&line)).min();
+            if command == "config" {
+                rate.read(&line);
+            }
             take(&line, answers, feed).await?;
         }
         // Without its settings, its values would get wrong names.
@@ -220,7 +222,7 @@ async fn ask_plugin(
             break;
         }
     }
-    Ok(rate_seconds)
+    Ok(rate.seconds())
 }
 
 /// Reads a line of an answer, and commits the finished metrics once there are enough.

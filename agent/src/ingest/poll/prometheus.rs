@@ -18,9 +18,10 @@ use topology::model::Exporter;
 
 use self::samples::{PageFault, Samples};
 use self::text::Labels;
+use crate::clients::budget::Budget;
 use crate::clients::turn::Turn;
 use crate::ingest::intake::PendingCommit;
-use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
+use crate::ingest::poll::{Answer, Ask, Feed, MEMORY_BYTES, PIECE_BYTES};
 use crate::spool::CommitError;
 
 /// Asks an exporter.
@@ -40,7 +41,7 @@ pub(crate) enum ScrapeError {
     #[error(transparent)]
     Http(#[from] GetError),
     #[error(
-        "the answer is {0}; give the poll its `login` and `passcode_file`, or a bearer token in `passcode_file` alone"
+        "the answer is {0}; check `login` and `passcode_file` of the poll; `passcode_file` alone holds a bearer token"
     )]
     Denied(StatusCode),
     #[error(transparent)]
@@ -49,8 +50,24 @@ pub(crate) enum ScrapeError {
     NotCommitted(#[from] CommitError),
 }
 
+/// Reads the page of `exporter` once, and keeps nothing. Tells how many samples it has, and which lines it would leave out.
+pub(crate) async fn try_out(exporter: &Exporter) -> Result<String, ScrapeError> {
+    /// Prometheus waits as long by default.
+    const LIMIT: Duration = Duration::from_secs(10);
+    let mut page = open(exporter, LIMIT).await?;
+    let mut samples = Samples::new(exporter, 0, &Budget::new(MEMORY_BYTES / 16));
+    while let Some(piece) = page.next().await? {
+        samples.read(&piece);
+        samples.lines()?.clear();
+    }
+    samples.end();
+    samples.lines()?;
+    let left_out = samples.left_out().map(|told| format!("; {told}")).unwrap_or_default();
+    Ok(format!("it has {} samples{left_out}", samples.count()))
+}
+
 /// Asks `exporter` for its page, which may take `limit`.
-pub(crate) async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, ScrapeError> {
+async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, ScrapeError> {
     let mut headers = vec![
         ("accept", "text/plain;version=0.0.4,*/*;q=0.1".to_owned()),
         ("user-agent", format!("packetboat/{}", env!("CARGO_PKG_VERSION"))),
@@ -60,7 +77,7 @@ pub(crate) async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, S
     let login = passcode::authorization(exporter.login.as_deref(), exporter.passcode_file.as_deref()).await?;
     headers.extend(login.map(|login| ("authorization", login)));
     match Page::open(&exporter.url.to_string().parse()?, &headers, limit, &exporter.tls).await {
-        Err(GetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN))) => {
+        Err(GetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
             Err(ScrapeError::Denied(status))
         }
         opened => Ok(opened?),
@@ -70,7 +87,7 @@ pub(crate) async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, S
 impl Ask for Scraper {
     async fn ask(&mut self, due_seconds: i64, feed: &Feed) -> Answer {
         let began = Instant::now();
-        let mut samples = Samples::new(&self.exporter, due_seconds, feed.memory.share(None));
+        let mut samples = Samples::new(&self.exporter, due_seconds, &feed.memory);
         let scraped = self.scrape(&mut samples, feed).await;
         let own = [
             ("up", f64::from(u8::from(scraped.is_ok()))),
@@ -78,10 +95,14 @@ impl Ask for Scraper {
             ("scrape_samples_scraped", scraped.as_ref().map_or(0.0, |()| f64::from(samples.count()))),
         ];
         let mut lines = String::new();
-        for (name, value) in own {
-            names::write(&self.exporter, name, &Labels::default(), &mut lines);
-            // Writing into a String cannot fail.
-            _ = writeln!(lines, " {value} {due_seconds}");
+        for (metric, value) in own {
+            let mut name = String::new();
+            names::write(&self.exporter, metric, &Labels::default(), &mut name);
+            // An exporter's own `up` comes first, as in Prometheus.
+            if scraped.is_err() || !samples.has(&name) {
+                // Writing into a String cannot fail.
+                _ = writeln!(lines, "{name} {value} {due_seconds}");
+            }
         }
         let told = feed.commit(&mut lines).await;
         match scraped.and_then(|()| Ok(told?)) {

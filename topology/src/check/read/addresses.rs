@@ -84,7 +84,11 @@ pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Result<H
 /// Splits a URL into scheme and rest. `None` if the text is no URL. The error for a login inside an address
 /// does not repeat the text, because it may hold a passcode.
 pub(crate) fn split_scheme(text: &str) -> Result<Option<(&str, &str)>, FaultText> {
-    if text.contains('@') {
+    // Behind the `/` of a URL in a query, `@` is an ordinary character: `probe?target=https://social.example/@shop`.
+    let has_login = |url: &str| url.split('/').next().is_some_and(|host| host.contains('@'));
+    let (address, query) =
+        text.split_once('?').filter(|(it, _)| it.replace("://", "").contains('/')).unwrap_or((text, ""));
+    if address.contains('@') || query.split("://").skip(1).any(has_login) {
         return Err(FaultText::new(
             "a login inside an address ends up in logs and process lists",
             "remove it, and use `login` and `passcode_file`",

@@ -183,8 +183,8 @@ mod tests {
 
     #[test]
     fn the_address_of_a_probe_may_hold_a_url() {
-        let probe = "{ prometheus: 'web1:9115/probe?target=https://shop/' }";
-        assert_eq!(targets(probe), ["http://web1:9115/probe?target=https://shop/"]);
+        let probe = "{ prometheus: 'web1:9115/probe?target=https://shop/@eu' }";
+        assert_eq!(targets(probe), ["http://web1:9115/probe?target=https://shop/@eu"]);
     }
 
     #[test]

@@ -148,7 +148,7 @@ impl<'a> Answers<'a> {
 
     /// Reads one line of an answer.
     pub(super) fn read(&mut self, line: &str) -> Result<(), TooMany> {
-        let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
+        let (key, value) = line.trim_start().split_once([' ', '\t']).unwrap_or((line, ""));
         let value = value.trim();
         match key.rsplit_once('.') {
             None if key == "multigraph" => {

@@ -13,9 +13,39 @@ struct Run {
     rate_seconds: i64,
 }
 
-/// The seconds of a line such as `update_rate 86400` or `update_rate 3600 aligned`.
-pub(super) fn update_rate(line: &str) -> Option<i64> {
-    line.strip_prefix("update_rate ")?.split_whitespace().next()?.parse().ok()
+/// Finds the rate of a plugin in its answer to `config`. Its fastest graph counts.
+#[derive(Debug, Default)]
+pub(super) struct RateReader {
+    /// The present graph of a plugin with several. Nested graphs belong to their parent.
+    graph: Option<String>,
+    of_graph: Option<i64>,
+    /// The rate in front of the first graph.
+    of_plugin: Option<i64>,
+    fastest: Option<i64>,
+}
+
+impl RateReader {
+    /// Reads a line such as `update_rate 86400 aligned`.
+    pub(super) fn read(&mut self, line: &str) {
+        let mut words = line.split_whitespace();
+        match (words.next(), words.next()) {
+            (Some("update_rate"), Some(seconds)) => {
+                let rate = if self.graph.is_some() { &mut self.of_graph } else { &mut self.of_plugin };
+                *rate = rate.iter().copied().chain(seconds.parse().ok()).min();
+            }
+            (Some("multigraph"), Some(graph)) if graph.split('.').next() != self.graph.as_deref() => {
+                self.fastest = self.graph.is_some().then(|| self.seconds());
+                self.graph = graph.split('.').next().map(str::to_owned);
+                self.of_graph = None;
+            }
+            _ => {}
+        }
+    }
+
+    /// The time between two runs. It is 0 if the plugin runs at each question.
+    pub(super) fn seconds(&self) -> i64 {
+        self.of_graph.or(self.of_plugin).unwrap_or(0).min(self.fastest.unwrap_or(i64::MAX))
+    }
 }
 
 impl UpdateRates {
@@ -46,10 +76,25 @@ mod tests {
             rates.forget_due(now_seconds);
             if !rates.rests("web1", "apt") {
                 runs.push(now_seconds);
-                rates.ran("web1", "apt", now_seconds, update_rate("update_rate 86400 aligned").unwrap());
+                rates.ran("web1", "apt", now_seconds, 86_400);
             }
             assert!(!rates.rests("web2", "apt"));
         }
         assert_eq!(runs, [0, 86_400, 172_800, 5]);
+    }
+
+    #[test]
+    fn the_fastest_graph_sets_the_rate() {
+        for (config, seconds) in [
+            ("graph_title a", 0),
+            ("update_rate\t86400 aligned", 86_400),
+            ("multigraph fast\nmultigraph slow\nupdate_rate 86400", 0),
+            ("multigraph a\nupdate_rate 600\nmultigraph a.x\nmultigraph b\nupdate_rate 900", 600),
+            ("update_rate 600\nmultigraph a\nmultigraph b", 600),
+        ] {
+            let mut reader = RateReader::default();
+            config.lines().for_each(|line| reader.read(line));
+            assert_eq!(reader.seconds(), seconds, "{config}");
+        }
     }
 }

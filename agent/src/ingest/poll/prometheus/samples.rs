@@ -5,13 +5,15 @@
 use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
+use std::net::Ipv4Addr;
 
 use topology::model::Exporter;
 use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 
 use super::names;
 use super::text::{self, Sample};
-use crate::clients::budget::Share;
+use crate::clients::budget::{Budget, Share};
+use crate::line::hide_secret;
 
 /// A longer line could not become a metric.
 const LINE_BYTES_MAX: usize = 32 * 1024;
@@ -36,7 +38,7 @@ pub(super) struct Samples<'a> {
     left_out: u32,
     first_fault: Option<PageFault>,
     lines: String,
-    /// Hashes of the names and times so far. Only a template can give two series one name.
+    /// Hashes of the names and times so far.
     taken: HashSet<u64>,
     hasher: RandomState,
     memory: Share,
@@ -51,15 +53,13 @@ pub(crate) enum PageFault {
     NoSample(usize, String),
     #[error("line {0} of its answer is not UTF-8: `{1}`")]
     NotUtf8(usize, String),
-    #[error(
-        "line {0} of its answer gets the name of an earlier one: `{1}`; use tags, or place each label in `name`"
-    )]
+    #[error("line {0} of its answer gets the name of an earlier one: `{1}`")]
     SameName(usize, String),
 }
 
 impl<'a> Samples<'a> {
     /// `memory` bounds how many names it remembers.
-    pub(super) fn new(exporter: &'a Exporter, due_seconds: i64, memory: Share) -> Self {
+    pub(super) fn new(exporter: &'a Exporter, due_seconds: i64, memory: &Budget) -> Self {
         Self {
             exporter,
             due_seconds,
@@ -72,7 +72,8 @@ impl<'a> Samples<'a> {
             lines: String::new(),
             taken: HashSet::new(),
             hasher: RandomState::new(),
-            memory,
+            // All exporters count as one client, so they leave three quarters to the munin-nodes.
+            memory: memory.share(Some(Ipv4Addr::UNSPECIFIED.into())),
         }
     }
 
@@ -105,6 +106,11 @@ impl<'a> Samples<'a> {
         self.samples
     }
 
+    /// Whether the page has a value of this name for the present time.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.taken.contains(&self.hasher.hash_one((name, self.due_seconds)))
+    }
+
     /// The size of the finished lines.
     pub(super) fn waiting_bytes(&self) -> usize {
         self.lines.len()
@@ -125,7 +131,6 @@ impl<'a> Samples<'a> {
 
     fn take(&mut self, line: &[u8]) -> Result<(), PageFault> {
         let (number, content) = (self.number, without_mark(line).trim_ascii());
-        let shown = |text: &[u8]| Visible(&text[..text.len().min(SHOWN_BYTES)]).to_string();
         let text = String::from_utf8_lossy(content);
         let Sample { name, labels, value, timestamp_ms } = match text::read(&text) {
             Ok(None) => return Ok(()),
@@ -144,8 +149,7 @@ impl<'a> Samples<'a> {
         let (start, seconds) =
             (self.lines.len(), timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000)));
         names::write(self.exporter, name, &labels, &mut self.lines);
-        if self.exporter.name.is_some() && !self.is_new(self.hasher.hash_one((&self.lines[start..], seconds)))
-        {
+        if !self.is_new(self.hasher.hash_one((&self.lines[start..], seconds))) {
             return Err(PageFault::SameName(number, self.lines.split_off(start)));
         }
         // Writing into a String cannot fail.
@@ -160,6 +164,13 @@ impl<'a> Samples<'a> {
     }
 }
 
+/// The beginning of a faulty line, for a message.
+fn shown(line: &[u8]) -> String {
+    let mut line = line[..line.len().min(SHOWN_BYTES)].to_vec();
+    hide_secret(&mut line);
+    Visible(&line).to_string()
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use proptest::collection::vec;
@@ -168,7 +179,6 @@ pub(super) mod tests {
     use topology::model::PollTarget;
 
     use super::*;
-    use crate::clients::budget::Budget;
     use crate::line::{Checked, Reason, check};
 
     const NOW: i64 = 1_700_000_000;
@@ -184,7 +194,7 @@ pub(super) mod tests {
     /// The lines of a page that comes in pieces of `bytes`, and what is told about it.
     fn read(settings: &str, page: &[u8], bytes: usize) -> (String, String) {
         let exporter = exporter(settings);
-        let mut samples = Samples::new(&exporter, NOW, Budget::new(1 << 20).share(None));
+        let mut samples = Samples::new(&exporter, NOW, &Budget::new(1 << 20));
         page.chunks(bytes).for_each(|piece| samples.read(piece));
         samples.end();
         match samples.lines().cloned() {
@@ -215,6 +225,7 @@ pub(super) mod tests {
     #[test]
     fn another_kind_of_text_gives_no_metrics() {
         check_page(b"<html>\nerror 404\n</html>\n", "", "line 1 of its answer is no metric: `<html>`");
+        check_page(br#"{"token":"x"}"#, "", r#"line 1 of its answer is no metric: `{"token":"(hidden)`"#);
         check_page(b"\xff\xfea\0 \x001\0\n\0", "", &PageFault::Utf16.to_string());
     }
 
@@ -222,6 +233,8 @@ pub(super) mod tests {
     fn a_series_never_overwrites_another() {
         let told = format!("{}; lines left out: 1", PageFault::SameName(2, "w.a.x_y".to_owned()));
         check_page(b"a{l=\"x.y\"} 1\na{l=\"x y\"} 2\nb 3\n", "w.a.x_y 1,w.b 3,", &told);
+        let (lines, told) = read("w", b"a{instance=\"x\"} 1\na{exported_instance=\"x\"} 2\n", 5);
+        assert!(lines.lines().count() == 1 && told.starts_with("line 2"), "{lines}{told}");
     }
 
     proptest! {

@@ -36,7 +36,7 @@ fn lines(rate: bool, answers: &[(i64, &str)]) -> Vec<String> {
 fn a_graph_has_a_category_and_values() {
     let answer = "graph_title Load average\ngraph_category system\nload.label load\nload.value 0.04\nidle.value U\nno.value \nno.value";
     assert_eq!(lines(false, &[(60, answer)]), ["system.load.load 0.04 60"]);
-    assert_eq!(lines(false, &[(60, "load.value 1")]), ["other.load.load 1 60"]);
+    assert_eq!(lines(false, &[(60, "  load.value 1")]), ["other.load.load 1 60"]);
 }
 
 #[test]

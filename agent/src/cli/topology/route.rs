@@ -11,7 +11,7 @@ use clap::Args;
 use crate::cli::one_line::OneLine;
 use crate::cli::{Failure, TOPOLOGY, load};
 use crate::line;
-use crate::line::Checked;
+use crate::line::{Checked, TIMESTAMP_MIN};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteArguments {
@@ -76,7 +76,7 @@ fn queue<'m>(mesh: &'m Mesh, asked: Option<&str>) -> anyhow::Result<&'m str> {
 /// Whether an agent accepts metrics with this name.
 fn is_metric_name(name: &str) -> bool {
     let mut checked = Checked::default();
-    line::check(format!("{name} 0 0\n").as_bytes(), 0, &mut checked);
+    line::check(format!("{name} 0 {TIMESTAMP_MIN}\n").as_bytes(), TIMESTAMP_MIN, &mut checked);
     checked.count == 1 && !name.contains(char::is_whitespace)
 }
 

@@ -19,12 +19,12 @@ use read::section::Section;
 use read::shape::{Key, Shape};
 use read::value::Value;
 use read::{agents, brokers, consumers, queues};
-use resolve::Upstreams;
+use resolve::{Logins, Upstreams};
 
 pub(crate) use read::{machines, shape};
 
 use crate::fault::Fault;
-use crate::model::{Agent, Broker, Consumer, Mesh, Queue, StompUpstream};
+use crate::model::{Agent, Broker, Consumer, LinkQueue, Mesh, Queue, StompUpstream};
 use crate::yaml::{Document, Node};
 
 /// The keys at the top of the file.
@@ -172,7 +172,11 @@ impl<'c> Drafts<'c> {
         let brokers = self.brokers.iter().map(|(name, broker)| (*name, by_ref(broker)));
         let agents = self.agents.iter().map(|(name, agent)| (*name, by_ref(agent)));
         let (brokers, agents) = (brokers.collect(), agents.collect());
-        Upstreams { node_index, brokers, agents, queue, queues, dialers }
+        let logins = self.readable().into_iter().filter_map(|it| Some((it.name, Logins::of(it)?))).collect();
+        let carried =
+            |queue: &Queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() };
+        let all_carried = queues.iter().map(carried).collect();
+        Upstreams { node_index, brokers, agents, logins, queue, queues, all_carried, dialers }
     }
 
     fn brokers(&self) -> Checked<Vec<Broker>> {

@@ -1,5 +1,6 @@
 //! Lists the connections of a mesh: who must reach whom, on which port. Connections within one machine are left out.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use crate::check::machines::{Machine, is_loopback};
@@ -123,9 +124,7 @@ impl Mesh {
             self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), it.listen()));
         let (mut opened, mut accepted) = (Vec::new(), Vec::new());
         for (name, host, dials, listen) in agents.chain(consumers) {
-            for dial in dials {
-                add_dial(&mut opened, (name, host), &dial);
-            }
+            opened.extend(of_dials(name, host, &dials));
             accepted.extend(
                 listen.all().into_iter().flat_map(|(key, address)| from_clients(name, host, key, address)),
             );
@@ -135,9 +134,12 @@ impl Mesh {
     }
 }
 
-/// Adds the connections of a node to one upstream. Several links may share a connection's route.
-fn add_dial<'m>(flows: &mut Vec<Flow<'m>>, (from, from_host): (&'m str, Option<&'m str>), dial: &Dial<'m>) {
-    for (number, endpoint) in dial.server.endpoints().iter().enumerate() {
+/// The connections that a node opens. Several links may share a connection's route.
+fn of_dials<'m>(from: &'m str, from_host: Option<&'m str>, dials: &[Dial<'m>]) -> Vec<Flow<'m>> {
+    let (mut flows, mut places): (Vec<Flow<'m>>, HashMap<&Endpoint, usize>) = Default::default();
+    let all =
+        dials.iter().flat_map(|dial| dial.server.endpoints().iter().enumerate().map(move |it| (dial, it)));
+    for (dial, (number, endpoint)) in all {
         let same_host = from_host.is_some() && Machine::of(from_host) == Machine::of(Some(&endpoint.host));
         if same_host || is_loopback(&endpoint.host) {
             continue;
@@ -149,23 +151,21 @@ fn add_dial<'m>(flows: &mut Vec<Flow<'m>>, (from, from_host): (&'m str, Option<&
             Server::Database(database) => database.kind(),
             Server::Stomp(_) => node.unwrap_or_default(),
         };
-        let to_host = Some(endpoint.host.clone());
-        let is_same = |flow: &&mut Flow<'_>| {
-            (flow.from, &flow.to_host, flow.port) == (Some(from), &to_host, endpoint.port)
-        };
-        match flows.iter_mut().rev().take_while(|flow| flow.from == Some(from)).find(is_same) {
+        let place = *places.entry(endpoint).or_insert(flows.len());
+        match flows.get_mut(place) {
             Some(flow) => flow.purpose += &format!(", {}", dial.purpose),
             None => flows.push(Flow {
                 from: Some(from),
                 from_host,
                 to,
-                to_host,
+                to_host: Some(endpoint.host.clone()),
                 port: endpoint.port,
                 protocol: "tcp",
                 purpose: dial.purpose.clone(),
             }),
         }
     }
+    flows
 }
 
 /// The connections that clients open to a listener.

@@ -3,10 +3,11 @@
 mod layout;
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fmt::{self, Write};
 
-use crate::model::Mesh;
-use crate::route::{Stop, Way};
+use crate::model::{Agent, Mesh};
+use crate::route::{Hop, Stop, Way};
 use layout::{Layout, Point, Size};
 
 /// The width of a character of a name. The font has a fixed width, so that every browser draws boxes that fit.
@@ -74,36 +75,32 @@ pub fn svg(mesh: &Mesh) -> String {
     document
 }
 
-/// The boxes and arrows of a mesh. A broker has one box for each queue, because metrics never change their queue there.
+/// The boxes and arrows of a mesh.
 fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
-    let (mut nodes, mut arrows): (Vec<Node>, Vec<Arrow>) = (Vec::new(), Vec::new());
-    let mut numbers: HashMap<(String, &str), usize> = HashMap::new();
-    let mut number = |stop: &Stop<'_>, nodes: &mut Vec<Node>| {
-        let node = node(mesh, stop);
-        let queue = if node.class == "broker" { node.note.clone() } else { String::new() };
-        *numbers.entry((format!("{} {queue}", node.name), node.class)).or_insert_with(|| {
-            nodes.push(node);
-            nodes.len() - 1
-        })
-    };
+    let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
+    let mut boxes = Boxes { mesh, agents, nodes: Vec::new(), numbers: HashMap::new() };
     for agent in &mesh.agents {
-        number(&Stop::Queue { node: &agent.name, queue: &mesh.queue }, &mut nodes);
+        boxes.number(&Stop::Queue { node: &agent.name, queue: &mesh.queue });
     }
+    let (mut arrows, mut places): (Vec<Arrow>, HashMap<_, usize>) = Default::default();
+    let mut repeated = None;
     for hop in mesh.hops() {
-        let from = number(&hop.from, &mut nodes);
+        if let (Way::Link(link), Some(known)) = (hop.way, repeated)
+            && std::ptr::eq(link, known)
+        {
+            continue;
+        }
+        // Unless a link leads to a broker, all its queues share their arrows.
+        repeated = match hop.way {
+            Way::Link(link) if link.to.iter().all(|to| boxes.agents.contains_key(&**to)) => Some(link),
+            _ => None,
+        };
+        let from = boxes.number(&hop.from);
         for stop in &hop.to {
-            let ends = (from, number(stop, &mut nodes));
-            let way = match hop.way {
-                Way::Link(link) => format!("link {}", link.name),
-                Way::Fetch => format!("{stop} fetches them"),
-                Way::Write => format!("{} writes them", hop.from),
-            };
-            let patterns = match hop.way {
-                Way::Link(link) => link.patterns.iter().map(ToString::to_string).collect(),
-                Way::Fetch | Way::Write => Vec::new(),
-            };
-            let is_fetched = hop.way == Way::Fetch;
-            match arrows.iter_mut().find(|arrow| (arrow.ends, arrow.is_fetched) == (ends, is_fetched)) {
+            let (ends, is_fetched) = ((from, boxes.number(stop)), hop.way == Way::Fetch);
+            let (way, patterns) = way_and_patterns(&hop, stop);
+            let place = *places.entry((ends, is_fetched)).or_insert(arrows.len());
+            match arrows.get_mut(place) {
                 None => arrows.push(Arrow { ends, is_fetched, patterns, ways: vec![way] }),
                 Some(arrow) if arrow.ways.contains(&way) => {}
                 Some(arrow) => {
@@ -116,24 +113,62 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
             }
         }
     }
-    (nodes, arrows)
+    (boxes.nodes, arrows)
 }
 
-fn node(mesh: &Mesh, stop: &Stop<'_>) -> Node {
+/// How the metrics of a hop travel to `stop`, and their patterns.
+fn way_and_patterns(hop: &Hop<'_>, stop: &Stop<'_>) -> (String, Vec<String>) {
+    match hop.way {
+        Way::Link(link) => {
+            (format!("link {}", link.name), link.patterns.iter().map(ToString::to_string).collect())
+        }
+        Way::Fetch => (format!("{stop} fetches them"), Vec::new()),
+        Way::Write => (format!("{} writes them", hop.from), Vec::new()),
+    }
+}
+
+/// The boxes that the picture has so far.
+struct Boxes<'m> {
+    mesh: &'m Mesh,
+    agents: HashMap<&'m str, &'m Agent>,
+    nodes: Vec<Node>,
+    numbers: HashMap<Stop<'m>, usize>,
+}
+
+impl<'m> Boxes<'m> {
+    /// The number of the box of a place. A broker has one box for each queue, because metrics never change their queue there.
+    fn number(&mut self, stop: &Stop<'m>) -> usize {
+        let (agent, place) = match stop {
+            Stop::Queue { node, .. } if self.agents.contains_key(node) => {
+                (self.agents.get(node).copied(), Stop::Queue { node, queue: "" })
+            }
+            Stop::Database(_, endpoint) => (None, Stop::Database("", endpoint.clone())),
+            _ => (None, stop.clone()),
+        };
+        match self.numbers.entry(place) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(free) => {
+                self.nodes.push(node(self.mesh, stop, agent));
+                *free.insert(self.nodes.len() - 1)
+            }
+        }
+    }
+}
+
+/// The box of a place, which may be a queue of `agent`.
+fn node(mesh: &Mesh, stop: &Stop<'_>, agent: Option<&Agent>) -> Node {
     let (class, note) = match stop {
         Stop::Consumer(_) => ("consumer", "consumer".to_owned()),
         Stop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
         Stop::Database(kind, _) => ("database", (*kind).to_owned()),
-        Stop::Queue { node, queue } | Stop::DeadLetters { node, user: queue } => {
-            match mesh.agents.iter().find(|agent| agent.name == *node) {
-                None if *queue == mesh.queue => ("broker", "broker".to_owned()),
-                None => ("broker", format!("broker, {queue}")),
-                Some(agent) => {
-                    let region = agent.region.as_ref().map(|region| format!(", {region}"));
-                    ("agent", format!("agent{}", region.unwrap_or_default()))
-                }
+        Stop::Queue { queue, .. } | Stop::DeadLetters { user: queue, .. } => match agent {
+            None if *queue == mesh.queue => ("broker", "broker".to_owned()),
+            None => ("broker", format!("broker, {queue}")),
+            Some(agent) => {
+                let region = agent.region.as_ref().map(|region| format!(", {region}"));
+                ("agent", format!("agent{}", region.unwrap_or_default()))
             }
-        }
+        },
     };
     Node { class, name: stop.to_string(), note }
 }

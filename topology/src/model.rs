@@ -11,6 +11,7 @@ mod pattern;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use label_template::LabelPart;
@@ -413,8 +414,9 @@ pub struct Link {
     pub upstream: Upstream,
     /// Metric name patterns. Empty: the link takes the metrics that no other link's `match` takes.
     pub patterns: Vec<Pattern>,
-    /// The queues that it carries, each over a connection of its own. Never empty.
-    pub queues: Vec<LinkQueue>,
+    /// The queues that it carries, each over a connection of its own. Never empty. All links that carry every queue share
+    /// one list.
+    pub queues: Arc<[LinkQueue]>,
     /// The encoding of message bodies.
     pub encoding: Encoding,
     /// The link's own limit, in bytes. It is at most the limit of the spool.

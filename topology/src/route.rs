@@ -5,8 +5,8 @@
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-use crate::check::machines;
-use crate::model::{Agent, Database, Endpoint, Link, Mesh, Upstream};
+use crate::check::machines::{self, ListenerIndex};
+use crate::model::{Database, Endpoint, Link, Mesh, Upstream, User};
 
 /// The beginning of the names under which nodes report themselves. An agent takes these from every node.
 const SELF_METRICS: &str = "carbon.packetboat.";
@@ -105,19 +105,48 @@ impl fmt::Display for Stop<'_> {
 /// All hops of a mesh, by the place where they begin.
 #[derive(Debug)]
 pub struct Hops<'m> {
-    agents: HashMap<&'m str, &'m Agent>,
+    /// By agent and login.
+    users: HashMap<(&'m str, &'m str), &'m User>,
     from: HashMap<Stop<'m>, Vec<Hop<'m>>>,
 }
 
 impl<'m> Hops<'m> {
     /// Collects the hops of `mesh`.
     pub fn of(mesh: &'m Mesh) -> Hops<'m> {
-        let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
+        let users = mesh
+            .agents
+            .iter()
+            .flat_map(|agent| agent.users.iter().map(|user| ((&*agent.name, &*user.login), user)));
         let mut from: HashMap<_, Vec<_>> = HashMap::new();
         for hop in mesh.hops() {
             from.entry(hop.from.clone()).or_default().push(hop);
         }
-        Hops { agents, from }
+        Hops { users: users.collect(), from }
+    }
+
+    /// Every hop that some metric can take from `stop`.
+    pub(crate) fn all_from(&self, stop: &Stop<'m>) -> &[Hop<'m>] {
+        self.from.get(stop).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Whether every metric takes the same hops from `stop` as in `other`. This tries no pattern, so it may miss that.
+    pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
+        let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
+            let patterns =
+                |hop: &Hop<'m>| if let Way::Link(link) = hop.way { Some(&link.patterns) } else { None };
+            let rights = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
+            (&own.to, patterns(own)) == (&theirs.to, patterns(theirs))
+                && own.to.iter().all(|to| rights(self, own, to) == rights(other, theirs, to))
+        };
+        let (own, theirs) = (self.all_from(stop), other.all_from(stop));
+        own.len() == theirs.len() && own.iter().zip(theirs).all(is_same)
+    }
+
+    /// The user as which a hop logs in at the agent `to`.
+    fn user(&self, hop: &Hop<'m>, to: &Stop<'m>) -> Option<&'m User> {
+        let Way::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.way else { return None };
+        let Stop::Queue { node, .. } = to else { return None };
+        self.users.get(&(*node, upstream.login.as_deref()?)).copied()
     }
 
     /// The way of the metric `name` from these places on.
@@ -154,7 +183,7 @@ impl<'m> Hops<'m> {
     /// The hops that the metric `name` takes from `stop`. The first link whose `match` fits takes it alone. If none fits,
     /// every link without a `match` does. Nodes that fetch get all metrics.
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
-        let all = self.from.get(stop).map(Vec::as_slice).unwrap_or_default();
+        let all = self.all_from(stop);
         let matching = all.iter().position(|hop| match hop.way {
             Way::Link(link) => link.patterns.iter().any(|pattern| pattern.matches(name)),
             Way::Fetch | Way::Write => false,
@@ -169,15 +198,9 @@ impl<'m> Hops<'m> {
 
     /// The hop, with the dead letters of each agent that refuses the metric `name`.
     fn with_refusals(&self, hop: &Hop<'m>, name: &str) -> Hop<'m> {
-        let Way::Link(Link { upstream: Upstream::Stomp(upstream), .. }) = hop.way else { return hop.clone() };
         let refused = |stop: &Stop<'m>| {
             let Stop::Queue { node, .. } = stop else { return None };
-            let user = self
-                .agents
-                .get(node)?
-                .users
-                .iter()
-                .find(|user| upstream.login.as_ref() == Some(&user.login))?;
+            let user = self.user(hop, stop)?;
             let allows = |prefix: &String| name.starts_with(prefix.as_str());
             let is_refused = !user.prefixes.is_empty() && !user.prefixes.iter().any(allows);
             (is_refused && !name.starts_with(SELF_METRICS))
@@ -190,34 +213,40 @@ impl<'m> Hops<'m> {
 
 impl Mesh {
     /// Every hop that some metric can take, in the order of the file.
-    pub fn hops(&self) -> Vec<Hop<'_>> {
-        let mut hops = Vec::new();
-        for agent in &self.agents {
-            for link in &agent.forward {
-                hops.extend(link.queues.iter().map(|carried| Hop {
-                    from: Stop::Queue { node: &agent.name, queue: &carried.queue },
-                    way: Way::Link(link),
-                    to: match &link.upstream {
-                        Upstream::Database(database) => self.databases(database, agent.host.as_deref()),
-                        Upstream::Stomp(_) => {
-                            let queue = &*carried.destination;
-                            link.to.iter().map(|node| Stop::Queue { node, queue }).collect()
-                        }
-                    },
-                }));
-            }
-        }
-        hops.extend(self.fetches());
-        hops.extend(self.consumers.iter().map(|consumer| Hop {
+    pub fn hops(&self) -> impl Iterator<Item = Hop<'_>> {
+        let listeners = ListenerIndex::of(self.agents.iter().flat_map(|agent| {
+            let addresses = [agent.listen.graphite, agent.listen.graphite_tls].into_iter().flatten();
+            addresses.map(|address| (&*agent.name, address, agent.host.as_deref()))
+        }));
+        let writes = self.consumers.iter().map(|consumer| Hop {
             from: Stop::Consumer(&consumer.name),
             way: Way::Write,
-            to: self.databases(&consumer.database, consumer.host.as_deref()),
-        }));
-        hops
+            to: self.databases(&listeners, &consumer.database, consumer.host.as_deref()),
+        });
+        let writes: Vec<_> = writes.collect();
+        let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
+        let links = links.flat_map(move |(agent, link)| {
+            let databases = match &link.upstream {
+                Upstream::Database(database) => {
+                    Some(self.databases(&listeners, database, agent.host.as_deref()))
+                }
+                Upstream::Stomp(_) => None,
+            };
+            link.queues.iter().map(move |carried| {
+                let nodes = link.to.iter().map(|node| Stop::Queue { node, queue: &carried.destination });
+                let to = databases.clone().unwrap_or_else(|| nodes.collect());
+                Hop {
+                    from: Stop::Queue { node: &agent.name, queue: &carried.queue },
+                    way: Way::Link(link),
+                    to,
+                }
+            })
+        });
+        links.chain(self.fetches()).chain(writes)
     }
 
     /// One hop for each queue that other nodes drain.
-    fn fetches(&self) -> Vec<Hop<'_>> {
+    fn fetches(&self) -> impl Iterator<Item = Hop<'_>> {
         let collects = self.agents.iter().flat_map(|agent| {
             let to = |queue| Stop::Queue { node: &agent.name, queue };
             agent.collect.iter().map(move |collect| (&*collect.from, &*collect.queue, to(&collect.queue)))
@@ -232,30 +261,24 @@ impl Mesh {
             }
         }
         // Beside those that the links send, a copy waits for subscribers.
-        for agent in self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty()) {
-            let node = &*agent.name;
-            let queues = self.queues.iter().map(|queue| &*queue.name);
-            hops.extend(queues.filter(|queue| !places.contains_key(&(node, queue))).map(|queue| Hop {
-                from: Stop::Queue { node, queue },
-                way: Way::Fetch,
-                to: vec![Stop::Subscribers(node)],
-            }));
-        }
-        hops
+        let serving = self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty());
+        let copies = serving.flat_map(|agent| self.queues.iter().map(|queue| (&*agent.name, &*queue.name)));
+        hops.into_iter().chain(copies.filter(move |copy| !places.contains_key(copy)).map(|(node, queue)| {
+            Hop { from: Stop::Queue { node, queue }, way: Way::Fetch, to: vec![Stop::Subscribers(node)] }
+        }))
     }
 
-    /// The places to which a node on `host` writes. The address of a Graphite may be the listener of an agent.
-    fn databases(&self, database: &Database, host: Option<&str>) -> Vec<Stop<'_>> {
+    /// The places to which a node on `host` writes. The address of a Graphite may be one of the `listeners` of the agents.
+    fn databases<'m>(
+        &'m self,
+        listeners: &ListenerIndex<'_, &'m str>,
+        database: &Database,
+        host: Option<&str>,
+    ) -> Vec<Stop<'m>> {
         let stop = |endpoint: &Endpoint| {
-            let listens = |agent: &&Agent| {
-                [agent.listen.graphite, agent.listen.graphite_tls].into_iter().flatten().any(|listener| {
-                    let (ip, to) = (listener.ip().to_canonical(), agent.host.as_deref());
-                    listener.port() == endpoint.port && machines::leads_to(&endpoint.host, host, ip, to)
-                })
-            };
-            let is_graphite = matches!(database, Database::Graphite(_));
-            match (self.agents.iter().filter(|_| is_graphite).find(listens), host) {
-                (Some(agent), _) => Stop::Queue { node: &agent.name, queue: &self.queue },
+            let agents = listeners.behind(std::slice::from_ref(endpoint), host);
+            match (agents.first().filter(|_| matches!(database, Database::Graphite(_))), host) {
+                (Some(node), _) => Stop::Queue { node, queue: &self.queue },
                 (None, Some(host)) if machines::is_loopback(&endpoint.host) => {
                     Stop::Database(database.kind(), Endpoint { host: host.to_owned(), port: endpoint.port })
                 }

@@ -6,4 +6,5 @@ mod consumers;
 mod reach;
 mod upstreams;
 
+pub(crate) use admission::Logins;
 pub(crate) use upstreams::Upstreams;

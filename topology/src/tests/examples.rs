@@ -83,7 +83,8 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         collected,
         [("dmz-web", "dmz-web", "/queue/graphite"), ("dmz-billing", "dmz-web", "/queue/billing")]
     );
-    let peers: Vec<_> = mesh.peers("eu-hub").into_iter().map(|peer| (peer.name, peer.origins)).collect();
+    let peers: Vec<_> =
+        mesh.peers("eu-hub").into_iter().map(|peer| (peer.name, peer.origins)).collect();
     let peer = |name: &str, origins: &[&str]| {
         (name.to_owned(), origins.iter().map(|&origin| origin.to_owned()).collect::<Vec<_>>())
     };
@@ -141,10 +142,11 @@ fn the_smallest_example_uses_the_defaults() {
         to: vec!["eu".to_owned()],
         upstream: Upstream::Stomp(eu.clone()),
         patterns: Vec::new(),
-        queues: vec![LinkQueue {
+        queues: [LinkQueue {
             queue: "/queue/graphite".to_owned(),
             destination: "/queue/graphite".to_owned(),
-        }],
+        }]
+        .into(),
         encoding: Encoding::Plain,
         max_size_bytes: None,
         when_full: WhenFull::Refuse,

@@ -2,13 +2,14 @@
 //! `collect` and consumers. It may also contain an address that is meant as a Graphite or a broker but is an
 //! agent's own listener.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use crate::check::read::agents::AgentDraft;
 use crate::check::read::consumers::ConsumerDraft;
 use crate::check::read::fault_list::Checked;
+use crate::check::read::links::LinkDraft;
 use crate::check::read::listeners::{Listener, Listeners};
-use crate::check::read::machines;
+use crate::check::read::machines::ListenerIndex;
 use crate::check::read::value::Value;
 use crate::model::{Endpoint, Queue};
 use crate::names::plain;
@@ -45,6 +46,19 @@ pub(crate) fn check(
 struct Edges<'d, 'c> {
     names: Vec<&'c str>,
     from: Vec<Vec<(usize, Place<'d, 'c>)>>,
+    /// Both ends of each edge.
+    ends: HashSet<(usize, usize)>,
+    /// The numbers of the agents.
+    agents: HashMap<&'c str, usize>,
+    /// The numbers of the queues of each broker. It has only those whose metrics go on to an agent, because no
+    /// other one can be on a cycle.
+    brokers: HashMap<&'d str, HashMap<&'d str, usize>>,
+}
+
+/// The listeners of all agents that could be mistaken for a server of one kind, each with the number of its agent.
+struct Lookalikes<'d, 'c> {
+    said: EndpointKind,
+    index: ListenerIndex<'d, (usize, &'d Listener<'c>)>,
 }
 
 /// The place in the file that makes metrics go from one node to another.
@@ -87,109 +101,99 @@ impl EndpointKind {
     }
 }
 
+impl<'d, 'c> Lookalikes<'d, 'c> {
+    fn of(agents: &[&'d AgentDraft<'c>], said: EndpointKind) -> Self {
+        let readable = agents.iter().enumerate().filter_map(|(number, agent)| {
+            Some((number, agent.listeners.as_ref().ok()?, agent.host.as_ref().ok()?.as_deref()))
+        });
+        let listeners = readable.flat_map(|(number, listeners, host)| {
+            said.listeners(listeners).map(move |listener| ((number, listener), listener.addr, host))
+        });
+        Self { said, index: ListenerIndex::of(listeners) }
+    }
+
+    /// The agents that listen on one of `endpoints`, as seen from `host`. The file names the endpoints `at` this value.
+    fn behind(
+        &self,
+        endpoints: &[Endpoint],
+        host: &Checked<Option<String>>,
+        at: &'d Value<'c>,
+    ) -> Vec<(usize, Place<'d, 'c>)> {
+        let Ok(host) = host else { return Vec::new() };
+        let found = self.index.behind(endpoints, host.as_deref()).into_iter();
+        found.map(|&(agent, listener)| (agent, Place::Listener(at, listener, self.said))).collect()
+    }
+}
+
 impl<'d, 'c> Edges<'d, 'c> {
     fn of(
         agents: &[&'d AgentDraft<'c>],
         consumers: &[&'d ConsumerDraft<'c>],
-        brokers: &[(&str, &[Endpoint])],
-        queues: &[Queue],
+        brokers: &[(&'d str, &[Endpoint])],
+        queues: &'d [Queue],
     ) -> Edges<'d, 'c> {
-        let mut numbers: HashMap<(&'c str, String), usize> = HashMap::new();
-        let mut edges = Edges { names: Vec::new(), from: Vec::new() };
-        for (number, agent) in agents.iter().enumerate() {
-            numbers.insert((agent.name, String::new()), number);
-            edges.names.push(agent.name);
-            edges.from.push(Vec::new());
+        let mut edges = Edges {
+            names: agents.iter().map(|agent| agent.name).collect(),
+            from: vec![Vec::new(); agents.len()],
+            ends: HashSet::new(),
+            agents: agents.iter().enumerate().map(|(number, agent)| (agent.name, number)).collect(),
+            brokers: brokers.iter().map(|(name, _)| (*name, HashMap::new())).collect(),
+        };
+        let urls: HashMap<&str, &[Endpoint]> = brokers.iter().copied().collect();
+        let [like_graphite, like_broker] =
+            [EndpointKind::Graphite, EndpointKind::Broker].map(|said| Lookalikes::of(agents, said));
+        let mut written = Vec::new();
+        for consumer in consumers {
+            let Some((from, queue)) = consumer.from().zip(consumer.queue(queues)) else { continue };
+            for edge in like_graphite.behind(consumer.endpoints(), &consumer.host, consumer.graphite_at()) {
+                written.extend(edges.node(from, queue).map(|from| (from, edge)));
+            }
+        }
+        // The queues of the brokers get their numbers before the links look for them.
+        for collect in agents.iter().flat_map(|agent| &agent.collects) {
+            collect.queue(queues).and_then(|queue| edges.node(collect.from, queue));
         }
         for (number, agent) in agents.iter().enumerate() {
             for link in &agent.links {
-                let carried = link.queues(queues).unwrap_or_default();
-                for (to, carried) in link.nodes().flat_map(|to| carried.iter().map(move |it| (to, it))) {
-                    if let Some(to) = edges.node(&mut numbers, brokers, to, &carried.destination) {
-                        let is_agent = to < agents.len();
-                        let place = if is_agent { Place::Forward } else { Place::Other };
-                        edges.add(number, to, place(link.to()));
-                    }
+                edges.add_link(number, link, queues);
+                let mut met = like_graphite.behind(link.graphite(), &agent.host, link.to());
+                for urls in link.nodes().filter_map(|to| urls.get(to)) {
+                    met.extend(like_broker.behind(urls, &agent.host, link.to()));
                 }
-                edges.add_listener(
-                    number,
-                    &agent.host,
-                    link.graphite(),
-                    link.to(),
-                    EndpointKind::Graphite,
-                    agents,
-                );
-                for (_, urls) in brokers.iter().filter(|(name, _)| link.nodes().any(|to| to == *name)) {
-                    edges.add_listener(number, &agent.host, urls, link.to(), EndpointKind::Broker, agents);
-                }
+                met.into_iter().for_each(|(to, place)| edges.add(number, to, place));
             }
             for collect in &agent.collects {
-                let Some(queue) = collect.queue(queues) else { continue };
-                if let Some(from) = edges.node(&mut numbers, brokers, collect.from, queue) {
+                if let Some(from) = collect.queue(queues).and_then(|queue| edges.node(collect.from, queue)) {
                     edges.add(from, number, Place::Other(&collect.from_at));
                 }
             }
         }
-        for consumer in consumers {
-            let Some((from, queue)) = consumer.from().zip(consumer.queue(queues)) else { continue };
-            if let Some(from) = edges.node(&mut numbers, brokers, from, queue) {
-                let at = consumer.graphite_at();
-                edges.add_listener(
-                    from,
-                    &consumer.host,
-                    consumer.endpoints(),
-                    at,
-                    EndpointKind::Graphite,
-                    agents,
-                );
-            }
-        }
+        written.into_iter().for_each(|(from, (to, place))| edges.add(from, to, place));
         edges
     }
 
-    /// Adds an edge from a node to each agent that listens on one of `endpoints`, as seen from `host`. Only
-    /// listeners count that could be mistaken for a server of the kind `said`.
-    fn add_listener(
-        &mut self,
-        from: usize,
-        host: &Checked<Option<String>>,
-        endpoints: &[Endpoint],
-        at: &'d Value<'c>,
-        said: EndpointKind,
-        agents: &[&'d AgentDraft<'c>],
-    ) {
-        let Ok(host) = host else { return };
-        for (to, agent) in agents.iter().enumerate() {
-            let (Ok(listeners), Ok(its_host)) = (&agent.listeners, &agent.host) else { continue };
-            let is_there = |listener: &&Listener<'_>, endpoint: &Endpoint| {
-                endpoint.port == listener.addr.port()
-                    && machines::leads_to(&endpoint.host, host.as_deref(), listener.ip(), its_host.as_deref())
-            };
-            let met =
-                said.listeners(listeners).find(|listener| endpoints.iter().any(|it| is_there(listener, it)));
-            if let Some(listener) = met
-                && self.from[from].iter().all(|(known, _)| *known != to)
-            {
-                self.from[from].push((to, Place::Listener(at, listener, said)));
+    /// Adds an edge to each agent and each queue of a broker that a link names.
+    fn add_link(&mut self, from: usize, link: &'d LinkDraft<'c>, queues: &[Queue]) {
+        if link.queue.is_err() || queues.is_empty() {
+            return;
+        }
+        for name in link.nodes() {
+            if let Some(&to) = self.agents.get(name) {
+                self.add(from, to, Place::Forward(link.to()));
+            } else if let Some(numbers) = self.brokers.get(name).filter(|numbers| !numbers.is_empty()) {
+                let reached: Vec<_> =
+                    link.destinations(queues).filter_map(|it| numbers.get(it).copied()).collect();
+                reached.into_iter().for_each(|to| self.add(from, to, Place::Other(link.to())));
             }
         }
     }
 
     /// The number of an agent, or of one queue of a broker.
-    fn node(
-        &mut self,
-        numbers: &mut HashMap<(&'c str, String), usize>,
-        brokers: &[(&str, &[Endpoint])],
-        name: &'c str,
-        queue: &str,
-    ) -> Option<usize> {
-        if let Some(&agent) = numbers.get(&(name, String::new())) {
+    fn node(&mut self, name: &'c str, queue: &'d str) -> Option<usize> {
+        if let Some(&agent) = self.agents.get(name) {
             return Some(agent);
         }
-        if !brokers.iter().any(|(broker, _)| *broker == name) {
-            return None;
-        }
-        let number = *numbers.entry((name, queue.to_owned())).or_insert(self.names.len());
+        let number = *self.brokers.get_mut(name)?.entry(queue).or_insert(self.names.len());
         if number == self.names.len() {
             self.names.push(name);
             self.from.push(Vec::new());
@@ -198,7 +202,8 @@ impl<'d, 'c> Edges<'d, 'c> {
     }
 
     fn add(&mut self, from: usize, to: usize, at: Place<'d, 'c>) {
-        if from != to && self.from[from].iter().all(|(known, _)| *known != to) {
+        let has_own_fault = from == to && !matches!(at, Place::Listener(..));
+        if !has_own_fault && self.ends.insert((from, to)) {
             self.from[from].push((to, at));
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use crate::check::read::fault_list::Checked;
@@ -12,7 +13,9 @@ use crate::check::read::value::Value;
 /// The ports and the Unix sockets that are taken, by machine.
 #[derive(Default)]
 pub(crate) struct Ports<'c> {
-    taken: HashMap<(Machine, u16), Vec<Listener<'c>>>,
+    /// The first listener of each port. A later one is admitted only if both have addresses of their own.
+    first: HashMap<(Machine, u16), Listener<'c>>,
+    later: HashMap<(Machine, u16, IpAddr), Listener<'c>>,
     sockets: HashMap<(Machine, PathBuf), Value<'c>>,
 }
 
@@ -24,10 +27,16 @@ impl<'c> Ports<'c> {
         };
         let machine = Machine::of(host.as_deref());
         for listener in listeners.all() {
-            let taken = self.taken.entry((machine.clone(), listener.addr.port())).or_default();
-            match taken.iter().find(|earlier| earlier.collides(listener)) {
-                Some(earlier) => taken_twice(listener, earlier, &machine),
-                None => taken.push(listener.clone()),
+            let port = listener.addr.port();
+            match self.first.entry((machine.clone(), port)) {
+                Entry::Vacant(free) => drop(free.insert(listener.clone())),
+                Entry::Occupied(first) if first.get().collides(listener) => {
+                    taken_twice(listener, first.get(), &machine)
+                }
+                Entry::Occupied(_) => match self.later.entry((machine.clone(), port, listener.ip())) {
+                    Entry::Vacant(free) => drop(free.insert(listener.clone())),
+                    Entry::Occupied(earlier) => taken_twice(listener, earlier.get(), &machine),
+                },
             }
         }
         if let Ok(Some(socket)) = &listeners.unix {

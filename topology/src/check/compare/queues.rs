@@ -41,6 +41,9 @@ pub(crate) fn check_carried(agent: &AgentDraft<'_>, queues: &[Queue], dialers: &
     if dialers.serves(agent) != Ok(false) {
         return;
     }
+    if agent.links.iter().any(|link| link.queue == Ok(None) && link.takes_what_is_left()) {
+        return;
+    }
     for (number, queue) in queues.iter().enumerate() {
         let carrying: Vec<_> =
             agent.links.iter().filter(|link| link.carries(queue, number == 0, queues)).collect();

@@ -1,5 +1,7 @@
 //! Reads the `collect` of an agent: the nodes from which it fetches metrics.
 
+use std::collections::HashMap;
+
 use super::brokers::{PREFER_FIRST, TLS};
 use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
 use super::fault_list::Checked;
@@ -98,16 +100,17 @@ fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
 
 /// Reports an entry that has the name of a link or of another entry.
 pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
-    let mut taken: Vec<(&str, &Value<'_>)> = Vec::new();
-    taken.extend(links.iter().filter_map(|link| Some((link.name.as_deref().ok()?, link.section.at()))));
+    let mut taken: HashMap<&str, &Value<'_>> = HashMap::new();
+    // The first of several links with one name counts.
+    taken.extend(links.iter().rev().filter_map(|link| Some((link.name.as_deref().ok()?, link.section.at()))));
     for collect in collects {
         let Ok(name) = &collect.name else { continue };
         let at = collect.section.as_ref().map_or(&collect.from_at, Section::at);
-        if let Some((_, by)) = taken.iter().find(|(known, _)| known == name) {
+        if let Some(by) = taken.get(&**name) {
             let message = format!("`{name}` is the name of {}{} too", by.path(), by.on_line());
             at.fault(message, "give one of them a `name` of its own");
         }
-        taken.push((name, at));
+        taken.entry(name).or_insert(at);
     }
 }
 

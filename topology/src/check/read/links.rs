@@ -1,6 +1,7 @@
 //! Reads the links under an agent's `forward`. Their targets are not resolved yet.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::addresses;
@@ -142,17 +143,21 @@ impl<'c> LinkDraft<'c> {
         }
     }
 
-    /// The queues that the link carries, with their names at the far end.
-    pub(crate) fn queues(&self, queues: &[Queue]) -> Checked<Vec<LinkQueue>> {
-        let named = self.queue.clone()?;
-        let carried =
-            queues.iter().enumerate().filter(|(number, queue)| self.carries(queue, *number == 0, queues));
-        Ok(carried
-            .map(|(_, queue)| LinkQueue {
-                queue: queue.name.clone(),
-                destination: named.clone().unwrap_or_else(|| queue.name.clone()),
-            })
-            .collect())
+    /// The queues that the link carries, with their names at the far end. `all` is the result for a link without `queue`.
+    pub(crate) fn queues(&self, all: &Arc<[LinkQueue]>) -> Checked<Arc<[LinkQueue]>> {
+        let Some(destination) = self.queue.clone()? else { return Ok(Arc::clone(all)) };
+        let queue = if let [only] = &**all { only.queue.clone() } else { destination.clone() };
+        Ok(Arc::new([LinkQueue { queue, destination }]))
+    }
+
+    /// The names that its queues have at the far end.
+    pub(crate) fn destinations<'q>(&'q self, queues: &'q [Queue]) -> impl Iterator<Item = &'q str> {
+        let (named, all) = match &self.queue {
+            Ok(Some(named)) => (queues.first().map(|_| &**named), &[][..]),
+            Ok(None) => (None, queues),
+            Err(Reported { .. }) => (None, &[][..]),
+        };
+        named.into_iter().chain(all.iter().map(|queue| &*queue.name))
     }
 
     /// The names of the nodes that it leads to.

@@ -1,5 +1,7 @@
 //! Reads the queues of the mesh. Each agent keeps a separate backlog for each queue.
 
+use std::collections::HashSet;
+
 use super::fault_list::{Checked, every};
 use super::measures;
 use super::section::{Section, check_repeats};
@@ -85,10 +87,9 @@ fn queues(at: &Value<'_>) -> Checked<Vec<Queue>> {
             }
             let items = at.items(FIX)?;
             let queues = every(items.iter().map(|item| Ok(without_limit(&destination(item)?))))?;
-            for (index, queue) in queues.iter().enumerate() {
-                if queues[..index].contains(queue) {
-                    return Err(items[index].fault("is given twice", "keep one of the two"));
-                }
+            let mut names = HashSet::new();
+            if let Some(again) = queues.iter().position(|queue| !names.insert(&queue.name)) {
+                return Err(items[again].fault("is given twice", "keep one of the two"));
             }
             Ok(queues)
         }

@@ -1,8 +1,9 @@
 //! Checks that an agent with `users` admits the nodes that dial it over declared links. The operator learns
 //! of a refusal here, and not from an ERROR frame once the agents run.
 
+use std::collections::{HashMap, HashSet};
+
 use crate::check::read::agents::AgentDraft;
-use crate::check::read::fault_list::Reported;
 use crate::check::read::value::Value;
 use crate::model::{StompUpstream, User};
 use crate::names::{closest, plain};
@@ -14,22 +15,35 @@ pub(crate) enum LinkUse {
     Subscribe,
 }
 
+/// The users of an agent that admits nobody else.
+pub(crate) struct Logins<'m> {
+    agent: &'m str,
+    /// In the order of the file.
+    users: Vec<&'m User>,
+    by_login: HashMap<&'m str, &'m User>,
+}
+
+impl<'m> Logins<'m> {
+    /// `None` if the agent has no users, or a faulty one.
+    pub(crate) fn of(agent: &'m AgentDraft<'_>) -> Option<Self> {
+        let drafts = agent.users.as_ref().ok().filter(|drafts| !drafts.is_empty())?;
+        let users: Vec<&User> = drafts.iter().map(|draft| draft.user().ok()).collect::<Option<_>>()?;
+        // The first of several users with one login counts.
+        let by_login = users.iter().rev().map(|user| (&*user.login, *user)).collect();
+        Some(Self { agent: agent.name, users, by_login })
+    }
+}
+
 /// Reports at `at` why `agent` would refuse the link of `node`, or the use that it makes of `queues`.
 pub(crate) fn check<'q>(
     at: &Value<'_>,
     node: &str,
-    agent: &AgentDraft<'_>,
+    Logins { agent, users, by_login }: &Logins<'_>,
     link: &StompUpstream,
     link_use: LinkUse,
     queues: impl Iterator<Item = &'q str>,
 ) {
-    let Ok(drafts) = &agent.users else { return };
-    let users: Result<Vec<&User>, Reported> = drafts.iter().map(|draft| draft.user()).collect();
-    let Ok(users) = users else { return };
-    if users.is_empty() {
-        return;
-    }
-    let name = plain(agent.name);
+    let name = plain(agent);
     // The topology does not know the names in a certificate, so it does not know the user either.
     let shows_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
     let Some(login) = &link.login else {
@@ -40,7 +54,7 @@ pub(crate) fn check<'q>(
         return;
     };
     let login_shown = plain(login);
-    match users.iter().find(|user| user.login == *login) {
+    match by_login.get(&**login) {
         None if shows_certificate => {}
         None => {
             let fix = match closest(login, users.iter().map(|user| &*user.login)) {
@@ -84,7 +98,8 @@ fn check_rights<'q>(
         LinkUse::Send => ("send to", &user.send, "send"),
         LinkUse::Subscribe => ("subscribe to", &user.subscribe, "subscribe"),
     };
-    for queue in queues.filter(|queue| !rights.iter().any(|right| right == queue)) {
+    let rights: HashSet<&str> = rights.iter().map(String::as_str).collect();
+    for queue in queues.filter(|queue| !rights.contains(queue)) {
         let (login, queue) = (plain(&user.login), plain(queue));
         let message =
             format!("user `{login}` of agent `{agent}` may not {verb} `{queue}`, as this link would");

@@ -1,8 +1,9 @@
 //! Resolves the targets of links from names to addresses. No other code looks them up.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
-use super::admission::{self, LinkUse};
+use super::admission::{self, LinkUse, Logins};
 use super::reach::reach;
 use crate::check::compare::dialers::Dialers;
 use crate::check::read::agents::AgentDraft;
@@ -14,8 +15,8 @@ use crate::check::read::node_index::{Kind, NodeIndex};
 use crate::check::read::queues;
 use crate::check::read::value::Value;
 use crate::model::{
-    Collect, Database, Encoding, Endpoint, GraphiteUpstream, HttpUrl, Link, PrometheusUpstream, Queue,
-    StompUpstream, TlsClient, Upstream, User,
+    Collect, Database, Encoding, Endpoint, GraphiteUpstream, HttpUrl, Link, LinkQueue, PrometheusUpstream,
+    Queue, StompUpstream, TlsClient, Upstream, User,
 };
 use crate::names::plain;
 
@@ -27,10 +28,14 @@ pub(crate) struct Upstreams<'m, 'c> {
     pub(crate) node_index: &'m NodeIndex<'c>,
     pub(crate) brokers: HashMap<&'c str, Checked<&'m StompUpstream>>,
     pub(crate) agents: HashMap<&'c str, Checked<&'m AgentDraft<'c>>>,
+    /// The agents that have users.
+    pub(crate) logins: HashMap<&'c str, Logins<'m>>,
     /// The default destination.
     pub(crate) queue: &'m str,
     /// All queues of the mesh. An agent accepts these and no other destination.
     pub(crate) queues: &'m [Queue],
+    /// The same, as every link without a `queue` carries them.
+    pub(crate) all_carried: Arc<[LinkQueue]>,
     pub(crate) dialers: &'m Dialers<'c>,
 }
 
@@ -120,7 +125,7 @@ impl<'c> Upstreams<'_, 'c> {
             to: link.nodes().map(str::to_owned).collect(),
             upstream,
             patterns: link.patterns.clone()?,
-            queues: link.queues(self.queues)?,
+            queues: link.queues(&self.all_carried)?,
             encoding: link.encoding?.unwrap_or(usual),
             max_size_bytes,
             when_full,
@@ -160,9 +165,9 @@ impl<'c> Upstreams<'_, 'c> {
         }
         let credentials = link.credentials.clone()?;
         credentials.override_in(&mut upstream, &link.section)?;
-        let carried = link.queues(self.queues)?;
+        by_ref(&link.queue)?;
         for (name, at) in nodes {
-            let destinations = carried.iter().map(|carried| &*carried.destination);
+            let destinations = link.destinations(self.queues);
             self.check_admission(at, agent.name, name, &upstream, LinkUse::Send, destinations);
         }
         Ok(upstream)
@@ -227,8 +232,8 @@ impl<'c> Upstreams<'_, 'c> {
         link_use: LinkUse,
         queues: impl Iterator<Item = &'q str>,
     ) {
-        if let Some(Ok(agent)) = self.agents.get(name) {
-            admission::check(at, node, agent, link, link_use, queues);
+        if let Some(logins) = self.logins.get(name) {
+            admission::check(at, node, logins, link, link_use, queues);
         }
     }
 

@@ -2,15 +2,20 @@
 
 use std::error::Error;
 use std::fmt;
+use std::sync::OnceLock;
 
 use regex::bytes::{Regex, RegexBuilder};
+
+/// A pattern of up to so many ASCII characters always compiles.
+const SHORT_BYTES_MAX: usize = 1024;
 
 /// A metric name pattern in the style of Graphite. `*` matches within a segment, and `**` also matches dots.
 /// Both may match nothing. A pattern must match the whole name up to its first tag (`;`).
 #[derive(Debug, Clone)]
 pub struct Pattern {
     text: String,
-    expression: Regex,
+    /// It is compiled at its first use, because it takes 14 kB, and a node uses only its own patterns.
+    expression: OnceLock<Option<Regex>>,
 }
 
 impl PartialEq for Pattern {
@@ -43,9 +48,12 @@ impl Pattern {
         } else if text.contains(|char: char| char.is_whitespace() || char.is_control()) {
             error("has blanks, and no metric name has", "write one pattern to an item of the list")
         } else {
-            match compile(text) {
-                Ok(expression) => Ok(Pattern { text: text.to_owned(), expression }),
-                Err(_) => error("is too long", "write `*` or `**` for a part of it"),
+            let pattern = Pattern { text: text.to_owned(), expression: OnceLock::new() };
+            let is_short = text.len() <= SHORT_BYTES_MAX && text.is_ascii();
+            if is_short || pattern.expression().is_some() {
+                Ok(pattern)
+            } else {
+                error("is too long", "write `*` or `**` for a part of it")
             }
         }
     }
@@ -64,7 +72,11 @@ impl Pattern {
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
         let name = name.as_ref();
         let untagged = name.split(|&byte| byte == b';').next().unwrap_or(name);
-        self.expression.is_match(untagged)
+        self.expression().is_some_and(|expression| expression.is_match(untagged))
+    }
+
+    fn expression(&self) -> Option<&Regex> {
+        self.expression.get_or_init(|| compile(&self.text).ok()).as_ref()
     }
 }
 
@@ -217,6 +229,14 @@ mod tests {
         fn matching_agrees_with_its_definition(pattern in "(\\*{0,2}[ab.]){0,6}\\*{0,2}", name in "[ab.]{0,10}") {
             let matches = compile(&pattern).unwrap().is_match(name.as_bytes());
             prop_assert_eq!(matches, defined(pattern.as_bytes(), name.as_bytes()));
+        }
+    }
+
+    #[test]
+    fn the_longest_patterns_that_are_not_compiled_at_once_match() {
+        for piece in ["a", "a*", "a**.", "a.*(", "+"] {
+            let text = piece.repeat(SHORT_BYTES_MAX / piece.len());
+            assert!(Pattern::parse(&text).unwrap().matches(&text), "{piece}");
         }
     }
 }

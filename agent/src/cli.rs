@@ -27,6 +27,7 @@ use std::process::ExitCode;
 
 use ::topology::{Mesh, NoSuchNode, Topology};
 use clap::{Parser, Subcommand};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -189,6 +190,7 @@ pub fn check_arguments(words: &[String]) -> Result<(), String> {
 /// Reads the arguments, runs the command, and reports an error.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    allow_all_files();
     if !arguments.command.has_own_log() {
         log_to_stderr("info");
     }
@@ -214,6 +216,13 @@ pub fn main() -> ExitCode {
             print_error(&format!("packetboat: {}", OneLine(format_args!("{error:#}"))), 1)
         }
     }
+}
+
+/// Raises the soft limit of open files to the hard one. It is usually 1,024 only for the sake of programs that call `select`.
+fn allow_all_files() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If a sandbox forbids this, the command works with the limit that it has.
+    _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 /// Treats a closed pipe as success. A reader such as `head` closes the pipe once it has read enough.

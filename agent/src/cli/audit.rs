@@ -8,19 +8,19 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ::topology::model::Mesh;
 use clap::Args;
 use serde::Serialize;
 
-use crate::cli::reach::{Request, Target, parse_url};
+use crate::cli::reach::{self, Request, Target, parse_timeout, parse_url};
+use crate::cli::status::fetch::Patience;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
 use crate::figures::grouped;
-use comparison::{Accounts, Comparison, Finding, origins};
+use comparison::{Comparison, Finding, origins};
 use number_set::NumberSet;
 
-/// How long an agent may take to answer. It reads the row of each batch that it keeps.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an agent that is alive may take to answer. It reads the row of each batch that it keeps.
+const WORK: Duration = Duration::from_secs(60);
 /// Epochs of an origin that the text form shows for each finding.
 const EPOCHS_SHOWN: usize = 3;
 
@@ -32,6 +32,9 @@ pub(super) struct AuditArguments {
     /// Ask an agent at another address than the topology says, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long, value_name = "AGENT=URL", value_parser = parse_url)]
     url: Vec<(String, String)>,
+    /// Give up on an agent that shows no sign of life within this time
+    #[arg(long, value_name = "DURATION", default_value = reach::TIMEOUT, value_parser = parse_timeout)]
+    timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
     /// Print the findings as JSON, with all numbers
@@ -54,8 +57,12 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     for (name, _) in &arguments.url {
         mesh.agent(name).map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
     }
-    let (first, mut unreachable) = ask_all(&mesh, arguments);
-    let (second, silent) = ask_all(&mesh, arguments);
+    let patience = Patience { silence: arguments.timeout, work: WORK };
+    let request = Request { page: "numbers.json", patience, urls: &arguments.url, tls: &arguments.tls };
+    let mut agents: Vec<_> = mesh.agents.iter().map(Target::agent).collect();
+    let (first, mut unreachable) = request.ask_all(&mesh.name, &agents)?;
+    agents.retain(|agent| first.contains_key(agent.name));
+    let (second, silent) = request.ask_all(&mesh.name, &agents)?;
     unreachable.extend(silent);
     let comparison = Comparison { mesh: &mesh, first: &first, second: &second };
     let audit = Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable };
@@ -68,13 +75,6 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     }
     out.flush()?;
     audit.verdict()
-}
-
-/// Asks all agents. Returns their accounts, and why the others did not answer.
-fn ask_all(mesh: &Mesh, arguments: &AuditArguments) -> (Accounts, BTreeMap<String, String>) {
-    let agents = mesh.agents.iter().map(Target::agent).collect();
-    let request = Request { page: "numbers.json", limit: TIMEOUT, urls: &arguments.url, tls: &arguments.tls };
-    request.ask_all(&mesh.name, agents)
 }
 
 impl Audit {

@@ -1,22 +1,32 @@
 //! Asks the nodes of a topology over HTTP, all at the same time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::thread;
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use parking_lot::Mutex;
+use futures_util::{StreamExt, stream};
+use rustix::process::{Resource, getrlimit};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use topology::model::{Agent, Consumer, Endpoint};
 
 use crate::cli::one_line::OneLine;
-use crate::cli::status::fetch;
+use crate::cli::status::fetch::{self, Patience};
 use crate::cli::tls::TlsArguments;
 
-/// More would need more open files than a shell usually allows.
-const ASKED_AT_ONCE: usize = 64;
+/// The default of `--timeout`. With the time for thousands of other nodes, a command ends within 5 s.
+pub(super) const TIMEOUT: &str = "3s";
+/// The open files that are left for the rest of the command.
+const FILES_KEPT_BACK: u64 = 32;
+/// A request has up to two connections.
+const FILES_PER_NODE: u64 = 2;
+/// During its handshake, a connection with TLS has a second handle of its socket, and reads a PEM file.
+const FILES_PER_NODE_WITH_TLS: u64 = 3 * FILES_PER_NODE;
+
+/// The answers of nodes by name, and why the others did not answer.
+type Answers<T> = (BTreeMap<String, T>, BTreeMap<String, String>);
 
 /// A node, and where it serves HTTP.
 #[derive(Debug, Clone, Copy)]
@@ -31,8 +41,7 @@ pub(super) struct Target<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request<'a> {
     pub(super) page: &'a str,
-    /// A node may take this long to answer.
-    pub(super) limit: Duration,
+    pub(super) patience: Patience,
     /// Other addresses than those in the topology, by node.
     pub(super) urls: &'a [(String, String)],
     pub(super) tls: &'a TlsArguments,
@@ -51,24 +60,48 @@ pub(super) fn parse_url(text: &str) -> Result<(String, String), &'static str> {
     Ok((node.to_owned(), url.to_owned()))
 }
 
+/// Parses the time after which a node counts as silent.
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
+    let is_sane = |time: &Duration| !time.is_zero() && *time <= Duration::from_secs(3600);
+    humantime::parse_duration(text).ok().filter(is_sane).ok_or("write a time up to 1h, such as 20s")
+}
+
+/// How many nodes can be asked at a time, if the process may have so many open `files`.
+fn at_once(files: Option<u64>, has_tls: bool) -> usize {
+    let each = if has_tls { FILES_PER_NODE_WITH_TLS } else { FILES_PER_NODE };
+    let nodes = files.unwrap_or(u64::MAX).saturating_sub(FILES_KEPT_BACK) / each;
+    usize::try_from(nodes.max(1)).unwrap_or(usize::MAX)
+}
+
 impl Request<'_> {
-    /// Asks all `targets` of `mesh`. Returns their answers, and why the others did not answer.
-    pub(super) fn ask_all<T: DeserializeOwned + Send>(
+    /// Asks all `targets` of `mesh`, as many at a time as the limit of open files allows.
+    pub(super) fn ask_all<T: DeserializeOwned>(
         &self,
         mesh: &str,
-        targets: Vec<Target<'_>>,
-    ) -> (BTreeMap<String, T>, BTreeMap<String, String>) {
-        let targets = Mutex::new(targets.into_iter());
-        let next = || targets.lock().next();
-        let ask_some = || {
-            let ask =
-                |target: Target<'_>| (target.name.to_owned(), self.ask(mesh, target.name, self.url(target)));
-            std::iter::from_fn(next).map(ask).collect::<Vec<_>>()
+        targets: &[Target<'_>],
+    ) -> Result<Answers<T>> {
+        // The first `--url` of a node counts.
+        let given: HashMap<&str, &String> =
+            self.urls.iter().rev().map(|(node, url)| (&**node, url)).collect();
+        let url = |target: &Target<'_>| {
+            given.get(target.name).map(|url| (*url).clone()).or_else(|| target.url(self.tls.is_used()))
         };
-        let (mut answers, mut unreachable) = (BTreeMap::new(), BTreeMap::new());
-        thread::scope(|scope| {
-            let asking: Vec<_> = (0..ASKED_AT_ONCE).map(|_| scope.spawn(ask_some)).collect();
-            for (name, answer) in asking.into_iter().flat_map(|asked| asked.join().unwrap_or_default()) {
+        let urls: Vec<_> = targets.iter().map(|target| (target.name, url(target))).collect();
+        let has_tls =
+            self.tls.is_used() || urls.iter().flat_map(|(_, url)| url).any(|url| url.starts_with("https"));
+        let at_once = at_once(getrlimit(Resource::Nofile).current, has_tls);
+        fetch::block_on(async {
+            // The answers that have come are read before the next request begins. So the time of a node does not run out
+            // while the command is busy with others.
+            let paced = stream::iter(urls).then(|url| async {
+                tokio::task::yield_now().await;
+                url
+            });
+            let asking =
+                paced.map(|(name, url)| async move { (name.to_owned(), self.ask(mesh, name, url).await) });
+            let mut asking = pin!(asking.buffer_unordered(at_once));
+            let (mut answers, mut unreachable) = Answers::default();
+            while let Some((name, answer)) = asking.next().await {
                 match answer {
                     Ok(answer) => drop(answers.insert(name, answer)),
                     Err(error) => {
@@ -76,20 +109,15 @@ impl Request<'_> {
                     }
                 }
             }
-        });
-        (answers, unreachable)
+            (answers, unreachable)
+        })
     }
 
-    fn url(&self, target: Target<'_>) -> Option<String> {
-        let given = self.urls.iter().find(|(node, _)| node == target.name);
-        given.map(|(_, url)| url.clone()).or_else(|| target.url(self.tls.is_used()))
-    }
-
-    fn ask<T: DeserializeOwned>(&self, mesh: &str, name: &str, url: Option<String>) -> Result<T> {
+    async fn ask<T: DeserializeOwned>(&self, mesh: &str, name: &str, url: Option<String>) -> Result<T> {
         let url = url.context("it has no `listen.http` and no `listen.https`")?;
         let none = TlsArguments::default();
         let tls = if url.starts_with("http://") { &none } else { self.tls };
-        let page = fetch::page(&url, self.page, self.limit, tls)?;
+        let page = fetch::page(&url, self.page, self.patience, tls).await?;
         let not_ours = || format!("{url} does not answer like packetboat");
         let found: Identity = serde_json::from_str(&page).with_context(not_ours)?;
         ensure!(
@@ -158,5 +186,12 @@ mod tests {
         check(&format!("{both} 0.0.0.0:2 }}"), false, Some("http://eu:2"));
         check(&format!("{both} 0.0.0.0:2 }}"), true, Some("https://eu:3"));
         check(&format!("{both} 127.0.0.1:2 }}"), false, Some("https://eu:3"));
+    }
+
+    #[test]
+    fn the_requests_fit_into_the_limit_of_open_files() {
+        assert_eq!([false, true].map(|has_tls| at_once(Some(1024), has_tls)), [496, 165]);
+        assert_eq!(at_once(Some(20), false), 1);
+        assert!(at_once(None, true) > 1_000_000);
     }
 }

@@ -16,18 +16,19 @@ use forwarder::Clock;
 use tokio::runtime::Builder;
 
 use crate::cli::one_line::OneLine;
-use crate::cli::reach::{Request, Target, parse_url};
+use crate::cli::reach::{self, Request, Target, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, load};
 use crate::status::Status;
+use fetch::Patience;
 use mesh_page::MeshStatus;
 use node_page::node_page;
 use screen::Screen;
 
 /// The address where a node of the package serves HTTP.
 pub(super) const DEFAULT_URL: &str = "127.0.0.1:9613";
-/// How long a node of a mesh may take to answer.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node of a mesh that is alive may take to answer.
+const WORK: Duration = Duration::from_secs(5);
 /// The time between two pages of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 
@@ -40,6 +41,9 @@ pub(super) struct StatusArguments {
     /// `-t`, another address of a node, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,
+    /// With `-t`, give up on a node that shows no sign of life within this time
+    #[arg(long, value_name = "DURATION", default_value = reach::TIMEOUT, value_parser = parse_timeout, requires = "topology")]
+    timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
     /// Show the status again every two seconds
@@ -105,7 +109,8 @@ fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Fail
         }
         urls.push((name, url));
     }
-    let request = Request { page: "status.json", limit: NODE_TIMEOUT, urls: &urls, tls: &arguments.tls };
-    let (nodes, unreachable) = request.ask_all(&mesh.name, targets);
+    let patience = Patience { silence: arguments.timeout, work: WORK };
+    let request = Request { page: "status.json", patience, urls: &urls, tls: &arguments.tls };
+    let (nodes, unreachable) = request.ask_all(&mesh.name, &targets)?;
     Ok(MeshStatus { mesh: mesh.name.clone(), now_ms: Clock::system().now_ms(), nodes, unreachable })
 }

@@ -1,28 +1,57 @@
 //! Fetches a page such as `/status.json` from a node.
 
+use std::future::pending;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use axum::http::Uri;
 use axum::http::uri::Scheme;
-use forwarder::http;
+use forwarder::Rounded;
+use forwarder::http::{GetError, Page};
 use tokio::runtime::Builder;
+use tokio::time::{sleep, timeout};
+use topology::model::TlsClient;
 
 use crate::cli::tls::TlsArguments;
 
 /// How long the node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit for a whole page that keeps flowing.
+const FLOWING_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// How long a command waits for a node.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::cli) struct Patience {
+    /// A node that gives no sign of life within this time is silent.
+    pub(in crate::cli) silence: Duration,
+    /// A node that is alive may take this long to begin its page, and again for each further piece.
+    pub(in crate::cli) work: Duration,
+}
 
 /// Returns the `/status.json` of the node that serves HTTP at `url`. If `url` has no scheme, it uses HTTPS
 /// when `tls` names files, else HTTP.
 pub(in crate::cli) fn status(url: &str, tls: &TlsArguments) -> Result<String> {
-    page(url, "status.json", TIMEOUT, tls)
+    block_on(page(url, "status.json", Patience { silence: TIMEOUT, work: TIMEOUT }, tls))?
 }
 
-/// Returns the page `name` of the node that serves HTTP at `url`, as [`status`] does. The node may take up to `limit`.
-pub(in crate::cli) fn page(url: &str, name: &str, limit: Duration, tls: &TlsArguments) -> Result<String> {
-    let url = page_url(url, name, tls)?;
-    get(&url, limit, tls).with_context(|| {
+/// Runs `work` in a runtime of its own.
+pub(in crate::cli) fn block_on<T>(work: impl Future<Output = T>) -> Result<T> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let done = runtime.block_on(work);
+    // A file may still be read on another thread. The command does not wait for it.
+    runtime.shutdown_background();
+    Ok(done)
+}
+
+/// Returns the page `name` of the node that serves HTTP at `node`, as [`status`] does. It opens up to two connections.
+pub(in crate::cli) async fn page(
+    node: &str,
+    name: &str,
+    patience: Patience,
+    tls: &TlsArguments,
+) -> Result<String> {
+    let (url, health) = (page_url(node, name, tls)?, page_url(node, "healthz", tls)?);
+    get(&url, &health, patience, &tls.client()).await.with_context(|| {
         let listener = url.scheme_str().unwrap_or_default();
         format!("cannot read {url}: is the node running, and `listen.{listener}` there?")
     })
@@ -47,17 +76,47 @@ fn page_url(url: &str, name: &str, tls: &TlsArguments) -> Result<Uri> {
 }
 
 /// The body of the answer to `GET url`, if its status is 200.
-fn get(url: &Uri, limit: Duration, tls: &TlsArguments) -> Result<String> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let answer = runtime.block_on(http::get(url, limit, &tls.client()));
-    // A name lookup may still run on another thread. The command does not wait for it.
-    runtime.shutdown_background();
-    Ok(answer?)
+async fn get(url: &Uri, health: &Uri, patience: Patience, tls: &TlsClient) -> Result<String, GetError> {
+    let work = patience.work.max(patience.silence);
+    let too_slow = |_| GetError::Silent(Rounded(work));
+    let mut page = tokio::select! {
+        biased;
+        page = timeout(work, open(url, tls)) => page.map_err(too_slow)??,
+        () = silence(health, patience.silence, tls), if patience.silence < work => {
+            return Err(GetError::Silent(Rounded(patience.silence)));
+        }
+    };
+    let mut text = Vec::new();
+    while let Some(piece) = timeout(work, page.next()).await.map_err(too_slow)?? {
+        text.extend_from_slice(&piece);
+    }
+    String::from_utf8(text).map_err(|_| GetError::NoText)
+}
+
+/// Completes after `limit`, unless the node is alive. An agent with a large spool needs a while for some pages, but it
+/// answers at `health` at once. Most nodes have sent their page before they would be asked there.
+async fn silence(health: &Uri, limit: Duration, tls: &TlsClient) {
+    let sign_of_life = async {
+        sleep(limit / 3).await;
+        if open(health, tls).await.is_err() {
+            pending::<()>().await;
+        }
+    };
+    if timeout(limit, sign_of_life).await.is_ok() {
+        pending::<()>().await;
+    }
+}
+
+/// The future is boxed, so that thousands of requests need its memory only while they use it.
+async fn open(url: &Uri, tls: &TlsClient) -> Result<Page, GetError> {
+    Box::pin(Page::open(url, &[], FLOWING_MAX, tls)).await
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -86,5 +145,74 @@ mod tests {
         for wrong in ["ftp://eu", "", "a b"] {
             assert!(url(wrong, &[]).unwrap_err().contains("is not the address of a node"), "{wrong}");
         }
+    }
+
+    const PATIENCE: Patience =
+        Patience { silence: Duration::from_secs(600), work: Duration::from_secs(6000) };
+
+    /// Asks a node that `serve` plays. The clock jumps only when the node waits, too.
+    async fn ask(serve: impl AsyncFnOnce(&TcpListener)) -> Result<String, String> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (node, tls) = (listener.local_addr().unwrap().to_string(), TlsArguments::default());
+        // A paused clock jumps to the next timer even if bytes are on their way.
+        let small_steps = async {
+            loop {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::select! {
+            page = page(&node, "numbers.json", PATIENCE, &tls) => page.map_err(|error| error.root_cause().to_string()),
+            _ = async { tokio::join!(serve(&listener), small_steps) } => unreachable!(),
+        }
+    }
+
+    /// Waits for a request for `path`.
+    async fn request(listener: &TcpListener, path: &str) -> TcpStream {
+        let (mut client, mut request) = (listener.accept().await.unwrap().0, Vec::new());
+        client.read_buf(&mut request).await.unwrap();
+        assert!(request.starts_with(format!("GET {path} ").as_bytes()));
+        client
+    }
+
+    const HEAD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n";
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_without_a_sign_of_life_is_given_up_early() {
+        assert_eq!(ask(async |_| ()).await, Err(format!("no answer within {}", Rounded(PATIENCE.silence))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_is_alive_gets_time_for_its_page() {
+        let slow = |needs| {
+            ask(async move |listener| {
+                let mut client = request(listener, "/numbers.json").await;
+                request(listener, "/healthz").await.write_all(HEAD).await.unwrap();
+                sleep(needs).await;
+                client.write_all(&[HEAD, b"abc"].concat()).await.unwrap();
+            })
+        };
+        assert_eq!(slow(PATIENCE.work / 2).await.as_deref(), Ok("abc"));
+        assert_eq!(
+            slow(PATIENCE.work * 2).await,
+            Err(format!("no answer within {}", Rounded(PATIENCE.work)))
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_may_take_any_time_while_it_flows() {
+        let flowing = |pause| {
+            ask(async move |listener| {
+                let mut client = request(listener, "/numbers.json").await;
+                for piece in [HEAD, b"a", b"b", b"c"] {
+                    client.write_all(piece).await.unwrap();
+                    sleep(pause).await;
+                }
+            })
+        };
+        assert_eq!(flowing(PATIENCE.work / 2).await.as_deref(), Ok("abc"));
+        assert_eq!(
+            flowing(PATIENCE.work * 2).await,
+            Err(format!("no answer within {}", Rounded(PATIENCE.work)))
+        );
     }
 }

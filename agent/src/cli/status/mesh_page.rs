@@ -1,11 +1,12 @@
 //! The page of a whole mesh: one table with the worst node first, then the problems with their remedies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 
 use super::node_page::{age, problem_paragraphs, seconds_shown};
 use super::screen::{Cell, Screen, Tone};
+use crate::clients::neighbours::NeighbourShown;
 use crate::figures::grouped;
 use crate::status::Status;
 use crate::status::losses::minute;
@@ -40,7 +41,11 @@ impl MeshStatus {
         let title =
             format!("mesh {}, at {} UTC: {answered} of {all} nodes answer", self.mesh, minute(self.now_ms));
         let mut page = screen.paint(Tone::Strong, &title) + "\n" + &screen.separator();
-        let unreached = self.unreachable.iter().map(|(name, why)| self.unreached(name, why));
+        let heard = self.last_heard();
+        let unreached = self
+            .unreachable
+            .iter()
+            .map(|(name, why)| Self::unreached(name, why, heard.get(&**name).copied()));
         let mut rows: Vec<Row> = self.nodes.values().map(answered_row).chain(unreached).collect();
         rows.sort_by_key(|row| row.rank);
         let cells: Vec<Vec<Cell>> = rows.into_iter().map(Row::cells).collect();
@@ -60,10 +65,16 @@ impl MeshStatus {
         page
     }
 
-    /// A node that did not answer. Other nodes may have heard from it.
-    fn unreached(&self, name: &str, why: &str) -> Row {
+    /// The latest news of each node that is the neighbour of another one, and the node that has heard them.
+    fn last_heard(&self) -> HashMap<&str, (&Status, &NeighbourShown)> {
         let heard = self.nodes.values().flat_map(|by| by.neighbours.iter().map(move |node| (by, node)));
-        let heard = heard.filter(|(_, node)| node.name == name).max_by_key(|(_, node)| node.last_seen_ms);
+        let mut heard: Vec<_> = heard.collect();
+        heard.sort_by_key(|(_, node)| node.last_seen_ms);
+        heard.into_iter().map(|(by, node)| (&*node.name, (by, node))).collect()
+    }
+
+    /// A node that did not answer. Another node may have `heard` from it.
+    fn unreached(name: &str, why: &str, heard: Option<(&Status, &NeighbourShown)>) -> Row {
         let row = |rank, state, what| Row {
             rank,
             name: name.to_owned(),
@@ -129,7 +140,6 @@ impl Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clients::neighbours::NeighbourShown;
     use crate::status::problems::Problem;
 
     #[test]

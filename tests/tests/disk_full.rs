@@ -425,6 +425,37 @@ fn commands_work_on_the_full_or_read_only_disk_of_a_stopped_agent() {
     assert!(run(&["discard", "--waiting"]).contains("done: "));
 }
 
+/// A snapshot of a running agent has a log. A backup may lack the index of that log.
+#[test]
+fn commands_read_every_kind_of_read_only_snapshot() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-snapshot"));
+    let [stopped, running, backup] = ["stopped", "running", "backup"].map(|name| disk.path().join(name));
+    let spool = format!("dir: {}, {SPOOL}", stopped.display());
+    let mut agent = with_backlog(&fixture, &spool, &Points::new("snapshot", 10, 100));
+    for (copy, files) in [(&running, &["", "-wal", "-shm"][..]), (&backup, &["", "-wal"])] {
+        std::fs::create_dir(copy).unwrap();
+        for file in files.iter().map(|suffix| format!("spool.db{suffix}")) {
+            std::fs::copy(stopped.join(&file), copy.join(&file)).unwrap();
+        }
+    }
+    assert!(agent.terminate(LIMIT).success());
+    disk.make_read_only();
+    for dir in [stopped, running, backup] {
+        let run = |words: &[&str]| {
+            let output = command(&[words, &["--dir", dir.to_str().unwrap()]].concat());
+            assert!(output.status.success(), "{dir:?}: {output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        assert_eq!(run(&["spool", "export"]).matches("snapshot.").count(), 100, "{dir:?}");
+        assert!(run(&["spool", "status"]).contains(LINK));
+        assert!(run(&["spool", "verify"]).contains("no faults"));
+        assert!(run(&["outages"]).contains("no metrics were lost"));
+    }
+}
+
 fn spool_on(disk: &Disk) -> String {
     format!("dir: {}, {SPOOL}", disk.path().join("spool").display())
 }

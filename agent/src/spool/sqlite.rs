@@ -3,10 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
 
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The least size of the index of a log. A running agent always has one.
+const INDEX_BYTES_MIN: u64 = 32 * 1024;
 
 /// Whether an error means that the disk has no room. SQLite has a code of its own for the index of the
 /// write-ahead log.
@@ -49,7 +52,7 @@ pub(super) fn is_nonsense(error: &rusqlite::Error) -> bool {
 }
 
 /// Opens a database for reading. SQLite cannot create the index of its log on a full or read-only disk. Without a log, the
-/// file is complete, and is read as it is.
+/// file is complete, and is read as it is. A log that has no index gets one in memory.
 pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let db = Connection::open_with_flags(path, flags)?;
@@ -59,15 +62,24 @@ pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
             Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::SystemIoFailure)
         )
     });
-    if !lacks_index || with_suffix(path, "-wal").metadata().is_ok_and(|log| log.len() > 0) {
+    let bytes = |suffix| with_suffix(path, suffix).metadata().map_or(0, |file| file.len());
+    let has_log = bytes("-wal") > 0;
+    if !lacks_index || (has_log && bytes("-shm") >= INDEX_BYTES_MIN) {
         return Ok(db);
     }
     let escaped: Vec<String> =
         path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
-    Connection::open_with_flags(
-        format!("file:{}?immutable=1", escaped.concat()),
+    let how = if has_log { "vfs=unix-none" } else { "immutable=1" };
+    let db = Connection::open_with_flags(
+        format!("file:{}?{how}", escaped.concat()),
         flags | OpenFlags::SQLITE_OPEN_URI,
-    )
+    )?;
+    if has_log {
+        // SQLite keeps the index in memory if it believes that it is alone. `unix-none` takes no real lock.
+        db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        db.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
+    }
+    Ok(db)
 }
 
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

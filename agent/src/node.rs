@@ -4,6 +4,7 @@
 pub(crate) mod agent;
 pub(crate) mod consumer;
 pub(crate) mod control;
+mod heap;
 pub(crate) mod reload;
 mod spool_keeper;
 mod systemd;

@@ -7,6 +7,7 @@ mod lookup;
 mod name_template;
 mod paths;
 mod pattern;
+mod view;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -19,7 +20,9 @@ pub use label_template::{LabelTemplate, Series};
 pub use lookup::NoSuchNode;
 pub(crate) use name_template::NamePart;
 pub use name_template::{NameTemplate, write_path, write_word};
+pub use paths::Paths;
 pub use pattern::{Pattern, PatternError, takes_metrics_of};
+pub use view::MeshView;
 
 /// A whole mesh: every node of one topology file.
 #[derive(Debug, Clone, PartialEq)]

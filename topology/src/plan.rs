@@ -1,10 +1,11 @@
 //! Compares two versions of a topology: what a change reroutes, which backlogs it leaves behind, and which nodes need a
 //! restart. The spool decides by the same rules which link takes over a backlog; a test of the agent compares them.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Consumer, Mesh, Pattern, takes_metrics_of};
+use crate::model::{Agent, Consumer, Mesh, Paths, Pattern, takes_metrics_of};
 use crate::route::{Hop, Hops, Stop, Way};
 
 /// One effect of a change.
@@ -39,13 +40,15 @@ pub enum Effect {
 pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     let mut changes = Changes(Vec::new());
     changes.reroutes(old, new);
+    let (old_paths, new_paths) = (Paths::of(old), Paths::of(new));
+    let spools: HashMap<_, _> = new.agents.iter().map(|agent| (spool_place(agent), agent)).collect();
     for agent in &old.agents {
-        match new.agents.iter().find(|it| it.name == agent.name) {
-            Some(now) => changes.agent((old, agent), (new, now)),
-            None => changes.agent_is_gone(old, agent, new),
+        match new_paths.agent(&agent.name) {
+            Some(now) => changes.agent((&old_paths, agent), (&new_paths, now)),
+            None => changes.agent_is_gone((old, agent), new, spools.get(&spool_place(agent)).copied()),
         }
     }
-    for agent in new.agents.iter().filter(|agent| old.agents.iter().all(|it| it.name != agent.name)) {
+    for agent in new.agents.iter().filter(|agent| old_paths.agent(&agent.name).is_none()) {
         changes.add(
             Effect::Start,
             &agent.name,
@@ -66,7 +69,7 @@ impl Changes {
     }
 
     /// Compares an agent that both versions have.
-    fn agent(&mut self, (old, before): (&Mesh, &Agent), (new, now): (&Mesh, &Agent)) {
+    fn agent(&mut self, (old, before): (&Paths<'_>, &Agent), (new, now): (&Paths<'_>, &Agent)) {
         let name = &now.name;
         let (listens, dir) = (before.listen != now.listen, before.spool.dir != now.spool.dir);
         if dir {
@@ -76,7 +79,7 @@ impl Changes {
             );
             self.add(Effect::Orphan, name, text);
         } else {
-            self.backlogs((old, before), (new, now));
+            self.backlogs((old.mesh(), before), (new.mesh(), now));
         }
         if listens || dir {
             let keys = [("listen", listens), ("spool.dir", dir)];
@@ -91,23 +94,36 @@ impl Changes {
     /// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
     /// there is only one such backlog, and the link would get its metrics.
     fn backlogs(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
+        let [links_before, links_now] = [before, now].map(|(mesh, agent)| {
+            let links: Vec<_> = agent.forward.iter().map(|link| (&link.name, &link.queues)).collect();
+            (links, agent.serve.then_some(&mesh.queues))
+        });
+        if links_before == links_now {
+            return;
+        }
         let (old, new) = (Backlog::all(before), Backlog::all(now));
-        let is_declared = |queue: &str| now.0.queues.iter().any(|declared| declared.name == queue);
         // The default queue may have a new name.
-        let is_same = |old: &Backlog<'_>, new: &Backlog<'_>| {
-            let is_renamed =
-                old.queue == before.0.queue && new.queue == now.0.queue && !is_declared(old.queue);
-            old.link == new.link && (old.queue == new.queue || is_renamed)
-        };
-        let gone: Vec<_> = old.iter().filter(|old| !new.iter().any(|new| is_same(old, new))).collect();
-        let added: Vec<_> = new.iter().filter(|new| !old.iter().any(|old| is_same(old, new))).collect();
+        let is_renamed = now.0.queues.iter().all(|declared| declared.name != before.0.queue);
+        let mut keys_now = Vec::new();
+        for backlog in &old {
+            let queue =
+                if is_renamed && backlog.queue == before.0.queue { &*now.0.queue } else { backlog.queue };
+            keys_now.push((backlog.link, queue));
+        }
+        let known: HashSet<_> = keys_now.iter().collect();
+        let mut added: HashMap<&str, Vec<_>> = HashMap::new();
+        for backlog in new.iter().filter(|new| !known.contains(&(new.link, new.queue))) {
+            added.entry(backlog.queue).or_default().push(backlog);
+        }
+        let staying: HashSet<_> = new.iter().map(|new| (new.link, new.queue)).collect();
+        let gone = old.iter().zip(&keys_now).filter(|(_, key)| !staying.contains(key)).map(|(old, _)| old);
+        let mut rivals: HashMap<&str, usize> = HashMap::new();
+        gone.clone().for_each(|backlog| *rivals.entry(backlog.queue).or_default() += 1);
         let name = &now.1.name;
-        for backlog in &gone {
-            let rivals = gone.iter().filter(|other| other.queue == backlog.queue).count();
-            let heirs: Vec<_> = added.iter().filter(|added| added.queue == backlog.queue).collect();
+        for backlog in gone {
             let old_name = backlog.name(before.0);
-            match &*heirs {
-                [heir] if rivals == 1 && heir.takes_metrics_of(backlog, &new) => {
+            match added.get(backlog.queue).map(Vec::as_slice) {
+                Some([heir]) if rivals[backlog.queue] == 1 && heir.takes_metrics_of(backlog, &new) => {
                     let text = format!("the backlog of `{old_name}` goes over to `{}`", heir.name(now.0));
                     self.add(Effect::Reroute, name, text);
                 }
@@ -123,15 +139,11 @@ impl Changes {
         }
     }
 
-    /// An agent that the new version does not have. An agent with a new name may use its spool.
-    fn agent_is_gone(&mut self, old: &Mesh, agent: &Agent, new: &Mesh) {
+    /// An agent that the new version does not have. `heir` is the agent with a new name that uses its spool.
+    fn agent_is_gone(&mut self, (old, agent): (&Mesh, &Agent), new: &Mesh, heir: Option<&Agent>) {
         let (name, dir) = (&agent.name, agent.spool.dir.display());
-        let is_heir = |heir: &&Agent| {
-            let is_there = Machine::of(heir.host.as_deref()) == Machine::of(agent.host.as_deref());
-            is_there && heir.spool.dir == agent.spool.dir
-        };
         let stop = format!("systemctl disable --now packetboat@{name}");
-        match new.agents.iter().find(is_heir) {
+        match heir {
             Some(heir) => {
                 self.add(Effect::Stop, name, format!("`{}` takes over its spool: {stop}", heir.name));
                 self.backlogs((old, agent), (new, heir));
@@ -146,9 +158,11 @@ impl Changes {
 
     fn consumers(&mut self, old: &Mesh, new: &Mesh) {
         let unit = |consumer: &Consumer| format!("packetboat-consumer@{}", consumer.name);
+        let [old_consumers, new_consumers]: [HashMap<_, _>; 2] =
+            [old, new].map(|mesh| mesh.consumers.iter().map(|consumer| (&consumer.name, consumer)).collect());
         for consumer in &old.consumers {
             let name = &consumer.name;
-            match new.consumers.iter().find(|it| it.name == *name) {
+            match new_consumers.get(name).copied() {
                 None => self.add(
                     Effect::Stop,
                     name,
@@ -167,8 +181,7 @@ impl Changes {
                 Some(_) => {}
             }
         }
-        for consumer in new.consumers.iter().filter(|now| old.consumers.iter().all(|it| it.name != now.name))
-        {
+        for consumer in new.consumers.iter().filter(|now| !old_consumers.contains_key(&now.name)) {
             self.add(
                 Effect::Start,
                 &consumer.name,
@@ -180,11 +193,14 @@ impl Changes {
     /// Compares the next hops of each place that both versions have.
     fn reroutes(&mut self, old: &Mesh, new: &Mesh) {
         let (old_hops, new_hops) = (Hops::of(old), Hops::of(new));
-        let all: Vec<_> = new.hops().into_iter().chain(old.hops()).collect();
+        let (old_nodes, new_nodes) = (nodes(old), nodes(new));
+        let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
         let mut seen = HashSet::new();
-        for stop in all.iter().map(|hop| &hop.from).filter(|stop| seen.insert(*stop)) {
-            let node = stop.to_string();
-            if !has_node(old, &node) || !has_node(new, &node) {
+        let stops = new.hops().chain(old.hops()).map(|hop| hop.from);
+        for stop in stops.filter(|stop| !old_hops.is_same_from(stop, &new_hops) && seen.insert(stop.clone()))
+        {
+            let (node, stop) = (stop.to_string(), &stop);
+            if !old_nodes.contains(&*node) || !new_nodes.contains(&*node) {
                 continue;
             }
             let queue = match stop {
@@ -193,11 +209,13 @@ impl Changes {
                 }
                 _ => String::new(),
             };
-            for (metrics, sample) in kinds_of_metrics(all.iter().filter(|hop| hop.from == *stop)) {
+            for (metrics, sample) in
+                kinds_of_metrics(new_hops.all_from(stop).iter().chain(old_hops.all_from(stop)))
+            {
                 let [before, now] = [&old_hops, &new_hops].map(|hops| targets(&hops.next(stop, &sample)));
                 if before != now {
                     let text = format!("{metrics}{queue}: now {now}, before {before}");
-                    let is_stranded = now == NOWHERE && !new.agents.iter().any(|agent| agent.name == node);
+                    let is_stranded = now == NOWHERE && !agents.contains(&*node);
                     self.add(if is_stranded { Effect::Orphan } else { Effect::Reroute }, &node, text);
                 }
             }
@@ -211,12 +229,10 @@ fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<(String,
     let mut kinds: Vec<(String, String)> = Vec::new();
     let links = hops.filter_map(|hop| if let Way::Link(link) = hop.way { Some(link) } else { None });
     let patterns: Vec<_> = links.flat_map(|link| &link.patterns).collect();
-    for pattern in &patterns {
+    let mut seen = HashSet::new();
+    for pattern in patterns.iter().filter(|pattern| seen.insert(pattern.as_str())) {
         let sample = pattern.as_str().replace("**", "any.metric").replace('*', "any");
-        let kind = (format!("`{pattern}`"), sample);
-        if !kinds.contains(&kind) {
-            kinds.push(kind);
-        }
+        kinds.push((format!("`{pattern}`"), sample));
     }
     let others = if kinds.is_empty() { "metrics" } else { "other metrics" };
     // A pattern fixes some segments, or their number.
@@ -241,22 +257,25 @@ fn targets(hops: &[Hop<'_>]) -> String {
     if all.is_empty() { NOWHERE.to_owned() } else { format!("to {}", all.join(" and ")) }
 }
 
-fn has_node(mesh: &Mesh, name: &str) -> bool {
-    let brokers = mesh.brokers.iter().map(|broker| &broker.name);
-    let agents = mesh.agents.iter().map(|agent| &agent.name);
-    brokers
-        .chain(agents)
-        .chain(mesh.consumers.iter().map(|consumer| &consumer.name))
-        .any(|known| known == name)
+/// The names of all nodes.
+fn nodes(mesh: &Mesh) -> HashSet<&str> {
+    let brokers = mesh.brokers.iter().map(|broker| &*broker.name);
+    let agents = mesh.agents.iter().map(|agent| &*agent.name);
+    brokers.chain(agents).chain(mesh.consumers.iter().map(|consumer| &*consumer.name)).collect()
+}
+
+/// Where the spool of an agent is. No two agents of a mesh have the same place.
+fn spool_place(agent: &Agent) -> (Machine, &Path) {
+    (Machine::of(agent.host.as_deref()), &agent.spool.dir)
 }
 
 /// Whether a running agent would notice no difference.
-fn is_same_for(agent: &str, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) -> bool {
-    let of_mesh = |mesh: &Mesh| {
-        let others = (mesh.peers(agent), mesh.neighbours(agent), mesh.complete_origins(agent));
-        (mesh.name.clone(), mesh.queues.clone(), mesh.self_metrics, others)
-    };
-    before.1 == now.1 && of_mesh(before.0) == of_mesh(now.0)
+fn is_same_for(agent: &str, (old, before): (&Paths<'_>, &Agent), (new, now): (&Paths<'_>, &Agent)) -> bool {
+    let [old_mesh, new_mesh] =
+        [old.mesh(), new.mesh()].map(|mesh| (&mesh.name, &mesh.queues, mesh.self_metrics));
+    let others =
+        |paths: &Paths<'_>| (paths.peers(agent), paths.neighbours(agent), paths.complete_origins(agent));
+    before == now && old_mesh == new_mesh && others(old) == others(new)
 }
 
 /// A backlog in the spool of an agent.
@@ -443,5 +462,26 @@ mod tests {
                 "Reload c: systemctl reload packetboat-consumer@c",
             ],
         );
+    }
+
+    #[test]
+    fn other_prefixes_at_the_next_hop_are_a_reroute() {
+        let text = |prefixes| {
+            format!(
+                "agents:
+  a: {{ host: a, forward: {{ to: b, login: a, passcode_file: /p }} }}
+  b: {{ host: b, listen: {{ stomp: 0.0.0.0:1 }}, users: {{ a: {{ passcode_hash_file: /h, send: /queue/graphite, role: node, {prefixes} }} }} }}"
+            )
+        };
+        let reroute = "Reroute a: metrics: now to the dead letters of b, before to b";
+        check(&text(""), &text("prefixes: a."), &[reroute, "Reload b: systemctl reload packetboat@b"]);
+    }
+
+    #[test]
+    fn a_backlog_stays_with_its_link_if_the_default_queue_gets_another_name() {
+        let old = agent("forward: { to: eu }");
+        let [old, new] = [old.clone(), format!("queue: /queue/new\n{old}")]
+            .map(|text| Topology::parse(&format!("{HEAD}{text}")).unwrap());
+        assert!(plan(&old, &new).iter().all(|change| !change.text.contains("backlog")));
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     agents.retain(|agent| first.contains_key(agent.name));
     let (second, silent) = request.ask_all(&mesh.name, &agents)?;
     unreachable.extend(silent);
-    let comparison = Comparison { mesh: &mesh, first: &first, second: &second };
+    let comparison = Comparison::new(&mesh, &first, &second);
     let audit = Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable };
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {

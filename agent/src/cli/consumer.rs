@@ -8,7 +8,7 @@ use tokio::runtime::Builder;
 
 use crate::cli::{Failure, NodeArguments, load, until_told_to_stop};
 use crate::node::consumer::run_consumer;
-use crate::node::reload::Reloads;
+use crate::node::reload::{NodeTopology, Reloads};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ConsumerArguments {
@@ -22,15 +22,14 @@ pub(super) struct ConsumerArguments {
 
 pub(super) fn run(arguments: &ConsumerArguments) -> Result<(), Failure> {
     let NodeArguments { name, topology } = &arguments.node;
-    let mesh = load(topology)?;
-    let consumer = mesh.consumer(name).map_err(|missing| Failure::wrong_node(topology, &missing))?;
+    let node = NodeTopology::of_consumer(&load(topology)?, name);
+    let node = node.map_err(|missing| Failure::wrong_node(topology, &missing))?;
     let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new("/var/lib/packetboat").join(name));
     // One task does all the work of a consumer. With several threads it would move between them, and memory
     // that one thread frees is not available to the others.
     let runtime = Builder::new_current_thread();
-    let run = async |stop| {
-        run_consumer(&mesh, consumer, dir, Clock::system(), Reloads::on_hangup(topology)?, stop).await
-    };
+    let run =
+        async |stop| run_consumer(node, dir, Clock::system(), Reloads::on_hangup(topology)?, stop).await;
     until_told_to_stop(runtime, run).with_context(|| format!("consumer {name}"))?;
     Ok(())
 }

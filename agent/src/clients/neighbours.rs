@@ -12,7 +12,7 @@ use forwarder::wire::{Waiting, WaitingNews};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use topology::model::{self, Mesh};
+use topology::model;
 
 /// A neighbour that sends nothing for this long is silent. It reports itself once a minute.
 pub(crate) const SILENT_AFTER_MS: i64 = 3 * 60 * 1000;
@@ -59,17 +59,12 @@ pub struct NeighbourShown {
 }
 
 impl Neighbours {
-    /// The neighbours of `agent`, which starts at `now_ms`.
-    pub fn of(mesh: &Mesh, agent: &str, now_ms: i64) -> Self {
-        Self::new(mesh.neighbours(agent), now_ms)
-    }
-
     /// No neighbours, as for a consumer.
     pub fn none() -> Self {
         Self::new(Vec::new(), 0)
     }
 
-    /// These neighbours, and none else.
+    /// The neighbours of an agent that starts at `started_ms`.
     pub(crate) fn new(neighbours: Vec<model::Neighbour>, started_ms: i64) -> Self {
         let known = |model::Neighbour { name, reports }| {
             let heard = Mutex::new(Heard { last_ms: started_ms, waiting: None });

@@ -22,7 +22,7 @@ use crate::demo::sockets::{AgentPorts, CONSUMER, DMZ, DemoSockets, EU, NodePorts
 use crate::demo::verdict::DemoVerdict;
 use crate::node::agent::run_agent;
 use crate::node::consumer::run_consumer;
-use crate::node::reload::Reloads;
+use crate::node::reload::{NodeTopology, Reloads};
 use crate::node::task_group;
 use crate::node::task_group::TaskGroup;
 
@@ -99,12 +99,13 @@ fn start(
     for (stage, name) in [(&mut dialling, US), (&mut eu, EU), (&mut dmz, DMZ)] {
         let (mesh, clock) = (Arc::clone(mesh), clock.clone());
         stage.try_start(name, |stop| async move {
-            run_agent(&mesh, mesh.agent(name)?, clock, Reloads::never(), stop).await
+            run_agent(NodeTopology::of_agent(&mesh, name)?, clock, Reloads::never(), stop).await
         });
     }
     let (mesh, dead_letters) = (Arc::clone(mesh), dir.join(CONSUMER));
     dialling.try_start(CONSUMER, |stop| async move {
-        run_consumer(&mesh, mesh.consumer(CONSUMER)?, dead_letters, clock, Reloads::never(), stop).await
+        let consumer = NodeTopology::of_consumer(&mesh, CONSUMER)?;
+        run_consumer(consumer, dead_letters, clock, Reloads::never(), stop).await
     });
     Ok(([dialling, eu, dmz, rest], sockets.nodes))
 }

@@ -1,7 +1,7 @@
 //! Lists the backlogs of an agent: one for each queue of each link, and one for the subscribers of each
 //! queue. Pure: the list follows from the topology alone.
 
-use topology::model::{Agent, Database, Link, Mesh, Pacing, Queue, Upstream, WhenFull};
+use topology::model::{Agent, Database, Link, MeshView, Queue, Upstream, WhenFull};
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::spool::{LinkConfig, QueueConfig, SpoolConfig};
@@ -35,7 +35,7 @@ pub(crate) struct Backlogs {
 
 impl Backlogs {
     /// Returns the backlogs of `agent`.
-    pub(crate) fn of(mesh: &Mesh, agent: &Agent) -> Self {
+    pub(crate) fn of(mesh: &MeshView, agent: &Agent) -> Self {
         let mut all = Vec::new();
         let mut ways = vec![Vec::new(); mesh.queues.len()];
         for (queue, declared) in mesh.queues.iter().enumerate() {
@@ -64,13 +64,13 @@ impl Backlogs {
             }
             if agent.serve {
                 ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::Everything });
-                let nodes = || drains(mesh, &agent.name, &declared.name);
+                let nodes = || mesh.drains[queue].iter();
                 all.push(Backlog {
                     queue,
                     drained_by: DrainedBy::Subscribers,
                     link: LinkConfig {
                         name: format!("subscribers:{}", declared.name),
-                        leads_to: nodes().map(|(name, _)| name).collect::<Vec<_>>().join(","),
+                        leads_to: nodes().map(|(name, _)| &**name).collect::<Vec<_>>().join(","),
                         max_size_bytes: of_queue,
                         fresh_first: nodes().any(|(_, pacing)| pacing.fresh_first),
                         ..LinkConfig::default()
@@ -82,16 +82,15 @@ impl Backlogs {
     }
 
     /// Returns the configuration of the spool that holds these backlogs.
-    pub(crate) fn spool(&self, mesh: &Mesh, agent: &Agent) -> SpoolConfig {
-        let agents = mesh.agents.iter().map(|agent| agent.name.clone());
+    pub(crate) fn spool(&self, mesh: &MeshView, agent: &Agent) -> SpoolConfig {
         SpoolConfig {
             dir: agent.spool.dir.clone(),
             node: agent.name.clone(),
             queues: mesh.queues.iter().map(queue).collect(),
             links: self.all.iter().map(|backlog| backlog.link.clone()).collect(),
             link_sets: self.router.link_sets().to_vec(),
-            gathered: mesh.complete_origins(&agent.name),
-            nodes: Some(agents.chain(mesh.brokers.iter().map(|broker| broker.name.clone())).collect()),
+            gathered: mesh.complete_origins.clone(),
+            nodes: Some(mesh.nodes.clone()),
             max_size_bytes: agent.spool.max_size_bytes,
             when_full: agent.spool.when_full,
             is_from_file: false,
@@ -107,17 +106,6 @@ fn refuses_repeats(link: &Link) -> bool {
 fn queue(queue: &Queue) -> QueueConfig {
     let refuses = queue.when_full == WhenFull::Refuse;
     QueueConfig { name: queue.name.clone(), refuse_at_bytes: queue.max_size_bytes.filter(|_| refuses) }
-}
-
-/// The nodes of the mesh that drain this queue of the agent.
-fn drains<'a>(mesh: &'a Mesh, agent: &str, queue: &str) -> impl Iterator<Item = (&'a str, Pacing)> {
-    let collects = mesh.agents.iter().flat_map(|other| other.collect.iter().map(move |it| (other, it)));
-    let collects = collects.map(|(other, it)| (&*other.name, &it.from, &it.queue, it.pacing));
-    let consumers = mesh.consumers.iter().map(|it| (&*it.name, &it.from, &it.queue, it.pacing));
-    let drains = collects.chain(consumers);
-    drains
-        .filter(move |(_, from, drained, _)| *from == agent && *drained == queue)
-        .map(|(name, .., pacing)| (name, pacing))
 }
 
 /// The backlog of the default queue has the name of its link. So it keeps its content when other queues are
@@ -142,7 +130,7 @@ mod tests {
 
     fn check(text: &str, expected: &[&str]) -> Backlogs {
         let mesh = Topology::parse(text).unwrap();
-        let backlogs = Backlogs::of(&mesh, mesh.agent("a").unwrap());
+        let backlogs = Backlogs::of(&mesh.view("a"), mesh.agent("a").unwrap());
         let names: Vec<_> = backlogs.all.iter().map(|backlog| backlog.link.name.as_str()).collect();
         assert_eq!(names, expected);
         backlogs
@@ -180,8 +168,8 @@ agents:
   c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { d: { from: a, graphite: [g] } }";
         let mesh = Topology::parse(text).unwrap();
-        let agent = mesh.agent("a").unwrap();
-        let links = Backlogs::of(&mesh, agent).spool(&mesh, agent).links;
+        let (view, agent) = (mesh.view("a"), mesh.agent("a").unwrap());
+        let links = Backlogs::of(&view, agent).spool(&view, agent).links;
         assert_eq!(links.iter().map(|link| &*link.leads_to).collect::<Vec<_>>(), ["b,c", "", "b,d"]);
     }
 

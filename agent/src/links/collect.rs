@@ -8,7 +8,7 @@ use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, drain};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Agent, Collect, Mesh, Peer};
+use topology::model::{Agent, Collect, MeshView, Peer};
 
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
@@ -32,7 +32,7 @@ pub(crate) struct Collector {
 impl Collector {
     /// Prepares `agent` to collect as `collect` says.
     pub(crate) fn new(
-        mesh: &Mesh,
+        mesh: &MeshView,
         agent: &Agent,
         collect: &Collect,
         intake: Intake,
@@ -54,7 +54,8 @@ impl Collector {
             clock: clock.clone(),
         };
         let from = Subscriber::all(&collect.upstream, &agent.name, &settings, inspector, collect.pacing);
-        let peer = Peer { name: collect.from.clone(), origins: mesh.origins(&collect.from) };
+        let origins = mesh.collected.get(&collect.from).cloned().unwrap_or_default();
+        let peer = Peer { name: collect.from.clone(), origins };
         let into = SpoolConnector(Arc::new(SpoolStore {
             intake,
             queue,

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use forwarder::{Clock, LinkWatch, Pace};
 use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
-use topology::model::{Agent, Database, Link, Mesh, Poll, PollTarget, TlsIdentity, Upstream};
+use topology::model::{Agent, Database, Link, Mesh, MeshView, Poll, PollTarget, TlsIdentity, Upstream};
 
 use crate::clients::budget::Budget;
 use crate::clients::files;
@@ -47,16 +47,15 @@ use crate::stomp;
 use crate::tls::{self, Acceptor, Certificates, ClientCertificate, LinkCertificates, Listeners};
 use crate::users::{Peers, Users};
 
-/// Runs `agent` of `mesh` until `stop`, then stops its parts in order. After an error the process has to end.
+/// Runs an agent until `stop`, then stops its parts in order. After an error the process has to end.
 pub(crate) async fn run_agent(
-    mesh: &Mesh,
-    agent: &Agent,
+    topology: NodeTopology<Agent>,
     clock: Clock,
     reloads: Reloads,
     stop: CancellationToken,
 ) -> Result<()> {
-    let (front, listeners) = AgentFront::listen(agent, clock, SpoolKeeper::new(stop.clone())).await?;
-    let topology = NodeTopology { mesh: mesh.clone(), entry: agent.clone() };
+    let (front, listeners) =
+        AgentFront::listen(&topology.entry, clock, SpoolKeeper::new(stop.clone())).await?;
     reload::run(front, topology, listeners, reloads, stop).await
 }
 
@@ -175,8 +174,8 @@ impl Reloadable for AgentFront {
         GuardSettings { tls: agent.tls.as_ref(), users: &agent.users }
     }
 
-    fn find(&self, mesh: &Mesh) -> Result<Agent, NoSuchNode> {
-        mesh.agent(&self.name).cloned()
+    fn find(&self, mesh: &Mesh) -> Result<NodeTopology<Agent>, NoSuchNode> {
+        NodeTopology::of_agent(mesh, &self.name)
     }
 
     fn keep(old: &Agent, new: &mut Agent) -> Vec<&'static str> {
@@ -248,7 +247,7 @@ impl Reloadable for AgentFront {
             clock.clone(),
             interval,
         );
-        let neighbours = Neighbours::of(mesh, &agent.name, clock.steady_ms());
+        let neighbours = Neighbours::new(mesh.neighbours.clone(), clock.steady_ms());
         self.memory.go_on_hearing(&neighbours);
         let memory = Arc::clone(&self.memory);
         let parts = Parts {
@@ -317,7 +316,7 @@ impl Reloadable for AgentFront {
 
 /// The parts of an agent that its tasks share.
 struct Parts<'a> {
-    mesh: &'a Mesh,
+    mesh: &'a MeshView,
     agent: &'a Agent,
     clock: Clock,
     memory: Arc<Memory>,
@@ -436,7 +435,7 @@ impl Parts<'_> {
         let destinations = mesh.queues.iter().map(|queue| queue.name.clone()).collect();
         let mut settings = stomp::Settings::new(&mesh.name, &agent.name, destinations);
         settings.serves = agent.serve;
-        settings.peers = Peers::new(&mesh.peers(&agent.name));
+        settings.peers = Peers::new(&mesh.peers);
         settings.next_hops = agent.forward.iter().flat_map(|link| link.to.clone()).collect();
         settings.neighbours = self.neighbours.clone();
         settings
@@ -492,9 +491,7 @@ mod tests {
     fn agent(text: &str) -> NodeTopology<Agent> {
         let text =
             format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ a: {{ {text} }} }}");
-        let mesh = Topology::parse(&text).unwrap();
-        let entry = mesh.agent("a").unwrap().clone();
-        NodeTopology { mesh, entry }
+        NodeTopology::of_agent(&Topology::parse(&text).unwrap(), "a").unwrap()
     }
 
     /// Otherwise a reload could open a guarded port to everybody.

@@ -14,7 +14,7 @@ use forwarder::source::subscription::SubscriptionSettings;
 use forwarder::{Clock, LinkWatch, Retry, drain};
 use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
-use topology::model::{Consumer, Database, Limits, Mesh, WhenFull};
+use topology::model::{Consumer, Database, Limits, Mesh, MeshView, WhenFull};
 
 use crate::clients::files;
 use crate::clients::neighbours::Neighbours;
@@ -46,16 +46,15 @@ const PREFETCH_MAX: u16 = 16 * 1024;
 /// The size limit of the spool that holds the dead letters. They may use half of it.
 pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Runs `consumer` of `mesh` until `stop`. Dead letters go to `dir`. After an error the process has to end.
+/// Runs a consumer until `stop`. Dead letters go to `dir`. After an error the process has to end.
 pub(crate) async fn run_consumer(
-    mesh: &Mesh,
-    consumer: &Consumer,
+    topology: NodeTopology<Consumer>,
     dir: PathBuf,
     clock: Clock,
     reloads: Reloads,
     stop: CancellationToken,
 ) -> Result<()> {
-    let mut http = TaskGroup::default();
+    let (consumer, mut http) = (&topology.entry, TaskGroup::default());
     let (pages, acceptor) = (Exchange::new(http.stop_token()), Exchange::new(http.stop_token()));
     let listeners =
         HttpListeners::bind(("http", consumer.http), ("https", consumer.https), acceptor.current())?;
@@ -63,7 +62,6 @@ pub(crate) async fn run_consumer(
     let memory = Memory::new(Limits::default(), clock.clone());
     let keeper = SpoolKeeper::new(stop.clone());
     let front = ConsumerFront { name: consumer.name.clone(), dir, clock, memory, keeper, pages, acceptor };
-    let topology = NodeTopology { mesh: mesh.clone(), entry: consumer.clone() };
     reload::run(front, topology, [TaskGroup::default(), http], reloads, stop).await
 }
 
@@ -90,8 +88,8 @@ impl Reloadable for ConsumerFront {
         GuardSettings { tls: consumer.tls.as_ref(), users: &[] }
     }
 
-    fn find(&self, mesh: &Mesh) -> Result<Consumer, NoSuchNode> {
-        mesh.consumer(&self.name).cloned()
+    fn find(&self, mesh: &Mesh) -> Result<NodeTopology<Consumer>, NoSuchNode> {
+        NodeTopology::of_consumer(mesh, &self.name)
     }
 
     fn keep(old: &Consumer, new: &mut Consumer) -> Vec<&'static str> {
@@ -194,7 +192,7 @@ impl Reloadable for ConsumerFront {
 
 /// The subscriptions to the queue of the broker or agent. Lines that are not valid go to `intake`.
 fn subscribers(
-    mesh: &Mesh,
+    mesh: &MeshView,
     consumer: &Consumer,
     intake: Intake,
     clock: &Clock,

@@ -13,9 +13,11 @@ use anyhow::{Context, Result};
 use forwarder::Clock;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
+use topology::model::{Agent, Consumer, MeshView};
 use topology::{Faults, Mesh, NoSuchNode, Topology};
 
 use crate::metrics::Metrics;
+use crate::node::heap;
 use crate::node::systemd;
 use crate::node::task_group;
 use crate::node::task_group::TaskGroup;
@@ -48,9 +50,23 @@ impl Reloads {
 /// A node as its topology describes it.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeTopology<E> {
-    pub mesh: Mesh,
+    pub mesh: MeshView,
     /// The node's own entry.
     pub entry: E,
+}
+
+impl NodeTopology<Agent> {
+    /// Takes from `mesh` what the agent `name` needs.
+    pub(crate) fn of_agent(mesh: &Mesh, name: &str) -> Result<Self, NoSuchNode> {
+        Ok(Self { entry: mesh.agent(name)?.clone(), mesh: mesh.view(name) })
+    }
+}
+
+impl NodeTopology<Consumer> {
+    /// Takes from `mesh` what the consumer `name` needs.
+    pub(crate) fn of_consumer(mesh: &Mesh, name: &str) -> Result<Self, NoSuchNode> {
+        Ok(Self { entry: mesh.consumer(name)?.clone(), mesh: mesh.view(name) })
+    }
 }
 
 /// The parts behind the listeners of a node.
@@ -75,8 +91,8 @@ pub(crate) trait Reloadable: Sync {
     /// Tells the time.
     fn clock(&self) -> &Clock;
 
-    /// Finds the entry of this node.
-    fn find(&self, mesh: &Mesh) -> Result<Self::Entry, NoSuchNode>;
+    /// Finds this node's part of the mesh.
+    fn find(&self, mesh: &Mesh) -> Result<NodeTopology<Self::Entry>, NoSuchNode>;
 
     /// Returns the settings that protect the listeners.
     fn guards(entry: &Self::Entry) -> GuardSettings<'_>;
@@ -104,6 +120,7 @@ pub(crate) async fn run<N: Reloadable>(
     mut reloads: Reloads,
     stop: CancellationToken,
 ) -> Result<()> {
+    let topology = heap::compact(topology);
     let guards = N::guards(&topology.entry);
     let guards = Guards::none().go_on(GuardSettings::default(), guards, node.clock()).await?;
     let mut running = node.start(&topology, &guards).await?;
@@ -119,11 +136,9 @@ pub(crate) async fn run<N: Reloadable>(
             loaded = reloads.next() => loaded,
         };
         systemd::reloading();
-        let found = loaded.map_err(|faults| faults.to_string()).and_then(|mesh| {
-            let entry = node.find(&mesh).map_err(|missing| missing.to_string())?;
-            Ok(NodeTopology { mesh, entry })
-        });
-        match found {
+        let loaded = loaded.map_err(|faults| faults.to_string());
+        let found = loaded.and_then(|mesh| node.find(&mesh).map_err(|missing| missing.to_string()));
+        match heap::compact(found) {
             Ok(new) => running = reload(&node, running, &mut present, new).await?,
             Err(faults) => refuse(&running.metrics, &faults),
         }

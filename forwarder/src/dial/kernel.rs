@@ -1,4 +1,4 @@
-//! Asks the kernel about a TCP connection. This is the only unsafe code of the workspace. It does not know what the bytes mean.
+//! Asks the kernel about a TCP connection. This is the only unsafe code of this crate. It does not know what the bytes mean.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};

@@ -3,24 +3,74 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Agent, Link, Mesh, Neighbour, Peer};
+use super::{Agent, Link, Mesh, Neighbour, Pacing, Peer};
 
-impl Mesh {
-    /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
-    pub fn origins(&self, node: &str) -> Vec<String> {
-        self.origins_over(&self.before(), node)
+/// The links of a mesh, sorted by the node that they lead to. An answer costs only the part of the mesh that it is about.
+#[derive(Debug)]
+pub struct Paths<'m> {
+    mesh: &'m Mesh,
+    /// The place of each agent in the file.
+    agents: HashMap<&'m str, usize>,
+    /// For each node, the nodes that send metrics to it.
+    before: HashMap<&'m str, Vec<&'m str>>,
+    /// For each node, the nodes that dial it, and whether they bring metrics.
+    dialers: HashMap<&'m str, BTreeMap<&'m str, bool>>,
+    /// For each queue of a node, the nodes that drain it.
+    drains: HashMap<(&'m str, &'m str), Vec<(&'m str, Pacing)>>,
+}
+
+impl<'m> Paths<'m> {
+    /// Sorts the links of `mesh`.
+    pub fn of(mesh: &'m Mesh) -> Self {
+        let (agents, before, dialers, drains) = Default::default();
+        let mut paths = Self { mesh, agents, before, dialers, drains };
+        for (place, agent) in mesh.agents.iter().enumerate() {
+            paths.agents.insert(&agent.name, place);
+            for to in agent.forward.iter().flat_map(|link| &link.to) {
+                paths.before.entry(to).or_default().push(&agent.name);
+                paths.dialers.entry(to).or_default().insert(&agent.name, true);
+            }
+            for collect in &agent.collect {
+                paths.before.entry(&agent.name).or_default().push(&collect.from);
+                paths.add_drain(&agent.name, (&collect.from, &collect.queue), collect.pacing);
+            }
+        }
+        for consumer in &mesh.consumers {
+            paths.add_drain(&consumer.name, (&consumer.from, &consumer.queue), consumer.pacing);
+        }
+        paths
     }
 
-    /// The same, with [`Self::before`].
-    fn origins_over(&self, before: &HashMap<&str, Vec<&str>>, node: &str) -> Vec<String> {
+    fn add_drain(&mut self, by: &'m str, (from, queue): (&'m str, &'m str), pacing: Pacing) {
+        self.dialers.entry(from).or_default().entry(by).or_insert(false);
+        self.drains.entry((from, queue)).or_default().push((by, pacing));
+    }
+
+    /// The whole mesh.
+    pub fn mesh(&self) -> &'m Mesh {
+        self.mesh
+    }
+
+    /// The agent of that name.
+    pub fn agent(&self, name: &str) -> Option<&'m Agent> {
+        self.agents.get(name).map(|&place| &self.mesh.agents[place])
+    }
+
+    /// The nodes that drain a queue of `node`, each with its pace: first the agents, then the consumers.
+    pub fn drains<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, Pacing)] {
+        self.drains.get(&(node, queue)).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
+    pub fn origins(&self, node: &str) -> Vec<String> {
         let (mut seen, mut to_see) = (HashSet::new(), vec![node]);
         while let Some(node) = to_see.pop() {
             if seen.insert(node) {
-                to_see.extend(before.get(node).into_iter().flatten());
+                to_see.extend(self.before(node));
             }
         }
-        let mut origins: Vec<String> =
-            self.agents.iter().filter(|it| seen.contains(&*it.name)).map(|it| it.name.clone()).collect();
+        let agents = seen.into_iter().filter(|name| self.agents.contains_key(name));
+        let mut origins: Vec<String> = agents.map(str::to_owned).collect();
         origins.sort_unstable();
         origins
     }
@@ -29,113 +79,70 @@ impl Mesh {
     /// batch of theirs does not arrive, it is missing. A path with a choice does not count: a failover list,
     /// a `match`, several nodes that drain the same queue, or a broker.
     pub fn complete_origins(&self, agent: &str) -> Vec<String> {
-        let (before, drains) = (self.before(), self.drains());
-        let agents: HashMap<&str, &Agent> = self.agents.iter().map(|agent| (&*agent.name, agent)).collect();
         let (mut complete_origins, mut to_see) = (BTreeSet::new(), vec![agent]);
         while let Some(to) = to_see.pop() {
-            for name in before.get(to).into_iter().flatten().filter(|from| **from != agent) {
-                let Some(from) = agents.get(name).filter(|from| self.hands_on_all(&drains, from, to)) else {
-                    continue;
-                };
-                if complete_origins.insert(from.name.clone()) {
-                    to_see.push(name);
+            for from in self.before(to).iter().filter_map(|name| self.agent(name)) {
+                if from.name != agent && self.hands_on_all(from, to) && complete_origins.insert(&from.name) {
+                    to_see.push(&from.name);
                 }
             }
         }
-        complete_origins.into_iter().collect()
-    }
-
-    /// Whether `from` sends the metrics of every queue to `to`.
-    fn hands_on_all(&self, drains: &Drains<'_>, from: &Agent, to: &str) -> bool {
-        // A link with `match` may take only a part of a batch, and the parts get new numbers.
-        if from.forward.iter().any(|link| !link.patterns.is_empty()) {
-            return false;
-        }
-        self.queues.iter().all(|queue| hands_on(drains, from, to, &queue.name))
+        complete_origins.into_iter().cloned().collect()
     }
 
     /// The agents that send metrics to `agent` themselves, in the order of the file.
     pub fn neighbours(&self, agent: &str) -> Vec<Neighbour> {
-        let drains = self.drains();
-        let collects = |from: &str| {
-            let own = self.agents.iter().filter(|own| own.name == agent);
-            own.flat_map(|own| &own.collect).any(|collect| collect.from == from)
-        };
-        let forwards = |from: &Agent| from.forward.iter().any(|link| link.to.iter().any(|to| to == agent));
-        let neighbours = self.agents.iter().filter(|from| forwards(from) || collects(&from.name));
+        let places: BTreeSet<usize> =
+            self.before(agent).iter().filter_map(|name| self.agents.get(name).copied()).collect();
         let neighbour = |from: &Agent| Neighbour {
             name: from.name.clone(),
-            reports: self.self_metrics && hands_on(&drains, from, agent, &self.queue),
+            reports: self.mesh.self_metrics && self.hands_on(from, agent, &self.mesh.queue),
         };
-        neighbours.map(neighbour).collect()
+        places.into_iter().map(|place| neighbour(&self.mesh.agents[place])).collect()
     }
 
-    /// The nodes that dial `agent` over a declared link. Each comes with the origins whose batches it may
-    /// send: none if it only subscribes.
+    /// The nodes that dial `agent` over a declared link, sorted by name. Each comes with the origins whose batches it
+    /// may send: none if it only subscribes.
     pub fn peers(&self, agent: &str) -> Vec<Peer> {
-        let mut brings: BTreeMap<&str, bool> = BTreeMap::new();
-        for other in &self.agents {
-            if other.forward.iter().any(|link| link.to.iter().any(|to| to == agent)) {
-                brings.insert(&other.name, true);
-            }
-            if other.collect.iter().any(|collect| collect.from == agent) {
-                brings.entry(&other.name).or_insert(false);
-            }
-        }
-        for consumer in self.consumers.iter().filter(|consumer| consumer.from == agent) {
-            brings.entry(&consumer.name).or_insert(false);
-        }
-        let before = self.before();
-        let peer = |(name, brings): (&str, bool)| Peer {
-            name: name.to_owned(),
-            origins: if brings { self.origins_over(&before, name) } else { Vec::new() },
+        let peer = |(name, brings): (&&str, &bool)| Peer {
+            name: (*name).to_owned(),
+            origins: if *brings { self.origins(name) } else { Vec::new() },
         };
-        brings.into_iter().map(peer).collect()
+        self.dialers.get(agent).into_iter().flatten().map(peer).collect()
     }
 
-    /// For each node, the nodes that send metrics to it.
-    fn before(&self) -> HashMap<&str, Vec<&str>> {
-        let mut before: HashMap<&str, Vec<&str>> = HashMap::new();
-        for agent in &self.agents {
-            for to in agent.forward.iter().flat_map(|link| &link.to) {
-                before.entry(to).or_default().push(&agent.name);
-            }
-            for collect in &agent.collect {
-                before.entry(&agent.name).or_default().push(&collect.from);
-            }
-        }
-        before
+    fn before(&self, node: &str) -> &[&'m str] {
+        self.before.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// For each queue of a node, the nodes that drain it.
-    fn drains(&self) -> Drains<'_> {
-        let collects = self
-            .agents
-            .iter()
-            .flat_map(|agent| agent.collect.iter().map(|it| (&agent.name, &it.from, &it.queue)));
-        let consumers = self.consumers.iter().map(|it| (&it.name, &it.from, &it.queue));
-        let mut drains = Drains::new();
-        for (by, from, queue) in collects.chain(consumers) {
-            drains.entry((from, queue)).or_default().push(by);
+    /// Whether `from` sends the metrics of every queue to `to`.
+    fn hands_on_all(&self, from: &Agent, to: &str) -> bool {
+        // A link with `match` may take only a part of a batch, and the parts get new numbers.
+        if from.forward.iter().any(|link| !link.patterns.is_empty()) {
+            return false;
         }
-        drains
+        let queues = &self.mesh.queues;
+        links_to(from, to).any(|link| link.queues.len() == queues.len())
+            || queues.iter().all(|queue| self.hands_on(from, to, &queue.name))
+    }
+
+    /// Whether `from` sends all metrics of `queue` that no `match` takes to `to`.
+    fn hands_on(&self, from: &Agent, to: &str, queue: &str) -> bool {
+        links_to(from, to).any(|link| link.queues.iter().any(|carried| carried.queue == queue))
+            || matches!(self.drains(&from.name, queue), [(only, _)] if *only == to)
     }
 }
 
-/// The nodes that drain a queue, by the node and the queue.
-type Drains<'m> = HashMap<(&'m str, &'m str), Vec<&'m str>>;
-
-/// Whether `from` sends all metrics of `queue` that no `match` takes to `to`.
-fn hands_on(drains: &Drains<'_>, from: &Agent, to: &str, queue: &str) -> bool {
-    let leads_there = |link: &&Link| link.patterns.is_empty() && matches!(&*link.to, [only] if only == to);
-    let mut links = from.forward.iter().filter(leads_there);
-    let drained_by = drains.get(&(&*from.name, queue)).map(Vec::as_slice).unwrap_or_default();
-    links.any(|link| link.queues.iter().any(|carried| carried.queue == queue))
-        || matches!(drained_by, [only] if *only == to)
+/// The links without a `match` that lead from an agent to the node `to`, and to no other one.
+fn links_to<'a>(from: &'a Agent, to: &'a str) -> impl Iterator<Item = &'a Link> {
+    from.forward
+        .iter()
+        .filter(move |link| link.patterns.is_empty() && matches!(&*link.to, [only] if only == to))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::Topology;
 
     const TEXT: &str = "mesh: m
@@ -152,14 +159,16 @@ consumers: { c: { from: web, graphite: [g] } }";
     #[test]
     fn the_origins_of_a_link_are_all_nodes_behind_it() {
         let mesh = Topology::parse(TEXT).unwrap();
+        let paths = Paths::of(&mesh);
         let peers = |name: &str| -> Vec<(String, String)> {
-            mesh.peers(name).iter().map(|peer| (peer.name.clone(), peer.origins.join(" "))).collect()
+            paths.peers(name).iter().map(|peer| (peer.name.clone(), peer.origins.join(" "))).collect()
         };
         let pair = |name: &str, origins: &str| (name.to_owned(), origins.to_owned());
         assert_eq!(peers("edge"), [pair("archive", ""), pair("us", "us"), pair("us2", "asia us2")]);
         assert_eq!(peers("web"), [pair("c", ""), pair("edge", "")]);
-        let collect =
-            |name: &str, index: usize| mesh.origins(&mesh.agent(name).unwrap().collect[index].from).join(" ");
+        let collect = |name: &str, index: usize| {
+            paths.origins(&mesh.agent(name).unwrap().collect[index].from).join(" ")
+        };
         assert_eq!(collect("edge", 0), "web");
         assert_eq!(collect("archive", 0), "asia edge us us2 web");
         assert_eq!(collect("archive", 1), "asia edge us us2 web");
@@ -177,7 +186,7 @@ agents:
   eu2: { host: eu2, open: true, listen: { stomp: 0.0.0.0:1 } }
 consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } }";
         let check = |text: &str, agent: &str, expected: &[(&str, bool)]| {
-            let found = Topology::parse(text).unwrap().neighbours(agent);
+            let found = Paths::of(&Topology::parse(text).unwrap()).neighbours(agent);
             let found: Vec<_> = found.iter().map(|found| (found.name.as_str(), found.reports)).collect();
             assert_eq!(found, expected, "{agent}");
         };
@@ -198,7 +207,7 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
             text += &format!("  {name}: {{ {own}, {says} }}\n");
         }
         let mesh = Topology::parse(&(text + consumers)).unwrap();
-        assert_eq!(mesh.complete_origins("hub").join(" "), expected, "{agents:?} {consumers}");
+        assert_eq!(Paths::of(&mesh).complete_origins("hub").join(" "), expected, "{agents:?} {consumers}");
     }
 
     #[test]

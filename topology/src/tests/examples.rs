@@ -8,7 +8,7 @@ use super::examples;
 use crate::Topology;
 use crate::model::{
     Agent, Broker, Database, Encoding, Endpoint, GraphiteConfirm, GraphiteUpstream, Limits, Link, LinkQueue,
-    Listen, Mesh, Pacing, PasscodeHash, Queue, SpoolSettings, StompUpstream, Upstream, WhenFull,
+    Listen, Mesh, Pacing, PasscodeHash, Paths, Queue, SpoolSettings, StompUpstream, Upstream, WhenFull,
 };
 
 fn example(name: &str) -> Mesh {
@@ -84,7 +84,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         [("dmz-web", "dmz-web", "/queue/graphite"), ("dmz-billing", "dmz-web", "/queue/billing")]
     );
     let peers: Vec<_> =
-        mesh.peers("eu-hub").into_iter().map(|peer| (peer.name, peer.origins)).collect();
+        Paths::of(&mesh).peers("eu-hub").into_iter().map(|peer| (peer.name, peer.origins)).collect();
     let peer = |name: &str, origins: &[&str]| {
         (name.to_owned(), origins.iter().map(|&origin| origin.to_owned()).collect::<Vec<_>>())
     };
@@ -92,7 +92,7 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
         peers,
         [peer("graphite-billing", &[]), peer("graphite-eu", &[]), peer("us-east", &["us-east"])]
     );
-    assert_eq!(mesh.origins("eu-hub"), ["dmz-web", "eu-hub", "us-east"]);
+    assert_eq!(Paths::of(&mesh).origins("eu-hub"), ["dmz-web", "eu-hub", "us-east"]);
 
     let graphite = mesh.consumer("graphite-eu").unwrap();
     assert!(graphite.broker.is_agent && graphite.http.is_none());
@@ -117,7 +117,7 @@ fn the_failover_agents_example_has_pairs() {
         let Upstream::Stomp(eu) = &mesh.agent(name).unwrap().forward[0].upstream else { panic!() };
         assert_eq!((eu.endpoints.len(), eu.prefer_first), (2, true));
         assert!(eu.tls.as_ref().is_some_and(|tls| tls.identity.is_none()));
-        let peers: Vec<_> = mesh.peers(name).into_iter().map(|peer| peer.name).collect();
+        let peers: Vec<_> = Paths::of(&mesh).peers(name).into_iter().map(|peer| peer.name).collect();
         assert_eq!(peers, ["us-1", "us-2"]);
     }
     assert_eq!(mesh.consumers[1].broker, mesh.brokers[0].stomp);

@@ -1,14 +1,13 @@
 //! Compares the accounts of all agents: what each took in with what became of it, and what each link has confirmed
 //! with what the next hop took. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use serde::Serialize;
-use topology::model::{Agent, Mesh};
+use topology::model::{Agent, Mesh, Paths};
 
 use super::number_set::NumberSet;
 use crate::figures::grouped;
-use crate::links::backlogs::Backlogs;
 use crate::spool::{CONFIRMED, DROPPED, EpochNumbers, FORGOTTEN, LOST, NUMBERED, NumberAccount, RENUMBERED};
 
 /// The accounts of the agents that could be reached, by name.
@@ -43,18 +42,41 @@ enum Kind {
 /// The accounts of a mesh. A batch may move on while they are read. So each agent was asked twice, and what it has sent
 /// by the first answer is compared with what the others have taken by their second.
 pub(super) struct Comparison<'a> {
-    pub(super) mesh: &'a Mesh,
-    pub(super) first: &'a Accounts,
-    pub(super) second: &'a Accounts,
+    paths: Paths<'a>,
+    /// The kind of each node that is no agent.
+    others: HashMap<&'a str, &'static str>,
+    first: &'a Accounts,
+    second: HashMap<&'a str, Receiver<'a>>,
 }
 
-impl Comparison<'_> {
+/// The second answer of an agent. Its records are joined once, for all links that lead to it.
+struct Receiver<'a> {
+    account: &'a NumberAccount,
+    taken: NumberSet,
+    /// The numbers up to which it may have forgotten that it took some.
+    forgotten: NumberSet,
+}
+
+/// The complete origins of the agents, as far as they were needed.
+type CompleteOrigins = HashMap<String, HashSet<String>>;
+
+impl<'a> Comparison<'a> {
+    pub(super) fn new(mesh: &'a Mesh, first: &'a Accounts, second: &'a Accounts) -> Self {
+        let brokers = mesh.brokers.iter().map(|broker| (&*broker.name, "broker"));
+        let others = brokers.chain(mesh.consumers.iter().map(|consumer| (&*consumer.name, "consumer")));
+        let second = second.iter().map(|(name, account)| {
+            let taken = NumberSet::of(records(account, Kind::Taken));
+            (&**name, Receiver { account, taken, forgotten: NumberSet::of(forgotten(account, Kind::Taken)) })
+        });
+        Self { paths: Paths::of(mesh), others: others.collect(), first, second: second.collect() }
+    }
+
     /// One finding for each agent that could be reached, and one for each of its links.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        for agent in &self.mesh.agents {
+        let (mut findings, mut complete_origins) = (Vec::new(), CompleteOrigins::new());
+        for agent in &self.paths.mesh().agents {
             let Some(account) = self.first.get(&agent.name) else {
-                findings.extend(self.known_behind(agent));
+                findings.extend(self.known_behind(agent, &mut complete_origins));
                 continue;
             };
             findings.push(of_agent(&agent.name, account));
@@ -66,9 +88,14 @@ impl Comparison<'_> {
         findings
     }
 
-    /// The next hops of each link of an agent, joined by commas.
+    /// The next hops of each backlog of an agent, joined by commas, as its records name them.
     fn next_hops(&self, agent: &Agent) -> BTreeSet<String> {
-        Backlogs::of(self.mesh, agent).all.into_iter().map(|backlog| backlog.link.leads_to).collect()
+        let served = self.paths.mesh().queues.iter().filter(|_| agent.serve).map(|queue| {
+            let drains: Vec<_> =
+                self.paths.drains(&agent.name, &queue.name).iter().map(|(by, _)| *by).collect();
+            drains.join(",")
+        });
+        agent.forward.iter().map(|link| link.to.join(",")).chain(served).collect()
     }
 
     /// Compares what the next hops `to` have confirmed with what they took.
@@ -85,12 +112,12 @@ impl Comparison<'_> {
             return finding;
         }
         let (receivers, are_all) = self.receivers(agent, to);
-        let taken = confirmed.found_in(records(&receivers, Kind::Taken));
+        let taken = confirmed.found_in(receivers.iter().map(|receiver| &receiver.taken));
         let missing = confirmed.without(&taken);
         let too_old = too_old(&missing, account, &receivers);
         let missing = missing.without(&too_old);
         let (why, forgotten) = match are_all {
-            true => ("not provable any more", missing.found_in(forgotten(&receivers, Kind::Taken))),
+            true => ("not provable any more", missing.found_in(receivers.iter().map(|it| &it.forgotten))),
             false => ("not provable, because a node cannot be reached", missing.clone()),
         };
         (finding.not_provable, finding.unexplained) =
@@ -107,31 +134,28 @@ impl Comparison<'_> {
 
     /// The accounts of the nodes that may have taken batches over a link. If one of them cannot be reached, the nodes
     /// behind it show what they got from it, and the second value is false.
-    fn receivers(&self, agent: &str, to: &str) -> (Vec<&NumberAccount>, bool) {
+    fn receivers(&self, agent: &str, to: &str) -> (Vec<&Receiver<'a>>, bool) {
         let (mut names, mut are_all) = (BTreeSet::new(), true);
         for name in to.split(',') {
             names.insert(name.to_owned());
             if !self.second.contains_key(name) {
                 are_all = false;
-                let behind = self.mesh.agent(name).map(|away| self.next_hops(away)).unwrap_or_default();
+                let behind = self.paths.agent(name).map(|away| self.next_hops(away)).unwrap_or_default();
                 names.extend(behind.iter().flat_map(|to| to.split(',')).map(str::to_owned));
             }
         }
         names.remove(agent);
-        (names.iter().filter_map(|name| self.second.get(name)).collect(), are_all)
+        (names.iter().filter_map(|name| self.second.get(&**name)).collect(), are_all)
     }
 
     /// Why a next hop cannot prove what it has taken, if it is no agent of the mesh.
     fn keeps_no_record(&self, name: &str) -> Option<String> {
-        let mesh = self.mesh;
-        if mesh.agents.iter().any(|agent| agent.name == name) {
+        if self.paths.agent(name).is_some() {
             None
         } else if name.is_empty() {
             Some("only agents keep a record of numbers".to_owned())
-        } else if mesh.brokers.iter().any(|broker| broker.name == name) {
-            Some(format!("`{name}` is a broker"))
-        } else if mesh.consumers.iter().any(|consumer| consumer.name == name) {
-            Some(format!("`{name}` is a consumer"))
+        } else if let Some(kind) = self.others.get(name) {
+            Some(format!("`{name}` is a {kind}"))
         } else {
             Some(format!("the topology has no `{name}`"))
         }
@@ -139,11 +163,13 @@ impl Comparison<'_> {
 
     /// Reports what the next hops know of an agent that cannot be reached. If all its batches come to one of them, a
     /// gap is a batch that may still wait.
-    fn known_behind(&self, agent: &Agent) -> Vec<Finding> {
+    fn known_behind(&self, agent: &Agent, complete_origins: &mut CompleteOrigins) -> Vec<Finding> {
         let finding = |to: String| {
-            let taken = NumberSet::of(self.second.get(&to)?.records.get(&agent.name));
+            let taken = NumberSet::of(self.second.get(&*to)?.account.records.get(&agent.name));
             let gaps = taken.gaps();
-            let is_whole = gaps.is_empty() || self.mesh.complete_origins(&to).contains(&agent.name);
+            let find = |to: &String| self.paths.complete_origins(to).into_iter().collect();
+            let is_whole = gaps.is_empty()
+                || complete_origins.entry(to.clone()).or_insert_with_key(find).contains(&agent.name);
             let missing = if is_whole { gaps } else { NumberSet::default() };
             let parts = [(&taken, "taken"), (&missing, "missing there, which may still wait")];
             Some(Finding {
@@ -160,19 +186,22 @@ impl Comparison<'_> {
 
 /// The `missing` numbers in epochs that a receiver may have forgotten. A hub with many neighbours remembers fewer epochs
 /// than each of them. A `sender` of an earlier release tells no times, so any of its epochs may be that old.
-fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&NumberAccount]) -> NumberSet {
+fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'_>]) -> NumberSet {
+    if missing.is_empty() {
+        return NumberSet::default();
+    }
     let origins = origins([sender]);
     missing.of_epochs(|epoch| {
         let first_ms = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(i64::MIN);
         let origin = origins.get(epoch).map(String::as_str);
-        receivers.iter().any(|receiver| receiver.forgotten_until_ms(epoch, origin) >= Some(first_ms))
+        receivers.iter().any(|receiver| receiver.account.forgotten_until_ms(epoch, origin) >= Some(first_ms))
     })
 }
 
 /// Compares what an agent took in with what became of it.
 fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let [taken, numbered, left] =
-        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| NumberSet::of(records(&[account], kind)));
+        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| NumberSet::of(records(account, kind)));
     let kept = NumberSet::of([&account.kept]);
     // A batch may wait longer than the records remember its epoch.
     let came = taken.and(&numbered).and(&kept);
@@ -180,7 +209,7 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let missing = came.without(&kept).without(&left);
     let (why, forgotten) = match account.is_salvaging {
         true => ("not provable until its damaged file is copied", missing.clone()),
-        false => ("not provable any more", NumberSet::of(forgotten(&[account], Kind::Left))),
+        false => ("not provable any more", NumberSet::of(forgotten(account, Kind::Left))),
     };
     let (not_provable, unexplained) = (missing.common(&forgotten), missing.without(&forgotten));
     let parts = [
@@ -218,18 +247,16 @@ fn kind(record: &str) -> Option<Kind> {
     }
 }
 
-fn records<'a>(accounts: &[&'a NumberAccount], wanted: Kind) -> Vec<&'a EpochNumbers> {
-    let all = accounts.iter().flat_map(|account| &account.records);
-    all.filter(|(record, _)| kind(record) == Some(wanted)).map(|(_, numbers)| numbers).collect()
+fn records(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &EpochNumbers> {
+    account.records.iter().filter(move |(record, _)| kind(record) == Some(wanted)).map(|(_, numbers)| numbers)
 }
 
 /// The numbers up to which records of this kind have forgotten some. After damage that is all records.
-fn forgotten<'a>(accounts: &[&'a NumberAccount], wanted: Kind) -> Vec<&'a EpochNumbers> {
-    let is_wanted = |record: &str| {
+fn forgotten(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &EpochNumbers> {
+    let is_wanted = move |record: &str| {
         record.strip_prefix(FORGOTTEN).is_some_and(|record| record.is_empty() || kind(record) == Some(wanted))
     };
-    let all = accounts.iter().flat_map(|account| &account.records);
-    all.filter(|(record, _)| is_wanted(record)).map(|(_, numbers)| numbers).collect()
+    account.records.iter().filter(move |(record, _)| is_wanted(record)).map(|(_, numbers)| numbers)
 }
 
 fn batches(count: u64) -> String {

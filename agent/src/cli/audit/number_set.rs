@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::figures::grouped;
-use crate::spool::{Blocks, EpochNumbers};
+use crate::spool::EpochNumbers;
 
 /// Ranges that the text form shows for each epoch.
 const RANGES_SHOWN: usize = 20;
@@ -18,29 +18,23 @@ pub(super) struct NumberSet(BTreeMap<String, Vec<(u64, u64)>>);
 impl NumberSet {
     /// All numbers of several records.
     pub(super) fn of<'a>(records: impl IntoIterator<Item = &'a EpochNumbers>) -> Self {
-        Self::of_rows(records.into_iter().flatten())
-    }
-
-    /// The numbers that one of `records` has too. It reads only the epochs of this set.
-    pub(super) fn found_in<'a>(&self, records: impl IntoIterator<Item = &'a EpochNumbers>) -> Self {
-        self.common(&Self::of_rows(
-            records.into_iter().flatten().filter(|(epoch, _)| self.0.contains_key(*epoch)),
-        ))
-    }
-
-    /// The numbers of the wanted epochs.
-    pub(super) fn of_epochs(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
-        Self(self.0.clone().into_iter().filter(|(epoch, _)| is_wanted(epoch)).collect())
-    }
-
-    fn of_rows<'a>(rows: impl Iterator<Item = (&'a String, &'a Vec<Blocks>)>) -> Self {
         let mut all: BTreeMap<String, Vec<(u64, u64)>> = BTreeMap::new();
-        for (epoch, blocks) in rows {
+        for (epoch, blocks) in records.into_iter().flatten() {
             let ranges = blocks.iter().flat_map(|blocks| blocks.ranges());
             all.entry(epoch.clone()).or_default().extend(ranges);
         }
         all.values_mut().for_each(|ranges| *ranges = joined(std::mem::take(ranges)));
         Self(all)
+    }
+
+    /// The numbers that one of `others` has too. It reads only the epochs of this set.
+    pub(super) fn found_in<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> Self {
+        others.into_iter().fold(Self::default(), |found, other| found.and(&self.common(other)))
+    }
+
+    /// The numbers of the wanted epochs.
+    pub(super) fn of_epochs(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
+        Self(self.0.clone().into_iter().filter(|(epoch, _)| is_wanted(epoch)).collect())
     }
 
     /// The numbers of both sets.

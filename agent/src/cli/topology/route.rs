@@ -166,7 +166,7 @@ agents:
       - { to: eu, name: all, match: '**', queue: /queue/b }";
         let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
         let (agent, hops) = (&mesh.agents[0], Hops::of(&mesh));
-        let backlogs = Backlogs::of(&mesh, agent);
+        let backlogs = Backlogs::of(&mesh.view("a"), agent);
         for (number, queue) in mesh.queues.iter().enumerate() {
             for name in ["a.x", "a.x.y", "b", "b.x", "c", "a.x;tag=b"] {
                 let line = format!("{name} 1 1\n");

@@ -17,7 +17,8 @@ const TWO_TURNED: &str = "queue: /queue/billing\nqueues: [/queue/graphite]";
 fn spool_of(dir: &Path, queues: &str, edge: &str) -> SpoolConfig {
     let mesh = mesh_of(dir, queues, edge);
     let agent = mesh.agent("edge").unwrap();
-    Backlogs::of(&mesh, agent).spool(&mesh, agent)
+    let view = mesh.view(&agent.name);
+    Backlogs::of(&view, agent).spool(&view, agent)
 }
 
 fn mesh_of(dir: &Path, queues: &str, edge: &str) -> Mesh {

@@ -7,7 +7,7 @@ use topology::Topology;
 
 use super::*;
 use crate::node::agent::run_agent;
-use crate::node::reload::Reloads;
+use crate::node::reload::{NodeTopology, Reloads};
 
 /// A port that was free a moment ago.
 fn free_port() -> u16 {
@@ -91,9 +91,8 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
     let mesh = Topology::parse(&topology(&rig, &ports)).unwrap();
     let stop = CancellationToken::new();
     let run = |name: &str| {
-        let (mesh, stop) = (mesh.clone(), stop.clone());
-        let agent = mesh.agent(name).unwrap().clone();
-        async move { run_agent(&mesh, &agent, Clock::system(), Reloads::never(), stop).await.unwrap() }
+        let (agent, stop) = (NodeTopology::of_agent(&mesh, name).unwrap(), stop.clone());
+        async move { run_agent(agent, Clock::system(), Reloads::never(), stop).await.unwrap() }
     };
     let test = async {
         wait_for_text(&rig, None, ports.us_https, "/readyz", "accepting").await;

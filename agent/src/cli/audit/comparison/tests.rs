@@ -1,6 +1,7 @@
 use topology::Topology;
 
 use super::*;
+use crate::links::backlogs::Backlogs;
 use crate::spool::{Blocks, EpochTimes};
 
 /// `us` leads to `eu`, which leads to `hub` and to a broker.
@@ -47,7 +48,7 @@ fn healthy() -> Accounts {
 /// One line for each finding, with the unexplained numbers.
 fn found(accounts: &Accounts) -> String {
     let mesh = Topology::parse(MESH).unwrap();
-    let findings = Comparison { mesh: &mesh, first: accounts, second: accounts }.findings();
+    let findings = Comparison::new(&mesh, accounts, accounts).findings();
     let line = |finding: &Finding| {
         let to = finding.to.iter().map(|to| format!(" -> {to}")).collect::<String>();
         let numbers: String =
@@ -160,4 +161,21 @@ fn while_a_damaged_file_is_copied_its_batches_are_not_provable() {
 #[test]
 fn an_epoch_has_the_origin_that_any_agent_knows() {
     assert_eq!(origins(healthy().values()), [("us".to_owned(), "us".to_owned())].into());
+}
+
+#[test]
+fn next_hops_have_the_names_that_the_spool_gives_them() {
+    let text = "mesh: m
+queues: [/queue/b]
+agents:
+  a: { host: a, open: true, listen: { stomp: 0.0.0.0:1 }, forward: [{ to: [b, c] }, { name: g, to: 'graphite://g' }] }
+  b: { host: b, open: true, listen: { stomp: 0.0.0.0:1 }, collect: a }
+  c: { host: c, open: true, listen: { stomp: 0.0.0.0:1 }, collect: { from: a, queue: /queue/b } }
+consumers: { d: { from: a, graphite: [g] } }";
+    let (mesh, none) = (Topology::parse(text).unwrap(), Accounts::new());
+    for agent in &mesh.agents {
+        let backlogs = Backlogs::of(&mesh.view(&agent.name), agent).all.into_iter();
+        let expected: BTreeSet<_> = backlogs.map(|backlog| backlog.link.leads_to).collect();
+        assert_eq!(Comparison::new(&mesh, &none, &none).next_hops(agent), expected);
+    }
 }

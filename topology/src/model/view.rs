@@ -1,0 +1,78 @@
+//! The part of a mesh that one node needs while it runs. So its memory does not grow with the settings of other nodes.
+
+use std::collections::BTreeMap;
+
+use super::{Mesh, Neighbour, Pacing, Paths, Peer, Queue};
+
+/// All that a node knows of its mesh, besides its own entry. A consumer has only the first three fields filled.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct MeshView {
+    /// The name of the mesh.
+    pub name: String,
+    /// All queues of the mesh, with the default queue first.
+    pub queues: Vec<Queue>,
+    /// Whether each agent sends its own figures as metrics.
+    pub self_metrics: bool,
+    /// The names of all agents and brokers.
+    pub nodes: Vec<String>,
+    /// See [`Paths::peers`].
+    pub peers: Vec<Peer>,
+    /// See [`Paths::neighbours`].
+    pub neighbours: Vec<Neighbour>,
+    /// See [`Paths::complete_origins`].
+    pub complete_origins: Vec<String>,
+    /// The [origins](Paths::origins) of each node that this agent collects from.
+    pub collected: BTreeMap<String, Vec<String>>,
+    /// For each of `queues`, the nodes that [drain](Paths::drains) it here.
+    pub drains: Vec<Vec<(String, Pacing)>>,
+}
+
+impl Mesh {
+    /// The mesh as the agent or consumer `node` sees it.
+    pub fn view(&self, node: &str) -> MeshView {
+        let (name, queues, self_metrics) = (self.name.clone(), self.queues.clone(), self.self_metrics);
+        let (common, paths) =
+            (MeshView { name, queues, self_metrics, ..MeshView::default() }, Paths::of(self));
+        let Some(agent) = paths.agent(node) else { return common };
+        let agents = self.agents.iter().map(|agent| &agent.name);
+        let drains = |queue: &Queue| {
+            paths.drains(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
+        };
+        let mut collected = BTreeMap::new();
+        for collect in &agent.collect {
+            collected.entry(collect.from.clone()).or_insert_with_key(|from| paths.origins(from));
+        }
+        MeshView {
+            nodes: agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect(),
+            peers: paths.peers(node),
+            neighbours: paths.neighbours(node),
+            complete_origins: paths.complete_origins(node),
+            collected,
+            drains: self.queues.iter().map(drains).collect(),
+            ..common
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Topology;
+
+    #[test]
+    fn a_view_has_only_the_names_of_distant_nodes() {
+        let text = "mesh: m
+brokers: { mq: { urls: [stomp://mq] } }
+agents:
+  us: { host: us, forward: { to: mq } }
+  eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, collect: mq }
+  lab: { host: lab }
+consumers: { c: { from: eu, graphite: [g] } }";
+        let view = |text: &str, node| Topology::parse(text).unwrap().view(node);
+        let eu = view(text, "eu");
+        assert_eq!(eu.nodes, ["us", "eu", "lab", "mq"]);
+        assert_eq!(eu.collected["mq"], ["us"]);
+        assert_eq!((&*eu.peers[0].name, &*eu.drains[0][0].0), ("c", "c"));
+        assert_eq!(view(&text.replace("host: lab", "host: other, region: r"), "eu"), eu);
+        assert_eq!(view(&text.replace("lab", "other"), "c"), view(text, "c"));
+    }
+}

@@ -74,8 +74,8 @@ use std::path::Path;
 pub use fault::{Fault, Faults};
 pub use model::{Mesh, NoSuchNode};
 
-/// Maximum size of a topology file, in bytes. This is enough for thousands of agents.
-pub const FILE_SIZE_BYTES_MAX: u64 = 1024 * 1024;
+/// Maximum size of a topology file, in bytes. An agent with TLS and a user at its hub takes about 500 bytes.
+pub const FILE_SIZE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// Reads a YAML file into a [`Mesh`].
 #[derive(Debug)]
@@ -136,7 +136,7 @@ fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn too_large() -> Fault {
-    let message = format!("is larger than {} KiB", FILE_SIZE_BYTES_MAX / 1024);
+    let message = format!("is larger than {} MiB", FILE_SIZE_BYTES_MAX >> 20);
     Fault::of_file(message, "check that this is the topology; split a mesh that is really so large")
 }
 

@@ -237,13 +237,37 @@ fn a_file_that_cannot_be_read_is_a_fault() {
 }
 
 #[test]
+fn five_thousand_agents_with_tls_and_users_fit() {
+    let (mut agents, mut users) = (String::new(), String::new());
+    for number in 0..5000 {
+        agents += &format!(
+            "  site-{number}:
+    region: eu
+    host: packetboat.site-{number}.example.net
+    listen: {{ stomp: 127.0.0.1:61613, graphite: 127.0.0.1:2003, https: 0.0.0.0:9614 }}
+    tls: {{ cert: /etc/packetboat/host.pem, key: /etc/packetboat/host.key, client_ca: /etc/packetboat/ca.pem }}
+    spool: {{ max_size: 2GiB, when_full: drop_oldest }}
+    forward: [{{ to: hub, max_age: 7d }}, {{ name: own, to: 'graphite://127.0.0.1:2103', max_size: 1GiB }}]\n"
+        );
+        users += &format!(
+            "      site-{number}: {{ certificate: packetboat.site-{number}.example.net, send: /queue/graphite, role: node }}\n"
+        );
+    }
+    let hub = "  hub:\n    host: hub\n    listen: { stomp+tls: 0.0.0.0:1 }\n    tls: { cert: /c, key: /k, client_ca: /ca }";
+    let text = format!("mesh: m\nagents:\n{agents}{hub}\n    users:\n{users}");
+    let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{}", faults.faults()[0]));
+    assert_eq!(mesh.view("hub").complete_origins.len(), 5000);
+    assert_eq!(plan::plan(&mesh, &mesh), []);
+}
+
+#[test]
 fn an_endless_file_is_a_fault() {
     let faults = Topology::load(Path::new("/dev/zero")).unwrap_err();
-    let expected = "/dev/zero: is larger than 1024 KiB; \
+    let expected = "/dev/zero: is larger than 8 MiB; \
                     check that this is the topology; split a mesh that is really so large";
     assert_eq!(faults.to_string(), expected);
-    let faults = Topology::parse(&" ".repeat(1024 * 1024 + 1)).unwrap_err();
-    assert!(faults.to_string().starts_with("is larger than 1024 KiB"));
+    let faults = Topology::parse(&" ".repeat(8 * 1024 * 1024 + 1)).unwrap_err();
+    assert!(faults.to_string().starts_with("is larger than 8 MiB"));
 }
 
 #[test]

@@ -20,12 +20,13 @@ use crate::fault::Fault;
 use crate::names::plain;
 use second_reading::{Again, Misread};
 
-/// Maximum number of nodes, with all aliases expanded. This is enough for thousands of agents.
-const NODES_MAX: usize = 100_000;
+/// Maximum number of nodes, with all aliases expanded. An agent with TLS and a user at its hub takes about 30.
+const NODES_MAX: usize = 500_000;
 /// Maximum length of all keys and texts together, in bytes, with all aliases expanded.
-const TEXT_BYTES_MAX: usize = 4 * 1024 * 1024;
+const TEXT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The longest key, in bytes.
 const KEY_BYTES_MAX: usize = 256;
+const FEWER_ALIASES: &str = "use fewer aliases (`*name`) of what stands there";
 
 /// The content of the file.
 #[derive(Debug)]
@@ -170,15 +171,15 @@ impl Reader<'_> {
 
     fn spend<E: Error>(&self, left: &Cell<usize>, amount: usize, message: &str) -> Result<(), E> {
         let rest = left.get().checked_sub(amount);
-        left.set(
-            rest.ok_or_else(|| self.refuse(message, "use fewer aliases (`*name`) of what stands there"))?,
-        );
+        left.set(rest.ok_or_else(|| self.refuse(message, FEWER_ALIASES))?);
         Ok(())
     }
 
     fn fault(&self, cause: &serde_yaml::Error) -> Fault {
         let line = cause.location().map(|location| location.line());
-        let fix = self.fix.get().unwrap_or_else(|| syntax_mend(line, self.text));
+        // `serde_yaml` has a limit of its own for aliases.
+        let too_many = cause.to_string().starts_with("repetition limit").then_some(FEWER_ALIASES);
+        let fix = self.fix.get().or(too_many).unwrap_or_else(|| syntax_mend(line, self.text));
         Fault { line, ..Fault::of_file(format!("cannot be read as YAML: {cause}"), fix) }
     }
 }

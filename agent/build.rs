@@ -1,3 +1,5 @@
+//! Lets SQLite call `fdatasync`, see `main.rs`.
+//!
 //! Finds the revision of the source, which `packetboat_build_info` shows. It comes from `PACKETBOAT_REVISION`, from
 //! `revision.txt` in an archive that git has made, or from the git repository.
 
@@ -5,6 +7,7 @@ use std::env;
 use std::process::Command;
 
 fn main() {
+    println!("cargo::rustc-link-arg-bins=-Wl,--wrap=fsync");
     println!("cargo::rerun-if-env-changed=PACKETBOAT_REVISION");
     println!("cargo::rerun-if-changed=revision.txt");
     println!("cargo::rustc-env=PACKETBOAT_REVISION={}", revision());

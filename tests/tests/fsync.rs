@@ -58,6 +58,7 @@ fn every_receipt_of_an_agent_leaves_after_its_lines_were_synced() {
 
     let calls = strace::read(&trace, LIMIT);
     assert_eq!(fsynced::faults(&calls, &sends(&points)), []);
+    assert!(calls.iter().all(|call| call.name != "fsync"), "fdatasync is faster");
 }
 
 #[test]

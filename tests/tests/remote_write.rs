@@ -246,6 +246,12 @@ fn a_full_disk_of_a_database_loses_nothing() {
         };
         send_more();
         drained(&edge, &kind.to_string());
+        // This writer is idle while the disk is full.
+        let (its_scratch, other) = (Scratch::new("full-other"), MeshAgentFixture::new("other"));
+        let idle = other
+            .start(&topology(&its_scratch, &other, &[&links(&[(kind, database.address())])]), &its_scratch);
+        send(other.graphite(), "other 1\n");
+        drained(&idle, &kind.to_string());
         if is_prometheus {
             disk.fill();
         } else {
@@ -260,6 +266,11 @@ fn a_full_disk_of_a_database_loses_nothing() {
         });
         disk.clear();
         if is_prometheus {
+            until(LIMIT, "the other link to wait, too", || {
+                send(other.graphite(), &format!("other.{} 1\n", now_seconds()));
+                let error = idle.status()["links"][0]["last_error"].to_string();
+                when(error.contains("restart it"), error)
+            });
             database.restart();
         }
         arrived(&database, &expected);

@@ -5,7 +5,16 @@ use crate::model::{Broker, Mesh};
 
 const QUEUE_TYPE: &str = "x-queue-type";
 /// With these headers, a broker drops messages that wait, or deletes their queue.
-const DROPPING: [&str; 5] = ["expiration", "expires", "x-message-ttl", "x-expires", "auto-delete"];
+const DROPPING: [&str; 8] = [
+    "expiration",
+    "expires",
+    "x-message-ttl",
+    "x-expires",
+    "auto-delete",
+    "exclusive",
+    "x-max-length",
+    "x-max-length-bytes",
+];
 
 impl Mesh {
     /// The warnings of `packetboat topology check`.
@@ -33,7 +42,17 @@ fn classic_queue(broker: &Broker) -> Option<Fault> {
 }
 
 fn dropping(broker: &Broker) -> impl Iterator<Item = Fault> {
-    let is_dropping = |name: &str, value: &str| DROPPING.contains(&name) && value != "false";
+    let refuses = broker
+        .stomp
+        .send_headers
+        .iter()
+        .any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
+    let is_dropping = move |name: &str, value: &str| match name {
+        // A subscriber of a stream begins behind its last message.
+        QUEUE_TYPE => value == "stream",
+        "x-max-length" | "x-max-length-bytes" if refuses => false,
+        _ => DROPPING.contains(&name) && value != "false",
+    };
     broker.stomp.send_headers.iter().filter(move |(name, value)| is_dropping(name, value)).map(|(name, _)| {
         Fault {
             path: format!("brokers.{}.headers.send.{name}", broker.name),
@@ -78,6 +97,14 @@ mod tests {
               remove the header"
             ]
         );
+    }
+
+    #[test]
+    fn queues_that_keep_nothing_for_an_absent_consumer_are_warned_of() {
+        let count =
+            |headers| warnings(&format!("urls: [stomp://mq], headers: {{ send: {{ {headers} }} }}")).len();
+        assert_eq!(["x-queue-type: stream", "exclusive: true", "x-max-length: 2"].map(count), [1; 3]);
+        assert_eq!(count("x-max-length: 2, x-overflow: reject-publish"), 0);
     }
 
     #[test]

@@ -227,6 +227,10 @@ fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
         _ if says(&["the spool is full"]) => {
             "The metrics wait there until the spool of this node has room. Nothing is wrong with the other end".to_owned()
         }
+        _ if says(&["has one of the future"]) => {
+            "Look for a sender whose clock is ahead. The metrics wait until the database takes the present time again".to_owned()
+        }
+        _ if says(&["takes no remote write"]) => "Correct the address in the topology".to_owned(),
         _ if says(&["has no queue"]) => {
             "Make it on the broker. Or write `/queue/` in place of `/amq/queue/` in the topology, then RabbitMQ makes it"
                 .to_owned()
@@ -307,7 +311,11 @@ fn when_database_answers(error: &str) -> &'static str {
 /// Advice for the errors with which brokers refuse metrics or a subscription.
 fn when_broker_refuses(error: &str, host: &str) -> Option<String> {
     let says = |text| error.contains(text);
-    if says("inequivalent arg") {
+    if says("does not have permission") {
+        Some(format!(
+            "On {host}, give the user of the link this right in the `security-setting` of broker.xml"
+        ))
+    } else if says("inequivalent arg") {
         let advice = "The queue was made with other headers: correct the `headers` of the broker in the topology. Or drain and \
                       delete the queue, then the link makes a new one";
         Some(advice.to_owned())

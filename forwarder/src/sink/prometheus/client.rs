@@ -25,6 +25,10 @@ const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
 const PAGE_WITHIN: Duration = Duration::from_secs(5);
 /// A connection that was idle for this long is not used again, because the server or a proxy may be about to close it.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A link looks at the log of a Prometheus this often. Another writer may have met the full disk.
+const LOG_LOOKS_APART: Duration = Duration::from_secs(10);
+/// VictoriaMetrics answers remote write with success below this path, and stores nothing.
+const IMPORT_PATH: &str = "/api/v1/import";
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// This is not valid in snappy. A database refuses it, after it has checked the login.
 pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
@@ -50,6 +54,9 @@ pub enum WriteError {
          with an error while the database is away"
     )]
     TakesAnything,
+    /// The path takes other formats.
+    #[error("a path with {IMPORT_PATH} takes no remote write; write /api/v1/write")]
+    ImportPath,
     /// A Prometheus could not write to its log.
     #[error(
         "Prometheus could not write to its log, and would forget at its next start what it takes until then; give its disk \
@@ -102,9 +109,10 @@ impl From<WriteError> for SinkEnd {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Silent => Self::Silent(ANSWER_WITHIN),
-            WriteError::Rejected(_) | WriteError::TakesAnything | WriteError::DamagedLog => {
-                Self::Error(error.to_string())
-            }
+            WriteError::Rejected(_)
+            | WriteError::TakesAnything
+            | WriteError::ImportPath
+            | WriteError::DamagedLog => Self::Error(error.to_string()),
             other => Self::Closed(other.to_string()),
         }
     }
@@ -120,6 +128,8 @@ pub(super) struct Client {
     memory: LinkMemory,
     /// The time at the server, in ms since the Unix epoch, and when it said so.
     server_time: Option<(i64, Instant)>,
+    /// The page on which a Prometheus tells of its log, and when it was read.
+    log_page: Option<(String, Instant)>,
 }
 
 impl Client {
@@ -128,6 +138,9 @@ impl Client {
         upstream: &PrometheusUpstream,
         memory: LinkMemory,
     ) -> Result<Self, WriteError> {
+        if upstream.url.path.contains(IMPORT_PATH) {
+            return Err(WriteError::ImportPath);
+        }
         let authorization =
             passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
         let (connection, path) = open(upstream, &memory).await?;
@@ -139,6 +152,7 @@ impl Client {
             used_at: Instant::now(),
             memory,
             server_time: None,
+            log_page: None,
         };
         client.prove().await?;
         client.look_at_prometheus().await?;
@@ -179,6 +193,9 @@ impl Client {
     /// Sends samples, and waits for the answer. A success counts if it looks like the receipts of this database. A success
     /// that looks new counts only between two proofs that the database is there.
     pub(super) async fn write(&mut self, samples: Bytes) -> Result<Answer, WriteError> {
+        if let Some((path, _)) = self.log_page.take_if(|(_, read_at)| read_at.elapsed() >= LOG_LOOKS_APART) {
+            self.look_at_log(path).await?;
+        }
         let mut is_proven = !self.memory.has_seen_receipts();
         if is_proven {
             self.prove().await?;
@@ -249,7 +266,14 @@ impl Client {
         if about::drops_dotted_names(version) {
             self.memory.use_plain_names();
         }
-        match self.page(pages.metrics).await? {
+        self.look_at_log(pages.metrics).await
+    }
+
+    async fn look_at_log(&mut self, path: String) -> Result<(), WriteError> {
+        let page = self.page(path.clone()).await?;
+        // A proxy that swallows the page must not cost its time again and again.
+        self.log_page = page.is_some().then(|| (path, Instant::now()));
+        match page {
             Some(metrics) if about::has_damaged_log(&metrics) => Err(WriteError::DamagedLog),
             _ => Ok(()),
         }

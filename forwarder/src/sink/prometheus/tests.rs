@@ -404,3 +404,10 @@ async fn a_hidden_prometheus_that_drops_dotted_names_gets_plain_ones() {
     assert_eq!(server.send(&mut server.open().await.unwrap(), "cpu.load 1 1\n").await, Ok(None));
     assert_eq!(*seen.lock(), ["cpu_load 1 1"]);
 }
+
+#[tokio::test]
+async fn an_import_path_of_victoriametrics_is_no_database() {
+    let mut server = Fixture::database(|_| TAKEN.to_owned()).await;
+    server.upstream.url.path = "/api/v1/import/prometheus".to_owned();
+    assert!(matches!(server.open().await, Err(WriteError::ImportPath)));
+}

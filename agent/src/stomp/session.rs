@@ -397,11 +397,16 @@ impl Session {
 
     /// Checks and gathers the lines that a producer has sent in `frame`.
     fn gather(&mut self, lines: &[u8], queue: usize, frame: &Frame<'_>, context: FrameContext<'_>) -> Action {
-        let refused = check(lines, context, &self.rights, &mut self.gathered.checked[queue]);
+        let refused = check(lines, self.rule(), context, &self.rights, &mut self.gathered.checked[queue]);
         if let Some(id) = frame.header("receipt") {
             self.gathered.receipts.add(self.version, &id, refused);
         }
         Action::GoOn
+    }
+
+    /// A node has given receipts for its lines, also if no link from it is declared here.
+    fn rule(&self) -> Rule {
+        if self.node.is_some() { line::check_accepted } else { line::check }
     }
 
     fn send_in_transaction(
@@ -411,8 +416,8 @@ impl Session {
         frame: &Frame<'_>,
         context: FrameContext<'_>,
     ) -> Result<Action, Refusal> {
-        let rights = &self.rights;
-        let check = |checked: &mut Checked| check(frame.body, context, rights, checked);
+        let (rule, rights) = (self.rule(), &self.rights);
+        let check = |checked: &mut Checked| check(frame.body, rule, context, rights, checked);
         let refused = self.transactions.add(name, queue, frame.body.len(), check)?;
         if let Some(id) = frame.header("receipt") {
             encode::buffered_receipt(self.version, &id, refused, &mut self.replies);
@@ -552,10 +557,13 @@ fn missing(frame: &Frame<'_>, header: &'static str) -> Refusal {
     Refusal::HeaderMissing { command: frame.command.as_str(), header }
 }
 
+/// A function that checks lines.
+type Rule = fn(&[u8], i64, &mut Checked);
+
 /// Checks the lines of a body, and their names against the sender's rights. Returns how many are refused.
-fn check(body: &[u8], context: FrameContext<'_>, rights: &Rights, checked: &mut Checked) -> u64 {
+fn check(body: &[u8], rule: Rule, context: FrameContext<'_>, rights: &Rights, checked: &mut Checked) -> u64 {
     let (refused, bytes) = (checked.refused_count(), checked.lines.len());
-    line::check(body, context.now_seconds, checked);
+    rule(body, context.now_seconds, checked);
     rights.refuse_names(checked, bytes);
     checked.refused_count() - refused
 }

@@ -164,3 +164,12 @@ fn many_zstd_bodies_at_once_wait_a_moment() {
         }
     });
 }
+
+/// An older agent has given a receipt for it, and takes this one for a broker.
+#[test]
+fn the_slip_of_an_undeclared_node_goes_on() {
+    let agent = OpenAgent::start(Scratch::new("undeclared"), &[]);
+    let mut node = Stomp::connect(agent.ports.stomp(), &[("packetboat-node", "old")]).unwrap();
+    node.send("/queue/graphite", b"history 3 900000000").unwrap();
+    assert_eq!(agent.stored(), "history 3 900000000\n");
+}

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use memchr::memchr;
 use topology::model::Listen;
 
+use crate::line::LINE_BYTES_MAX;
+
 const HTTP_METHODS: [&str; 8] = ["GET", "POST", "PUT", "HEAD", "OPTIONS", "PATCH", "DELETE", "TRACE"];
 
 /// A protocol that is not Graphite's.
@@ -22,8 +24,12 @@ impl Protocol {
         let start = start.trim_ascii_start();
         let lf = memchr(b'\n', start);
         let line = lf.map(|lf| start[..lf].trim_ascii_end()).unwrap_or_default();
-        let is_request =
-            |method: &&str| start.strip_prefix(method.as_bytes()).is_some_and(|it| it.starts_with(b" /"));
+        // The line of a request may be too long to wait for its end.
+        let is_request = |method: &&str| {
+            lf.is_none()
+                && start.len() > LINE_BYTES_MAX
+                && start.starts_with(format!("{method} /").as_bytes())
+        };
         let version = line.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
         if start.starts_with(b"\x16\x03") {
             Some(Self::Tls)
@@ -80,7 +86,9 @@ mod tests {
     fn the_first_line_shows_the_protocol() {
         for (start, protocol) in [
             ("\x16\x03\x01", Some(Protocol::Tls)),
-            ("GET /metr", Some(Protocol::Http)),
+            ("GET /metrics HTTP/1.0\n", Some(Protocol::Http)),
+            (&format!("GET /{}", "a".repeat(5000)), Some(Protocol::Http)),
+            ("GET /api/users 12 1700000000\n", None),
             ("CONNECT eu:443 HTTP/1.1\r\n", Some(Protocol::Http)),
             ("PRI * HTTP/2.0\r\n", Some(Protocol::Http)),
             ("\nCONNECT\r\nlogin:a", Some(Protocol::Stomp)),

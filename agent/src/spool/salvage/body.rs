@@ -20,7 +20,7 @@ impl Content {
         let encoding = schema::encoding_of_row(0, body)?;
         let raw = lines(body)?;
         let mut checked = Checked::default();
-        line::check(&raw, 0, &mut checked);
+        line::check_accepted(&raw, 0, &mut checked);
         let timestamps = checked.timestamps.filter(|_| checked.lines == raw)?;
         Some(Self { encoding, lines: checked.count, raw_bytes: raw.len().try_into().ok()?, timestamps })
     }
@@ -52,5 +52,17 @@ impl NewNumbers {
     pub(super) fn draw(&mut self) -> (Epoch, u32) {
         self.last += 1;
         (self.epoch, self.last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An older version has given a receipt for it.
+    #[test]
+    fn a_line_with_a_slip_is_no_damage() {
+        let body = zstd::bulk::compress(b"a 3 900000000\nb 1 1700000000\n", 1).unwrap();
+        assert_eq!(Content::of(&body).map(|content| content.lines), Some(2));
     }
 }

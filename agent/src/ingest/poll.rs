@@ -8,6 +8,7 @@ pub(crate) mod munin;
 pub(crate) mod prometheus;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use forwarder::Clock;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::budget::Budget;
+use crate::clients::budget::{Budget, Share};
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
 use crate::line;
@@ -30,6 +31,20 @@ const PIECE_BYTES: usize = 64 * 1024;
 pub(crate) const MEMORY_BYTES: usize = 64 * 1024 * 1024;
 /// At the start, each program is asked this long after the one before.
 const FIRST_GAP: Duration = Duration::from_millis(100);
+
+/// The polls that may take only a quarter of [`MEMORY_BYTES`] together. So they leave room for all ordinary ones.
+#[derive(Debug, Clone, Copy)]
+enum Greedy {
+    Exporters,
+    LargeMuninNodes,
+}
+
+impl Greedy {
+    /// The budget tells its clients apart by their address.
+    fn share(self, memory: &Budget) -> Share {
+        memory.share(Some(Ipv4Addr::from(self as u32).into()))
+    }
+}
 
 /// A program that tells its metrics when it is asked.
 pub(crate) trait Ask: Send {
@@ -72,7 +87,9 @@ pub(crate) struct Poller<A> {
 impl<A: Ask> Poller<A> {
     /// Asks again and again until `stop`. `place` counts the programs that are asked before this one at the start.
     pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
-        if stop.run_until_cancelled(sleep(first_wait(place, self.every))).await.is_none() {
+        // After a reload, the wait must not pass over the program's own moment.
+        let wait = first_wait(place, self.every).min(self.next_due().1);
+        if stop.run_until_cancelled(sleep(wait)).await.is_none() {
             return;
         }
         let mut due_ms = self.feed.clock.now_ms();
@@ -86,13 +103,19 @@ impl<A: Ask> Poller<A> {
                 answer
             };
             self.report(&answer);
-            let now_ms = self.feed.clock.now_ms();
-            due_ms = next_due_ms(&self.target, self.every, now_ms);
-            let wait = Duration::from_millis((due_ms - now_ms).max(0).unsigned_abs());
+            let wait;
+            (due_ms, wait) = self.next_due();
             if stop.run_until_cancelled(sleep(wait)).await.is_none() {
                 return;
             }
         }
+    }
+
+    /// The moment of the next question, and the time until then.
+    fn next_due(&self) -> (i64, Duration) {
+        let now_ms = self.feed.clock.now_ms();
+        let due_ms = next_due_ms(&self.target, self.every, now_ms);
+        (due_ms, Duration::from_millis((due_ms - now_ms).max(0).unsigned_abs()))
     }
 
     /// Makes the outcome known to operators.

@@ -55,12 +55,14 @@ pub struct Page {
     connection: HttpConnection,
     body: Incoming,
     bytes: usize,
-    deadline: Instant,
+    /// The part of the `limit` that the server has not used yet.
+    left: Duration,
     limit: Duration,
 }
 
 impl Page {
-    /// Sends `GET url` with `headers`, and checks that the status is one of success. The whole page may take `limit`.
+    /// Sends `GET url` with `headers`, and checks that the status is one of success. The server has `limit` for the whole page.
+    /// The time between two calls of [`Page::next`] does not count.
     pub async fn open(
         url: &Uri,
         headers: &[(&'static str, String)],
@@ -73,13 +75,15 @@ impl Page {
         if body.size_hint().lower() > ANSWER_BYTES_MAX as u64 {
             return Err(GetError::TooLong);
         }
-        Ok(Self { connection, body, bytes: 0, deadline, limit })
+        Ok(Self { connection, body, bytes: 0, left: deadline - Instant::now(), limit })
     }
 
     /// The next piece. `None` means that the page is complete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, GetError> {
         let frame = async { self.body.frame().await.transpose().map_err(HttpError::from) };
-        let frame = timeout_at(self.deadline, self.connection.drive(frame)).await;
+        let deadline = Instant::now() + self.left;
+        let frame = timeout_at(deadline, self.connection.drive(frame)).await;
+        self.left = deadline - Instant::now();
         let Some(frame) = frame.map_err(|_| GetError::Silent(Rounded(self.limit)))?? else { return Ok(None) };
         let piece = frame.into_data().unwrap_or_default();
         self.bytes += piece.len();
@@ -152,5 +156,26 @@ mod tests {
         let tls = TlsClient::default();
         let (answer, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
         assert_eq!(answer.unwrap_err().to_string(), "it has moved to https://new.example/; use that address");
+    }
+
+    /// The reader may have to wait for a full spool.
+    #[tokio::test]
+    async fn a_pause_of_the_reader_costs_the_server_no_time() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+        let server = async {
+            let (mut client, _) = listener.accept().await.unwrap();
+            client.read_buf(&mut Vec::new()).await.unwrap();
+            client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n").await.unwrap();
+            client
+        };
+        let (limit, tls) = (Duration::from_secs(60), TlsClient::default());
+        let (page, mut client) = tokio::join!(Page::open(&url, &[], limit, &tls), server);
+        let mut page = page.unwrap();
+        tokio::time::pause();
+        tokio::time::advance(2 * limit).await;
+        tokio::time::resume();
+        let (piece, _) = tokio::join!(page.next(), client.write_all(b"a"));
+        assert_eq!(piece.unwrap().unwrap(), "a");
     }
 }

@@ -13,7 +13,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::Rounded;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use topology::model::{Endpoint, NameTemplate};
 
 use self::answers::{Answers, Newest, TooMany, kept_bytes};
@@ -28,6 +28,8 @@ use crate::spool::CommitError;
 const FIRST_HISTORY_SECONDS: i64 = 24 * 3600;
 /// `munin-async` writes the values of one round one after the other. So the agent asks again for this much.
 const OVERLAP_SECONDS: i64 = 15 * 60;
+/// A history may take this long while values come. One answer may hold a whole day, and cannot be continued later.
+const HISTORY_TIME: Duration = Duration::from_secs(30 * 60);
 
 /// A munin-node says this in place of a plugin's answer.
 const PLUGIN_FAULTS: [&str; 3] = ["# Timed out", "# Bad exit", "# Unknown service"];
@@ -58,7 +60,7 @@ pub(crate) struct MuninSettings {
     pub(crate) name: NameTemplate,
     /// Whether counters become rates per second.
     pub(crate) rate: bool,
-    /// A whole question may take this long.
+    /// All plugins together may take this long, and so may the next value of a history.
     pub(crate) limit: Duration,
 }
 
@@ -75,8 +77,10 @@ enum MuninError {
         "its plugin `{0}` did not answer within {1}, together with those before it; ask less often with `every`"
     )]
     Slow(String, Rounded),
-    #[error("its history did not end within {0}; the next poll goes on with it")]
-    LongHistory(Rounded),
+    #[error("its history did not end within {}", Rounded(HISTORY_TIME))]
+    LongHistory,
+    #[error("its history goes on without a value for {0}")]
+    NoValue(Rounded),
     #[error(
         "it calls itself `{host}`, and so does {other}, so their metrics would have the same names; set `host_name` in its munin-node.conf"
     )]
@@ -126,12 +130,11 @@ impl MuninNode {
         if let Err(other) = self.claimed.claim(&self.settings.name, &host, &address) {
             return Err(MuninError::SameName { host, other });
         }
-        let mut answers =
-            Answers::new(&self.settings, &mut self.newest, due_seconds, feed.memory.share(None));
+        let mut answers = Answers::new(&self.settings, &mut self.newest, due_seconds, &feed.memory);
         let asked = if node.has_history {
             answers.begin(&host, "");
-            let fetched = fetch_history(&mut node, &mut answers, (&self.positions, &address), feed);
-            timeout_at(deadline, fetched).await.unwrap_or(Err(MuninError::LongHistory(Rounded(limit))))
+            let fetched = fetch_history(&mut node, &mut answers, (&self.positions, &address), limit, feed);
+            timeout(HISTORY_TIME, fetched).await.unwrap_or(Err(MuninError::LongHistory))
         } else {
             let asked = self.plugins.ask_all(&mut node, &mut answers, (&self.address, due_seconds), feed);
             timeout_at(deadline, asked).await.unwrap_or_else(|_| Err(self.plugins.too_slow(limit)))
@@ -239,6 +242,7 @@ async fn fetch_history(
     node: &mut Conversation,
     answers: &mut Answers<'_>,
     (positions, address): (&Positions, &str),
+    limit: Duration,
     feed: &Feed,
 ) -> Result<(), MuninError> {
     let now = feed.clock.now_seconds();
@@ -247,8 +251,15 @@ async fn fetch_history(
     let mut newest = since;
     loop {
         node.send(&format!("spoolfetch {}", since.max(0))).await?;
-        while let Some(line) = node.next().await? {
+        let mut deadline = Instant::now() + limit;
+        let no_value = |_| MuninError::NoValue(Rounded(limit));
+        while let Some(line) = timeout_at(deadline, node.next()).await.map_err(no_value)?? {
+            // The line behind the values of a graph may have to wait for the spool.
+            let had_values = answers.has_values();
             take(&line, answers, feed).await?;
+            if had_values != answers.has_values() || line.contains(".value") {
+                deadline = Instant::now() + limit;
+            }
         }
         answers.end()?;
         feed.commit(answers.lines()).await?;

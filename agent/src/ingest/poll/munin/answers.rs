@@ -5,19 +5,20 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::hash::{BuildHasher, RandomState};
 
 use topology::model::{write_path, write_word};
 
 use super::MuninSettings;
-use crate::clients::budget::Share;
-use crate::line::LINE_BYTES_MAX;
+use crate::clients::budget::{Budget, Share};
+use crate::ingest::poll::Greedy;
 
 /// The category of a graph that has none.
 const NO_CATEGORY: &str = "other";
 /// No munin-node has more metrics than this.
 const METRICS_MAX: usize = 100_000;
-/// The most memory for one node: its names, and the settings and values that wait.
-const KEPT_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// The settings and values of an ordinary node take less memory than this while they wait.
+const ORDINARY_BYTES: usize = 1024 * 1024;
 /// The memory of an entry besides its texts.
 const ENTRY_BYTES: usize = 128;
 /// A value of a later time comes from a wrong clock.
@@ -25,12 +26,11 @@ const AHEAD_SECONDS_MAX: i64 = 10 * 60;
 /// A counter that was missing for longer than this starts anew. A plugin may run only once a day.
 const REMEMBERED_SECONDS: i64 = 25 * 3600;
 
-/// The newest value of each metric of a node, by the metric's name.
+/// The newest value of each metric of a node, by the hash of its name. So long names take no memory.
 #[derive(Debug, Default)]
 pub(super) struct Newest {
-    readings: HashMap<String, Reading>,
-    /// Their memory.
-    bytes: usize,
+    readings: HashMap<u64, Reading>,
+    hasher: RandomState,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,8 +60,8 @@ pub(super) struct Answers<'a> {
     progress: HashMap<String, i64>,
     /// The size of all these.
     kept_bytes: usize,
-    /// The same, as a part of the memory of all polls.
-    memory: Share,
+    /// The same, as parts of the memory of all polls: up to [`ORDINARY_BYTES`], and the rest.
+    memory: [Share; 2],
     lines: String,
 }
 
@@ -88,10 +88,12 @@ enum Kind {
 /// The answers need too much memory.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TooMany {
-    #[error("it has more than {METRICS_MAX} metrics, or its answers take more than {} MiB", KEPT_BYTES_MAX >> 20)]
-    OfNode,
-    #[error("the answers of all polls together take too much memory; look for another one that fails")]
-    OfAll,
+    #[error("it has more than {METRICS_MAX} metrics")]
+    Metrics,
+    #[error(
+        "its answers are too long for the memory that all polls share; does one of its plugins write without an end?"
+    )]
+    Bytes,
 }
 
 impl Newest {
@@ -105,15 +107,6 @@ impl Newest {
         // The clock may have been set back.
         let remembered = now_seconds - REMEMBERED_SECONDS..=now_seconds + AHEAD_SECONDS_MAX;
         self.readings.retain(|_, reading| remembered.contains(&reading.seconds));
-        self.bytes = self.readings.keys().map(|name| kept_bytes(name, "")).sum();
-    }
-
-    /// Remembers a reading. A name that is too long for a metric must not fill the memory.
-    fn note(&mut self, name: String, reading: Reading) {
-        if name.len() <= LINE_BYTES_MAX {
-            let bytes = kept_bytes(&name, "");
-            self.bytes += self.readings.insert(name, reading).map_or(bytes, |_| 0);
-        }
     }
 }
 
@@ -122,7 +115,7 @@ impl<'a> Answers<'a> {
         settings: &'a MuninSettings,
         newest: &'a mut Newest,
         now_seconds: i64,
-        memory: Share,
+        memory: &Budget,
     ) -> Self {
         Self {
             settings,
@@ -134,7 +127,7 @@ impl<'a> Answers<'a> {
             categories: HashMap::new(),
             counters: HashMap::new(),
             kept_bytes: 0,
-            memory,
+            memory: [memory.share(None), Greedy::LargeMuninNodes.share(memory)],
             lines: String::new(),
             progress: HashMap::new(),
         }
@@ -174,12 +167,15 @@ impl<'a> Answers<'a> {
     /// Counts `bytes` more that are kept for this question, and checks the limits.
     pub(super) fn count(&mut self, bytes: usize) -> Result<(), TooMany> {
         self.kept_bytes += bytes;
-        let waiting = self.kept_bytes + self.lines.len();
-        if self.newest.readings.len() > METRICS_MAX || self.newest.bytes + waiting > KEPT_BYTES_MAX {
-            return Err(TooMany::OfNode);
+        if self.newest.readings.len() > METRICS_MAX {
+            return Err(TooMany::Metrics);
         }
-        // Most lines do not change the share.
-        self.memory.resize(waiting.next_multiple_of(16 * 1024)).then_some(()).ok_or(TooMany::OfAll)
+        // Most lines do not change the shares.
+        let waiting = (self.kept_bytes + self.lines.len()).next_multiple_of(16 * 1024);
+        let [ordinary, rest] = &mut self.memory;
+        let fits = ordinary.resize(waiting.min(ORDINARY_BYTES))
+            && rest.resize(waiting.saturating_sub(ORDINARY_BYTES));
+        fits.then_some(()).ok_or(TooMany::Bytes)
     }
 
     /// Whether the present graph has values.
@@ -235,7 +231,8 @@ impl<'a> Answers<'a> {
             _ => write_word(field, name),
         });
         let now = Reading { seconds, value: value.parse().unwrap_or(f64::NAN) };
-        let before = self.newest.readings.get(&name).copied();
+        let key = self.newest.hasher.hash_one(&name);
+        let before = self.newest.readings.get(&key).copied();
         // A node repeats the values of the last rounds.
         if before.is_some_and(|before| before.seconds >= seconds) {
             return;
@@ -253,7 +250,7 @@ impl<'a> Answers<'a> {
         } else if let Some(rate) = before.and_then(|before| counter.rate(before, now)) {
             _ = writeln!(self.lines, "{name} {rate} {seconds}");
         }
-        self.newest.note(name, now);
+        self.newest.readings.insert(key, now);
     }
 
     /// The category of the present graph. A nested graph may have that of its parent.

@@ -5,7 +5,6 @@
 use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
-use std::net::Ipv4Addr;
 
 use topology::model::Exporter;
 use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
@@ -13,6 +12,7 @@ use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 use super::names;
 use super::text::{self, Sample};
 use crate::clients::budget::{Budget, Share};
+use crate::ingest::poll::Greedy;
 use crate::line::hide_secret;
 
 /// A longer line could not become a metric.
@@ -72,8 +72,7 @@ impl<'a> Samples<'a> {
             lines: String::new(),
             taken: HashSet::new(),
             hasher: RandomState::new(),
-            // All exporters count as one client, so they leave three quarters to the munin-nodes.
-            memory: memory.share(Some(Ipv4Addr::UNSPECIFIED.into())),
+            memory: Greedy::Exporters.share(memory),
         }
     }
 

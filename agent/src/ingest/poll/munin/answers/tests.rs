@@ -5,10 +5,10 @@ use topology::Topology;
 use topology::model::PollTarget;
 
 use super::*;
-use crate::clients::budget::Budget;
+use crate::ingest::poll::MEMORY_BYTES;
 
-fn memory() -> Share {
-    Budget::new(usize::MAX).share(None)
+fn memory() -> Budget {
+    Budget::new(MEMORY_BYTES)
 }
 
 fn settings(rate: bool) -> MuninSettings {
@@ -23,7 +23,7 @@ agents: { a: { poll: { munin: w } } }";
 fn lines(rate: bool, answers: &[(i64, &str)]) -> Vec<String> {
     let (settings, mut newest, mut lines) = (settings(rate), Newest::default(), Vec::new());
     for (now_seconds, answer) in answers {
-        let mut reader = Answers::new(&settings, &mut newest, *now_seconds, memory());
+        let mut reader = Answers::new(&settings, &mut newest, *now_seconds, &memory());
         reader.begin("h", "load");
         answer.lines().for_each(|line| reader.read(line).unwrap());
         reader.end().unwrap();
@@ -75,23 +75,31 @@ fn endless_answers_end_with_an_error() {
     for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x", "multigraph g#\na.value 1"]
     {
         let mut newest = Newest::default();
-        let mut answers = Answers::new(&settings, &mut newest, 1, memory());
+        let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
         let line = |number: i32| line.replace('#', &format!("{number:0300}"));
         let lines = (0..).flat_map(|number| line(number).lines().map(str::to_owned).collect::<Vec<_>>());
         assert!(lines.map(|line| answers.read(&line)).any(|read| read.is_err()));
     }
 }
 
-/// Each such graph has a name that is too long for a metric, and is remembered all the same.
 #[test]
-fn the_memory_of_all_polls_counts_everything_that_waits() {
-    let (settings, mut newest) = (settings(false), Newest::default());
-    let mut answers = Answers::new(&settings, &mut newest, 1, Budget::new(1 << 20).share(None));
-    let failed = (0..200).find_map(|number| {
-        answers.lines().clear();
-        answers.read(&format!("multigraph {number:010000}")).and_then(|()| answers.read("a.value 1")).err()
-    });
-    assert!(matches!(failed, Some(TooMany::OfAll)), "{failed:?}");
+fn nodes_without_an_end_leave_memory_for_an_ordinary_one() {
+    let (settings, memory) = (settings(false), memory());
+    let mut newest: [Newest; 6] = Default::default();
+    let mut nodes = newest.each_mut().map(|newest| Answers::new(&settings, newest, 1, &memory));
+    let [ordinary, endless @ ..] = &mut nodes;
+    for answers in endless {
+        let failed = (0..10_000).find_map(|number| {
+            answers.lines().clear();
+            answers
+                .read(&format!("multigraph {number:010000}"))
+                .and_then(|()| answers.read("a.value 1"))
+                .err()
+        });
+        assert!(matches!(failed, Some(TooMany::Bytes)), "{failed:?}");
+    }
+    (0..5000).for_each(|number| ordinary.read(&format!("f{number}.value 1")).unwrap());
+    ordinary.end().unwrap();
 }
 
 #[test]
@@ -116,7 +124,7 @@ fn counters_become_rates_if_wanted() {
 #[test]
 fn the_history_is_known_up_to_the_slowest_graph() {
     let (settings, mut newest) = (settings(false), Newest::default());
-    let mut answers = Answers::new(&settings, &mut newest, 1000, memory());
+    let mut answers = Answers::new(&settings, &mut newest, 1000, &memory());
     let history = "multigraph a\nx.value 300:1\nx.value 600:1\nmultigraph b\nx.value 300:1\nmultigraph a\n";
     for expected in [Some((300, 600)), None] {
         history.lines().for_each(|line| answers.read(line).unwrap());
@@ -129,7 +137,7 @@ proptest! {
     #[test]
     fn no_answer_makes_it_panic(text in any::<Vec<String>>(), rate: bool) {
         let (settings, mut newest) = (settings(rate), Newest::default());
-        let mut answers = Answers::new(&settings, &mut newest, 1, memory());
+        let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
         answers.begin("h", "p");
         for line in text {
             answers.read(&line).unwrap();
@@ -143,7 +151,7 @@ proptest! {
         rate: bool,
     ) {
         let (settings, mut newest) = (settings(rate), Newest::default());
-        let mut answers = Answers::new(&settings, &mut newest, 1, memory());
+        let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
         for line in lines {
             answers.read(&line).unwrap();
         }

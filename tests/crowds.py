@@ -132,6 +132,16 @@ async def producers(scene, keys, count):
     await until(lambda: scene.arrived >= len(keys) * count * LINES.count(b"\n"))
 
 
+async def stalled_posts(scene, count):
+    """Each request sends most of a large body."""
+    body = b"crowd.%s 1\n" % (b"m" * 1000) * 200
+    for _ in range(count):
+        _, writer = await asyncio.open_connection(HOST, scene.ports["post"])
+        writer.write(b"POST / HTTP/1.1\r\nHost: edge\r\nContent-Length: %d\r\n\r\n" % (len(body) + 1) + body)
+        scene.clients.append(writer)
+    await until(lambda: scene.arrived >= count * 200)
+
+
 async def exporters(count, lines):
     page = b"".join(b'node_cpu_seconds_total{cpu="%d",mode="idle"} 12345.6\n' % number for number in range(lines))
 
@@ -183,6 +193,8 @@ async def main():
         most = min(5000, (files * 7 // 8 - 200) // len(keys) // 100 * 100)
         for count in [most // 10, most]:
             await row(f"{count} producers on {', '.join(keys)}", lambda it, k=keys, n=count: producers(it, k, n), keys)
+    for count in [200, 2000]:
+        await row(f"{count} POSTs that stall after 200 kB", lambda it, n=count: stalled_posts(it, n), ["post"])
     for count, lines in [(30, 2000), (300, 2000), (3, 200_000), (30, 200_000)]:
         poll = await exporters(count, lines)
         await row(f"{count} exporters of {lines} lines", lambda it, n=count * lines: until(lambda: it.arrived >= n), poll=poll)

@@ -11,11 +11,12 @@ pub(crate) mod files;
 pub mod neighbours;
 pub(crate) mod network;
 pub(crate) mod session_errors;
+pub(crate) mod silent;
 pub(crate) mod troubled_clients;
 pub(crate) mod turn;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::Instant;
 use topology::model;
 
+use crate::clients::files::InputFiles;
 use crate::clients::network::{Peer, with_a_share};
 use crate::line::Input;
 
@@ -36,6 +38,9 @@ pub struct Clients(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     limits: RwLock<model::Limits>,
+    files: RwLock<InputFiles>,
+    /// The connections of all clients, by input.
+    open: [AtomicUsize; Input::ALL.len()],
     /// The clients that are connected, and the clients that left while their lines still counted against
     /// their rate. At most twice as many as there may be connections.
     present: Mutex<HashMap<Peer, Client>>,
@@ -60,7 +65,7 @@ pub struct ConnectionPermit {
     input: Input,
     /// When the connection would have finished sending its lines with its share of the rate.
     paid_up: Option<Instant>,
-    /// Lives from [`ConnectionPermit::silence`] until the first line.
+    /// Lives from [`ConnectionPermit::silence`] until the client has spoken.
     silence: Option<Arc<()>>,
 }
 
@@ -69,6 +74,8 @@ impl Clients {
     pub fn new(limits: model::Limits) -> Self {
         Self(Arc::new(Shared {
             limits: limits.into(),
+            files: InputFiles::UNLIMITED.into(),
+            open: Default::default(),
             present: Mutex::default(),
             refused_logins: AtomicU64::new(0),
         }))
@@ -79,6 +86,11 @@ impl Clients {
         *self.0.limits.write() = limits;
     }
 
+    /// Lets the connections take no more than `files`.
+    pub(crate) fn fit(&self, files: InputFiles) {
+        *self.0.files.write() = files;
+    }
+
     fn limits(&self) -> model::Limits {
         *self.0.limits.read()
     }
@@ -87,9 +99,9 @@ impl Clients {
     /// connections that the client may have.
     pub fn enter(&self, peer: impl Into<Peer>, input: Input) -> Result<ConnectionPermit, usize> {
         let peer = peer.into();
-        let (client_id, most) = (peer.client(), self.connections_of(peer));
+        let (client_id, most) = (peer.client(), self.connections_of(peer, input));
         let mut present = self.present();
-        let known_max = 2 * self.connections_max();
+        let known_max = 2 * self.limits().connections;
         if present.len() >= known_max {
             let now = Instant::now();
             present.retain(|_, client| client.counts(now));
@@ -107,6 +119,7 @@ impl Clients {
             return Err(most);
         }
         *connections += 1;
+        self.0.open[input as usize].fetch_add(1, Ordering::Relaxed);
         let left_to_wait = std::mem::take(&mut client.left_to_wait);
         drop(present);
         let paid_up = (!left_to_wait.is_zero()).then(|| Instant::now() + left_to_wait);
@@ -115,21 +128,22 @@ impl Clients {
 
     /// How many connections of one protocol a client may have. By default a quarter of all,
     /// and all for this host itself.
-    fn connections_of(&self, peer: Peer) -> usize {
-        let model::Limits { connections: all, connections_per_client, .. } = self.limits();
+    fn connections_of(&self, peer: Peer, input: Input) -> usize {
+        let (all, connections_per_client) =
+            (self.connections_max(input), self.limits().connections_per_client);
         let is_loopback = matches!(peer, Peer::Address(address) if with_a_share(address).is_none());
-        let usual = if is_loopback { all } else { (all / 4).max(1) };
+        let usual = if is_loopback { self.limits().connections } else { (all / 4).max(1) };
         connections_per_client.unwrap_or(usual)
     }
 
-    /// How many connections all clients together may have.
-    pub fn connections_max(&self) -> usize {
-        self.limits().connections
+    /// How many connections all clients together may have at `input` now.
+    pub fn connections_max(&self, input: Input) -> usize {
+        self.0.files.read().left_for(input, |other| self.connections(other)).min(self.limits().connections)
     }
 
     /// The connections of one protocol that all clients have open.
     pub(crate) fn connections(&self, input: Input) -> usize {
-        self.present().values().map(|client| client.connections[input as usize]).sum()
+        self.0.open[input as usize].load(Ordering::Relaxed)
     }
 
     /// Counts a client whose login was refused.
@@ -164,9 +178,14 @@ impl ConnectionPermit {
         self.input
     }
 
-    /// A reference that lives until the connection has sent a line, or has ended.
+    /// A reference that lives until the connection has sent a line, has [spoken](Self::spoke), or has ended.
     pub(crate) fn silence(&mut self) -> Weak<()> {
         Arc::downgrade(self.silence.get_or_insert_default())
+    }
+
+    /// Notes that the client is not silent, although it may never send a line.
+    pub(crate) fn spoke(&mut self) {
+        self.silence = None;
     }
 
     /// Counts `lines` that the client has sent. If it was too fast, returns when it may be read again. A connection that sends
@@ -189,6 +208,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
+        self.clients.0.open[self.input as usize].fetch_sub(1, Ordering::Relaxed);
         let mut present = self.clients.present();
         if let Some(client) = present.get_mut(&self.client) {
             client.connections[self.input as usize] -= 1;

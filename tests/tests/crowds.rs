@@ -1,7 +1,5 @@
 //! A crowd of clients takes neither the links nor the pages down.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
@@ -9,6 +7,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tests::agent_fixture::AgentFixture;
 use tests::packetboat::Packetboat;
+use tests::stomp::Stomp;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -34,7 +33,7 @@ fn silent_clients_leave_files_for_links_pages_and_producers() {
     let fixture = AgentFixture::new("crowd");
     fixture.sink.proxy().leave();
     let agent = start(&fixture, "1024:1024");
-    assert!(agent.log().contains("allows fewer connections to each input"), "{}", agent.log());
+    assert!(agent.log().contains("allows all inputs together fewer connections"), "{}", agent.log());
     let ports = [fixture.graphite(), fixture.stomp(), fixture.http()];
     let _crowd: Vec<_> =
         ports.iter().flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port))).collect();
@@ -46,8 +45,9 @@ fn silent_clients_leave_files_for_links_pages_and_producers() {
         producer.shutdown(Shutdown::Write).unwrap();
         assert_eq!(producer.read(&mut [0]).unwrap(), 0, "a receipt");
     }
+    Stomp::connect(fixture.stomp(), &[]).unwrap().send("/queue/graphite", b"stomp 1").unwrap();
     let ledger = fixture.sink.ledger();
-    until(LIMIT, "all metrics", || when(ledger.distinct() == 35, ledger.distinct()));
+    until(LIMIT, "all metrics", || when(ledger.distinct() == 36, ledger.distinct()));
     assert_eq!(agent.get("/healthz").unwrap().0, 200);
     assert!(!agent.log().contains("Too many open files"), "{}", agent.log());
 }

@@ -1,8 +1,10 @@
-//! Shares out the files that the process may open. Links, polls, the spool and the pages come first, and the inputs get
-//! the rest in equal parts. So no crowd of clients keeps a link from dialling.
+//! Shares out the files that the process may open. Links, polls, the spool and the pages come first, and the inputs share
+//! the rest. So no crowd of clients keeps a link from dialling.
 
 use rustix::process::{Resource, getrlimit};
-use topology::model::{Agent, Limits};
+use topology::model::Agent;
+
+use crate::line::Input;
 
 /// For the spool, listeners, lookups of names, certificates, and clients that are being turned away.
 const OWN: usize = 128;
@@ -27,34 +29,64 @@ fn for_pages_of(files: usize) -> usize {
     (files / 16).clamp(1, PAGES_MAX)
 }
 
-/// The limits of `agent`, with no more connections than it has files for. Logs if these are fewer than the topology says.
-pub(crate) fn fit(agent: &Agent, queues: usize) -> Limits {
-    let (files, wanted) = (allowed(), agent.limits.connections);
-    let connections = for_each_input(files, agent, queues).min(wanted);
-    if connections < wanted {
-        tracing::warn!(
-            files,
-            connections,
-            wanted,
-            "the limit on open files allows fewer connections to each input than `limits.connections`; \
-             raise LimitNOFILE or `ulimit -Hn` if you need more"
-        );
-    }
-    Limits { connections, ..agent.limits }
+/// The files for the connections of the inputs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InputFiles {
+    /// An idle connection for POST makes room for a new one, so a fixed part is enough.
+    post: usize,
+    /// For all other inputs together.
+    shared: usize,
+    /// The part of these that each input keeps for itself.
+    own: [(Input, usize); 3],
 }
 
-fn for_each_input(files: usize, agent: &Agent, queues: usize) -> usize {
-    let listen = &agent.listen;
-    let inputs = [
-        listen.stomp.or(listen.stomp_tls),
-        listen.graphite.or(listen.graphite_tls),
-        listen.post.or(listen.post_tls),
-    ];
-    let inputs = inputs.iter().flatten().count() + usize::from(listen.unix.is_some());
-    let sources = agent.poll.len() + agent.collect.len();
-    let kept = OWN + 2 * for_pages_of(files) + OF_LINK * agent.forward.len() * queues + OF_SOURCE * sources;
-    // Links and polls seldom need all their files at once, so the inputs always get some.
-    (files.saturating_sub(kept).max(files / 8) / inputs.max(1)).max(1)
+impl InputFiles {
+    pub(crate) const UNLIMITED: Self =
+        Self { post: usize::MAX, shared: usize::MAX, own: [(Input::Stomp, 0); 3] };
+
+    /// The files that `agent` can spare. Logs if they are fewer than its `limits` allow.
+    pub(crate) fn of(agent: &Agent, queues: usize) -> Self {
+        let files = allowed();
+        let (spared, inputs) = Self::out_of(files, agent, queues);
+        let (connections, wanted) = (spared.post + spared.shared, inputs * agent.limits.connections);
+        if connections < wanted {
+            tracing::warn!(
+                files,
+                connections,
+                wanted,
+                "the limit on open files allows all inputs together fewer connections than `limits.connections`; \
+                 raise LimitNOFILE or `ulimit -Hn` if you need more"
+            );
+        }
+        spared
+    }
+
+    /// Also returns the number of inputs.
+    fn out_of(files: usize, agent: &Agent, queues: usize) -> (Self, usize) {
+        let listen = &agent.listen;
+        let has_post = listen.post.or(listen.post_tls).is_some();
+        let others = [
+            (Input::Stomp, listen.stomp.or(listen.stomp_tls).is_some()),
+            (Input::Graphite, listen.graphite.or(listen.graphite_tls).is_some()),
+            (Input::Unix, listen.unix.is_some()),
+        ];
+        let inputs = others.iter().filter(|(_, listens)| *listens).count() + usize::from(has_post);
+        let sources = agent.poll.len() + agent.collect.len();
+        let pages = for_pages_of(files) * (1 + usize::from(has_post));
+        let kept = OWN + pages + OF_LINK * agent.forward.len() * queues + OF_SOURCE * sources;
+        // Links and polls seldom need all their files at once, so the inputs always get some.
+        let all = files.saturating_sub(kept).max(files / 8);
+        let post = if has_post { all / inputs } else { 0 };
+        let own = others.map(|(input, listens)| (input, if listens { (all - post) / 20 } else { 0 }));
+        (Self { post, shared: all - post, own }, inputs)
+    }
+
+    /// How many connections `input` may have, beside those that are `open` at the others.
+    pub(super) fn left_for(&self, input: Input, open: impl Fn(Input) -> usize) -> usize {
+        let others = self.own.iter().filter(|(other, _)| *other != input);
+        let taken = others.map(|&(other, own)| open(other).max(own)).sum();
+        if input == Input::Post { self.post } else { self.shared.saturating_sub(taken) }
+    }
 }
 
 #[cfg(test)]
@@ -72,9 +104,13 @@ mod tests {
 
     #[test]
     fn the_inputs_share_what_links_and_pages_leave() {
-        assert_eq!(for_each_input(1024, &agent("graphite: 127.0.0.1:1"), 1), 752);
-        assert_eq!(for_each_input(1024, &agent("graphite: 127.0.0.1:1, stomp: 127.0.0.1:2"), 1), 376);
-        assert_eq!(for_each_input(1024, &agent("graphite: 127.0.0.1:1"), 1000), 128);
+        let left = |listen, queues, of_stomp| {
+            let open = |input| if input == Input::Stomp { of_stomp } else { 0 };
+            InputFiles::out_of(1024, &agent(listen), queues).0.left_for(Input::Graphite, open)
+        };
+        let (one, two) = ("graphite: 127.0.0.1:1", "graphite: 127.0.0.1:1, stomp: 127.0.0.1:2");
+        assert_eq!([left(one, 1, 0), left(one, 1000, 0)], [816, 128]);
+        assert_eq!([left(two, 1, 0), left(two, 1, 500), left(two, 1, 776)], [776, 316, 40]);
     }
 
     #[test]
@@ -82,6 +118,9 @@ mod tests {
         let unit = include_str!("../../../deploy/systemd/packetboat@.service");
         let files = unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap();
         let all = agent("stomp: 127.0.0.1:1, graphite: 127.0.0.1:2, post: 127.0.0.1:3, unix: /run/a");
-        assert!(for_each_input(files, &all, 100) >= 60_000);
+        let (spared, _) = InputFiles::out_of(files, &all, 100);
+        assert!(
+            [Input::Post, Input::Stomp].iter().all(|input| spared.left_for(*input, |_| 60_000) >= 60_000)
+        );
     }
 }

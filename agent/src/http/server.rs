@@ -38,6 +38,8 @@ const WRITE_TIME: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of the read buffer in front of hyper, which has a buffer of its own.
 const READ_AHEAD: usize = 512;
+/// The largest size of hyper's buffer, and so of the head of a request. By default it grows to 400 kB for each connection.
+const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
 const NOT_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port speaks HTTPS: ask it by https://\n";
@@ -151,7 +153,7 @@ async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         TowerToHyperService::new(Router::clone(&pages)).call(request).await
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME);
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);
     let mut conversation = pin!(http.serve_connection(TokioIo::new(stream), service));
     let ended = tokio::select! {
         ended = conversation.as_mut() => ended,

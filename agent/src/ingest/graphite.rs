@@ -21,7 +21,6 @@ mod outstanding;
 mod scratch;
 mod server;
 mod session;
-mod silent;
 mod tcp;
 mod udp;
 mod udp_drops;

@@ -47,8 +47,11 @@ const FULL_MAX: Duration = Duration::from_secs(30);
 const ZSTD_BYTES: usize = 8 * 1024 * 1024;
 /// The most memory for all decoders of zstd.
 const ZSTD_BYTES_ALL: usize = 16 * ZSTD_BYTES;
-/// How long a request waits for that memory.
-const ZSTD_WAIT: Duration = Duration::from_secs(10);
+/// The same for gzip.
+const GZIP_BYTES: usize = 64 * 1024;
+const GZIP_BYTES_ALL: usize = 512 * GZIP_BYTES;
+/// How long a request waits for its decoder.
+const DECODER_WAIT: Duration = Duration::from_secs(10);
 /// Many clients read the answer only once they have sent their whole body. So after a refusal, the agent reads on for this
 /// long.
 const READ_ON_TIME: Duration = Duration::from_secs(5);
@@ -82,6 +85,7 @@ pub(crate) struct HttpClient {
 struct Shared {
     backend: Current<Backend>,
     clients: Clients,
+    gzip_memory: Budget,
     zstd_memory: Budget,
     clock: Clock,
 }
@@ -105,8 +109,8 @@ enum PostError {
     NotAllowed(String, String),
     #[error("this address has {0} requests already, which is its limit")]
     TooMany(usize),
-    #[error("too many requests send zstd at the same time; use gzip, or try again later")]
-    TooMuchZstd,
+    #[error("too many requests send {0} at the same time; try again later, or without compression")]
+    NoDecoder(&'static str),
     #[error("the spool is full; try again later")]
     Full,
     #[error("the body ended early: {0}")]
@@ -128,7 +132,7 @@ impl IntoResponse for PostError {
         let status = match &self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Anonymous | Self::Denied(Denied::Wrong | Denied::Changed) => StatusCode::UNAUTHORIZED,
-            Self::Denied(_) | Self::TooMany(_) | Self::TooMuchZstd => StatusCode::TOO_MANY_REQUESTS,
+            Self::Denied(_) | Self::TooMany(_) | Self::NoDecoder(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::NoQueue(..) => StatusCode::NOT_FOUND,
             Self::NotAllowed(..) | Self::WebPage => StatusCode::FORBIDDEN,
             Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -152,8 +156,8 @@ impl IntoResponse for PostError {
 
 /// The service behind the listener.
 pub(crate) fn service(backend: Current<Backend>, clients: Clients, clock: Clock) -> Router {
-    let zstd_memory = Budget::new(ZSTD_BYTES_ALL);
-    Router::new().fallback(answer).with_state(Shared { backend, clients, zstd_memory, clock })
+    let (gzip_memory, zstd_memory) = (Budget::new(GZIP_BYTES_ALL), Budget::new(ZSTD_BYTES_ALL));
+    Router::new().fallback(answer).with_state(Shared { backend, clients, gzip_memory, zstd_memory, clock })
 }
 
 async fn answer(
@@ -185,10 +189,10 @@ async fn take(
         return Err(PostError::WebPage);
     }
     let mut permit = shared.clients.enter(client.address, Input::Post).map_err(PostError::TooMany)?;
-    let zstd_memory = shared.zstd_memory.wait_for(with_a_share(client.address), ZSTD_BYTES);
+    let decoded = decoded(shared, client.address, &head.headers, body);
     let from = Sender { input: Input::Post, peer: client.address.to_canonical().to_string().into() };
     let mut post = PostRequest::open(shared, client, head.uri.path(), &head.headers).await?;
-    let (mut body, _memory) = post.wait(decoded(&head.headers, body, zstd_memory)).await??;
+    let (mut body, _memory) = post.wait(decoded).await??;
     let (mut posted, mut unfinished) = (Posted::default(), Unfinished::default());
     let (mut turn, mut pieces) = (Turn::default(), 0);
     let mut slowed_until = permit.sent(0, Instant::now());
@@ -225,20 +229,25 @@ async fn take(
 /// The body without its compression, and the memory of its decoder. A gzip file may consist of several, one behind the
 /// other.
 async fn decoded<'a>(
+    shared: &Shared,
+    client: IpAddr,
     headers: &HeaderMap,
     body: &'a mut (impl AsyncBufRead + Unpin + Send),
-    zstd_memory: impl Future<Output = Share>,
 ) -> Result<(Pin<Box<dyn AsyncRead + Send + 'a>>, Option<Share>), PostError> {
     let encoding = headers.get(header::CONTENT_ENCODING).map_or(&b"identity"[..], HeaderValue::as_bytes);
+    let client = with_a_share(client);
     match &*encoding.to_ascii_lowercase() {
         b"identity" => Ok((Box::pin(body), None)),
         b"gzip" | b"x-gzip" => {
+            let memory = timeout(DECODER_WAIT, shared.gzip_memory.wait_for(client, GZIP_BYTES)).await;
+            let memory = memory.map_err(|_| PostError::NoDecoder("gzip"))?;
             let mut decoder = GzipDecoder::new(body);
             decoder.multiple_members(true);
-            Ok((Box::pin(decoder), None))
+            Ok((Box::pin(decoder), Some(memory)))
         }
         b"zstd" => {
-            let memory = timeout(ZSTD_WAIT, zstd_memory).await.map_err(|_| PostError::TooMuchZstd)?;
+            let memory = timeout(DECODER_WAIT, shared.zstd_memory.wait_for(client, ZSTD_BYTES)).await;
+            let memory = memory.map_err(|_| PostError::NoDecoder("zstd"))?;
             let mut decoder = ZstdDecoder::new_for_http(body);
             decoder.multiple_members(true);
             Ok((Box::pin(decoder), Some(memory)))

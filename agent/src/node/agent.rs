@@ -16,7 +16,7 @@ use topology::NoSuchNode;
 use topology::model::{Agent, Database, Link, Mesh, MeshView, Poll, PollTarget, TlsIdentity, Upstream};
 
 use crate::clients::budget::Budget;
-use crate::clients::files;
+use crate::clients::files::{self, InputFiles};
 use crate::clients::neighbours::Neighbours;
 use crate::exchange::Exchange;
 use crate::http::{self, Pages};
@@ -133,7 +133,7 @@ impl AgentFront {
         // Beyond the limit of the topology, a request still gets an answer.
         let (clients, spare) = (clients(), files::for_pages());
         posts.start("post listener", &mut producers, service.into(), move || {
-            clients.connections_max() + spare
+            clients.connections_max(Input::Post) + spare
         });
         pages.start("http", &mut http, front.pages.current(), files::for_pages);
         Ok((front, [producers, http]))
@@ -153,7 +153,8 @@ impl AgentFront {
             self.stomp_acceptor.offer(certificates.acceptor(stomp_clients(agent)));
             self.acceptor.offer(certificates.acceptor(ClientCertificate::Required));
         }
-        self.memory.clients.limit(files::fit(agent, parts.mesh.queues.len()));
+        self.memory.clients.limit(agent.limits);
+        self.memory.clients.fit(InputFiles::of(agent, parts.mesh.queues.len()));
         let (settings, intake) = (Arc::new(parts.stomp_settings()), parts.intake.clone());
         let queues = settings.destinations.clone();
         self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone() });

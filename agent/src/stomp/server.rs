@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clients::accept_loop::AcceptLoop;
 use crate::clients::session_errors::SessionErrors;
+use crate::clients::silent::SilentConnections;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
 use crate::ingest::intake::Intake;
@@ -114,6 +115,7 @@ struct Server {
     sessions: JoinSet<Result<SessionEnd, NoSession>>,
     /// Connections over the limit that are being told so.
     refused: JoinSet<()>,
+    silent: SilentConnections,
     accepted: u64,
     errors: SessionErrors,
 }
@@ -121,7 +123,7 @@ struct Server {
 impl Server {
     fn new(common: Arc<Common>, clients: Clients, errors: SessionErrors) -> Self {
         let (sessions, refused) = (JoinSet::new(), JoinSet::new());
-        Self { common, clients, sessions, refused, accepted: 0, errors }
+        Self { common, clients, sessions, refused, silent: SilentConnections::default(), accepted: 0, errors }
     }
 
     async fn accept_until_stopped(&mut self, listeners: Listeners) {
@@ -132,7 +134,10 @@ impl Server {
                 () = stop.cancelled() => return,
                 Some(ended) = self.sessions.join_next() => self.report(ended),
                 Some(_told) = self.refused.join_next() => {}
-                (stream, peer, kind) = accept_loop.accept() => self.welcome(stream, peer, kind),
+                (stream, peer, kind) = accept_loop.accept() => {
+                    self.make_room().await;
+                    self.welcome(stream, peer, kind);
+                }
             }
         }
     }
@@ -144,12 +149,22 @@ impl Server {
         }
     }
 
+    /// At the limit, closes a connection that has sent no frame.
+    async fn make_room(&mut self) {
+        if self.sessions.len() >= self.clients.connections_max(Input::Stomp)
+            && self.silent.close_oldest().await
+            && let Some(ended) = self.sessions.join_next().await
+        {
+            self.report(ended);
+        }
+    }
+
     fn welcome(&mut self, stream: TcpStream, peer: SocketAddr, kind: ListenerKind) {
         if let Err(error) = set_up(&stream) {
             tracing::debug!(%peer, %error, "a STOMP client disconnected before it got an answer");
             return;
         }
-        let permit = match self.enter(peer) {
+        let mut permit = match self.enter(peer) {
             Ok(permit) => permit,
             Err(refusal) => {
                 self.errors.log(peer, &refusal);
@@ -168,7 +183,8 @@ impl Server {
         };
         self.accepted += 1;
         let (common, number) = (self.common.clone(), self.accepted);
-        match kind {
+        let silence = permit.silence();
+        let session = match kind {
             ListenerKind::Plain => {
                 let client = ClientIdentity { address: peer.ip(), names: Vec::new(), permit: Some(permit) };
                 self.sessions.spawn(async move {
@@ -179,11 +195,12 @@ impl Server {
                 self.sessions.spawn(run_tls_session(acceptor, stream, peer, permit, common, number))
             }
         };
+        self.silent.add(silence, session);
     }
 
     /// Admits a connection, if there may be one more.
     fn enter(&self, peer: SocketAddr) -> Result<ConnectionPermit, Refusal> {
-        let most = self.clients.connections_max();
+        let most = self.clients.connections_max(Input::Stomp);
         if self.sessions.len() >= most {
             return Err(Refusal::Connections(most));
         }
@@ -201,6 +218,8 @@ impl Server {
                 self.errors.log(peer, &error);
                 return;
             }
+            // A silent connection has made room.
+            Err(error) if error.is_cancelled() => return,
             Err(error) => {
                 tracing::error!(%error, "a stomp session failed");
                 return;

@@ -253,6 +253,7 @@ impl<R: Reader> SessionReader<R> {
         action: Action,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
+        self.client.permit.iter_mut().for_each(ConnectionPermit::spoke);
         match action {
             Action::GoOn => self.flush(commands).await,
             Action::Admit(credentials) => match self.admit(credentials).await {

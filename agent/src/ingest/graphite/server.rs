@@ -11,11 +11,11 @@ use topology::model::Listen;
 use crate::clients::accept_loop::{Accept, AcceptLoop};
 use crate::clients::network::Peer;
 use crate::clients::session_errors::SessionErrors;
+use crate::clients::silent::SilentConnections;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
 use crate::ingest::graphite::scratch::Scratches;
 use crate::ingest::graphite::session::{Reset, Session};
-use crate::ingest::graphite::silent::SilentConnections;
 use crate::ingest::graphite::wire::Wire;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line::Input;
@@ -98,7 +98,7 @@ where
             arrival = accept_loop.accept() => {
                 let peer = arrival.peer();
                 // While the spool is full, no connection is read, and all look silent.
-                if sessions.len() >= clients.connections_max()
+                if sessions.len() >= clients.connections_max(input)
                     && !shared.intake.get().await.full()[DEFAULT_QUEUE]
                     && silent.close_oldest().await
                     && let Some(ended) = sessions.join_next().await
@@ -130,7 +130,7 @@ fn admit(
     peer: impl Into<Peer>,
     input: Input,
 ) -> Result<ConnectionPermit, String> {
-    let most = clients.connections_max();
+    let most = clients.connections_max(input);
     if open >= most {
         return Err(format!("the limit of {most} connections is reached"));
     }
@@ -142,9 +142,8 @@ fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, er
     match ended {
         Ok(None) => {}
         Ok(Some((peer, why))) => errors.log(peer, &why),
-        Err(error) if error.is_cancelled() => {
-            tracing::debug!("a silent connection has made room for a new one")
-        }
+        // A silent connection has made room.
+        Err(error) if error.is_cancelled() => {}
         Err(error) => tracing::error!(%error, "a graphite session failed; its client got no receipt"),
     }
 }

@@ -372,11 +372,11 @@ impl LinkLeases {
         let [fresh, backlog] = table.cursors;
         table.cursors = [fresh.min(table.border.max(first - 1)), backlog.min(first - 1)];
         // Remove these leases after the cursors. Their rows are found again from there on, in order. The backlog lane
-        // finds no row after the border, so those leases stay.
+        // finds no row after the border, so leases with such a row stay.
         let mut given_back = std::mem::take(&mut table.given_back);
         given_back.retain(|&first, rows| {
             let lane = table.lane_of(first, *rows);
-            first <= table.cursor(lane) || lane == Lane::Backlog && first > table.border
+            first <= table.cursor(lane) || lane == Lane::Backlog && rows.last > table.border
         });
         table.given_back = given_back;
         drop(table);

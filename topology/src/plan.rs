@@ -275,7 +275,13 @@ fn is_same_for(agent: &str, (old, before): (&Paths<'_>, &Agent), (new, now): (&P
         [old.mesh(), new.mesh()].map(|mesh| (&mesh.name, &mesh.queues, mesh.self_metrics));
     let others =
         |paths: &Paths<'_>| (paths.peers(agent), paths.neighbours(agent), paths.complete_origins(agent));
-    before == now && old_mesh == new_mesh && others(old) == others(new)
+    let has_same_origins = |from: &str| old.origins(from) == new.origins(from);
+    let has_same_drains = |queue: &str| old.drains(agent, queue) == new.drains(agent, queue);
+    before == now
+        && old_mesh == new_mesh
+        && others(old) == others(new)
+        && now.collect.iter().all(|collect| has_same_origins(&collect.from))
+        && (!now.serve || new.mesh().queues.iter().all(|queue| has_same_drains(&queue.name)))
 }
 
 /// A backlog in the spool of an agent.
@@ -483,5 +489,23 @@ mod tests {
         let [old, new] = [old.clone(), format!("queue: /queue/new\n{old}")]
             .map(|text| Topology::parse(&format!("{HEAD}{text}")).unwrap());
         assert!(plan(&old, &new).iter().all(|change| !change.text.contains("backlog")));
+    }
+
+    /// It lets the batches of the new agent keep their numbers.
+    #[test]
+    fn a_collector_is_reloaded_for_a_new_agent_behind_its_broker() {
+        let mesh = |more: &str| {
+            let agents =
+                format!("hub: {{ host: h, collect: mq }}, a: {{ host: a, forward: {{ to: mq }} }}{more}");
+            Topology::parse(&format!(
+                "mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\nagents: {{ {agents} }}"
+            ))
+            .unwrap()
+        };
+        let (old, new) = (mesh(""), mesh(", b: { host: b, forward: { to: mq } }"));
+        let (before, now) = (Paths::of(&old), Paths::of(&new));
+        let is_same =
+            |name| is_same_for(name, (&before, old.agent(name).unwrap()), (&now, new.agent(name).unwrap()));
+        assert_eq!(["hub", "a"].map(is_same), [false, true]);
     }
 }

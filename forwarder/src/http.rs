@@ -16,11 +16,11 @@ use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderValue, InvalidHeaderValue};
 pub use hyper::{Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
-use topology::model::{Endpoint, TlsClient};
+use topology::model::Endpoint;
 
 use crate::dial::path::PathWatch;
 use crate::dial::{Transport, Unreachable, dial_watched};
-use crate::tls::{FileError, TlsError, TlsFiles};
+use crate::tls::{FileError, TlsError, TlsOnce};
 pub use get::{GetError, Page, get};
 
 /// A TLS handshake may stand still for this long.
@@ -76,14 +76,14 @@ impl HttpConnection {
     /// each exchange, and gets the watch of the path for that.
     pub(crate) async fn open(
         endpoint: &Endpoint,
-        tls: Option<&TlsClient>,
+        tls: Option<&TlsOnce>,
         limit: Duration,
     ) -> Result<(Self, PathWatch), HttpError> {
         let (stream, mut path) = dial_watched(endpoint, limit).await?;
         let transport = match tls {
             None => Transport::Tcp(stream),
             Some(tls) => {
-                let files = TlsFiles::read(tls).await?;
+                let files = tls.files().await?;
                 let begun = path.wait_for(HANDSHAKE_SILENCE_MAX, files.begin(stream, &endpoint.host)).await;
                 Transport::Tls(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
             }

@@ -1,5 +1,5 @@
 //! The loop that moves batches from a source to a sink. It leases a batch and sends it. A receipt confirms
-//! the batch. A refusal sets the batch aside with the reason. The pump sends a lost batch again, and lets a
+//! the batch. A refusal by name sets the batch aside with the reason. The pump sends a lost batch again, and lets a
 //! batch rest that may be at fault. It ends with its session.
 //!
 //! The pump does not know what its source and sink are made of, and it does not connect. It keeps several

@@ -64,6 +64,25 @@ pub struct TlsFiles {
     identity: Option<Identity>,
 }
 
+/// Reads the files of a client at their first use. Many connections can share them, because the system's CAs take some
+/// milliseconds to read.
+#[derive(Debug, Clone, Default)]
+pub struct TlsOnce {
+    client: TlsClient,
+    files: tokio::sync::OnceCell<TlsFiles>,
+}
+
+impl TlsOnce {
+    /// Reads nothing yet.
+    pub fn new(client: TlsClient) -> Self {
+        Self { client, files: Default::default() }
+    }
+
+    pub(crate) async fn files(&self) -> Result<&TlsFiles, FileError> {
+        self.files.get_or_try_init(|| TlsFiles::read(&self.client)).await
+    }
+}
+
 impl TlsFiles {
     /// Reads the files that `client` names.
     pub async fn read(client: &TlsClient) -> Result<Self, FileError> {

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use forwarder::http::GetError;
 use futures_util::{StreamExt, stream};
 use rustix::process::{Resource, getrlimit};
 use serde::Deserialize;
@@ -22,8 +23,8 @@ pub(super) const TIMEOUT: &str = "3s";
 const FILES_KEPT_BACK: u64 = 32;
 /// A request has up to two connections.
 const FILES_PER_NODE: u64 = 2;
-/// During its handshake, a connection with TLS has a second handle of its socket, and reads a PEM file.
-const FILES_PER_NODE_WITH_TLS: u64 = 3 * FILES_PER_NODE;
+/// During its handshake, a connection with TLS has a second handle of its socket.
+const FILES_PER_NODE_WITH_TLS: u64 = 2 * FILES_PER_NODE;
 
 /// The answers of nodes by name, and why the others did not answer.
 type Answers<T> = (BTreeMap<String, T>, BTreeMap<String, String>);
@@ -117,7 +118,12 @@ impl Request<'_> {
         let url = url.context("it has no `listen.http` and no `listen.https`")?;
         let none = TlsArguments::default();
         let tls = if url.starts_with("http://") { &none } else { self.tls };
-        let page = fetch::page(&url, self.page, self.patience, tls).await?;
+        let page = fetch::page(&url, self.page, self.patience, tls).await.map_err(|error| {
+            match error.downcast_ref() {
+                Some(GetError::Silent(_)) => anyhow!("{error:#}; a slow link needs a longer --timeout"),
+                _ => error,
+            }
+        })?;
         let not_ours = || format!("{url} does not answer like packetboat");
         let found: Identity = serde_json::from_str(&page).with_context(not_ours)?;
         ensure!(
@@ -190,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_requests_fit_into_the_limit_of_open_files() {
-        assert_eq!([false, true].map(|has_tls| at_once(Some(1024), has_tls)), [496, 165]);
+        assert_eq!([false, true].map(|has_tls| at_once(Some(1024), has_tls)), [496, 248]);
         assert_eq!(at_once(Some(20), false), 1);
         assert!(at_once(None, true) > 1_000_000);
     }

@@ -2,8 +2,10 @@
 //! `tls`.
 
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use clap::Args;
+use forwarder::tls::TlsOnce;
 use topology::model::{TlsClient, TlsIdentity};
 
 /// The authorities that a command trusts, and the certificate that it shows.
@@ -18,6 +20,8 @@ pub(super) struct TlsArguments {
     /// The private key of the certificate, as a PEM file
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
+    #[arg(skip)]
+    shared: OnceLock<TlsOnce>,
 }
 
 impl TlsArguments {
@@ -29,5 +33,10 @@ impl TlsArguments {
     pub(super) fn client(&self) -> TlsClient {
         let identity = self.cert.clone().zip(self.key.clone());
         TlsClient { ca: self.ca.clone(), identity: identity.map(|(cert, key)| TlsIdentity { cert, key }) }
+    }
+
+    /// The same files, read once for all nodes that a command asks.
+    pub(super) fn shared(&self) -> &TlsOnce {
+        self.shared.get_or_init(|| TlsOnce::new(self.client()))
     }
 }

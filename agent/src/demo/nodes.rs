@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::http;
-use topology::model::TlsClient;
+use forwarder::tls::TlsOnce;
 
 use crate::status::Status;
 
@@ -43,7 +43,7 @@ impl From<Status> for NodeSnapshot {
 /// Reads the state of a node that dials at most one other node.
 pub(super) async fn look(http: SocketAddr) -> Result<NodeSnapshot> {
     let url = format!("http://{http}/status.json").parse()?;
-    let page = http::get(&url, TIMEOUT, &TlsClient::default()).await;
+    let page = http::get(&url, TIMEOUT, &TlsOnce::default()).await;
     let page = page.with_context(|| format!("no answer from {http}"))?;
     Ok(serde_json::from_str::<Status>(&page).with_context(|| format!("{http} says {page}"))?.into())
 }

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
-use topology::model::{Endpoint, TlsClient};
+use topology::model::Endpoint;
 use topology::text::Visible;
 
 use super::{HttpConnection, HttpError, Request, Response, StatusCode, Uri, header};
 use crate::duration::Rounded;
+use crate::tls::TlsOnce;
 
 /// The longest answer that is read.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -42,7 +43,7 @@ pub enum GetError {
 }
 
 /// Returns the answer to `GET url`, if its status is one of success.
-pub async fn get(url: &Uri, limit: Duration, tls: &TlsClient) -> Result<String, GetError> {
+pub async fn get(url: &Uri, limit: Duration, tls: &TlsOnce) -> Result<String, GetError> {
     let (mut page, mut text) = (Page::open(url, &[], limit, tls).await?, Vec::new());
     while let Some(piece) = page.next().await? {
         text.extend_from_slice(&piece);
@@ -67,7 +68,7 @@ impl Page {
         url: &Uri,
         headers: &[(&'static str, String)],
         limit: Duration,
-        tls: &TlsClient,
+        tls: &TlsOnce,
     ) -> Result<Self, GetError> {
         let deadline = Instant::now() + limit;
         let asked = timeout_at(deadline, ask(url, headers, limit, tls)).await;
@@ -76,6 +77,11 @@ impl Page {
             return Err(GetError::TooLong);
         }
         Ok(Self { connection, body, bytes: 0, left: deadline - Instant::now(), limit })
+    }
+
+    /// Gives the server more `time`.
+    pub fn extend(&mut self, time: Duration) {
+        self.left += time;
     }
 
     /// The next piece. `None` means that the page is complete.
@@ -95,7 +101,7 @@ async fn ask(
     url: &Uri,
     headers: &[(&'static str, String)],
     limit: Duration,
-    tls: &TlsClient,
+    tls: &TlsOnce,
 ) -> Result<(HttpConnection, Incoming), GetError> {
     let is_tls = url.scheme_str() == Some("https");
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
@@ -153,7 +159,7 @@ mod tests {
             client.write_all(answer.as_bytes()).await.unwrap();
             client
         };
-        let tls = TlsClient::default();
+        let tls = TlsOnce::default();
         let (answer, _client) = tokio::join!(get(&url, Duration::from_secs(60), &tls), server);
         assert_eq!(answer.unwrap_err().to_string(), "it has moved to https://new.example/; use that address");
     }
@@ -169,7 +175,7 @@ mod tests {
             client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n").await.unwrap();
             client
         };
-        let (limit, tls) = (Duration::from_secs(60), TlsClient::default());
+        let (limit, tls) = (Duration::from_secs(60), TlsOnce::default());
         let (page, mut client) = tokio::join!(Page::open(&url, &[], limit, &tls), server);
         let mut page = page.unwrap();
         tokio::time::pause();

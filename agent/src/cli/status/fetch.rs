@@ -8,23 +8,23 @@ use axum::http::Uri;
 use axum::http::uri::Scheme;
 use forwarder::Rounded;
 use forwarder::http::{GetError, Page};
+use forwarder::tls::TlsOnce;
 use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
-use topology::model::TlsClient;
 
 use crate::cli::tls::TlsArguments;
 
 /// How long the node may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit for a whole page that keeps flowing.
-const FLOWING_MAX: Duration = Duration::from_secs(24 * 3600);
+/// Each byte of a page gives the node this much more time. So a link of 2 kB/s carries any page.
+const TIME_PER_BYTE: Duration = Duration::from_micros(500);
 
 /// How long a command waits for a node.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cli) struct Patience {
     /// A node that gives no sign of life within this time is silent.
     pub(in crate::cli) silence: Duration,
-    /// A node that is alive may take this long to begin its page, and again for each further piece.
+    /// A node that is alive may take this long for its page, and [`TIME_PER_BYTE`].
     pub(in crate::cli) work: Duration,
 }
 
@@ -51,7 +51,7 @@ pub(in crate::cli) async fn page(
     tls: &TlsArguments,
 ) -> Result<String> {
     let (url, health) = (page_url(node, name, tls)?, page_url(node, "healthz", tls)?);
-    get(&url, &health, patience, &tls.client()).await.with_context(|| {
+    get(&url, &health, patience, tls.shared()).await.with_context(|| {
         let listener = url.scheme_str().unwrap_or_default();
         format!("cannot read {url}: is the node running, and `listen.{listener}` there?")
     })
@@ -76,18 +76,18 @@ fn page_url(url: &str, name: &str, tls: &TlsArguments) -> Result<Uri> {
 }
 
 /// The body of the answer to `GET url`, if its status is 200.
-async fn get(url: &Uri, health: &Uri, patience: Patience, tls: &TlsClient) -> Result<String, GetError> {
+async fn get(url: &Uri, health: &Uri, patience: Patience, tls: &TlsOnce) -> Result<String, GetError> {
     let work = patience.work.max(patience.silence);
-    let too_slow = |_| GetError::Silent(Rounded(work));
     let mut page = tokio::select! {
         biased;
-        page = timeout(work, open(url, tls)) => page.map_err(too_slow)??,
+        page = open(url, work, tls) => page?,
         () = silence(health, patience.silence, tls), if patience.silence < work => {
             return Err(GetError::Silent(Rounded(patience.silence)));
         }
     };
     let mut text = Vec::new();
-    while let Some(piece) = timeout(work, page.next()).await.map_err(too_slow)?? {
+    while let Some(piece) = page.next().await? {
+        page.extend(TIME_PER_BYTE * u32::try_from(piece.len()).unwrap_or(u32::MAX));
         text.extend_from_slice(&piece);
     }
     String::from_utf8(text).map_err(|_| GetError::NoText)
@@ -95,10 +95,10 @@ async fn get(url: &Uri, health: &Uri, patience: Patience, tls: &TlsClient) -> Re
 
 /// Completes after `limit`, unless the node is alive. An agent with a large spool needs a while for some pages, but it
 /// answers at `health` at once. Most nodes have sent their page before they would be asked there.
-async fn silence(health: &Uri, limit: Duration, tls: &TlsClient) {
+async fn silence(health: &Uri, limit: Duration, tls: &TlsOnce) {
     let sign_of_life = async {
         sleep(limit / 3).await;
-        if open(health, tls).await.is_err() {
+        if open(health, limit, tls).await.is_err() {
             pending::<()>().await;
         }
     };
@@ -108,8 +108,8 @@ async fn silence(health: &Uri, limit: Duration, tls: &TlsClient) {
 }
 
 /// The future is boxed, so that thousands of requests need its memory only while they use it.
-async fn open(url: &Uri, tls: &TlsClient) -> Result<Page, GetError> {
-    Box::pin(Page::open(url, &[], FLOWING_MAX, tls)).await
+async fn open(url: &Uri, limit: Duration, tls: &TlsOnce) -> Result<Page, GetError> {
+    Box::pin(Page::open(url, &[], limit, tls)).await
 }
 
 #[cfg(test)]
@@ -199,20 +199,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_page_may_take_any_time_while_it_flows() {
-        let flowing = |pause| {
+    async fn a_page_may_take_any_time_while_it_flows_and_not_while_it_drips() {
+        let flowing = |bytes: usize| {
             ask(async move |listener| {
                 let mut client = request(listener, "/numbers.json").await;
-                for piece in [HEAD, b"a", b"b", b"c"] {
-                    client.write_all(piece).await.unwrap();
-                    sleep(pause).await;
+                client
+                    .write_all(
+                        format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", 20 * bytes).as_bytes(),
+                    )
+                    .await
+                    .unwrap();
+                for _ in 0..20 {
+                    client.write_all(&vec![b'a'; bytes]).await.unwrap();
+                    sleep(PATIENCE.work / 10).await;
                 }
             })
         };
-        assert_eq!(flowing(PATIENCE.work / 2).await.as_deref(), Ok("abc"));
-        assert_eq!(
-            flowing(PATIENCE.work * 2).await,
-            Err(format!("no answer within {}", Rounded(PATIENCE.work)))
-        );
+        assert_eq!(flowing(2_000_000).await.map(|page| page.len()), Ok(40_000_000));
+        assert_eq!(flowing(1).await, Err(format!("no answer within {}", Rounded(PATIENCE.work))));
     }
 }

@@ -1,4 +1,4 @@
-//! Scrapes an exporter for Prometheus. The page goes into the spool piece by piece, so its size costs no memory.
+//! Scrapes an exporter for Prometheus. The page goes into the spool piece by piece. Only a hash of each name stays in memory.
 //!
 //! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`.
 
@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use axum::http::uri::InvalidUri;
 use forwarder::dial::passcode::{self, PasscodeError};
 use forwarder::http::{GetError, Page};
+use forwarder::tls::TlsOnce;
 use tokio::time::Instant;
 use topology::model::Exporter;
 
@@ -76,7 +77,9 @@ async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, ScrapeError>
     ];
     let login = passcode::authorization(exporter.login.as_deref(), exporter.passcode_file.as_deref()).await?;
     headers.extend(login.map(|login| ("authorization", login)));
-    match Page::open(&exporter.url.to_string().parse()?, &headers, limit, &exporter.tls).await {
+    match Page::open(&exporter.url.to_string().parse()?, &headers, limit, &TlsOnce::new(exporter.tls.clone()))
+        .await
+    {
         Err(GetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
             Err(ScrapeError::Denied(status))
         }

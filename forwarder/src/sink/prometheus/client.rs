@@ -16,6 +16,7 @@ use crate::dial::path::{PathWatch, Progress};
 use crate::duration::Rounded;
 use crate::http::{HttpConnection, HttpError, Request, Response, StatusCode, header};
 use crate::sink::SinkEnd;
+use crate::tls::TlsOnce;
 
 /// A request may take this long, as in Prometheus. The time does not count while bytes move.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -128,7 +129,7 @@ pub(super) struct Client {
     memory: LinkMemory,
     /// The time at the server, in ms since the Unix epoch, and when it said so.
     server_time: Option<(i64, Instant)>,
-    /// The page on which a Prometheus tells of its log, and when it was read.
+    /// The page on which a Prometheus tells of its log, and when it is read next.
     log_page: Option<(String, Instant)>,
 }
 
@@ -193,7 +194,7 @@ impl Client {
     /// Sends samples, and waits for the answer. A success counts if it looks like the receipts of this database. A success
     /// that looks new counts only between two proofs that the database is there.
     pub(super) async fn write(&mut self, samples: Bytes) -> Result<Answer, WriteError> {
-        if let Some((path, _)) = self.log_page.take_if(|(_, read_at)| read_at.elapsed() >= LOG_LOOKS_APART) {
+        if let Some((path, _)) = self.log_page.take_if(|(_, due)| *due <= Instant::now()) {
             self.look_at_log(path).await?;
         }
         let mut is_proven = !self.memory.has_seen_receipts();
@@ -271,8 +272,8 @@ impl Client {
 
     async fn look_at_log(&mut self, path: String) -> Result<(), WriteError> {
         let page = self.page(path.clone()).await?;
-        // A proxy that swallows the page must not cost its time again and again.
-        self.log_page = page.is_some().then(|| (path, Instant::now()));
+        // A proxy that swallows the page must not cost much time.
+        self.log_page = Some((path, Instant::now() + LOG_LOOKS_APART * if page.is_some() { 1 } else { 6 }));
         match page {
             Some(metrics) if about::has_damaged_log(&metrics) => Err(WriteError::DamagedLog),
             _ => Ok(()),
@@ -360,8 +361,9 @@ async fn open(
     memory: &LinkMemory,
 ) -> Result<(HttpConnection, PathWatch), HttpError> {
     let url = &upstream.url;
+    let tls = TlsOnce::new(upstream.tls.clone());
     let (connection, path) =
-        HttpConnection::open(&url.endpoint, url.is_tls.then_some(&upstream.tls), CONNECT_TIMEOUT).await?;
+        HttpConnection::open(&url.endpoint, url.is_tls.then_some(&tls), CONNECT_TIMEOUT).await?;
     memory.connected_to(path.address);
     Ok((connection, path))
 }

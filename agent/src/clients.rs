@@ -2,7 +2,7 @@
 //! the first 64 bits of an IPv6 address, or a local user of a Unix socket.
 //!
 //! Each protocol counts its own connections. Otherwise producers that wait at a full spool could keep out the
-//! subscriber that would empty it.
+//! subscriber that would empty it. If files are short, the inputs share them, see `files`.
 
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
@@ -129,10 +129,10 @@ impl Clients {
     /// How many connections of one protocol a client may have. By default a quarter of all,
     /// and all for this host itself.
     fn connections_of(&self, peer: Peer, input: Input) -> usize {
-        let (all, connections_per_client) =
-            (self.connections_max(input), self.limits().connections_per_client);
+        let model::Limits { connections, connections_per_client, .. } = self.limits();
+        let all = connections.min(self.0.files.read().left_for(input, |_| 0));
         let is_loopback = matches!(peer, Peer::Address(address) if with_a_share(address).is_none());
-        let usual = if is_loopback { self.limits().connections } else { (all / 4).max(1) };
+        let usual = if is_loopback { all } else { (all / 4).max(1) };
         connections_per_client.unwrap_or(usual)
     }
 

@@ -18,7 +18,8 @@
 //! stored line again yields the same bytes.
 //!
 //! The lines of producers are also checked for the usual `slips`, such as a missing value or a time before 2000. The lines
-//! of other nodes are not: they have a receipt, perhaps from a version that knew fewer slips.
+//! of other nodes are not: they have a receipt, perhaps from a version that knew fewer slips. Every client that
+//! sends `packetboat-node` counts as a node here.
 //!
 //! This module knows no sockets and no spool.
 

@@ -1,5 +1,5 @@
 //! The memory that idle producers cost an agent: less than 100 MiB for 10,000, and less than 500 MiB over
-//! TLS.
+//! TLS. The pages of the program count as a fixed amount, because their number varies from run to run.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 #![expect(clippy::print_stderr, reason = "what was measured is shown beside the result")]
@@ -27,6 +27,8 @@ const PRODUCERS: usize = 10_000;
 /// of all.
 const TLS_PRODUCERS: usize = 2_000;
 const MIB: usize = 1024 * 1024;
+/// The resident pages of a debug build. A release has half as many.
+const PROGRAM_BYTES: usize = 22 * MIB;
 /// Number of sessions that the test opens at the same time.
 const AT_A_TIME: usize = 50;
 /// Number of files that the test and the agent open besides sessions.
@@ -56,8 +58,8 @@ async fn dial(address: SocketAddr) -> TcpStream {
 
 fn rss_bytes(process: u32) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    PROGRAM_BYTES + line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
 }
 
 /// The number of sessions, at most `wanted`, that the limit on open files allows. Raises the soft limit

@@ -20,7 +20,8 @@ fn allowed() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok()).unwrap_or(usize::MAX)
 }
 
-/// How many connections the pages may have. The listener for POST has as many beyond its limit, to tell them so.
+/// How many connections the pages may have. The listener for POST accepts this many more than its limit, to answer them
+/// with 429.
 pub(crate) fn for_pages() -> usize {
     for_pages_of(allowed())
 }
@@ -77,7 +78,7 @@ impl InputFiles {
         // Links and polls seldom need all their files at once, so the inputs always get some.
         let all = files.saturating_sub(kept).max(files / 8);
         let post = if has_post { all / inputs } else { 0 };
-        let own = others.map(|(input, listens)| (input, if listens { (all - post) / 20 } else { 0 }));
+        let own = others.map(|(input, listens)| (input, if listens { (all - post) / 10 } else { 0 }));
         (Self { post, shared: all - post, own }, inputs)
     }
 
@@ -110,7 +111,7 @@ mod tests {
         };
         let (one, two) = ("graphite: 127.0.0.1:1", "graphite: 127.0.0.1:1, stomp: 127.0.0.1:2");
         assert_eq!([left(one, 1, 0), left(one, 1000, 0)], [816, 128]);
-        assert_eq!([left(two, 1, 0), left(two, 1, 500), left(two, 1, 776)], [776, 316, 40]);
+        assert_eq!([left(two, 1, 0), left(two, 1, 500), left(two, 1, 735)], [735, 316, 81]);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Remembers the connections that have never sent anything. At the limit, the oldest of them makes room for a new one. So a
-//! crowd of silent clients keeps no producer out.
+//! Remembers the connections without TLS that have sent no whole line or frame. At the limit of their listener, the oldest of
+//! them makes room for a new one. So a crowd of silent clients does not keep producers out.
 
 use std::collections::VecDeque;
 use std::sync::Weak;
@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// A connection has this long to speak in any case.
 const GRACE: Duration = Duration::from_millis(250);
+/// A listener waits for the end of a grace only if so many connections are silent. Each wait then frees many places.
+const CROWD: usize = 32;
 
 /// The silent connections of a listener, the oldest first.
 #[derive(Debug, Default)]
@@ -36,13 +38,17 @@ impl SilentConnections {
         self.connections.push_back(Connection { accepted: Instant::now(), silence, session });
     }
 
-    /// Ends the session of the oldest one once its grace is over. Returns `false` if no connection is silent.
+    /// Ends the session of the oldest one once its grace is over. Returns whether it did.
     pub(crate) async fn close_oldest(&mut self) -> bool {
-        while let Some(oldest) = self.connections.pop_front() {
-            if oldest.is_silent() && oldest.accepted.elapsed() < GRACE {
-                tokio::time::sleep_until(oldest.accepted + GRACE).await;
-            }
-            if oldest.is_silent() {
+        while let Some(oldest) = self.connections.front() {
+            let due = oldest.accepted + GRACE;
+            if oldest.is_silent() && Instant::now() < due {
+                self.connections.retain(Connection::is_silent);
+                if self.connections.len() < CROWD {
+                    return false;
+                }
+                tokio::time::sleep_until(due).await;
+            } else if let Some(oldest) = self.connections.pop_front().filter(Connection::is_silent) {
                 oldest.session.abort();
                 if let Some(since) = self.log.failed(Instant::now(), "") {
                     tracing::warn!(

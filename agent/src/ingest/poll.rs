@@ -1,7 +1,8 @@
 //! Asks other programs for their metrics, again and again. Each program has a task and a moment of its own, so a slow or
 //! dead one delays no other.
 //!
-//! All values of one question get the time at which the question was due. These times are always `every` apart. So
+//! All values of one question get the time at which the question was due. From the second one on, these times are
+//! `every` apart. So
 //! carbon never gets two values for one minute and none for the next.
 
 pub(crate) mod munin;
@@ -28,11 +29,11 @@ use crate::spool::CommitError;
 /// The intake gets this much at a time.
 const PIECE_BYTES: usize = 64 * 1024;
 /// The memory that all questions share for the parts of their answers that have to wait.
-pub(crate) const MEMORY_BYTES: usize = 64 * 1024 * 1024;
+pub(crate) const MEMORY_BYTES: usize = 128 * 1024 * 1024;
 /// At the start, each program is asked this long after the one before.
 const FIRST_GAP: Duration = Duration::from_millis(100);
 
-/// The polls that may take only a quarter of [`MEMORY_BYTES`] together. So they leave room for all ordinary ones.
+/// Each of these groups may take a quarter of [`MEMORY_BYTES`]. So they leave room for the ordinary munin-nodes.
 #[derive(Debug, Clone, Copy)]
 enum Greedy {
     Exporters,

@@ -1,4 +1,4 @@
-//! Tells whole lines from halves in UDP datagrams. It knows no socket.
+//! Finds lines that were cut between two UDP datagrams. It knows no socket.
 //!
 //! Many senders leave out the last LF of a datagram. Others, such as `cat FILE | nc -u`, cut their text anywhere. So a last
 //! line that may be a half waits a moment for the next datagram of its socket. Both halves are refused and never joined,

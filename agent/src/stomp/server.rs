@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use forwarder::stomp::Version;
+use futures_util::FutureExt as _;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -164,8 +165,9 @@ impl Server {
             tracing::debug!(%peer, %error, "a STOMP client disconnected before it got an answer");
             return;
         }
+        // Boxed, because the task of a session holds its arguments more than once.
         let mut permit = match self.enter(peer) {
-            Ok(permit) => permit,
+            Ok(permit) => Box::new(permit),
             Err(refusal) => {
                 self.errors.log(peer, &refusal);
                 if self.refused.len() >= TURNED_AWAY_MAX {
@@ -183,19 +185,18 @@ impl Server {
         };
         self.accepted += 1;
         let (common, number) = (self.common.clone(), self.accepted);
-        let silence = permit.silence();
-        let session = match kind {
+        match kind {
             ListenerKind::Plain => {
+                let silence = permit.silence();
                 let client = ClientIdentity { address: peer.ip(), names: Vec::new(), permit: Some(permit) };
-                self.sessions.spawn(async move {
-                    Ok(run_session(stream.into_split(), peer, client, common, number).await)
-                })
+                let session = run_session(stream.into_split(), peer, client, common, number).map(Ok);
+                self.silent.add(silence, self.sessions.spawn(session));
             }
+            // A handshake takes several round trips, and has a time limit of its own.
             ListenerKind::Tls(acceptor) => {
-                self.sessions.spawn(run_tls_session(acceptor, stream, peer, permit, common, number))
+                self.sessions.spawn(run_tls_session(acceptor, stream, peer, permit, common, number));
             }
-        };
-        self.silent.add(silence, session);
+        }
     }
 
     /// Admits a connection, if there may be one more.
@@ -268,7 +269,7 @@ async fn run_tls_session(
     acceptor: Current<Acceptor>,
     stream: TcpStream,
     peer: SocketAddr,
-    permit: ConnectionPermit,
+    permit: Box<ConnectionPermit>,
     common: Arc<Common>,
     number: u64,
 ) -> Result<SessionEnd, NoSession> {

@@ -76,7 +76,7 @@ pub(super) struct ClientIdentity {
     /// The names in its certificate, which was verified.
     pub(super) names: Vec<String>,
     /// `None` in tests only.
-    pub(super) permit: Option<ConnectionPermit>,
+    pub(super) permit: Option<Box<ConnectionPermit>>,
 }
 
 /// The reading side of a session.
@@ -192,7 +192,7 @@ impl<R: Reader> SessionReader<R> {
     }
 
     /// Drops everything but the reader and the permit that counts the connection.
-    pub(super) fn into_reader(self) -> (R, Option<ConnectionPermit>) {
+    pub(super) fn into_reader(self) -> (R, Option<Box<ConnectionPermit>>) {
         (self.reader, self.client.permit)
     }
 
@@ -253,7 +253,7 @@ impl<R: Reader> SessionReader<R> {
         action: Action,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
-        self.client.permit.iter_mut().for_each(ConnectionPermit::spoke);
+        self.client.permit.iter_mut().for_each(|permit| permit.spoke());
         match action {
             Action::GoOn => self.flush(commands).await,
             Action::Admit(credentials) => match self.admit(credentials).await {

@@ -35,7 +35,7 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
 
     fn begin(
         self,
-        permit: ConnectionPermit,
+        mut permit: ConnectionPermit,
         shared: SharedState,
         sessions: &mut JoinSet<Ended<SocketAddr>>,
     ) -> AbortHandle {
@@ -43,6 +43,8 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
         match kind {
             ListenerKind::Plain => sessions.spawn(shared.receive(stream, peer, permit)),
             ListenerKind::Tls(acceptor) => {
+                // A handshake takes several round trips, and has a time limit of its own.
+                permit.spoke();
                 sessions.spawn(shared.receive_over_tls(acceptor, stream, peer, permit))
             }
         }

@@ -382,9 +382,19 @@ async fn at_the_limit_the_oldest_silent_connection_makes_room() {
     let mut producer = agent.connect().await;
     producer.write_all(b"a 1 1700000000\n").await.unwrap();
     agent.until_committed(1).await;
-    let (mut oldest, mut silent, mut new) =
-        (agent.connect().await, agent.connect().await, agent.connect().await);
-    assert_eq!(answer(&mut oldest).await, Answer::Reset);
+    let (mut oldest, mut silent) = (agent.connect().await, agent.connect().await);
+    // New connections are turned away until the oldest one has had its time.
+    let admitted = async {
+        loop {
+            let Ok(mut new) = TcpStream::connect(agent.address).await else { continue };
+            tokio::select! {
+                end = answer(&mut oldest) => return (new, end),
+                _ = answer(&mut new) => {}
+            }
+        }
+    };
+    let (mut new, end) = timeout(LIMIT, admitted).await.unwrap();
+    assert_eq!(end, Answer::Reset);
     for client in [&mut new, &mut silent, &mut producer] {
         client.shutdown().await.unwrap();
         assert_eq!(answer(client).await, Answer::Fin);

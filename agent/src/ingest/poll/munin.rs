@@ -21,6 +21,7 @@ pub(crate) use self::claimed_names::ClaimedNames;
 pub(crate) use self::conversation::{AskError, Conversation};
 pub(crate) use self::positions::Positions;
 use self::rates::{RateReader, UpdateRates};
+use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
 use crate::spool::CommitError;
 
@@ -28,7 +29,8 @@ use crate::spool::CommitError;
 const FIRST_HISTORY_SECONDS: i64 = 24 * 3600;
 /// `munin-async` writes the values of one round one after the other. So the agent asks again for this much.
 const OVERLAP_SECONDS: i64 = 15 * 60;
-/// A history may take this long while values come. One answer may hold a whole day, and cannot be continued later.
+/// A history may take this long while values come. One answer may hold a whole day, and the agent fetches a cut answer
+/// again from its start.
 const HISTORY_TIME: Duration = Duration::from_secs(30 * 60);
 
 /// A munin-node says this in place of a plugin's answer.
@@ -60,7 +62,7 @@ pub(crate) struct MuninSettings {
     pub(crate) name: NameTemplate,
     /// Whether counters become rates per second.
     pub(crate) rate: bool,
-    /// All plugins together may take this long, and so may the next value of a history.
+    /// The time for all plugins together. In a history, the longest wait for the next value.
     pub(crate) limit: Duration,
 }
 
@@ -79,6 +81,8 @@ enum MuninError {
     Slow(String, Rounded),
     #[error("its history did not end within {}", Rounded(HISTORY_TIME))]
     LongHistory,
+    #[error("the spool became full during the poll")]
+    SpoolFull,
     #[error("its history goes on without a value for {0}")]
     NoValue(Rounded),
     #[error(
@@ -137,7 +141,11 @@ impl MuninNode {
             timeout(HISTORY_TIME, fetched).await.unwrap_or(Err(MuninError::LongHistory))
         } else {
             let asked = self.plugins.ask_all(&mut node, &mut answers, (&self.address, due_seconds), feed);
-            timeout_at(deadline, asked).await.unwrap_or_else(|_| Err(self.plugins.too_slow(limit)))
+            match timeout_at(deadline, asked).await {
+                Ok(asked) => asked,
+                Err(_) if feed.intake.full()[DEFAULT_QUEUE] => Err(MuninError::SpoolFull),
+                Err(_) => Err(self.plugins.too_slow(limit)),
+            }
         };
         // After an error, too: the agent leaves these values out when they come again.
         feed.commit(answers.lines()).await?;
@@ -237,7 +245,7 @@ async fn take(line: &str, answers: &mut Answers<'_>, feed: &Feed) -> Result<(), 
     Ok(())
 }
 
-/// Fetches everything since the last answer. One answer does not have all of a long history.
+/// Fetches everything since the last answer. A long history takes several answers.
 async fn fetch_history(
     node: &mut Conversation,
     answers: &mut Answers<'_>,

@@ -135,6 +135,8 @@ impl<'a> Answers<'a> {
 
     /// The next answers are about `plugin` on `host`.
     pub(super) fn begin(&mut self, host: &str, plugin: &str) {
+        self.kept_bytes -=
+            self.counters.drain().map(|((graph, field), _)| kept_bytes(&graph, &field)).sum::<usize>();
         host.clone_into(&mut self.host);
         plugin.clone_into(&mut self.graph);
     }

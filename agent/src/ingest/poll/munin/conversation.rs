@@ -62,7 +62,7 @@ pub(crate) enum AskError {
 }
 
 impl Conversation {
-    /// Connects to a node reads its greeting, and asks what it can do.
+    /// Connects to a node, reads its greeting, and asks what it can do.
     pub(crate) async fn open(node: &Endpoint) -> Result<Self, AskError> {
         let stream = dial_endpoint(node, CONNECT_TIMEOUT, None).await?;
         let mut conversation =

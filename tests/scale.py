@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Measures how time and memory grow with the work. It is a benchmark, and asserts no time.
+"""Measures how time and memory grow with the mesh, for `docs/limits.md`.
 
-    cargo build --release && tests/scale.py target/release/packetboat [PART...] [--real AGENTS]
+    cargo build --release && tests/scale.py target/release/packetboat [--real AGENTS]
 
-The part `commands` runs each command for 500 and 5,000 agents. Then it starts single nodes of these meshes. Last it asks a mesh
+It runs each command for 500 and 5,000 agents. Then it starts single nodes of these meshes. Last it asks a mesh
 of 5,000 agents of which 600 are real, a third is silent, and the others are played by this script. All of it stays on loopback.
+It needs GNU time.
 """
 
 import argparse
@@ -236,22 +237,15 @@ def commands(options, folder):
             show(f"{what}, also {options.real} real ones", ["", cost])
 
 
-PARTS = {"commands": commands}
-
-
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary", type=os.path.abspath)
-    parser.add_argument("parts", nargs="*", help=f"some of {', '.join(PARTS)}; by default all")
     parser.add_argument("--real", type=int, default=600, help="the number of real agents")
     options = parser.parse_args()
-    if unknown := set(options.parts) - set(PARTS):
-        parser.error(f"there is no part {unknown.pop()}")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    for part in options.parts or PARTS:
-        with tempfile.TemporaryDirectory() as folder:
-            PARTS[part](options, Path(folder))
+    with tempfile.TemporaryDirectory() as folder:
+        commands(options, Path(folder))
 
 
 if __name__ == "__main__":

@@ -393,3 +393,18 @@ fn the_first_steps_work_as_the_page_says() {
         user.waiting("0");
     });
 }
+
+#[test]
+fn the_sum_of_the_limits_fits_into_the_unit() {
+    let (page, unit) =
+        (include_str!("../../docs/limits.md"), include_str!("../../deploy/systemd/packetboat@.service"));
+    let section = page.split("\n## ").find(|section| section.starts_with("The sum")).unwrap();
+    let mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
+    let mut parts: Vec<u32> = section.lines().filter_map(mib).collect();
+    let all = parts.pop().unwrap();
+    assert_eq!(parts.iter().sum::<u32>(), all);
+    let setting = |key: &str| unit.lines().find(|line| line.starts_with(key)).unwrap();
+    assert!(page.contains(setting("MemoryMax=")) && page.contains(setting("LimitNOFILE=")));
+    let gib: u32 = setting("MemoryMax=").trim_matches(|char: char| !char.is_ascii_digit()).parse().unwrap();
+    assert!(all <= gib * 1024);
+}

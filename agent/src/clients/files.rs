@@ -51,7 +51,7 @@ impl InputFiles {
         let (spared, inputs) = Self::out_of(files, agent, queues);
         let (connections, wanted) = (spared.post + spared.shared, inputs * agent.limits.connections);
         if connections < wanted {
-            tracing::warn!(
+            tracing::info!(
                 files,
                 connections,
                 wanted,

@@ -306,7 +306,8 @@ fn canonical_line(bytes: &[u8]) -> Option<(usize, i64)> {
     good.then_some((lf + 1, timestamp))
 }
 
-/// Checks one line in any form that the rule allows.
+/// Checks one line in any form that the rule allows. It stays out of the loop over usual lines, which is faster that way.
+#[inline(never)]
 fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     if line.len() > LINE_BYTES_MAX {
@@ -316,9 +317,10 @@ fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked)
     let content = if author == Author::Producer { slips::without_marks(content) } else { content };
     let mut fields = fields(content);
     let Some(name) = fields.next() else { return };
-    match parse(name, fields.next(), fields.next(), fields.next().is_some(), now_seconds) {
+    let (value, timestamp) = (fields.next(), fields.next());
+    match parse(name, value, timestamp, fields.next().is_some(), now_seconds) {
         Ok(good) if author == Author::Node => store(&good, content, into),
-        Ok(good) => match slips::find(&good, content, now_seconds) {
+        Ok(good) => match slips::find(&good, timestamp.is_none(), content, now_seconds) {
             None => store(&good, content, into),
             Some(reason) => into.refuse_text(reason, content),
         },
@@ -326,8 +328,16 @@ fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked)
     }
 }
 
-fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    line.split(|byte| matches!(byte, b' ' | b'\t')).filter(|field| !field.is_empty())
+fn fields(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
+    std::iter::from_fn(move || {
+        let field = &rest[rest.iter().position(|byte| !is_blank(byte))?..];
+        // Most fields are ASCII, which is measured eight bytes at a time.
+        let ascii = graphic_ascii(field);
+        let end = ascii + field[ascii..].iter().take_while(|byte| !is_blank(byte)).count();
+        rest = &field[end..];
+        Some(&field[..end])
+    })
 }
 
 /// The fields of a line that passed.
@@ -405,7 +415,8 @@ fn whole_seconds(timestamp: &[u8]) -> Option<i64> {
     if whole == 0 || digits(fraction) != fraction.len() {
         return None;
     }
-    let seconds = std::str::from_utf8(&timestamp[..whole]).ok()?.parse().ok()?;
+    let add = |seconds: i64, digit: &u8| seconds.checked_mul(10)?.checked_add(i64::from(digit - b'0'));
+    let seconds = timestamp[..whole].iter().try_fold(0, add)?;
     (seconds <= TIMESTAMP_MAX).then_some(seconds)
 }
 

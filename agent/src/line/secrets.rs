@@ -1,7 +1,7 @@
 //! Hides secrets in refused lines. A header or a settings file that was sent by mistake must not put a passcode among the
 //! dead letters, which the page of the node shows.
 
-use memchr::memmem;
+use memchr::{memmem, memrchr};
 use topology::text::is_utf16;
 
 use super::{TIMESTAMP_DIGITS, digits, fields};
@@ -26,6 +26,8 @@ const KEYS: [&str; 17] = [
     "token",
     " -u",
 ];
+/// These stand between a key and its value.
+const BETWEEN: &[u8] = b"\"' \t:=>";
 /// A word of so many letters and digits may be a token, or a line of a private key.
 const TOKEN_BYTES_MIN: usize = 32;
 /// Stands in place of a secret.
@@ -49,14 +51,17 @@ fn start_of_secret(line: &[u8]) -> Option<usize> {
     {
         return Some(0);
     }
-    let ends = KEYS.iter().flat_map(|key| memmem::find_iter(line, key).map(|at| at + key.len()));
-    let url = memmem::find(line, b"://").filter(|at| line[*at..].contains(&b'@')).map(|at| at + "://".len());
-    ends.filter_map(|end| start_of_value(line, end)).chain(url).min()
+    let is_key = |end: &usize| KEYS.iter().any(|key| line[..*end].ends_with(key.as_bytes()));
+    let ends = (0..line.len())
+        .filter(|at| !line[*at].is_ascii_lowercase() && BETWEEN.contains(&line[*at]))
+        .filter(is_key);
+    let url = memrchr(b'@', line).and_then(|at| memmem::find(&line[..at], b"://")).map(|at| at + "://".len());
+    ends.filter_map(|end| start_of_value(line, end)).take(1).chain(url).min()
 }
 
 /// Where the value of the key begins that ends at `end`.
 fn start_of_value(line: &[u8], end: usize) -> Option<usize> {
-    let between = line[end..].iter().take_while(|byte| b"\"' \t:=>".contains(byte)).count();
+    let between = line[end..].iter().take_while(|byte| BETWEEN.contains(byte)).count();
     let is_assigned = line[end..end + between].iter().any(|byte| b":=>".contains(byte));
     // A blank also follows the name of a metric: `cache.token 1,5`.
     let has_time = fields(line).last().is_some_and(|last| digits(last) >= TIMESTAMP_DIGITS);

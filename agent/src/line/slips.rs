@@ -15,11 +15,15 @@ pub(super) fn without_marks(line: &[u8]) -> &[u8] {
     if blanks + rest.len() < line.len() { rest } else { line }
 }
 
-/// Finds the slip in a `line` that has these `fields`.
-pub(super) fn find(fields: &LineFields<'_>, line: &[u8], now_seconds: i64) -> Option<Reason> {
-    let LineFields { name, value, timestamp, seconds } = *fields;
-    // Two fields are little evidence for a metric: much other text has a word and a number.
-    let has_two_fields = timestamp.is_none() && super::fields(line).count() == 2;
+/// Finds the slip in a `line` that has these `fields`. Two fields are little evidence for a metric, because much other text has
+/// a word and a number.
+pub(super) fn find(
+    fields: &LineFields<'_>,
+    has_two_fields: bool,
+    line: &[u8],
+    now_seconds: i64,
+) -> Option<Reason> {
+    let LineFields { name, value, seconds, .. } = *fields;
     if is_comment_or_quote(name) || has_invisible(name) || (has_two_fields && is_key_or_item(name)) {
         Some(Reason::Name)
     } else if has_two_fields && lacks_value(line, value, now_seconds) {

@@ -88,7 +88,10 @@ impl<'a> Frame<'a> {
     /// "Repeated Header Entries").
     #[inline]
     pub(crate) fn header(&self, name: &str) -> Option<Cow<'a, [u8]>> {
-        let named = |header: &&HeaderSpan| &self.bytes[header.name.0..header.name.1] == name.as_bytes();
+        // Most names differ in their length.
+        let named = |&&HeaderSpan { name: (start, end), .. }: &&HeaderSpan| {
+            end - start == name.len() && &self.bytes[start..end] == name.as_bytes()
+        };
         let header = self.headers.iter().find(named)?;
         Some(self.version.unescape(&self.bytes[header.value.0..header.value.1]))
     }

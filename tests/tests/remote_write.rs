@@ -279,3 +279,22 @@ fn a_full_disk_of_a_database_loses_nothing() {
         assert_eq!(edge.metrics().sum("packetboat_rejected_metrics_total").unwrap_or(0.0), 0.0);
     }
 }
+
+#[test]
+fn a_bad_sample_holds_up_no_other_in_any_database() {
+    for kind in Kind::all() {
+        let (scratch, agent, database) =
+            (Scratch::new("bad"), MeshAgentFixture::new("edge"), Database::start(kind));
+        let edge =
+            agent.start(&topology(&scratch, &agent, &[&links(&[(kind, database.address())])]), &scratch);
+        let (time, mut expected) = (now_seconds(), Samples::new());
+        for (round, bad) in ["", "old 1 1000000000\n", "ahead 1 4000000000\n", ""].into_iter().enumerate() {
+            send(agent.graphite(), &format!("before{round} 1 {time}\n{bad}after{round} 1 {time}\n"));
+            for name in [format!("before{round}"), format!("after{round}")] {
+                expected.entry(name).or_default().insert(time * 1000, 1.0);
+            }
+            drained(&edge, &kind.to_string());
+        }
+        arrived(&database, &expected);
+    }
+}

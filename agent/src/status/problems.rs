@@ -279,7 +279,7 @@ fn troubled_clients(status: &Status) -> Vec<Problem> {
                 format!(
                     "`packetboat spool dead-letters --dir {}` shows them; {}",
                     status.spool_dir.display(),
-                    hint.unwrap_or("correct the sender")
+                    hint.map_or("correct the sender".to_owned(), |hint| format!("about the latest: {hint}"))
                 ),
             ),
             Trouble::Samples => (

@@ -16,6 +16,9 @@ use crate::dial::passcode::Passcode;
 use crate::duration::Rounded;
 use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
 
+/// An agent says this to a client of another protocol at its port for Graphite.
+pub const GRAPHITE_PORT: &str = "this port takes Graphite lines";
+
 /// How CONNECT writes a backslash in a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Spelling {
@@ -112,6 +115,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Err(_) => Err(HandshakeError::Timeout(settings.handshake_timeout)),
             Ok(Err(StompEnd::Malformed(what))) => Err(HandshakeError::Answer(what)),
             Ok(Err(end)) => Err(HandshakeError::Lost(end)),
+            Ok(Ok(Frame::Error(error))) if error.contains(GRAPHITE_PORT) => {
+                Err(HandshakeError::Answer(error))
+            }
             Ok(Ok(Frame::Error(error) | Frame::Refused { text: error, .. })) => {
                 Err(HandshakeError::Refused(error))
             }

@@ -38,6 +38,7 @@ fn a_client_of_http_or_stomp_learns_its_port_and_leaves_nothing_behind() {
         "1",
     ]);
     assert!(text(&emitted.stderr).contains(&port(agent.ports.stomp())), "{emitted:?}");
+    assert!(!text(&emitted.stderr).contains("login"), "{emitted:?}");
     until(LIMIT, "a warning", || when(agent.problems().contains("it speaks STOMP"), agent.problems()));
     assert_eq!([agent.stored(), agent.dead_letters()], ["", ""]);
 }

@@ -57,7 +57,7 @@ export function deadLetters(letters, { spool, now_ms }) {
       html("time", {}, moment(at_ms, now_ms)),
       ` ${plain(sender)} over ${plain(input)}: ${plain(reason).replaceAll("_", " ")} `,
       html("code", {}, plain(line)),
-      hint ? ` ${plain(hint)}` : null,
+      hint ? ` (${plain(hint)})` : null,
     );
   const kept = `${count(spool.rejects)} refused lines are kept. These are the latest, cut to 200 bytes:`;
   return [

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use forwarder::stomp::GRAPHITE_PORT;
 use memchr::memchr;
 use topology::model::Listen;
 
@@ -55,12 +56,12 @@ impl Protocol {
                 format!("it speaks TLS, and this port does not: send without TLS, or to {port}")
             }
             Self::Http => format!(
-                "it speaks HTTP, and this port takes Graphite lines: POST metrics to {}, and get pages from {}",
+                "it speaks HTTP, and {GRAPHITE_PORT}: POST metrics to {}, and get pages from {}",
                 port("post", listen.post, listen.post_tls),
                 port("http", listen.http, listen.https),
             ),
             Self::Stomp => format!(
-                "it speaks STOMP, and this port takes Graphite lines: send to {}",
+                "it speaks STOMP, and {GRAPHITE_PORT}: send to {}",
                 port("stomp", listen.stomp, listen.stomp_tls),
             ),
         }

@@ -49,7 +49,7 @@ pub(crate) struct MuninNode {
 /// The plugins of a node, as far as the agent knows them.
 #[derive(Debug, Default)]
 struct Plugins {
-    /// Those that took too long.
+    /// The plugins that took too long.
     slow: HashSet<String>,
     rates: UpdateRates,
     /// The one that is being asked.

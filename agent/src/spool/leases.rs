@@ -125,22 +125,25 @@ impl LeaseTable {
 
     /// The oldest lease that was given back and goes out in `lane`.
     fn first_given_back(&self, lane: Lane) -> Option<(i64, i64)> {
-        let mut given_back = self.given_back.iter();
+        // A whole backlog may have been given back. The fresh lane does not walk through it.
+        let from = if lane == Lane::Fresh { self.border } else { 0 };
+        let mut given_back = self.given_back.range(from..);
         let found = given_back.find(|&(&first, &rows)| self.lane_of(first, rows) == lane);
         found.map(|(&first, rows)| (first, rows.last))
     }
 
-    /// Every lease, with its first and its last row.
-    fn leases(&self) -> impl Iterator<Item = (i64, i64)> {
-        let known = self.out.iter().chain(&self.ended).chain(&self.given_back);
+    /// The first and the last row of each lease that begins up to row `end`, and of each resting one.
+    fn leases(&self, end: i64) -> impl Iterator<Item = (i64, i64)> {
+        let known = [&self.out, &self.ended, &self.given_back].into_iter();
+        let known = known.flat_map(move |leases| leases.range(..=end));
         let known = known.map(|(&first, rows)| (first, rows.last));
         known.chain(self.resting.iter().map(|(key, rows)| (row_of(key), rows.last)))
     }
 
-    /// The rows from `next` on that `lane` must leave out, in order.
-    fn taken(&self, lane: Lane, next: i64) -> Vec<(i64, i64)> {
+    /// The rows from `next` to `end` that `lane` must leave out, in order.
+    fn taken(&self, lane: Lane, next: i64, end: i64) -> Vec<(i64, i64)> {
         let late = self.late.iter().filter(|_| lane == Lane::Fresh).map(|(&first, &last)| (first, last));
-        let mut taken: Vec<_> = self.leases().chain(late).filter(|&(_, last)| last >= next).collect();
+        let mut taken: Vec<_> = self.leases(end).chain(late).filter(|&(_, last)| last >= next).collect();
         taken.sort_unstable();
         taken
     }
@@ -399,7 +402,7 @@ impl LinkLeases {
         let table = self.table.lock();
         let is_through = |lane| table.cursor(lane) >= table.end_of(lane, self.last_committed());
         let are_through = table.late.is_empty() && is_through(Lane::Backlog) && is_through(self.newest_lane);
-        are_through.then(|| table.leases().map(|(first, last)| first.abs_diff(last) + 1).sum())
+        are_through.then(|| table.leases(i64::MAX).map(|(first, last)| first.abs_diff(last) + 1).sum())
     }
 
     /// Waits until a lease is given back or begins to rest. Cancel-safe. Only one task of each lane may wait.
@@ -428,7 +431,7 @@ impl LinkLeases {
         }
         let border = if lane == Lane::Backlog { table.border } else { i64::MAX };
         let end = given_back.map_or(border, |(first, _)| border.min(first - 1));
-        Span { rows: next..=end, lane, kind: SpanKind::Next, taken: table.taken(lane, next) }
+        Span { rows: next..=end, lane, kind: SpanKind::Next, taken: table.taken(lane, next, end) }
     }
 
     /// Notes the leases that were taken from `span`. `leased` holds all of them.
@@ -533,5 +536,17 @@ mod tests {
             assert_eq!(span.rows, row..=row);
             leases.table.lock().given_back.remove(&row);
         }
+    }
+
+    /// The fresh lane gives back what has grown old. That may be 100,000 batches of one line.
+    #[test]
+    fn a_span_leaves_out_the_leases_behind_it() {
+        let leases = LinkLeases::new(1000, Some(1000));
+        let alone = |row| (row, LeasedRows { last: row, lane: Lane::Fresh });
+        leases.table.lock().given_back.extend((4..=1000).map(alone));
+        leases.table.lock().out.extend([alone(2)]);
+        let span = leases.next_span(Lane::Backlog);
+        assert_eq!((span.rows, span.taken), (1..=3, vec![(2, 2)]));
+        assert!(!leases.has_waiting(Lane::Fresh));
     }
 }

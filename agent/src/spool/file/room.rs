@@ -25,8 +25,7 @@ impl Disk {
         }
         // Another process may take the free space at once. The write-ahead log has disk space of its own. It
         // starts over once a checkpoint has copied all of it into the database, which has reserved space too.
-        // If that fails, the next write reports the error.
-        drop(db.pragma(None, "wal_checkpoint", "PASSIVE", |_| Ok(())));
+        checkpoint(db);
     }
 
     /// The length of the database that must be claimed before batches are appended. Free pages are room, too.
@@ -80,6 +79,10 @@ impl Spool {
 
     /// Uses the room that the disk has by now: first for metrics, then for the whole reserve and a higher default limit.
     pub(crate) fn look_for_room(&mut self) -> Result<(), SpoolError> {
+        if self.disk.is_full {
+            // Only a checkpoint cuts returned pages off the file, and without new batches no commit brings one.
+            checkpoint(&self.db);
+        }
         let Ok(free) = disk_free_bytes(&self.config.dir) else { return Ok(()) };
         if self.disk.is_full {
             self.disk.reserve.note_free(free);
@@ -115,6 +118,11 @@ impl Spool {
     pub(crate) fn log_room(&self) {
         tracing::info!(dir = %self.config.dir.display(), "the spool's disk has room again");
     }
+}
+
+/// Copies the write-ahead log into the database. If that fails, the next write reports the error.
+fn checkpoint(db: &Connection) {
+    drop(db.pragma(None, "wal_checkpoint", "PASSIVE", |_| Ok(())));
 }
 
 /// Logs that the disk is full. `released` tells whether the reserve could be given up.

@@ -221,3 +221,16 @@ async fn a_full_queue_stops_no_other_queue() {
     })
     .await;
 }
+
+#[test]
+fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(faults::two_links(dir.path()), 0).unwrap();
+    spool.db.execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)").unwrap();
+    spool.give_up_reserve();
+    assert!(spool.disk.file.database_bytes() > 1_000_000);
+    spool.db.execute_batch("DROP TABLE drained").unwrap();
+    spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
+    spool.look_for_room().unwrap();
+    assert!(spool.disk.file.database_bytes() < 500_000);
+}

@@ -137,10 +137,23 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
     assert!((1..=2).contains(&told), "each listener logs the failure once, not at each attempt: {log}");
     drop(open);
     agent.ready();
+    wait_until_the_crowd_is_gone(&fixture, &agent);
     serves(&fixture, &mut agent);
     assert!(agent.log().contains("connections are accepted again"), "{}", agent.log());
     assert_log_is_short(&agent);
     assert!(agent.terminate(LIMIT).success());
+}
+
+/// Closed connections wait in the listen queue, too. A new one that gets its answer has stood behind all of them.
+fn wait_until_the_crowd_is_gone(fixture: &AgentFixture, agent: &Packetboat) {
+    drop(plaintext(fixture.graphite(), &Points::new("none", 1, 1), 0..0));
+    drop(Stomp::connect(fixture.stomp(), &[]));
+    until(LIMIT, "the end of all connections", || {
+        let metrics = agent.metrics();
+        let open = ["graphite", "stomp"]
+            .map(|input| metrics.get(&format!("packetboat_connections{{input=\"{input}\"}}")));
+        when(open == [Some(0.0); 2], format!("{open:?}"))
+    });
 }
 
 /// The test needs a shortage of this length. It does not wait for an event.

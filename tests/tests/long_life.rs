@@ -103,6 +103,11 @@ impl Mesh {
         self.restart_real(points, first);
         self.played.iter_mut().for_each(Played::receipt);
         drained(&self.hub, "core");
+        // The small spool of `core` drops its oldest batches if the test outruns its link.
+        until(LIMIT, "a short backlog", || {
+            let backlog = self.core.backlog("sink");
+            when(backlog < 30_000, backlog)
+        });
     }
 
     fn restart_real(&mut self, points: &Points, point: usize) {

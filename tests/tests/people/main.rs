@@ -13,7 +13,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use tests::packetboat::binary;
+use tests::packetboat::{binary, command};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -37,6 +37,11 @@ fn post(to: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
         "POST {path} HTTP/1.1\r\nHost: edge\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n"
     );
     exchange(to, &[head.as_bytes(), body].concat(), false)
+}
+
+/// Sends one metric by `packetboat emit` with further `flags`.
+fn emit_one(to: &str, flags: &[&str]) -> Output {
+    command(&[&["emit", "--to", to, "--timeout", "1m"], flags, &["a", "1"]].concat())
 }
 
 /// Runs `packetboat` with `input` in a pipe.

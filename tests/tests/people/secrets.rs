@@ -4,10 +4,9 @@ use std::fs;
 
 use tests::edge::Edge;
 use tests::open_agent::OpenAgent;
-use tests::packetboat::command;
 use tests::scratch::Scratch;
 
-use crate::{piped, text};
+use crate::{emit_one, piped, text};
 
 #[test]
 fn a_blank_or_a_mark_around_a_passcode_does_no_harm() {
@@ -21,19 +20,7 @@ fn a_blank_or_a_mark_around_a_passcode_does_no_harm() {
     for passcode in [saved, "correct horse"] {
         let (to, file) = (agent.ports.stomp().to_string(), agent.scratch.write("passcode", passcode));
         let file = file.to_str().unwrap();
-        let emitted = command(&[
-            "emit",
-            "--to",
-            &to,
-            "--timeout",
-            "1m",
-            "--login",
-            "web",
-            "--passcode-file",
-            file,
-            "a",
-            "1",
-        ]);
+        let emitted = emit_one(&to, &["--login", "web", "--passcode-file", file]);
         assert!(emitted.status.success(), "{emitted:?}");
     }
 }
@@ -48,20 +35,6 @@ fn a_mark_in_a_pem_file_does_no_harm() {
         edge.scratch().write(&format!("notepad.{name}"), &saved).display().to_string()
     });
     let to = edge.stomp().to_string();
-    let emitted = command(&[
-        "emit",
-        "--to",
-        &to,
-        "--timeout",
-        "1m",
-        "--ca",
-        &ca,
-        "--cert",
-        &cert,
-        "--key",
-        &key,
-        "a",
-        "1",
-    ]);
+    let emitted = emit_one(&to, &["--ca", &ca, "--cert", &cert, "--key", &key]);
     assert!(emitted.status.success(), "{emitted:?}");
 }

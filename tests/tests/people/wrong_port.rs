@@ -1,11 +1,10 @@
 //! Clients of other protocols at the port for Graphite lines.
 
 use tests::open_agent::OpenAgent;
-use tests::packetboat::command;
 use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
-use crate::{LIMIT, exchange, text};
+use crate::{LIMIT, emit_one, exchange, text};
 
 #[test]
 fn a_client_of_http_or_stomp_learns_its_port_and_leaves_nothing_behind() {
@@ -24,19 +23,7 @@ fn a_client_of_http_or_stomp_learns_its_port_and_leaves_nothing_behind() {
     }
     let (to, file) =
         (graphite.to_string(), agent.scratch.write("passcode", "sea-mail\n").display().to_string());
-    let emitted = command(&[
-        "emit",
-        "--to",
-        &to,
-        "--timeout",
-        "1m",
-        "--login",
-        "web",
-        "--passcode-file",
-        &file,
-        "a",
-        "1",
-    ]);
+    let emitted = emit_one(&to, &["--login", "web", "--passcode-file", &file]);
     assert!(text(&emitted.stderr).contains(&port(agent.ports.stomp())), "{emitted:?}");
     assert!(!text(&emitted.stderr).contains("login"), "{emitted:?}");
     until(LIMIT, "a warning", || when(agent.problems().contains("it speaks STOMP"), agent.problems()));

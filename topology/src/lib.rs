@@ -104,7 +104,7 @@ impl Topology {
         if text.len() as u64 > FILE_SIZE_BYTES_MAX {
             return Err(too_large().into());
         }
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
         let read = |text: &str| check::check(yaml::read(text).map_err(|fault| vec![fault])?);
         let faults_of = |text: &str| read(text).err().unwrap_or_default();
         Ok(read(text).map_err(|faults| invisible::blame(text, faults, faults_of))?)

@@ -129,7 +129,8 @@ impl<'m> Hops<'m> {
         self.from.get(stop).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether every metric takes the same hops from `stop` as in `other`. This tries no pattern, so it may miss that.
+    /// Whether every metric takes the same hops from `stop` as in `other`. It compares patterns as text, so `false` proves
+    /// nothing.
     pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
         let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
             let patterns =

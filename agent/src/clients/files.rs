@@ -37,7 +37,7 @@ pub(crate) struct InputFiles {
     post: usize,
     /// For all other inputs together.
     shared: usize,
-    /// The part of these that each input keeps for itself.
+    /// The part of `shared` that each input keeps for itself.
     own: [(Input, usize); 3],
 }
 
@@ -62,7 +62,7 @@ impl InputFiles {
         spared
     }
 
-    /// Also returns the number of inputs.
+    /// Shares out `files` among the inputs of `agent`. Also returns the number of inputs.
     fn out_of(files: usize, agent: &Agent, queues: usize) -> (Self, usize) {
         let listen = &agent.listen;
         let has_post = listen.post.or(listen.post_tls).is_some();

@@ -67,7 +67,7 @@ pub(crate) async fn serve(
                 Some(connection) => {
                     let client = (stream, peer, kind);
                     conversations.spawn(converse(client, connection, pages.clone(), stop.clone()));
-                    // The connection that has made room holds its file until its task has ended.
+                    // The connection that was closed to make room holds its file until its task has ended.
                     if conversations.len() > most() && let Some(ended) = conversations.join_next().await {
                         report(ended, &mut errors);
                     }

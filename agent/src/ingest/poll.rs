@@ -2,8 +2,7 @@
 //! dead one delays no other.
 //!
 //! All values of one question get the time at which the question was due. From the second one on, these times are
-//! `every` apart. So
-//! carbon never gets two values for one minute and none for the next.
+//! `every` apart. So carbon never gets two values for one minute and none for the next.
 
 pub(crate) mod munin;
 pub(crate) mod prometheus;
@@ -41,7 +40,7 @@ enum Greedy {
 }
 
 impl Greedy {
-    /// The budget tells its clients apart by their address.
+    /// The budget tells its clients apart by their address, so each group gets a made-up one.
     fn share(self, memory: &Budget) -> Share {
         memory.share(Some(Ipv4Addr::from(self as u32).into()))
     }

@@ -47,7 +47,7 @@ const FULL_MAX: Duration = Duration::from_secs(30);
 const ZSTD_BYTES: usize = 8 * 1024 * 1024;
 /// The most memory for all decoders of zstd.
 const ZSTD_BYTES_ALL: usize = 16 * ZSTD_BYTES;
-/// The same for gzip.
+/// The memory of one decoder for gzip, and of all of them.
 const GZIP_BYTES: usize = 64 * 1024;
 const GZIP_BYTES_ALL: usize = 512 * GZIP_BYTES;
 /// How long a request waits for its decoder.

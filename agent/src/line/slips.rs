@@ -40,13 +40,13 @@ pub(super) fn has_invisible(text: &[u8]) -> bool {
             .any(|chunk| chunk.valid().contains(|it: char| !it.is_ascii() && is_invisible(it)))
 }
 
-/// `#web.load 1 1797524628`, `; 5`, `"users": 3`
+/// Whether the name begins a comment or a quoted text, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
 fn is_comment_or_quote(name: &[u8]) -> bool {
     let starts = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", MARK_IN_LATIN1];
     !name[0].is_ascii_alphanumeric() && starts.iter().any(|start| name.starts_with(start.as_bytes()))
 }
 
-/// `users: 3`, `{"users": 3`, `users= 3`, `- 3`, and `42 1797524628`, whose name is missing.
+/// Whether the first field is a key, an item or a number, as in `users: 3`, `{"users": 3`, `- 3` or `42 1797524628`.
 fn is_key_or_item(name: &[u8]) -> bool {
     match name {
         // Windows names a drive like this: `disk.free.C:`.

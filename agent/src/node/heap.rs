@@ -1,4 +1,4 @@
-//! Gives the memory back to the system that the reading of a topology has freed. With 5,000 agents that is several
+//! Returns free memory to the system after a topology was read. With 5,000 agents that memory is several
 //! times as much as an agent needs, and glibc would keep it resident.
 
 /// Returns a copy of `kept`, and gives all free memory back. The parts of `kept` lie scattered over the memory that is

@@ -225,11 +225,13 @@ impl ChangeProgress {
         for link in known.iter().rev().filter(|link| selection.link.as_ref().is_none_or(|only| only == *link))
         {
             let (_, is_declared) = schema::queue_of_link(db, link).map_err(SpoolError::from)?;
-            // Nobody would send the replay of a link that the topology no longer has.
+            // A replay skips a link that is not in the topology, because nobody would send its batches.
             links.extend((is_declared || replay.is_none()).then_some(link));
         }
-        let links = links.into_iter();
-        let lists = links.flat_map(|link| states.clone().map(|(_, state)| (link.clone(), state))).collect();
+        let lists = links
+            .into_iter()
+            .flat_map(|link| states.clone().map(|(_, state)| (link.clone(), state)))
+            .collect();
         Ok(Self {
             action,
             replay,

@@ -219,7 +219,7 @@ impl Server {
                 self.errors.log(peer, &error);
                 return;
             }
-            // A silent connection has made room.
+            // The listener has closed this silent connection to make room for a new one.
             Err(error) if error.is_cancelled() => return,
             Err(error) => {
                 tracing::error!(%error, "a stomp session failed");

@@ -93,7 +93,7 @@ async fn get(url: &Uri, health: &Uri, patience: Patience, tls: &TlsOnce) -> Resu
     String::from_utf8(text).map_err(|_| GetError::NoText)
 }
 
-/// Completes after `limit`, unless the node is alive. An agent with a large spool needs a while for some pages, but it
+/// Completes after `limit` if the node gives no sign of life. An agent with a large spool needs a while for some pages, but it
 /// answers at `health` at once. Most nodes have sent their page before they would be asked there.
 async fn silence(health: &Uri, limit: Duration, tls: &TlsOnce) {
     let sign_of_life = async {

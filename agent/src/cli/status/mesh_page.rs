@@ -65,7 +65,7 @@ impl MeshStatus {
         page
     }
 
-    /// The latest news of each node that is the neighbour of another one, and the node that has heard them.
+    /// For each neighbour, the node that has heard from it last, and what that node knows of it.
     fn last_heard(&self) -> HashMap<&str, (&Status, &NeighbourShown)> {
         let heard = self.nodes.values().flat_map(|by| by.neighbours.iter().map(move |node| (by, node)));
         let mut heard: Vec<_> = heard.collect();

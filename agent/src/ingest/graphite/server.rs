@@ -142,7 +142,7 @@ fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, er
     match ended {
         Ok(None) => {}
         Ok(Some((peer, why))) => errors.log(peer, &why),
-        // A silent connection has made room.
+        // The listener has closed this silent connection to make room for a new one.
         Err(error) if error.is_cancelled() => {}
         Err(error) => tracing::error!(%error, "a graphite session failed; its client got no receipt"),
     }

@@ -34,7 +34,7 @@ pub(crate) struct Upstreams<'m, 'c> {
     pub(crate) queue: &'m str,
     /// All queues of the mesh. An agent accepts these and no other destination.
     pub(crate) queues: &'m [Queue],
-    /// The same, as every link without a `queue` carries them.
+    /// The list of queues that all links without a `queue` share.
     pub(crate) all_carried: Arc<[LinkQueue]>,
     pub(crate) dialers: &'m Dialers<'c>,
 }

@@ -60,7 +60,7 @@ pub(super) struct Answers<'a> {
     progress: HashMap<String, i64>,
     /// The size of all these.
     kept_bytes: usize,
-    /// The same, as parts of the memory of all polls: up to [`ORDINARY_BYTES`], and the rest.
+    /// Two shares of the memory of all polls hold these bytes: one up to [`ORDINARY_BYTES`], and one the rest.
     memory: [Share; 2],
     lines: String,
 }

@@ -24,7 +24,7 @@ use resolve::{Logins, Upstreams};
 pub(crate) use read::{machines, shape};
 
 use crate::fault::Fault;
-use crate::model::{Agent, Broker, Consumer, LinkQueue, Mesh, Queue, StompUpstream};
+use crate::model::{Agent, Broker, Consumer, LinkQueue, Mesh, Queue};
 use crate::yaml::{Document, Node};
 
 /// The keys at the top of the file.
@@ -115,7 +115,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
 
 /// All nodes, as far as each can be read without the others.
 struct Drafts<'c> {
-    brokers: Vec<(&'c str, Checked<StompUpstream>)>,
+    brokers: Vec<(&'c str, Checked<Broker>)>,
     agents: Vec<(&'c str, Checked<AgentDraft<'c>>)>,
     consumers: Vec<Checked<ConsumerDraft<'c>>>,
 }
@@ -123,7 +123,7 @@ struct Drafts<'c> {
 impl<'c> Drafts<'c> {
     fn read(node_index: &NodeIndex<'c>, queues: &[Queue]) -> Drafts<'c> {
         Drafts {
-            brokers: node_index.each(Kind::Broker, |name, at| (name, brokers::read(at))),
+            brokers: node_index.each(Kind::Broker, |name, at| (name, brokers::read(name, at))),
             agents: node_index.each(Kind::Agent, |name, at| (name, AgentDraft::read(name, at, queues))),
             consumers: node_index.each(Kind::Consumer, ConsumerDraft::read),
         }
@@ -150,8 +150,8 @@ impl<'c> Drafts<'c> {
             ports.take(&consumer.host, &consumer.listeners);
         }
         spool_dirs::check(&agents);
-        let urls = |broker: &'_ Checked<StompUpstream>| {
-            broker.as_ref().map_or_else(|_| Vec::new(), |broker| broker.endpoints.clone())
+        let urls = |broker: &'_ Checked<Broker>| {
+            broker.as_ref().map_or_else(|_| Vec::new(), |broker| broker.stomp.endpoints.clone())
         };
         let brokers: Vec<_> = self.brokers.iter().map(|(name, broker)| (*name, urls(broker))).collect();
         let brokers: Vec<_> = brokers.iter().map(|(name, urls)| (*name, urls.as_slice())).collect();
@@ -169,7 +169,8 @@ impl<'c> Drafts<'c> {
         queues: &'m [Queue],
         dialers: &'m Dialers<'c>,
     ) -> Upstreams<'m, 'c> {
-        let brokers = self.brokers.iter().map(|(name, broker)| (*name, by_ref(broker)));
+        let brokers =
+            self.brokers.iter().map(|(name, broker)| (*name, by_ref(broker).map(|broker| &broker.stomp)));
         let agents = self.agents.iter().map(|(name, agent)| (*name, by_ref(agent)));
         let (brokers, agents) = (brokers.collect(), agents.collect());
         let logins = self.readable().into_iter().filter_map(|it| Some((it.name, Logins::of(it)?))).collect();
@@ -180,10 +181,7 @@ impl<'c> Drafts<'c> {
     }
 
     fn brokers(&self) -> Checked<Vec<Broker>> {
-        let broker = |name: &str, stomp: &Checked<StompUpstream>| {
-            Ok(Broker { name: name.to_owned(), stomp: by_ref(stomp)?.clone() })
-        };
-        every(self.brokers.iter().map(|(name, stomp)| broker(name, stomp)))
+        every(self.brokers.iter().map(|(_, broker)| by_ref(broker).cloned()))
     }
 
     fn agents(&self, upstreams: &Upstreams<'_, 'c>) -> Checked<Vec<Agent>> {

@@ -6,6 +6,9 @@ use std::net::SocketAddr;
 use crate::check::machines::{Machine, is_loopback};
 use crate::model::{Agent, Consumer, Database, Endpoint, Listen, Mesh, PollTarget, StompUpstream, Upstream};
 
+/// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
+const ANY_NODE: &str = "any node";
+
 /// One connection that a firewall has to allow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow<'m> {
@@ -116,7 +119,7 @@ impl Listen {
 }
 
 impl Mesh {
-    /// All connections between machines: first those that nodes open, then those of other clients.
+    /// All connections between machines: first those that nodes open, then those of other clients, then the optional ones.
     pub fn flows(&self) -> Vec<Flow<'_>> {
         let agents =
             self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), it.listen.clone()));
@@ -130,7 +133,39 @@ impl Mesh {
             );
         }
         opened.extend(accepted);
+        opened.extend(self.optional_flows());
         opened
+    }
+
+    /// The connections of a node whose page `/mesh` is open. Metrics flow without them.
+    fn optional_flows(&self) -> Vec<Flow<'_>> {
+        let agents =
+            self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.listen.http, it.listen.https));
+        let consumers = self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.http, it.https));
+        let has_others = self.agents.len() + self.consumers.len() > 1;
+        let pages = agents.chain(consumers).filter(|_| has_others).filter_map(|(name, host, http, https)| {
+            [http, https].into_iter().flatten().find_map(|it| from_clients(name, host, "", it).next())
+        });
+        let mut flows: Vec<_> = pages
+            .map(|flow| Flow {
+                from: Some(ANY_NODE),
+                purpose: "optional: status for /mesh".to_owned(),
+                ..flow
+            })
+            .collect();
+        for broker in &self.brokers {
+            let endpoints = broker.management.iter().flat_map(|it| &it.urls).map(|url| &url.endpoint);
+            flows.extend(endpoints.filter(|it| !is_loopback(&it.host)).map(|endpoint| Flow {
+                from: Some(ANY_NODE),
+                from_host: None,
+                to: &broker.name,
+                to_host: Some(endpoint.host.clone()),
+                port: endpoint.port,
+                protocol: "tcp",
+                purpose: "optional: management for /mesh".to_owned(),
+            }));
+        }
+        flows
     }
 }
 
@@ -200,11 +235,11 @@ mod tests {
     #[test]
     fn flows_are_the_connections_between_machines() {
         let text = "mesh: m
-brokers: { mq: { urls: [stomp://mq1, stomp://mq2] } }
+brokers: { mq: { urls: [stomp://mq1, stomp://mq2], management: { urls: 'http://mq1:5', login: l, passcode_file: /p } } }
 agents:
   us: { host: us, forward: [{ to: mq }, { to: mq, name: copy }, { to: eu, name: eu }] }
   eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1, graphite: 0.0.0.0:2, http: 127.0.0.1:3 }, collect: dmz, poll: { munin: [eu, w] } }
-  dmz: { open: true, listen: { stomp: 192.0.2.1:1 } }
+  dmz: { open: true, listen: { stomp: 192.0.2.1:1, http: 192.0.2.1:6 } }
 consumers:
   near: { from: eu, host: EU, graphite: ['127.0.0.1:2003', g], listen: { http: 127.0.0.1:4 } }";
         let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
@@ -227,6 +262,9 @@ consumers:
             "clients@? -> eu@eu 2/tcp: graphite",
             "clients@? -> eu@eu 2/udp: graphite",
             "clients@? -> dmz@192.0.2.1 1/tcp: stomp",
+            "clients@? -> dmz@192.0.2.1 6/tcp: http",
+            "any node@? -> dmz@192.0.2.1 6/tcp: optional: status for /mesh",
+            "any node@? -> mq@mq1 5/tcp: optional: management for /mesh",
         ];
         assert_eq!(flows, expected);
     }

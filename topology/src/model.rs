@@ -7,6 +7,7 @@ mod lookup;
 mod name_template;
 mod paths;
 mod pattern;
+mod roster;
 mod view;
 
 use std::fmt;
@@ -22,6 +23,7 @@ pub(crate) use name_template::NamePart;
 pub use name_template::{NameTemplate, write_path, write_word};
 pub use paths::Paths;
 pub use pattern::{Pattern, PatternError, takes_metrics_of};
+pub use roster::{ListedBroker, Member, Roster};
 pub use view::MeshView;
 
 /// A whole mesh: every node of one topology file.
@@ -61,6 +63,21 @@ pub struct Broker {
     pub name: String,
     /// How to connect and log in.
     pub stomp: StompUpstream,
+    /// RabbitMQ's management API. `None`: the length of its queues is not known.
+    pub management: Option<Management>,
+}
+
+/// How to ask RabbitMQ's management API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Management {
+    /// The addresses, without `/api`. The first one that answers counts. Never empty.
+    pub urls: Vec<HttpUrl>,
+    /// A user with the tag `monitoring`.
+    pub login: String,
+    /// A file whose first line is the passcode; read for each question.
+    pub passcode_file: PathBuf,
+    /// How to connect to https://.
+    pub tls: TlsClient,
 }
 
 /// How to connect to a STOMP upstream, and which headers to send there.
@@ -145,6 +162,8 @@ pub struct Agent {
     pub listen: Listen,
     /// The certificate for its TLS listeners.
     pub tls: Option<TlsServer>,
+    /// The CAs that it trusts, and the certificate that it shows, when it asks other nodes for their state.
+    pub client_tls: TlsClient,
     /// Limits on its clients.
     pub limits: Limits,
     /// The STOMP users and their rights. Empty: every client may do everything.
@@ -565,4 +584,6 @@ pub struct Consumer {
     pub https: Option<SocketAddr>,
     /// The certificate for its `https` listener.
     pub tls: Option<TlsServer>,
+    /// The CAs that it trusts, and the certificate that it shows, when it asks other nodes for their state.
+    pub client_tls: TlsClient,
 }

@@ -1,10 +1,10 @@
-//! The part of a mesh that one node needs while it runs. So its memory does not grow with the settings of other nodes.
+//! The part of a mesh that one node needs while it runs. It keeps only a few words about each other node.
 
 use std::collections::BTreeMap;
 
-use super::{Mesh, Neighbour, Pacing, Paths, Peer, Queue};
+use super::{Mesh, Neighbour, Pacing, Paths, Peer, Queue, Roster};
 
-/// All that a node knows of its mesh, besides its own entry. A consumer has only the first three fields filled.
+/// All that a node knows of its mesh, besides its own entry. A consumer has only the first four fields filled.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MeshView {
     /// The name of the mesh.
@@ -13,6 +13,8 @@ pub struct MeshView {
     pub queues: Vec<Queue>,
     /// Whether each agent sends its own figures as metrics.
     pub self_metrics: bool,
+    /// All nodes, for the page that shows the whole mesh.
+    pub roster: Roster,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
     /// See [`Paths::peers`].
@@ -31,8 +33,10 @@ impl Mesh {
     /// The mesh as the agent or consumer `node` sees it.
     pub fn view(&self, node: &str) -> MeshView {
         let (name, queues, self_metrics) = (self.name.clone(), self.queues.clone(), self.self_metrics);
-        let (common, paths) =
-            (MeshView { name, queues, self_metrics, ..MeshView::default() }, Paths::of(self));
+        let (common, paths) = (
+            MeshView { name, queues, self_metrics, roster: self.roster(), ..MeshView::default() },
+            Paths::of(self),
+        );
         let Some(agent) = paths.agent(node) else { return common };
         let agents = self.agents.iter().map(|agent| &agent.name);
         let drains = |queue: &Queue| {
@@ -56,10 +60,11 @@ impl Mesh {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
     use crate::Topology;
 
     #[test]
-    fn a_view_has_only_the_names_of_distant_nodes() {
+    fn a_view_has_only_the_roster_of_distant_nodes() {
         let text = "mesh: m
 brokers: { mq: { urls: [stomp://mq] } }
 agents:
@@ -67,7 +72,10 @@ agents:
   eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, collect: mq }
   lab: { host: lab }
 consumers: { c: { from: eu, graphite: [g] } }";
-        let view = |text: &str, node| Topology::parse(text).unwrap().view(node);
+        let view = |text: &str, node| MeshView {
+            roster: Roster::default(),
+            ..Topology::parse(text).unwrap().view(node)
+        };
         let eu = view(text, "eu");
         assert_eq!(eu.nodes, ["us", "eu", "lab", "mq"]);
         assert_eq!(eu.collected["mq"], ["us"]);

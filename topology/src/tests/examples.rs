@@ -165,6 +165,7 @@ fn the_smallest_example_uses_the_defaults() {
             ..Listen::default()
         },
         tls: None,
+        client_tls: Default::default(),
         users: Vec::new(),
         limits: Limits::default(),
         collect: Vec::new(),
@@ -187,7 +188,7 @@ fn the_smallest_example_uses_the_defaults() {
             max_size_bytes: None,
             when_full: WhenFull::Refuse,
         }],
-        brokers: vec![Broker { name: "eu".to_owned(), stomp: eu }],
+        brokers: vec![Broker { name: "eu".to_owned(), stomp: eu, management: None }],
         agents: vec![edge],
         consumers: Vec::new(),
     };

@@ -1,12 +1,12 @@
 //! Reads the brokers: STOMP servers that are not Packetboat agents.
 
-use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
-use super::fault_list::{Checked, every};
+use super::credentials::{Credentials, LOGIN, PASSCODE_FILE, absolute};
+use super::fault_list::{Checked, FaultText, every};
 use super::section::{Section, check_repeats};
-use super::shape::{Key, Shape};
+use super::shape::{Key, Shape, TEXTS};
 use super::value::Value;
 use super::{addresses, tls};
-use crate::model::{Endpoint, StompUpstream, TlsClient};
+use crate::model::{Broker, Endpoint, HttpUrl, Management, StompUpstream, TlsClient};
 use crate::names::plain;
 use crate::yaml::Node;
 
@@ -22,6 +22,21 @@ pub(crate) const KEYS: &[Key] = &[
     TLS,
     PREFER_FIRST,
     Key::new("headers", Shape::Map(HEADER_KEYS), "Extra headers for the broker."),
+    Key::new(
+        "management",
+        Shape::Map(MANAGEMENT_KEYS),
+        "RabbitMQ's management API. With it, /mesh and `status -t` show queues, consumers and alarms.",
+    ),
+];
+const MANAGEMENT_KEYS: &[Key] = &[
+    Key::required(
+        "urls",
+        TEXTS,
+        "Where the API listens, such as http://HOST:15672. The first that answers counts.",
+    ),
+    Key::required("login", Shape::Text, "A user with the tag `monitoring`."),
+    Key::required("passcode_file", Shape::Text, "A file whose first line is the passcode of that user."),
+    TLS,
 ];
 const HEADER_KEYS: &[Key] = &[
     Key::new("send", Shape::Names(&Shape::Scalar), "Extra headers for each SEND."),
@@ -36,6 +51,7 @@ pub(crate) const PREFER_FIRST: Key = Key::new(
     "Return to the first address as soon as it accepts connections again, by default false.",
 );
 const URLS_FIX: &str = "write a list such as [stomp://mq.example.net:61613]";
+const MANAGEMENT_FIX: &str = "write an address such as http://mq.example.net:15672";
 
 /// Default virtual host of a broker.
 pub(crate) const VHOST: &str = "/";
@@ -59,7 +75,7 @@ const OURS: [&str; 14] = [
     "transaction",
 ];
 
-pub(crate) fn read(at: &Value<'_>) -> Checked<StompUpstream> {
+pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
     let section = Section::open(at.clone(), KEYS)?;
     let endpoints = section.need("urls", URLS_FIX, urls);
     let vhost = section.read("vhost", Value::text);
@@ -67,6 +83,7 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<StompUpstream> {
     let headers = section.read("headers", headers);
     let tls = section.read("tls", tls::client);
     let prefer_first = section.read("prefer_first", Value::flag);
+    let management = section.read("management", management);
     if let (Some(at), Ok((_, false))) = (section.get("tls"), &endpoints) {
         at.fault(
             "has no effect on stomp:// urls, which are not encrypted",
@@ -77,7 +94,7 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<StompUpstream> {
     let (endpoints, is_tls) = endpoints?;
     let (login, passcode_file) = credentials?;
     let (send_headers, subscribe_headers) = headers?.unwrap_or_default();
-    Ok(StompUpstream {
+    let stomp = StompUpstream {
         endpoints,
         vhost: vhost?.unwrap_or(VHOST).to_owned(),
         login,
@@ -87,7 +104,44 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<StompUpstream> {
         tls: tls?.or_else(|| is_tls.then(TlsClient::default)),
         prefer_first: prefer_first?.unwrap_or(false),
         is_agent: false,
+    };
+    Ok(Broker { name: name.to_owned(), stomp, management: management? })
+}
+
+fn management(at: &Value<'_>) -> Checked<Management> {
+    let section = Section::open(at.clone(), MANAGEMENT_KEYS)?;
+    let urls = section.need("urls", MANAGEMENT_FIX, |at| {
+        every(at.one_or_more(MANAGEMENT_FIX)?.iter().map(|url| url.parse(management_url)))
+    });
+    let login = section.need("login", "name a user with the tag `monitoring`", Value::text);
+    let passcode_file =
+        section.need("passcode_file", "name the file with the passcode of `login`", |at| at.parse(absolute));
+    let tls = section.read("tls", tls::client);
+    let urls: Vec<HttpUrl> = urls?;
+    if let Some(at) = section.get("tls").filter(|_| urls.iter().all(|url| !url.is_tls)) {
+        return Err(at.fault("has no effect on http://", "write https:// in `urls`, or remove the key"));
+    }
+    Ok(Management {
+        urls,
+        login: login?.to_owned(),
+        passcode_file: passcode_file?,
+        tls: tls?.unwrap_or_default(),
     })
+}
+
+/// The address of the management pages. It has a path behind a proxy, or with `management.path_prefix`.
+fn management_url(text: &str) -> Result<HttpUrl, FaultText> {
+    let wrong =
+        || FaultText::new(format!("`{}` is no address of a management API", plain(text)), MANAGEMENT_FIX);
+    let (is_tls, rest) = match addresses::split_scheme(text)? {
+        Some(("http", rest)) if !rest.contains('?') => (false, rest),
+        Some(("https", rest)) if !rest.contains('?') => (true, rest),
+        _ => return Err(wrong()),
+    };
+    // People copy the address from a browser, or from the manual of the API.
+    let url = addresses::http_url(is_tls, rest.split('#').next().unwrap_or(rest), "")?;
+    let path = url.path.trim_end_matches('/');
+    Ok(HttpUrl { path: path.strip_suffix("/api").unwrap_or(path).to_owned(), ..url })
 }
 
 /// The endpoints, and whether they are reached over TLS.
@@ -155,6 +209,29 @@ mod tests {
     fn a_broker_has_urls() {
         let fix = "write a list such as [stomp://mq.example.net:61613]";
         check_broker("vhost: /", &format!("line 3: brokers.eu.urls: is missing; {fix}"));
+    }
+
+    #[test]
+    fn the_management_api_has_addresses_and_a_login() {
+        let urls = "urls: ['http://a:15672/#/queues', 'https://b/rabbit/api/']";
+        let text =
+            text(&format!("urls: [stomp://mq], management: {{ {urls}, login: l, passcode_file: /p }}"));
+        let management = Topology::parse(&text).unwrap().brokers.remove(0).management.unwrap();
+        let urls: Vec<_> = management.urls.iter().map(ToString::to_string).collect();
+        assert_eq!(urls, ["http://a:15672", "https://b:443/rabbit"]);
+        check_broker(
+            "urls: [stomp://mq], management: { urls: 'mq:15672', login: l, passcode_file: /p }",
+            "line 3: brokers.eu.management.urls: `mq:15672` is no address of a management API; write an address such as \
+             http://mq.example.net:15672",
+        );
+        check_broker(
+            "urls: [stomp://mq], management: { urls: 'http://mq', login: l }",
+            "line 3: brokers.eu.management.passcode_file: is missing; name the file with the passcode of `login`",
+        );
+        check_broker(
+            "urls: [stomp://mq], management: { urls: 'http://mq', login: l, passcode_file: /p, tls: { ca: /ca } }",
+            "line 3: brokers.eu.management.tls: has no effect on http://; write https:// in `urls`, or remove the key",
+        );
     }
 
     #[test]

@@ -33,6 +33,7 @@ impl<'c> Upstreams<'_, 'c> {
                 https: addr(&listeners.https)?,
             },
             tls: by_ref(&draft.tls)?.as_ref().and_then(NodeTls::server),
+            client_tls: by_ref(&draft.tls)?.as_ref().map(|tls| tls.client.clone()).unwrap_or_default(),
             users: users?,
             limits: draft.limits?.unwrap_or_default(),
             spool: by_ref(&draft.spool)?.settings.clone(),

@@ -43,6 +43,7 @@ impl<'c> Upstreams<'_, 'c> {
             http: addr(&listeners.http)?,
             https: addr(&listeners.https)?,
             tls: tls.as_ref().and_then(NodeTls::server),
+            client_tls: tls.as_ref().map(|tls| tls.client.clone()).unwrap_or_default(),
         })
     }
 }

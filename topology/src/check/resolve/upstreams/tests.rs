@@ -202,7 +202,7 @@ fn a_faulty_node_is_reported_once() {
     check(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
         "line 2: brokers.eu: is the number 7, and a map is wanted; write a map with keys like `urls`, `vhost`, \
-             `login`, `passcode_file`, `tls`, `prefer_first`, `headers`",
+             `login`, `passcode_file`, `tls`, `prefer_first`, `headers`, `management`",
     );
     check(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",

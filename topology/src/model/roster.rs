@@ -1,0 +1,153 @@
+//! Every node of a mesh in a few words: enough to ask it for its state, and to tell where its metrics go.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::SocketAddr;
+
+use super::{Agent, Broker, Consumer, Management, Mesh, TlsServer};
+use crate::check::machines::Machine;
+
+/// All nodes of a mesh, each kind in the order of the file.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Roster {
+    /// The agents, then the consumers.
+    pub members: Vec<Member>,
+    /// The brokers.
+    pub brokers: Vec<ListedBroker>,
+}
+
+/// An agent or a consumer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// Its name.
+    pub name: String,
+    /// Whether it is a consumer.
+    pub is_consumer: bool,
+    /// The region of an agent.
+    pub region: Option<String>,
+    /// The name or address by which other nodes reach it.
+    pub host: Option<String>,
+    /// The listener for its pages.
+    pub http: Option<SocketAddr>,
+    /// The same over TLS.
+    pub https: Option<SocketAddr>,
+    /// Whether `https` asks its clients for a certificate.
+    pub wants_certificate: bool,
+    /// The agents and brokers that its links lead to.
+    pub sends_to: Box<[String]>,
+    /// The queues that it fetches, each after the name of its agent or broker.
+    pub drains: Box<[(String, String)]>,
+}
+
+/// A broker.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ListedBroker {
+    /// Its name.
+    pub name: String,
+    /// Its virtual host.
+    pub vhost: String,
+    /// Its management API.
+    pub management: Option<Management>,
+    /// The destinations that nodes fill or drain there, sorted.
+    pub queues: Vec<String>,
+}
+
+impl Mesh {
+    /// All its nodes.
+    pub fn roster(&self) -> Roster {
+        let members: Vec<_> = self
+            .agents
+            .iter()
+            .map(Member::agent)
+            .chain(self.consumers.iter().map(Member::consumer))
+            .collect();
+        let mut queues: HashMap<&str, BTreeSet<&String>> =
+            self.brokers.iter().map(|broker| (&*broker.name, BTreeSet::new())).collect();
+        for link in self.agents.iter().flat_map(|agent| &agent.forward) {
+            for to in &link.to {
+                if let Some(known) = queues.get_mut(&**to) {
+                    known.extend(link.queues.iter().map(|carried| &carried.destination));
+                }
+            }
+        }
+        for (from, queue) in members.iter().flat_map(|member| &member.drains) {
+            if let Some(known) = queues.get_mut(&**from) {
+                known.insert(queue);
+            }
+        }
+        let listed = |broker: &Broker| ListedBroker {
+            name: broker.name.clone(),
+            vhost: broker.stomp.vhost.clone(),
+            management: broker.management.clone(),
+            queues: queues[&*broker.name].iter().copied().cloned().collect(),
+        };
+        Roster { brokers: self.brokers.iter().map(listed).collect(), members }
+    }
+}
+
+impl Member {
+    fn agent(agent: &Agent) -> Self {
+        let sends_to: BTreeSet<_> = agent.forward.iter().flat_map(|link| &link.to).collect();
+        Self {
+            name: agent.name.clone(),
+            is_consumer: false,
+            region: agent.region.clone(),
+            host: agent.host.clone(),
+            http: agent.listen.http,
+            https: agent.listen.https,
+            wants_certificate: wants_certificate(agent.tls.as_ref()),
+            sends_to: sends_to.into_iter().cloned().collect(),
+            drains: agent
+                .collect
+                .iter()
+                .map(|collect| (collect.from.clone(), collect.queue.clone()))
+                .collect(),
+        }
+    }
+
+    fn consumer(consumer: &Consumer) -> Self {
+        Self {
+            name: consumer.name.clone(),
+            is_consumer: true,
+            region: None,
+            host: consumer.host.clone(),
+            http: consumer.http,
+            https: consumer.https,
+            wants_certificate: wants_certificate(consumer.tls.as_ref()),
+            sends_to: Box::default(),
+            drains: [(consumer.from.clone(), consumer.queue.clone())].into(),
+        }
+    }
+
+    /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
+    pub fn machine(&self) -> Option<String> {
+        match Machine::of(self.host.as_deref()) {
+            Machine::Named(name) => Some(name),
+            Machine::Unnamed => None,
+        }
+    }
+}
+
+fn wants_certificate(tls: Option<&TlsServer>) -> bool {
+    tls.is_some_and(|tls| tls.client_ca.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Topology;
+
+    #[test]
+    fn a_roster_knows_who_fills_and_who_drains_the_queues_of_a_broker() {
+        let text = "mesh: m
+brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
+agents:
+  us: { host: US., region: west, forward: [{ to: mq }, { to: mq, name: copy, queue: /queue/copy }] }
+consumers: { c: { from: mq, graphite: [g] } }";
+        let roster = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}")).roster();
+        let [us, consumer] = &*roster.members else { panic!("{roster:?}") };
+        assert_eq!((us.machine().as_deref(), consumer.machine()), (Some("us"), None));
+        assert_eq!(*us.sends_to, ["mq"]);
+        assert_eq!(*consumer.drains, [("mq".to_owned(), "/queue/graphite".to_owned())]);
+        assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
+        assert!(roster.brokers[1].queues.is_empty());
+    }
+}

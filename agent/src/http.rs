@@ -21,10 +21,12 @@ pub(crate) use server::serve;
 use crate::http::shared_page::SharedPage;
 use crate::metrics::CONTENT_TYPE;
 use crate::status::monitor::{Monitor, ShowError};
+use crate::survey::Surveyor;
 
 /// The pages that several requests share.
 struct Shown {
     monitor: Monitor,
+    surveyor: Surveyor,
     metrics_page: SharedPage,
     status_page: SharedPage,
     numbers_page: SharedPage,
@@ -41,15 +43,16 @@ impl IntoResponse for ShowError {
 pub(crate) type Pages = Router;
 
 /// The pages that show the state of a node.
-pub(crate) fn pages(monitor: Monitor) -> Pages {
+pub(crate) fn pages(monitor: Monitor, surveyor: Surveyor) -> Pages {
     let [metrics_page, status_page, numbers_page, dead_letters_page] = Default::default();
-    let shown = Shown { monitor, metrics_page, status_page, numbers_page, dead_letters_page };
+    let shown = Shown { monitor, surveyor, metrics_page, status_page, numbers_page, dead_letters_page };
     page::routes()
         .route("/metrics", get(metrics))
         .route("/status.json", get(status))
         .route("/numbers.json", get(numbers))
         .route("/history.json", get(history))
         .route("/dead-letters.json", get(dead_letters))
+        .route("/mesh.json", get(mesh))
         .route("/healthz", get(async || "alive\n"))
         .route("/readyz", get(ready))
         .fallback(async || {
@@ -81,6 +84,11 @@ fn max_age(request: &HeaderMap) -> Duration {
     let accepted = request.get(header::CACHE_CONTROL).and_then(|value| value.to_str().ok());
     let seconds = accepted.and_then(|value| value.strip_prefix("max-age=")?.parse().ok());
     Duration::from_secs(seconds.unwrap_or_default())
+}
+
+async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    let page = shown.surveyor.page()?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 
 async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {

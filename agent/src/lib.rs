@@ -20,5 +20,6 @@ mod node;
 pub mod spool;
 mod status;
 pub mod stomp;
+mod survey;
 mod tls;
 pub mod users;

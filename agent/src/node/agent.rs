@@ -44,6 +44,7 @@ use crate::status::memory::Memory;
 use crate::status::monitor::{Monitor, Node, WatchedLink};
 use crate::status::next_hop::NextHop;
 use crate::stomp;
+use crate::survey::Sightings;
 use crate::tls::{self, Acceptor, Certificates, ClientCertificate, LinkCertificates, Listeners};
 use crate::users::{Peers, Users};
 
@@ -66,6 +67,7 @@ struct AgentFront {
     clock: Clock,
     memory: Arc<Memory>,
     keeper: SpoolKeeper,
+    sightings: Sightings,
     stomp: Exchange<stomp::Backend>,
     graphite: Exchange<Intake>,
     posts: Exchange<post::Backend>,
@@ -85,6 +87,7 @@ impl AgentFront {
             clock: clock.clone(),
             memory: Memory::new(agent.limits, clock.clone()),
             keeper,
+            sightings: Sightings::default(),
             stomp: Exchange::new(producers.stop_token()),
             graphite: Exchange::new(producers.stop_token()),
             posts: Exchange::new(producers.stop_token()),
@@ -160,7 +163,8 @@ impl AgentFront {
         self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone() });
         self.stomp.offer(stomp::Backend { settings, users, intake, subscribers });
         self.graphite.offer(parts.intake.clone());
-        self.pages.offer(http::pages(shown));
+        let surveyor = self.sightings.surveyor(parts.mesh, &agent.name, &agent.client_tls, &self.clock);
+        self.pages.offer(http::pages(shown, surveyor));
     }
 }
 

@@ -36,6 +36,7 @@ use crate::spool::{LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle};
 use crate::status::memory::Memory;
 use crate::status::monitor::{Monitor, Node, WatchedLink};
 use crate::status::next_hop::NextHop;
+use crate::survey::Sightings;
 use crate::tls::{self, Acceptor, ClientCertificate, LinkCertificates};
 
 /// Messages without an acknowledgement, at first. Full batches of so many take a carbon about two seconds.
@@ -61,7 +62,8 @@ pub(crate) async fn run_consumer(
     listeners.start("http", &mut http, pages.current(), files::for_pages);
     let memory = Memory::new(Limits::default(), clock.clone());
     let keeper = SpoolKeeper::new(stop.clone());
-    let front = ConsumerFront { name: consumer.name.clone(), dir, clock, memory, keeper, pages, acceptor };
+    let (name, sightings) = (consumer.name.clone(), Sightings::default());
+    let front = ConsumerFront { name, dir, clock, memory, keeper, sightings, pages, acceptor };
     reload::run(front, topology, [TaskGroup::default(), http], reloads, stop).await
 }
 
@@ -73,6 +75,7 @@ struct ConsumerFront {
     clock: Clock,
     memory: Arc<Memory>,
     keeper: SpoolKeeper,
+    sightings: Sightings,
     pages: Exchange<Pages>,
     acceptor: Exchange<Acceptor>,
 }
@@ -151,7 +154,8 @@ impl Reloadable for ConsumerFront {
         if let Some(certificates) = certificates {
             self.acceptor.offer(certificates.acceptor(ClientCertificate::Required));
         }
-        self.pages.offer(http::pages(shown.clone()));
+        let surveyor = self.sightings.surveyor(mesh, &consumer.name, &consumer.client_tls, &clock);
+        self.pages.offer(http::pages(shown.clone(), surveyor));
 
         let [mut draining, mut sealing, mut upkeep, mut storing] =
             std::array::from_fn(|_| TaskGroup::default());

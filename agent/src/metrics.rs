@@ -151,6 +151,17 @@ impl Metrics {
         Registrar(&self.registry)
     }
 
+    /// Says on the page which node this is. It fails if it is called twice.
+    pub(crate) fn name_node(&self, mesh: &str, node: &str, kind: &str) -> Result<(), MetricsError> {
+        let info = self.registrar().gauges(
+            "packetboat_node_info",
+            "Always 1. The labels name this node, its mesh, and its kind: agent or consumer.",
+            &["mesh", "node", "kind"],
+        )?;
+        info.with_label_values(&[mesh, node, kind]).set(1.0);
+        Ok(())
+    }
+
     /// Counts committed lines, by input.
     pub fn accepted(&self, lines: &[u32; Input::ALL.len()]) {
         for (input, &lines) in Input::ALL.iter().zip(lines).filter(|(_, lines)| **lines > 0) {

@@ -14,7 +14,8 @@ fn topology(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
     command.arg("topology").args(arguments).current_dir(EXAMPLES);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut running = command.spawn().unwrap();
-    running.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    // A command with wrong arguments ends before it reads.
+    drop(running.stdin.take().unwrap().write_all(input.as_bytes()));
     let done = running.wait_with_output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (done.status.code(), text(done.stdout), text(done.stderr))
@@ -107,4 +108,59 @@ edge  graphite.example.net  2003/tcp  edge -> Graphite (link graphite)
 edge,,Graphite,graphite.example.net,2003,tcp,link graphite
 ",
     );
+}
+
+/// A mesh in which Prometheus can reach only `eu` without help.
+const SCRAPED: &str = "mesh: m
+agents:
+  eu: { host: eu, region: west, open: true, listen: { stomp: 0.0.0.0:1, http: 0.0.0.0:2 }, collect: dmz }
+  dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1, http: 127.0.0.1:2 } }
+consumers:
+  c: { from: eu, graphite: [g], open: true, listen: { http: 0.0.0.0:3 } }";
+
+/// Runs `targets`. Returns the exit code, each target as `node url`, and standard error.
+fn targets(arguments: &[&str]) -> (Option<i32>, Vec<String>, String) {
+    let (code, list, notes) = topology(&[&["targets", "-t", "/dev/stdin"], arguments].concat(), SCRAPED);
+    let list: Vec<serde_json::Value> = serde_json::from_str(&list).unwrap_or_default();
+    let shown = list.iter().map(|group| {
+        let parts =
+            [&group["labels"]["packetboat_node"], &group["labels"]["__scheme__"], &group["targets"][0]];
+        let [node, scheme, address] = parts.map(|part| part.as_str().unwrap());
+        format!("{node} {scheme}://{address}")
+    });
+    (code, shown.collect(), notes)
+}
+
+#[test]
+fn targets_says_which_nodes_prometheus_cannot_reach() {
+    let notes = "left out `dmz`: it listens on loopback only; let it listen on 0.0.0.0, or use --on if Prometheus runs on its \
+                 host. The metrics of `eu` show its backlog and its silence\n\
+                 left out `c`: it has no `host`; add one, or use --url\n";
+    assert_eq!(targets(&[]), (Some(0), vec!["eu http://eu:2".to_owned()], notes.to_owned()));
+    let (_, list, notes) =
+        targets(&["--on", "dmz", "--except", "eu", "--url", "c=c1:3", "--url", "c=https://c2:4"]);
+    assert_eq!(list, ["dmz http://127.0.0.1:2", "c http://c1:3", "c https://c2:4"], "{notes}");
+    for (arguments, code, error) in [
+        (["--except", "ue"], 78, "`ue`"),
+        (["--url", "c=eu:2"], 1, "`eu` and `c` would both be eu:2"),
+        (["--url", "c=c1:0"], 2, "`0` is not a port"),
+        (["--except", "eu"], 1, "could reach no node"),
+    ] {
+        let failed = targets(&arguments);
+        assert!(failed.0 == Some(code) && failed.1.is_empty() && failed.2.contains(error), "{failed:?}");
+    }
+}
+
+#[test]
+fn targets_replaces_its_file_whole_or_not_at_all() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("targets.json");
+    std::fs::write(&file, "old").unwrap();
+    let reader = std::fs::File::open(&file).unwrap();
+    assert_eq!(targets(&["-o", file.to_str().unwrap(), "--except", "eu"]).0, Some(1));
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
+    assert_eq!(targets(&["-o", file.to_str().unwrap()]).0, Some(0));
+    assert!(std::fs::read_to_string(&file).unwrap().contains("eu:2"));
+    assert_eq!(std::io::read_to_string(reader).unwrap(), "old");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
 }

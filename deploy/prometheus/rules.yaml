@@ -13,59 +13,94 @@ groups:
 
   - name: packetboat-alerts
     rules:
+      # The alerts need these two records. The last line of an alert's `expr` takes the labels `mesh`, `node` and `region`
+      # from them. Its `topk` leaves one name if a node was renamed while Prometheus was stopped.
+      #
+      # The name of each target, and when it was last known. The first of these counts:
+      #   1. the name that the node tells. Prometheus calls it `exported_node` if the target has a label `node`
+      #   2. the name that `packetboat topology targets` gave the target
+      #   3. the address of a node that is too old to tell its name
+      #   4. the last name of a node that does not answer, for as long as it is a target
+      - record: job_instance:packetboat_node:timestamp
+        expr: >-
+          max by (job, instance, mesh, node, region) (
+            label_replace(timestamp(packetboat_node_info), "node", "$1", "exported_node", "(.+)")
+            or on (job, instance) label_replace(timestamp(up{packetboat_node!=""}), "node", "$1", "packetboat_node", "(.+)")
+            or on (job, instance) label_replace(timestamp(packetboat_build_info), "node", "$1", "instance", "(.+)")
+            or on (job, instance) (
+              topk by (job, instance) (1, last_over_time(job_instance:packetboat_node:timestamp[1d]))
+              and on (job, instance) last_over_time(up[5m])
+            )
+          )
+      - record: job_instance:packetboat_node:info
+        expr: group without () (topk by (job, instance) (1, job_instance:packetboat_node:timestamp))
+
       # Metrics are lost, or will be soon.
       - alert: PacketboatLosesMetrics
-        expr: sum by (job, instance, to, reason) (increase(packetboat_dropped_metrics_total{reason!="discarded"}[5m])) > 0
+        expr: >-
+          (sum by (job, instance, to, reason) (increase(packetboat_dropped_metrics_total{reason!="discarded"}[5m])) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         labels: { severity: critical }
         annotations:
           summary: Packetboat loses metrics.
           description: >-
-            {{ $labels.instance }} lost {{ $value | humanize }} metrics in 5 minutes. Reason: {{ $labels.reason }}.
+            {{ $labels.node }} lost {{ $value | humanize }} metrics in 5 minutes. Reason: {{ $labels.reason }}.
             {{ with $labels.to }}Link: {{ . }}.{{ end }}
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlosesmetrics
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=14&var-instance={{ $labels.instance }}
 
       - alert: PacketboatSpoolFullIn4Hours
-        expr: last_over_time(packetboat_spool_full_seconds[5m]) < 4 * 3600
+        expr: >-
+          (last_over_time(packetboat_spool_full_seconds[5m]) < 4 * 3600)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: critical }
         annotations:
           summary: A spool is full, or will be within 4 hours.
-          description: The spool of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}.
+          description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatspoolfullin4hours
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
       - alert: PacketboatSpoolFullIn12Hours
-        expr: last_over_time(packetboat_spool_full_seconds[5m]) < 12 * 3600
+        expr: >-
+          (last_over_time(packetboat_spool_full_seconds[5m]) < 12 * 3600)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: A spool will be full within 12 hours.
-          description: The spool of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}.
+          description: The spool of {{ $labels.node }} will be full in {{ $value | humanizeDuration }}.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatspoolfullin12hours
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
       - alert: PacketboatDiskNearlyFull
         expr: >-
-          last_over_time(packetboat_disk_room_bytes[5m])
-          < last_over_time(packetboat_spool_limit_bytes[5m]) - last_over_time(packetboat_spool_disk_bytes[5m])
+          (
+            last_over_time(packetboat_disk_room_bytes[5m])
+            < last_over_time(packetboat_spool_limit_bytes[5m]) - last_over_time(packetboat_spool_disk_bytes[5m])
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: The disk has less room than the spool may need.
           description: >-
-            The disk of {{ $labels.instance }} has room for {{ $value | humanize1024 }}B more. The spool cannot grow to its limit.
+            The disk of {{ $labels.node }} has room for {{ $value | humanize1024 }}B more. The spool cannot grow to its limit.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdisknearlyfull
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=13&var-instance={{ $labels.instance }}
 
       # Nodes that are gone.
       - alert: PacketboatDown
-        expr: up == 0 and on (job, instance) last_over_time(packetboat_build_info[1d])
+        expr: >-
+          (up == 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 3m
         labels: { severity: critical }
         annotations:
           summary: An agent or a consumer does not answer.
-          description: Prometheus cannot reach {{ $labels.instance }}. If the process is gone, nobody takes its metrics.
+          description: >-
+            Prometheus cannot reach {{ $labels.node }} at {{ $labels.instance }}.
+            If the process is gone, nobody takes its metrics.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdown
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
 
@@ -81,148 +116,176 @@ groups:
 
       # Metrics wait.
       - alert: PacketboatLinkDown
-        expr: last_over_time(packetboat_link_up[5m]) == 0 unless last_over_time(packetboat_link_stalled[5m]) == 1
+        expr: >-
+          (last_over_time(packetboat_link_up[5m]) == 0 unless last_over_time(packetboat_link_stalled[5m]) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: A link is down, or its next hop refuses everything.
-          description: The link {{ $labels.to }} of {{ $labels.instance }} does not work. Its metrics wait in the spool.
+          description: The link {{ $labels.to }} of {{ $labels.node }} does not work. Its metrics wait in the spool.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkdown
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatLinkStalled
-        expr: last_over_time(packetboat_link_stalled[5m]) == 1
+        expr: >-
+          (last_over_time(packetboat_link_stalled[5m]) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: A next hop takes metrics and confirms none.
-          description: The next hop {{ $labels.to }} of {{ $labels.instance }} hangs, or the way to it swallows packets.
+          description: The next hop {{ $labels.to }} of {{ $labels.node }} hangs, or the way to it swallows packets.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkstalled
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatNextHopSlow
         expr: >-
           (
-            last_over_time(packetboat_backlog_oldest_age_seconds[5m]) > 60
-            and last_over_time(packetboat_drain_seconds[5m]) > 86400
-            or last_over_time(packetboat_oldest_in_flight_seconds[5m]) > 10
+            (
+              last_over_time(packetboat_backlog_oldest_age_seconds[5m]) > 60
+              and last_over_time(packetboat_drain_seconds[5m]) > 86400
+              or last_over_time(packetboat_oldest_in_flight_seconds[5m]) > 10
+            )
+            and last_over_time(packetboat_link_up[5m]) == 1
           )
-          and last_over_time(packetboat_link_up[5m]) == 1
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: A next hop is too slow for its metrics.
           description: >-
-            The link {{ $labels.to }} of {{ $labels.instance }} works, but its next hop does not keep up.
+            The link {{ $labels.to }} of {{ $labels.node }} works, but its next hop does not keep up.
             The oldest metric has waited for {{ $value | humanizeDuration }}.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnexthopslow
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=12&var-instance={{ $labels.instance }}
 
       - alert: PacketboatArrivesLate
         expr: >-
-          rate(packetboat_delivery_age_seconds_count[5m]) > 0
-          unless ignoring (le) rate(packetboat_delivery_age_seconds_bucket{le="60"}[5m]) > 0
+          (
+            rate(packetboat_delivery_age_seconds_count[5m]) > 0
+            unless ignoring (le) rate(packetboat_delivery_age_seconds_bucket{le="60"}[5m]) > 0
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Only old metrics arrive, so graphs lag behind.
-          description: Every batch that {{ $labels.instance }} delivers to {{ $labels.to }} is older than a minute.
+          description: Every batch that {{ $labels.node }} delivers to {{ $labels.to }} is older than a minute.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatarriveslate
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=22&var-instance={{ $labels.instance }}
 
       - alert: PacketboatOrphanedBacklog
-        expr: last_over_time(packetboat_orphaned_metrics[5m]) > 0
+        expr: >-
+          (last_over_time(packetboat_orphaned_metrics[5m]) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Metrics wait for a link that the topology no longer has.
-          description: At {{ $labels.instance }}, {{ $value | humanize }} metrics wait for {{ $labels.to }}, which is gone.
+          description: At {{ $labels.node }}, {{ $value | humanize }} metrics wait for {{ $labels.to }}, which is gone.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatorphanedbacklog
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
 
       - alert: PacketboatBatchesSetAside
-        expr: last_over_time(packetboat_set_aside_metrics[5m]) > 0
+        expr: >-
+          (last_over_time(packetboat_set_aside_metrics[5m]) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: A next hop refuses some batches.
-          description: The next hop {{ $labels.to }} of {{ $labels.instance }} refused {{ $value | humanize }} metrics.
+          description: The next hop {{ $labels.to }} of {{ $labels.node }} refused {{ $value | humanize }} metrics.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatbatchessetaside
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
 
       # Producers.
       - alert: PacketboatInputSilent
         expr: >-
-          increase(packetboat_accepted_metrics_total{input=~"stomp|graphite|udp"}[10m]) == 0
-          and increase(packetboat_accepted_metrics_total[1h]) > 0
+          (
+            increase(packetboat_accepted_metrics_total{input=~"stomp|graphite|udp"}[10m]) == 0
+            and increase(packetboat_accepted_metrics_total[1h]) > 0
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: Producers have stopped sending.
-          description: Nothing has come to {{ $labels.instance }} over {{ $labels.input }} for 10 minutes.
+          description: Nothing has come to {{ $labels.node }} over {{ $labels.input }} for 10 minutes.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatinputsilent
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
       - alert: PacketboatLinesRefused
         expr: >-
-          sum by (job, instance, input, reason) (increase(packetboat_rejected_metrics_total{reason!="nan"}[5m])) > 0
+          (sum by (job, instance, input, reason) (increase(packetboat_rejected_metrics_total{reason!="nan"}[5m])) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: A producer sends lines that are no metrics.
           description: >-
-            {{ $labels.instance }} refused {{ $value | humanize }} lines in 5 minutes.
+            {{ $labels.node }} refused {{ $value | humanize }} lines in 5 minutes.
             Input: {{ $labels.input }}. Reason: {{ $labels.reason }}.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinesrefused
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=31&var-instance={{ $labels.instance }}
 
       - alert: PacketboatLoginsRefused
-        expr: increase(packetboat_refused_logins_total[5m]) > 0
+        expr: >-
+          (increase(packetboat_refused_logins_total[5m]) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: A client keeps trying a wrong login or passcode.
-          description: "{{ $labels.instance }} refused {{ $value | humanize }} logins in 5 minutes."
+          description: "{{ $labels.node }} refused {{ $value | humanize }} logins in 5 minutes."
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatloginsrefused
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
 
       - alert: PacketboatPollFails
-        expr: last_over_time(packetboat_poll_up[5m]) == 0
+        expr: >-
+          (last_over_time(packetboat_poll_up[5m]) == 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: A munin-node or an exporter does not tell its metrics.
-          description: "{{ $labels.instance }} asks {{ $labels.target }} in vain."
+          description: "{{ $labels.node }} asks {{ $labels.target }} in vain."
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatpollfails
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=36&var-instance={{ $labels.instance }}
 
       # Files.
       - alert: PacketboatCertificateExpires
-        expr: last_over_time(packetboat_certificate_expiry_seconds[5m]) < 14 * 86400
+        expr: >-
+          (last_over_time(packetboat_certificate_expiry_seconds[5m]) < 14 * 86400)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: A TLS certificate expires within two weeks.
-          description: "{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          description: "{{ $labels.file }} of {{ $labels.node }} expires in {{ $value | humanizeDuration }}."
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatcertificateexpires
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
 
       - alert: PacketboatCertificateStale
-        expr: last_over_time(packetboat_certificate_stale[5m]) == 1
+        expr: >-
+          (last_over_time(packetboat_certificate_stale[5m]) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: A new TLS certificate cannot be used.
-          description: "{{ $labels.file }} of {{ $labels.instance }} has changed, and the old certificate is still in use."
+          description: "{{ $labels.file }} of {{ $labels.node }} has changed, and the old certificate is still in use."
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatcertificatestale
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
 
       - alert: PacketboatTopologyStale
-        expr: last_over_time(packetboat_topology_stale[5m]) == 1
+        expr: >-
+          (last_over_time(packetboat_topology_stale[5m]) == 1)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: A changed topology is not fully in use.
-          description: "{{ $labels.instance }} still uses parts of the old topology. The new one has a fault, or needs a restart."
+          description: "{{ $labels.node }} still uses parts of the old topology. The new one has a fault, or needs a restart."
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologystale
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=45&var-instance={{ $labels.instance }}

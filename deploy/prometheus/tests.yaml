@@ -9,221 +9,350 @@ tests:
   - name: a limit drops metrics
     interval: 1m
     input_series:
-      - series: packetboat_dropped_metrics_total{instance="edge", to="eu", reason="spool_limit"}
+      - &up { series: 'up{instance="a:9613"}', values: 1x4 0 1x23 0 1x38 }
+      - &info
+        series: packetboat_node_info{instance="a:9613", mesh="acme", node="edge", kind="agent"}
+        values: 1x4 stale 1x23 stale 1x38
+      - series: packetboat_dropped_metrics_total{instance="a:9613", to="eu", reason="spool_limit"}
         values: 7x4 stale 7x3 7+60x19 stale 1267+60x8 1747x29
     promql_expr_test:
-      - { eval_time: 9m, expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})' }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatLosesMetrics"}', value: 1 }] }
+      - { eval_time: 9m, expr: &firing 'count by (alertname, node) (ALERTS{alertstate="firing"})' }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatLosesMetrics", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a spool will be full in 2 hours
     interval: 1m
     input_series:
-      - series: packetboat_spool_full_seconds{instance="edge"}
+      - *up
+      - *info
+      - series: packetboat_spool_full_seconds{instance="a:9613"}
         values: 999999999x4 stale 999999999x3 7200x19 stale 7200x8 999999999x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
       - eval_time: 30m
         expr: *firing
         exp_samples:
-          - { labels: '{alertname="PacketboatSpoolFullIn4Hours"}', value: 1 }
-          - { labels: '{alertname="PacketboatSpoolFullIn12Hours"}', value: 1 }
+          - { labels: '{alertname="PacketboatSpoolFullIn4Hours", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatSpoolFullIn12Hours", node="edge"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
   - name: a spool will be full in 10 hours
     interval: 1m
     input_series:
-      - series: packetboat_spool_full_seconds{instance="edge"}
+      - *up
+      - *info
+      - series: packetboat_spool_full_seconds{instance="a:9613"}
         values: 999999999x4 stale 999999999x3 36000x19 stale 36000x8 999999999x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatSpoolFullIn12Hours"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatSpoolFullIn12Hours", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: other programs fill the disk
     interval: 1m
     input_series:
-      - series: packetboat_disk_room_bytes{instance="edge"}
+      - *up
+      - *info
+      - series: packetboat_disk_room_bytes{instance="a:9613"}
         values: 9000000000x4 stale 9000000000x3 100000000x19 stale 100000000x8 9000000000x29
-      - series: packetboat_spool_limit_bytes{instance="edge"}
+      - series: packetboat_spool_limit_bytes{instance="a:9613"}
         values: 4000000000x4 stale 4000000000x3 4000000000x19 stale 4000000000x8 4000000000x29
-      - series: packetboat_spool_disk_bytes{instance="edge"}
+      - series: packetboat_spool_disk_bytes{instance="a:9613"}
         values: 1000000x4 stale 1000000x3 1000000x19 stale 1000000x8 1000000x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatDiskNearlyFull"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatDiskNearlyFull", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: an agent dies
     interval: 1m
     input_series:
-      - series: up{instance="edge", job="packetboat"}
+      - series: up{instance="a:9613"}
         values: 1x4 0 1x3 0x29 1x29
-      - series: packetboat_build_info{instance="edge", job="packetboat"}
+      - series: packetboat_node_info{instance="a:9613", mesh="acme", node="edge", kind="agent"}
         values: 1x4 stale 1x3 stale _x28 1x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatDown"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatDown", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: an agent that Prometheus cannot reach dies
     interval: 1m
     input_series:
-      - series: packetboat_node_last_seen_timestamp_seconds{instance="edge", node="dmz"}
+      - *up
+      - *info
+      - series: packetboat_node_last_seen_timestamp_seconds{instance="a:9613", node="dmz"}
         values: 0+60x4 stale 360+60x3 540x19 stale 540x8 2400+60x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatAgentSilent"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatAgentSilent", node="dmz"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a link is cut
     interval: 1m
     input_series:
-      - series: packetboat_link_up{instance="edge", to="eu"}
+      - *up
+      - *info
+      - series: packetboat_link_up{instance="a:9613", to="eu"}
         values: 1x4 stale 1x3 0x19 stale 0x8 1x29
-      - series: packetboat_link_stalled{instance="edge", to="eu"}
+      - series: packetboat_link_stalled{instance="a:9613", to="eu"}
         values: 0x4 stale 0x3 0x19 stale 0x8 0x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatLinkDown"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatLinkDown", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a next hop freezes, or the way to it swallows packets
     interval: 1m
     input_series:
-      - series: packetboat_link_up{instance="edge", to="eu"}
+      - *up
+      - *info
+      - series: packetboat_link_up{instance="a:9613", to="eu"}
         values: 1x4 stale 1x3 0x19 stale 0x8 1x29
-      - series: packetboat_link_stalled{instance="edge", to="eu"}
+      - series: packetboat_link_stalled{instance="a:9613", to="eu"}
         values: 0x4 stale 0x3 1x19 stale 1x8 0x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatLinkStalled"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatLinkStalled", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: Graphite is slower than the metrics come
     interval: 1m
     input_series:
-      - series: packetboat_backlog_oldest_age_seconds{instance="edge", to="eu"}
+      - *up
+      - *info
+      - series: packetboat_backlog_oldest_age_seconds{instance="a:9613", to="eu"}
         values: 0x4 stale 0x3 900x19 stale 900x8 0x29
-      - series: packetboat_drain_seconds{instance="edge", to="eu"}
+      - series: packetboat_drain_seconds{instance="a:9613", to="eu"}
         values: 0x4 stale 0x3 999999999x19 stale 999999999x8 0x29
-      - series: packetboat_link_up{instance="edge", to="eu"}
+      - series: packetboat_link_up{instance="a:9613", to="eu"}
         values: 1x4 stale 1x3 1x19 stale 1x8 1x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a slow Graphite keeps a consumer waiting
     interval: 1m
     input_series:
-      - series: packetboat_link_up{instance="eu", to="graphite"}
+      - *up
+      - *info
+      - series: packetboat_link_up{instance="a:9613", to="graphite"}
         values: 1x69
-      - series: packetboat_oldest_in_flight_seconds{instance="eu", to="graphite"}
+      - series: packetboat_oldest_in_flight_seconds{instance="a:9613", to="graphite"}
         values: 1x4 stale 1x3 30x19 stale 30x8 1x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: metrics wait in a broker
     interval: 1m
     input_series:
-      - series: packetboat_delivery_age_seconds_count{instance="edge", to="eu"}
+      - *up
+      - *info
+      - series: packetboat_delivery_age_seconds_count{instance="a:9613", to="eu"}
         values: 0+60x4 stale 360+60x23 stale 1860+60x38
-      - series: packetboat_delivery_age_seconds_bucket{instance="edge", to="eu", le="60"}
+      - series: packetboat_delivery_age_seconds_bucket{instance="a:9613", to="eu", le="60"}
         values: 0+60x4 stale 360+60x3 540x19 stale 540x8 600+60x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatArrivesLate"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatArrivesLate", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a link was renamed
     interval: 1m
     input_series:
-      - series: packetboat_orphaned_metrics{instance="edge", to="eu"}
+      - *up
+      - *info
+      - series: packetboat_orphaned_metrics{instance="a:9613", to="eu"}
         values: 0x4 stale 0x3 1234x19 stale 1234x8 0x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatOrphanedBacklog"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatOrphanedBacklog", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a next hop refuses batches by name
     interval: 1m
     input_series:
-      - series: packetboat_set_aside_metrics{instance="edge", to="eu"}
+      - *up
+      - *info
+      - series: packetboat_set_aside_metrics{instance="a:9613", to="eu"}
         values: 0x4 stale 0x3 1234x19 stale 1234x8 0x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatBatchesSetAside"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatBatchesSetAside", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: producers stop
     interval: 1m
     input_series:
-      - series: packetboat_accepted_metrics_total{instance="edge", input="stomp"}
+      - *up
+      - *info
+      - series: packetboat_accepted_metrics_total{instance="a:9613", input="stomp"}
         values: 0+60x4 stale 360+60x3 540x19 stale 540x8 600+60x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatInputSilent"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatInputSilent", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a producer sends garbage
     interval: 1m
     input_series:
-      - series: packetboat_rejected_metrics_total{instance="edge", input="graphite", reason="value"}
+      - *up
+      - *info
+      - series: packetboat_rejected_metrics_total{instance="a:9613", input="graphite", reason="value"}
         values: 7x4 stale 7x3 7+60x19 stale 1267+60x8 1747x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatLinesRefused"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatLinesRefused", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a client has a wrong passcode
     interval: 1m
     input_series:
-      - series: packetboat_refused_logins_total{instance="edge"}
+      - *up
+      - *info
+      - series: packetboat_refused_logins_total{instance="a:9613"}
         values: 7x4 stale 7x3 7+60x19 stale 1267+60x8 1747x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatLoginsRefused"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatLoginsRefused", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a munin-node does not answer
     interval: 1m
     input_series:
-      - series: packetboat_poll_up{instance="edge", target="web1:4949"}
+      - *up
+      - *info
+      - series: packetboat_poll_up{instance="a:9613", target="web1:4949"}
         values: 1x4 stale 1x3 0x19 stale 0x8 1x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatPollFails"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatPollFails", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a certificate is about to expire
     interval: 1m
     input_series:
-      - series: packetboat_certificate_expiry_seconds{instance="edge", file="eu.pem"}
+      - *up
+      - *info
+      - series: packetboat_certificate_expiry_seconds{instance="a:9613", file="eu.pem"}
         values: 2592000x4 stale 2592000x3 604800x19 stale 604800x8 2592000x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatCertificateExpires"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatCertificateExpires", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a new certificate does not fit its key
     interval: 1m
     input_series:
-      - series: packetboat_certificate_stale{instance="edge", file="eu.pem"}
+      - *up
+      - *info
+      - series: packetboat_certificate_stale{instance="a:9613", file="eu.pem"}
         values: 0x4 stale 0x3 1x19 stale 1x8 0x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatCertificateStale"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatCertificateStale", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
   - name: a new topology has a fault
     interval: 1m
     input_series:
-      - series: packetboat_topology_stale{instance="edge"}
+      - *up
+      - *info
+      - series: packetboat_topology_stale{instance="a:9613"}
         values: 0x4 stale 0x3 1x19 stale 1x8 0x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
-      - { eval_time: 30m, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatTopologyStale"}', value: 1 }] }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatTopologyStale", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
+
+  # The names of nodes. These tests have courses of their own.
+  - name: a node is renamed and then dies
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613"}', values: 1x9 0x20 }
+      - { series: 'packetboat_node_info{instance="a:9613", mesh="acme", node="old"}', values: 1x4 stale }
+      - { series: 'packetboat_node_info{instance="a:9613", mesh="acme", node="us-east"}', values: _x5 1x4 stale }
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: PacketboatDown
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us-east }
+            exp_annotations:
+              summary: An agent or a consumer does not answer.
+              description: Prometheus cannot reach us-east at a:9613. If the process is gone, nobody takes its metrics.
+              runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdown
+              dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+
+  - name: a dead node keeps its name and its alert for more than a day
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613"}', values: 1 0x1500 }
+      - { series: 'packetboat_node_info{instance="a:9613", node="edge"}', values: 1 stale }
+    promql_expr_test:
+      - { eval_time: 25h, expr: *firing, exp_samples: [{ labels: '{alertname="PacketboatDown", node="edge"}', value: 1 }] }
+
+  - name: a listed node has never answered, and neither has another program
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613", packetboat_node="ap-south", region="ap"}', values: 0x9 stale }
+      - { series: 'up{instance="b:9100"}', values: 0x20 }
+    promql_expr_test:
+      - eval_time: 9m
+        expr: count by (alertname, node, region) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="PacketboatDown", node="ap-south", region="ap"}', value: 1 }]
+      - { eval_time: 11m, expr: *firing }
+
+  - name: an older version does not tell its name, and a target has a label `node` of its own
+    interval: 1m
+    input_series:
+      - { series: 'packetboat_build_info{instance="a:9613"}', values: 1x9 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="eu"}', values: 0x9 }
+      - { series: 'packetboat_node_info{instance="b:9613", node="worker-7", exported_node="edge"}', values: 1x9 }
+      - { series: 'packetboat_link_up{instance="b:9613", node="worker-7", to="eu"}', values: 0x9 }
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatLinkDown", node="a:9613"}', value: 1 }
+          - { labels: '{alertname="PacketboatLinkDown", node="edge"}', value: 1 }

@@ -13,8 +13,8 @@
 //!   fault, so an operator sees all of them in one run.
 //! - [`model`] is the part that the other crates work with. Its names are resolved and its limits are sane,
 //!   so no other code checks them again.
-//! - [`route`], [`plan`], [`flows`] and [`graph`] answer questions about a mesh: where a metric goes, what a change does, who
-//!   must reach whom, and what the mesh looks like.
+//! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] answer questions about a mesh: where a metric goes, what a
+//!   change does, who must reach whom, what Prometheus scrapes, and what the mesh looks like.
 //! - [`text`] knows how people save text. The other crates use it for their files and inputs, too.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
@@ -63,6 +63,7 @@ mod names;
 pub mod plan;
 pub mod route;
 pub mod schema;
+pub mod targets;
 pub mod text;
 mod warnings;
 mod yaml;

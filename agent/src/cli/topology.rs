@@ -1,9 +1,11 @@
 //! `packetboat topology`: checks a topology, and answers questions about it.
 
+mod file;
 mod flows;
 mod host;
 mod plan;
 mod route;
+mod targets;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -22,6 +24,8 @@ pub(super) enum TopologyCommand {
     Plan(plan::PlanArguments),
     /// List who must reach whom on which port, for firewalls
     Flows(flows::FlowsArguments),
+    /// List the nodes for Prometheus' file discovery
+    Targets(targets::TargetsArguments),
     /// Draw the mesh as SVG
     Graph(GraphArguments),
     /// Print the JSON Schema of topology files, for editors
@@ -51,6 +55,7 @@ pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
         TopologyCommand::Route(arguments) => route::run(arguments),
         TopologyCommand::Plan(arguments) => plan::run(arguments),
         TopologyCommand::Flows(arguments) => flows::run(arguments),
+        TopologyCommand::Targets(arguments) => targets::run(arguments),
         TopologyCommand::Graph(arguments) => {
             let mesh = load(&arguments.topology)?;
             Ok(io::stdout().write_all(::topology::graph::svg(&mesh).as_bytes())?)

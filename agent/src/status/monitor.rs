@@ -95,6 +95,7 @@ impl Monitor {
         memory: Arc<Memory>,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
+        metrics.name_node(&node.mesh, &node.name, node.kind)?;
         let gauges = Gauges::new(&metrics)?;
         Ok(Self(Arc::new(Inner {
             node,

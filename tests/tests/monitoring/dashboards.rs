@@ -39,6 +39,12 @@ impl Dashboard {
         all.filter(|panel| panel["type"] != "row").map(|json| Panel { json }).collect()
     }
 
+    /// The query that fills the menu of nodes.
+    pub(crate) fn choice_of_nodes(&self) -> &str {
+        let query = self.json["templating"]["list"][2]["query"]["query"].as_str().unwrap();
+        query.strip_prefix("query_result").unwrap()
+    }
+
     /// The end of the address of a panel in Grafana, which alerts use.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let uid = self.json["uid"].as_str().unwrap();

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 mod dashboards;
+mod discovery;
 mod mesh;
 
 use std::io::Write as _;
@@ -47,12 +48,22 @@ fn each_alert_fires_resolves_and_survives_a_failed_scrape() {
 
 #[test]
 fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
-    let mesh = MonitoredMesh::start();
-    for version in Version::all() {
-        let prometheus = Prometheus::start(version, &mesh.http(), &deploy("prometheus/rules.yaml"));
-        every_query_finds_data(&mesh, &prometheus);
-    }
+    let mut mesh = MonitoredMesh::start();
+    let start = |version| Prometheus::start(version, &mesh.http(), &deploy("prometheus/rules.yaml"));
+    let all: Vec<Prometheus> = Version::all().into_iter().map(start).collect();
+    all.iter().for_each(|prometheus| every_query_finds_data(&mesh, prometheus));
     mesh.pages().iter().for_each(|page| promtool(&["check", "metrics"], page));
+
+    // A static list of addresses has no names, and a dead node cannot tell its own.
+    for prometheus in &all {
+        let name = "job_instance:packetboat_node:info{node='graphite'}";
+        until(LIMIT, "the name of the consumer", || when(!prometheus.query(name).is_empty(), name));
+    }
+    mesh.kill_consumer();
+    for prometheus in &all {
+        let down = alert(prometheus, "alertname", "PacketboatDown");
+        assert_eq!([&down["labels"]["mesh"], &down["labels"]["node"]], ["test", "graphite"]);
+    }
 }
 
 fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
@@ -69,12 +80,34 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
     });
     for_errors.iter().for_each(|query| drop(prometheus.query(query)));
 
-    let down = until(LIMIT, "the alert for the cut link", || {
-        let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();
-        let down = alerts.iter().find(|alert| alert["labels"]["to"] == CUT_LINK).cloned();
-        down.ok_or_else(|| format!("{alerts:?}"))
-    });
+    let down = alert(prometheus, "to", CUT_LINK);
     assert_eq!(down["labels"]["alertname"], "PacketboatLinkDown");
+    let description = down["annotations"]["description"].as_str().unwrap();
+    assert!(description.starts_with("The link archive of edge does not work."), "{description}");
+
+    for panel in boards.iter().flat_map(Dashboard::panels) {
+        for target in panel.json["targets"].as_array().unwrap() {
+            let legend = target["legendFormat"].as_str().unwrap_or_default();
+            assert!(!legend.contains("{{instance}}"), "a legend shows an address: {target}");
+            let all = prometheus.query(&filled_in(target["expr"].as_str().unwrap()));
+            let is_named =
+                |series: &Value| ["edge", "eu", "graphite"].iter().any(|it| series["metric"]["node"] == *it);
+            assert!(!legend.contains("{{node}}") || all.iter().all(is_named), "{target}: {all:?}");
+        }
+    }
+    for board in &boards {
+        let choices = prometheus.query(&filled_in(board.choice_of_nodes()));
+        assert!(choices.iter().any(|choice| choice["metric"]["node"] == "edge"), "{choices:?}");
+    }
+}
+
+/// Waits for an alert whose `label` has `value`.
+fn alert(prometheus: &Prometheus, label: &str, value: &str) -> Value {
+    until(LIMIT, &format!("an alert with {label} {value}"), || {
+        let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();
+        let found = alerts.iter().find(|alert| alert["labels"][label] == value).cloned();
+        found.ok_or_else(|| format!("{alerts:?}"))
+    })
 }
 
 /// The alerts of a rule that are pending or fire.
@@ -110,6 +143,8 @@ fn each_alert_leads_to_its_panel_and_to_its_section_of_the_runbook() {
         for part in ["**Meaning:** ", "**Danger:** ", "**It ends when** "] {
             assert!(section.contains(part), "{name} lacks {part}");
         }
+        let description = annotations["description"].as_str().unwrap();
+        assert!(description.contains("$labels.node"), "{name} does not name its node");
         let [runbook, panel] = ["runbook_url", "dashboard_url"].map(|key| annotations[key].as_str().unwrap());
         assert!(runbook.ends_with(&format!("/docs/runbook.md#{}", name.to_lowercase())), "{runbook}");
         let panel = panel.split('&').next().unwrap();

@@ -1,6 +1,7 @@
 //! A mesh with every kind of node, in which one link is cut.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use tests::carbon::Carbon;
 use tests::certificates::Authority;
@@ -22,6 +23,7 @@ pub(crate) struct MonitoredMesh {
     agents: [MeshAgentFixture; 2],
     consumer: Port,
     pub(crate) carbon: Carbon,
+    pub(crate) topology: PathBuf,
     _link: Proxy,
     _scratch: Scratch,
 }
@@ -37,7 +39,9 @@ impl MonitoredMesh {
         let forward =
             format!("forward: [{{ to: eu }}, {{ name: {CUT_LINK}, to: \"graphite://{}\" }}]", link.address());
         let tls = format!("tls: {{ cert: {dir}/eu.pem, key: {dir}/eu.key }}");
-        let entries = [agents[0].entry(&scratch, &[&forward]), agents[1].entry(&scratch, &[&tls])].concat();
+        let entries =
+            [agents[0].entry(&scratch, &[&forward, "region: us"]), agents[1].entry(&scratch, &[&tls])]
+                .concat();
         let text = format!(
             "mesh: test\nagents:\n{entries}consumers:\n  graphite:\n    from: eu\n    graphite: [\"{}\"]\n    \
              listen: {{ http: \"{}\" }}\n",
@@ -47,7 +51,7 @@ impl MonitoredMesh {
         let topology = scratch.write("topology.yaml", &text);
         let [edge, eu] = agents.each_ref().map(|agent| agent.start(&topology, &scratch));
         let drain = Packetboat::consumer("graphite", &topology, consumer.address(), &scratch);
-        Self { nodes: [edge, eu, drain], agents, consumer, carbon, _link: link, _scratch: scratch }
+        Self { nodes: [edge, eu, drain], agents, consumer, carbon, topology, _link: link, _scratch: scratch }
     }
 
     /// The HTTP addresses of all nodes.
@@ -60,6 +64,11 @@ impl MonitoredMesh {
     pub(crate) fn send(&self) {
         let points = Points::new("monitoring", 10, 100);
         plaintext(self.agents[0].graphite(), &points, points.all()).unwrap();
+    }
+
+    /// Kills the consumer `graphite`.
+    pub(crate) fn kill_consumer(&mut self) {
+        self.nodes[2].kill();
     }
 
     /// The page `/metrics` of each node.

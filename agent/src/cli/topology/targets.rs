@@ -1,0 +1,126 @@
+//! `packetboat topology targets`: the nodes of a mesh as a list for Prometheus' file discovery.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use ::topology::Mesh;
+use ::topology::model::{HttpUrl, Paths};
+use ::topology::targets::{Scraper, Target, Unreachable, parse_url};
+use anyhow::{Context, anyhow};
+use clap::Args;
+use serde::Serialize;
+
+use super::{file, host};
+use crate::cli::{Failure, TOPOLOGY, load};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct TargetsArguments {
+    /// The topology file
+    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    topology: PathBuf,
+    /// Replace this file in one step, instead of printing the list
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// The `host` on which Prometheus runs, where it also reaches listeners on loopback; `localhost` for nodes without one
+    #[arg(long, value_name = "HOST")]
+    on: Option<String>,
+    /// Another address of a node, such as eu=127.0.0.1:9700; repeat it for a consumer that runs on several hosts
+    #[arg(long, value_name = "NODE=URL", value_parser = parse_address)]
+    url: Vec<(String, HttpUrl)>,
+    /// Leave out these nodes, such as those behind a firewall
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    except: Vec<String>,
+    /// Take `https` where a node also has `http`
+    #[arg(long)]
+    prefer_tls: bool,
+}
+
+/// An entry of the list.
+#[derive(Debug, Serialize)]
+struct Group<'m> {
+    targets: [String; 1],
+    labels: BTreeMap<&'static str, &'m str>,
+}
+
+fn parse_address(text: &str) -> Result<(String, HttpUrl), String> {
+    let (node, url) = text.split_once('=').ok_or("write it like eu=127.0.0.1:9700")?;
+    Ok((node.to_owned(), parse_url(url)?))
+}
+
+pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
+    let mesh = load(&arguments.topology)?;
+    for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
+        host::Node::find(&mesh, name)
+            .map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
+    }
+    let text = serde_json::to_string_pretty(&groups(&mesh, arguments)?)? + "\n";
+    match &arguments.output {
+        Some(output) => {
+            file::replace(output, &text).with_context(|| format!("cannot write {}", output.display()))?
+        }
+        None => io::stdout().write_all(text.as_bytes())?,
+    }
+    Ok(())
+}
+
+/// Makes the list, and tells on standard error which nodes it lacks.
+fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Vec<Group<'m>>> {
+    let scraper = Scraper { host: arguments.on.as_deref(), prefers_tls: arguments.prefer_tls };
+    let (mut groups, mut owners, watchers) = (Vec::new(), BTreeMap::new(), watchers(mesh));
+    for target in
+        mesh.targets(scraper).iter().filter(|it| !arguments.except.iter().any(|name| name == it.name))
+    {
+        let given = arguments.url.iter().filter(|(name, _)| name == target.name);
+        let mut urls: Vec<&HttpUrl> = given.map(|(_, url)| url).collect();
+        match &target.url {
+            _ if !urls.is_empty() => {}
+            Ok(url) => urls.push(url),
+            Err(why) => writeln!(io::stderr(), "{}", left_out(target.name, *why, watchers.get(target.name)))?,
+        }
+        for url in urls {
+            // The alerts tell nodes apart by their address.
+            if let Some(other) = owners.insert(url.endpoint.to_string(), target.name) {
+                let (name, address) = (target.name, &url.endpoint);
+                return Err(anyhow!(
+                    "`{other}` and `{name}` would both be {address}; give each its own --url"
+                ));
+            }
+            groups.push(group(mesh, target, url));
+        }
+    }
+    anyhow::ensure!(!groups.is_empty(), "Prometheus could reach no node, so no list was written");
+    Ok(groups)
+}
+
+fn group<'m>(mesh: &'m Mesh, target: &Target<'m>, url: &HttpUrl) -> Group<'m> {
+    // A label `node` would collide with that of the metrics about neighbours.
+    let mut labels = BTreeMap::from([("mesh", &*mesh.name), ("packetboat_node", target.name)]);
+    labels.extend(target.region.map(|region| ("region", region)));
+    labels.insert("__scheme__", if url.is_tls { "https" } else { "http" });
+    Group { targets: [url.endpoint.to_string()], labels }
+}
+
+/// For each agent, one that knows its backlog and notices its silence.
+fn watchers(mesh: &Mesh) -> BTreeMap<String, &str> {
+    let paths = Paths::of(mesh);
+    let mut watchers = BTreeMap::new();
+    for agent in &mesh.agents {
+        let watched = paths.neighbours(&agent.name).into_iter().filter(|neighbour| neighbour.reports);
+        watchers.extend(watched.map(|neighbour| (neighbour.name, &*agent.name)));
+    }
+    watchers
+}
+
+fn left_out(name: &str, why: Unreachable, watcher: Option<&&str>) -> String {
+    let why = match why {
+        Unreachable::NoListener => "it has no `listen.http` and no `listen.https`; add one",
+        Unreachable::Loopback => {
+            "it listens on loopback only; let it listen on 0.0.0.0, or use --on if Prometheus runs on its host"
+        }
+        Unreachable::NoHost => "it has no `host`; add one, or use --url",
+    };
+    let watched =
+        watcher.map(|watcher| format!(". The metrics of `{watcher}` show its backlog and its silence"));
+    format!("left out `{name}`: {why}{}", watched.unwrap_or_default())
+}

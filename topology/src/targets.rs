@@ -1,0 +1,146 @@
+//! Finds the address at which Prometheus can scrape each node.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use crate::check::addresses;
+use crate::check::machines::Machine;
+use crate::model::{Endpoint, HttpUrl, Mesh};
+
+/// The Prometheus that scrapes a mesh.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Scraper<'a> {
+    /// The `host` of its machine, where it also reaches listeners on loopback. `None`: no node runs there.
+    pub host: Option<&'a str>,
+    /// Whether it takes `https` where a node has both listeners.
+    pub prefers_tls: bool,
+}
+
+/// An agent or a consumer, as Prometheus sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Target<'m> {
+    /// The name of the node.
+    pub name: &'m str,
+    /// Its region, if the topology names one.
+    pub region: Option<&'m str>,
+    /// Its page `/metrics`.
+    pub url: Result<HttpUrl, Unreachable>,
+}
+
+/// Why Prometheus cannot scrape a node. Later ones come closer to an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unreachable {
+    /// It has neither `http` nor `https`.
+    NoListener,
+    /// It listens on loopback of another machine.
+    Loopback,
+    /// It listens on all addresses of a machine that has no name.
+    NoHost,
+}
+
+/// Parses the address of a node: `host:port`, or that behind http:// or https://.
+///
+/// # Errors
+///
+/// Says what is wrong with it, and what helps.
+pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
+    let url = addresses::exporter(text).map_err(|fault| format!("{}; {}", fault.message, fault.fix))?;
+    let has_no_path = ["/", "/metrics"].contains(&&*url.path);
+    has_no_path.then_some(url).ok_or_else(|| "it has a path; end it behind the port".to_owned())
+}
+
+impl Mesh {
+    /// All agents and consumers, in the order of the file.
+    pub fn targets(&self, scraper: Scraper<'_>) -> Vec<Target<'_>> {
+        let agents = self.agents.iter().map(|it| Target {
+            name: &it.name,
+            region: it.region.as_deref(),
+            url: scraper.url(it.host.as_deref(), it.listen.http, it.listen.https),
+        });
+        let consumers = self.consumers.iter().map(|it| Target {
+            name: &it.name,
+            region: None,
+            url: scraper.url(it.host.as_deref(), it.http, it.https),
+        });
+        agents.chain(consumers).collect()
+    }
+}
+
+impl Scraper<'_> {
+    fn url(
+        self,
+        host: Option<&str>,
+        http: Option<SocketAddr>,
+        https: Option<SocketAddr>,
+    ) -> Result<HttpUrl, Unreachable> {
+        let listeners =
+            if self.prefers_tls { [(true, https), (false, http)] } else { [(false, http), (true, https)] };
+        let mut reason = Unreachable::NoListener;
+        for (is_tls, listener) in listeners {
+            let Some(listener) = listener else { continue };
+            match self.reach(host, listener.ip().to_canonical()) {
+                Ok(host) => {
+                    let endpoint = Endpoint { host, port: listener.port() };
+                    return Ok(HttpUrl { is_tls, endpoint, path: "/metrics".to_owned() });
+                }
+                Err(why) => reason = reason.max(why),
+            }
+        }
+        Err(reason)
+    }
+
+    /// The name or address that leads to a listener on `ip` of `host`.
+    fn reach(self, host: Option<&str>, ip: IpAddr) -> Result<String, Unreachable> {
+        let machine = Machine::of(host);
+        let is_here = self.host.is_some() && Machine::of(self.host) == machine;
+        match host.filter(|_| machine != Machine::Unnamed) {
+            _ if ip.is_loopback() => is_here.then(|| ip.to_string()).ok_or(Unreachable::Loopback),
+            Some(host) => Ok(host.to_owned()),
+            None if !ip.is_unspecified() => Ok(ip.to_string()),
+            None if !is_here => Err(Unreachable::NoHost),
+            None if ip.is_ipv4() => Ok(Ipv4Addr::LOCALHOST.to_string()),
+            None => Ok(Ipv6Addr::LOCALHOST.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Topology;
+
+    fn url(host: &str, listeners: &str, scraper: Scraper<'_>) -> String {
+        let tls = if listeners.contains("https") { "tls: { cert: /c, key: /k }," } else { "" };
+        let listen = format!("listen: {{ stomp: 0.0.0.0:1, {listeners} }}");
+        let text = format!("mesh: m\nagents: {{ a: {{ {host} {tls} open: true, {listen} }} }}");
+        let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}"));
+        mesh.targets(scraper).remove(0).url.map_or_else(|why| format!("{why:?}"), |url| url.to_string())
+    }
+
+    #[test]
+    fn a_node_is_scraped_where_prometheus_reaches_it() {
+        for (host, listeners, on, expected) in [
+            ("host: a,", "http: 0.0.0.0:2", None, "http://a:2/metrics"),
+            ("host: '2001:db8::1',", "http: '[::]:2'", None, "http://[2001:db8::1]:2/metrics"),
+            ("", "http: 192.0.2.1:2", None, "http://192.0.2.1:2/metrics"),
+            ("", "http: 0.0.0.0:2", None, "NoHost"),
+            ("host: localhost,", "http: 0.0.0.0:2", Some("a"), "NoHost"),
+            ("", "http: 0.0.0.0:2", Some("localhost"), "http://127.0.0.1:2/metrics"),
+            ("", "http: 127.0.0.1:2", None, "Loopback"),
+            ("host: a,", "http: 127.0.0.1:2", Some("b"), "Loopback"),
+            ("host: a,", "http: 127.0.0.1:2", Some("A"), "http://127.0.0.1:2/metrics"),
+            ("host: a,", "http: 127.0.0.1:2, https: 0.0.0.0:3", None, "https://a:3/metrics"),
+            ("host: a,", "", None, "NoListener"),
+        ] {
+            let scraper = Scraper { host: on, prefers_tls: false };
+            assert_eq!(url(host, listeners, scraper), expected, "{host} {listeners} from {on:?}");
+        }
+    }
+
+    #[test]
+    fn a_scraper_chooses_between_two_listeners() {
+        let both = |prefers_tls| {
+            url("host: a,", "http: 0.0.0.0:2, https: 0.0.0.0:3", Scraper { host: None, prefers_tls })
+        };
+        assert_eq!([false, true].map(both), ["http://a:2/metrics", "https://a:3/metrics"]);
+    }
+}

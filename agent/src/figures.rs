@@ -1,4 +1,8 @@
-//! Formats numbers for people.
+//! Formats numbers and commands for people.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::path::Path;
 
 /// Formats a number with commas between the thousands.
 pub(crate) fn grouped(number: u64) -> String {
@@ -19,6 +23,30 @@ pub(crate) fn size(bytes: u64) -> String {
     if mib >= 1024.0 { format!("{:.1} GiB", mib / 1024.0) } else { format!("{mib:.1} MiB") }
 }
 
+/// A word of a command that people copy. It has quotes if a shell would change or split it.
+#[derive(Debug, Clone)]
+pub(crate) struct ShellWord<'a>(Cow<'a, str>);
+
+impl<'a> ShellWord<'a> {
+    pub(crate) fn of(word: &'a str) -> Self {
+        Self(word.into())
+    }
+
+    pub(crate) fn path(path: &'a Path) -> Self {
+        Self(path.to_string_lossy())
+    }
+}
+
+impl fmt::Display for ShellWord<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_plain = |char: char| char.is_alphanumeric() || "/._-+:,@=%".contains(char);
+        if !self.0.is_empty() && self.0.chars().all(is_plain) {
+            return f.write_str(&self.0);
+        }
+        write!(f, "'{}'", self.0.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -27,5 +55,15 @@ mod tests {
     fn thousands_are_separated_by_commas() {
         let shown = [0, 12, 999, 1000, 12_345, 999_999, 1_000_000].map(grouped);
         assert_eq!(shown, ["0", "12", "999", "1,000", "12,345", "999,999", "1,000,000"]);
+    }
+
+    #[test]
+    fn a_shell_reads_each_word_as_it_is() {
+        assert_eq!(ShellWord::of("/var/lib/us-east_1").to_string(), "/var/lib/us-east_1");
+        for word in ["/srv/my spool", "it's", "$HOME;*", "~", "a\\b\"", ""] {
+            let script = format!("set -- {}; printf '%s:%s' $# \"$1\"", ShellWord::of(word));
+            let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+            assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("1:{word}"));
+        }
     }
 }

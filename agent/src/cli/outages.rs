@@ -16,7 +16,7 @@ use crate::cli::{Failure, status};
 use crate::figures::grouped;
 use crate::spool::{Inspection, Loss};
 use crate::status::OutageShown;
-use crate::status::losses::{accepted, began, cause_and_remedy, count, day, minute, range};
+use crate::status::losses::{accepted, began, cause, count, day, minute, range};
 
 /// Where the package keeps its spools.
 const SPOOLS: &str = "/var/lib/packetboat";
@@ -161,7 +161,7 @@ fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
 
 fn loss_row(loss: &Loss) -> Vec<Cell> {
     let link = if loss.link.is_empty() { "-" } else { &loss.link };
-    let (cause, _) = cause_and_remedy(&loss.reason);
+    let cause = cause(loss);
     vec![
         Cell::text(link),
         Cell::text(accepted(loss, "")),

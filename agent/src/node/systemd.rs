@@ -85,6 +85,7 @@ mod tests {
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: None,
             remedy: String::new(),
+            tense: Default::default(),
         });
         assert_eq!(status_line(&status), "link eu: down for 2h; 3,100,000 metrics wait");
     }

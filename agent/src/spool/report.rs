@@ -8,6 +8,7 @@ use forwarder::wire::Waiting;
 use rusqlite::{Connection, OptionalExtension, params};
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::figures::ShellWord;
 use crate::spool::file::limits::{SpoolLimits, Usage};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::LinkLeases;
@@ -222,7 +223,8 @@ pub(super) fn move_command(config: &SpoolConfig, from: &str, queue: &str) -> Str
         (Some(only), None) => &config.links[only].name,
         _ => "LINK",
     };
-    format!("packetboat spool move --dir {} --from {from} --to {to}", config.dir.display())
+    let (dir, from, to) = (ShellWord::path(&config.dir), ShellWord::of(from), ShellWord::of(to));
+    format!("packetboat spool move --dir {dir} --from {from} --to {to}")
 }
 
 fn link_report(db: &Connection, row: i64, name: String) -> Result<LinkReport, rusqlite::Error> {

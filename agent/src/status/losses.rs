@@ -1,9 +1,10 @@
 //! Describes losses in words, for the warnings in the log and for `packetboat status` and `outages`.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::figures::grouped;
+use crate::figures::{ShellWord, grouped};
 use crate::spool::Loss;
 
 /// The time between two warnings about one loss.
@@ -50,8 +51,8 @@ impl LossWarnings {
 }
 
 /// Logs a warning about a loss, with the number of metrics lost so far.
-pub(crate) fn warn(loss: &Loss) {
-    let (cause, remedy) = cause_and_remedy(&loss.reason);
+pub(crate) fn warn(loss: &Loss, spool_dir: &Path) {
+    let (cause, remedy) = (cause(loss), remedy(loss, spool_dir));
     tracing::warn!(
         link = loss.link,
         reason = loss.reason,
@@ -104,8 +105,18 @@ pub(crate) fn minute(ms: i64) -> String {
     text[..DATE_BYTES + "T07:02".len()].replace('T', " ")
 }
 
-/// Returns why metrics were dropped and what helps against it, by [`Loss::reason`]. `DIR` stands for the spool's directory.
-pub(crate) fn cause_and_remedy(reason: &str) -> (&str, &'static str) {
+/// Returns why metrics were dropped.
+pub(crate) fn cause(loss: &Loss) -> &str {
+    cause_and_remedy(&loss.reason).0
+}
+
+/// Returns what helps against a loss of the spool in `dir`.
+pub(crate) fn remedy(loss: &Loss, dir: &Path) -> String {
+    cause_and_remedy(&loss.reason).1.replace("DIR", &ShellWord::path(dir).to_string())
+}
+
+/// The texts for a [`Loss::reason`]. `DIR` stands for the spool's directory.
+fn cause_and_remedy(reason: &str) -> (&str, &'static str) {
     match reason {
         "spool_limit" => {
             ("spool full, drop_oldest", "raise the spool's `max_size`, and repair the link that is behind")

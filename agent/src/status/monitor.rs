@@ -1,6 +1,7 @@
 //! Watches a node: its spool, its links, its neighbours and its clients. It keeps the forecasts and the history, warns of
 //! losses, and writes outages into the spool's list.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -126,12 +127,12 @@ impl Monitor {
     async fn look(&self, is_last: bool) -> Result<(), SpoolClosed> {
         let since_ms = self.0.clock.now_ms() - losses::WARNED_WITHIN_MS;
         // A read error is not logged here. Every request for a page gets it as its answer.
-        if let Ok((mut report, losses)) = self.report(since_ms).await? {
+        if let Ok((mut report, losses, dir)) = self.report(since_ms).await? {
             let now_ms = self.correct(&mut report).wall_ms;
             self.0.neighbours.report(report.waiting());
             self.measure(&report, now_ms);
             self.remember(&report, now_ms);
-            self.warn_of(&losses, now_ms, is_last);
+            self.warn_of(&losses, &dir, now_ms, is_last);
             // The links end before the node does. That is no outage.
             if !is_last {
                 self.note_outages(&report, now_ms).await?;
@@ -181,9 +182,9 @@ impl Monitor {
         self.0.memory.recent().down_since_ms = self.0.links.iter().map(since_ms).collect();
     }
 
-    fn warn_of(&self, losses: &[Loss], now_ms: i64, is_last: bool) {
+    fn warn_of(&self, losses: &[Loss], dir: &Path, now_ms: i64, is_last: bool) {
         let mut recent = self.0.memory.recent();
-        recent.warnings.due(losses, now_ms, is_last).into_iter().for_each(losses::warn);
+        recent.warnings.due(losses, now_ms, is_last).into_iter().for_each(|loss| losses::warn(loss, dir));
     }
 
     /// Writes the outages that have begun, changed or ended into the spool's list.
@@ -225,9 +226,15 @@ impl Monitor {
         recent.forecast.take(report, confirmed, now_ms);
     }
 
-    /// Reads the spool's report and its losses since `since_ms`.
-    async fn report(&self, since_ms: i64) -> Result<Result<(Report, Vec<Loss>), SpoolError>, SpoolClosed> {
-        self.0.spool.read(move |spool| Ok((spool.report()?, spool.losses(since_ms)?))).await
+    /// Reads the spool's report, its losses since `since_ms`, and its directory.
+    async fn report(
+        &self,
+        since_ms: i64,
+    ) -> Result<Result<(Report, Vec<Loss>, PathBuf), SpoolError>, SpoolClosed> {
+        self.0
+            .spool
+            .read(move |spool| Ok((spool.report()?, spool.losses(since_ms)?, spool.dir().to_owned())))
+            .await
     }
 
     /// Everything in Prometheus' text format.

@@ -151,6 +151,7 @@ mod tests {
             text: "down for 2h".to_owned(),
             since_ms: None,
             remedy: "try again".to_owned(),
+            tense: Default::default(),
         };
         let node = |name: &str, problems| {
             let status = Status { name: name.to_owned(), now_ms, problems, ..Status::default() };

@@ -8,7 +8,7 @@ use forwarder::Rounded;
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
-use crate::figures::{grouped, size};
+use crate::figures::{ShellWord, grouped, size};
 use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
 use crate::status::losses::{day, minute, range};
@@ -149,7 +149,7 @@ fn facts(status: &Status, screen: &Screen) -> String {
     }
     let mut page = screen.paragraph((Tone::Faint, "spool"), &text);
     if spool.rejects > 0 {
-        let (letters, dir) = (grouped(count(spool.rejects)), status.spool_dir.display());
+        let (letters, dir) = (grouped(count(spool.rejects)), ShellWord::path(&status.spool_dir));
         let letters = format!("{letters} dead letters: `packetboat spool dead-letters --dir {dir}`");
         page += &screen.paragraph((Tone::Plain, ""), &OneLine(letters).to_string());
     }
@@ -221,6 +221,7 @@ mod tests {
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: Some(NOW_MS - 2 * HOUR_MS),
             remedy: "try `nc -vz mq 61613`".to_owned(),
+            tense: Default::default(),
         };
         let spool = Report {
             used_bytes: 2 << 30,

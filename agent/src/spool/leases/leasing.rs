@@ -3,6 +3,7 @@
 use forwarder::{Lane, LeaseOwner};
 use rusqlite::params;
 
+use crate::figures::ShellWord;
 use crate::spool::leases::recent::RecentBatches;
 use crate::spool::leases::{self, Span};
 use crate::spool::tables::leased_batch::LeaseReply;
@@ -86,7 +87,7 @@ impl Spool {
                 batches = damaged.len(),
                 "batches are damaged on disk, so they are set aside and cannot be sent; check the disk. Once the other \
                  set-aside batches have left, `packetboat spool discard --dir {}` drops them",
-                self.config.dir.display()
+                ShellWord::path(&self.config.dir)
             );
         }
         for id in damaged {

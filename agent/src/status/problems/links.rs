@@ -1,6 +1,7 @@
 //! The problems of links and of their backlogs.
 
-use super::{MINUTE_MS, Problem, Severity, age, foreign, metrics};
+use super::{MINUTE_MS, Problem, Severity, Tense, age, foreign, metrics};
+use crate::figures::ShellWord;
 use crate::spool::LinkReport;
 use crate::status::next_hop::{NextHop, NextHopKind};
 use crate::status::{LinkShown, Status};
@@ -50,6 +51,7 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         text: text + &waits,
         since_ms: Some(link.since_ms),
         remedy,
+        tense: Tense::Present,
     })
 }
 
@@ -77,6 +79,7 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
             text,
             since_ms: Some(since_ms),
             remedy,
+            tense: Tense::Present,
         })
     };
     let Some(report) = report(status, &link.name) else {
@@ -136,6 +139,7 @@ fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
         since_ms: Some(oldest_ms),
         remedy: "run `packetboat status` on the node that collects them, and look at its `max_rate`"
             .to_owned(),
+        tense: Tense::Present,
     })
 }
 
@@ -150,6 +154,7 @@ fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
         text: format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest_ms)),
         since_ms: Some(since_ms),
         remedy: "start the node that collects them, or give this agent a `forward` link".to_owned(),
+        tense: Tense::Present,
     })
 }
 
@@ -160,6 +165,7 @@ fn orphaned(report: &LinkReport) -> Option<Problem> {
         text: format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines())),
         since_ms: report.oldest_ms,
         remedy: format!("to send them over another link, run `{}`", report.remedy.as_ref()?),
+        tense: Tense::Present,
     })
 }
 
@@ -174,9 +180,10 @@ fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
         since_ms: None,
         remedy: format!(
             "the log tells why; once that is corrected, run `packetboat spool retry --dir {} --link {}`",
-            status.spool_dir.display(),
-            report.name
+            ShellWord::path(&status.spool_dir),
+            ShellWord::of(&report.name)
         ),
+        tense: Tense::Present,
     })
 }
 

@@ -1,8 +1,12 @@
 //! The situations in which an operator is called at night. Each must name its cause and a remedy.
 
+use super::clients::WRONG_LOGIN;
+use super::spool::HOUR_SECONDS;
 use super::*;
 use crate::clients::neighbours::NeighbourShown;
-use crate::spool::{Amount, LinkReport, Report};
+use crate::clients::troubled_clients::{Trouble, TroubledClient};
+use crate::metrics::CertificateShown;
+use crate::spool::{Amount, LinkReport, Loss, Report};
 use crate::status::inputs::InputShown;
 use crate::status::next_hop::{NextHop, NextHopKind};
 use crate::status::{ForecastShown, LinkShown};
@@ -430,4 +434,53 @@ fn subscribers_that_are_slower_than_the_metrics_come() {
     );
     status.forecast.drain_seconds.insert(name, 60);
     check(status, &[]);
+}
+
+fn loss(ended_ms: i64) -> Loss {
+    Loss {
+        link: "eu".to_owned(),
+        reason: "set_aside_limit".to_owned(),
+        began_ms: NOW_MS - 5 * HOUR_MS,
+        ended_ms,
+        batches: 1,
+        lines: 7,
+        accepted_first_ms: 0,
+        accepted_last_ms: 0,
+    }
+}
+
+#[test]
+fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
+    let order = |outage_ms, loss_ended_ms| {
+        let mut status = with_link("down", outage_ms, "closed", broker());
+        status.losses = vec![loss(loss_ended_ms)];
+        let expiry_seconds = Some(4 * 24 * 3600);
+        status.certificates =
+            vec![CertificateShown { file: "a.pem".into(), expiry_seconds, is_stale: false }];
+        let problems = find(&Status { now_ms: NOW_MS, ..status });
+        problems.iter().map(|it| it.text[..4].to_owned()).collect::<Vec<_>>()
+    };
+    assert_eq!(order(MINUTE_MS, NOW_MS - HOUR_MS), ["down", "expi", "lost"]);
+    assert_eq!(order(6 * HOUR_MS, NOW_MS - 5 * MINUTE_MS), ["down", "lost", "expi"]);
+    assert_eq!(order(3 * MINUTE_MS, NOW_MS), ["lost", "down", "expi"], "this loss goes on");
+}
+
+#[test]
+fn the_newer_of_two_outages_comes_first() {
+    let mut status = with_link("down", HOUR_MS, "closed", broker());
+    let newer =
+        LinkShown { name: "us".to_owned(), since_ms: NOW_MS - 5 * MINUTE_MS, ..status.links[0].clone() };
+    status.links.push(newer);
+    assert_eq!(find(&Status { now_ms: NOW_MS, ..status })[0].subject, "link us");
+}
+
+#[test]
+fn commands_quote_a_directory_with_a_blank() {
+    let mut status = with_link("up", HOUR_MS, "", broker());
+    (status.spool.links[0].oldest_ms, status.spool.links[0].aside.lines) = (None, 3);
+    (status.spool.limit_bytes, status.spool.disk_room_bytes) = (1 << 30, Some(1 << 20));
+    status.losses = vec![loss(NOW_MS)];
+    let problems = find(&Status { now_ms: NOW_MS, spool_dir: "/my spool".into(), ..status });
+    assert_eq!(problems.len(), 3);
+    assert!(problems.iter().all(|it| it.remedy.contains(" '/my spool'")), "{problems:?}");
 }

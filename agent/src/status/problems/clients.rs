@@ -1,0 +1,104 @@
+//! The problems of producers and other clients.
+
+use std::collections::BTreeMap;
+
+use super::{Problem, Severity, Tense, age, foreign};
+use crate::clients::troubled_clients::{Trouble, TroubledClient};
+use crate::figures::{ShellWord, grouped};
+use crate::status::Status;
+use crate::status::inputs::InputShown;
+
+/// Several clients with the same fault are one problem. At most this many of them are named.
+const CLIENTS_NAMED_MAX: usize = 3;
+/// The reason for which an agent refuses a wrong passcode.
+pub(super) const WRONG_LOGIN: &str = "wrong login or passcode";
+
+/// Clients that send lines that are no metrics, or whose sessions fail. Those with the same fault are one problem.
+pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
+    let mut faults: BTreeMap<(&str, Trouble), Vec<&TroubledClient>> = BTreeMap::new();
+    for client in &status.troubled_clients {
+        faults.entry((fault(&client.reason), client.trouble)).or_default().push(client);
+    }
+    let dir = ShellWord::path(&status.spool_dir);
+    let problem = |((reason, trouble), mut clients): ((&str, Trouble), Vec<&TroubledClient>)| {
+        clients.sort_by_key(|client| std::cmp::Reverse(client.count));
+        let named: Vec<&str> = clients.iter().map(|client| &*client.client).take(CLIENTS_NAMED_MAX).collect();
+        let more = match clients.len() - named.len() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let count = grouped(clients.iter().map(|client| client.count).sum());
+        let hint = clients.iter().find_map(|client| client.hint.as_deref());
+        let (text, remedy) = match trouble {
+            Trouble::Lines => (
+                format!("sends lines that are no metrics: {count} refused, reason {reason}"),
+                format!(
+                    "`packetboat spool dead-letters --dir {dir}` shows them; {}",
+                    hint.map_or("correct the sender".to_owned(), |hint| format!("about the latest: {hint}"))
+                ),
+            ),
+            Trouble::Samples => (
+                format!("its database refuses metrics: {count}, reason {reason}"),
+                format!("`packetboat spool dead-letters --dir {dir}` shows them"),
+            ),
+            Trouble::Sessions if reason == WRONG_LOGIN => (
+                format!("cannot log in: {count} attempts"),
+                format!("{reason}: give it the present passcode, or hash its own with `packetboat passcode`"),
+            ),
+            Trouble::Sessions => (format!("cannot hold a session: {count} refused"), foreign(reason)),
+            Trouble::Polls => {
+                (format!("does not tell all its metrics: {count} polls failed"), foreign(reason))
+            }
+        };
+        let kind = match trouble {
+            Trouble::Polls => "polled",
+            Trouble::Samples => "link",
+            Trouble::Lines | Trouble::Sessions => "client",
+        };
+        Problem {
+            severity: Severity::Warning,
+            subject: format!("{kind} {}{more}", named.join(", ")),
+            text,
+            since_ms: clients.iter().map(|client| client.first_ms).min(),
+            remedy,
+            tense: Tense::Present,
+        }
+    };
+    faults.into_iter().map(problem).collect()
+}
+
+/// The fault behind a reason. A client that keeps failing to log in is told to wait.
+fn fault(reason: &str) -> &str {
+    if reason.starts_with("too many logins from this address") { WRONG_LOGIN } else { reason }
+}
+
+/// Inputs that got metrics steadily, and now get none. If the spool is full, that is the reason.
+pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
+    let quiet = status.inputs.iter().filter(|input| input.is_quiet && !status.spool.is_full);
+    let problem = |input: &InputShown| {
+        let remedy = match &*input.name {
+            "stomp" | "graphite" | "post" => {
+                format!(
+                    "do its producers run, and do they reach `listen.{}`? `ss -tn` lists them",
+                    input.name
+                )
+            }
+            "unix" => "do its producers run, and may they open the socket of `listen.unix`?".to_owned(),
+            "udp" => "do its producers run? `tcpdump -n udp` shows whether anything comes".to_owned(),
+            "queue" => {
+                "do the agents that fill the queue run? Run `packetboat status` on their hosts".to_owned()
+            }
+            // The links and the neighbours tell more.
+            _ => return None,
+        };
+        Some(Problem {
+            severity: Severity::Warning,
+            subject: format!("input {}", input.name),
+            text: format!("no metrics for {}", age(status, input.last_ms)),
+            since_ms: Some(input.last_ms),
+            remedy,
+            tense: Tense::Present,
+        })
+    };
+    quiet.filter_map(problem).collect()
+}

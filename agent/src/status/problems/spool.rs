@@ -1,0 +1,165 @@
+//! The problems of the spool: losses, and too little room.
+
+use std::time::Duration;
+
+use forwarder::Rounded;
+
+use super::{MINUTE_MS, Problem, Severity, Tense};
+use crate::figures::{ShellWord, size};
+use crate::spool::{DropReason, Loss};
+use crate::status::Status;
+use crate::status::losses::{accepted, cause, count, day, remedy};
+
+const MIB: u64 = 1024 * 1024;
+pub(super) const HOUR_SECONDS: u64 = 3600;
+
+/// How long a loss is a problem. After that, only `packetboat outages` lists it.
+const LOSS_SHOWN_MS: i64 = 24 * 60 * MINUTE_MS;
+/// A loss is critical if metrics were dropped within this time.
+const LOSS_CRITICAL_MS: i64 = 10 * MINUTE_MS;
+/// A loss goes on if metrics were dropped within this time.
+const LOSS_GOES_ON_MS: i64 = MINUTE_MS;
+const LOSSES_MAX: usize = 5;
+/// The smallest `max_size` that a topology allows.
+const LINK_BYTES_MIN: u64 = 16 * MIB;
+
+/// The losses of the last day.
+pub(super) fn losses(status: &Status) -> Vec<Problem> {
+    let now_ms = status.now_ms;
+    let recent: Vec<_> = status.losses.iter().filter(|it| it.ended_ms > now_ms - LOSS_SHOWN_MS).collect();
+    let problem = |loss: &&Loss| {
+        let (cause, remedy) = (cause(loss), remedy(loss, &status.spool_dir));
+        let severity = match () {
+            () if loss.reason == DropReason::Discarded.as_str() => Severity::Info,
+            () if loss.ended_ms > now_ms - LOSS_CRITICAL_MS => Severity::Critical,
+            () => Severity::Warning,
+        };
+        Problem {
+            severity,
+            subject: if loss.link.is_empty() { "spool".to_owned() } else { format!("link {}", loss.link) },
+            text: match loss.lines {
+                0 => format!("may have lost metrics, and cannot count them ({cause})"),
+                _ => format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now_ms))),
+            },
+            since_ms: Some(loss.began_ms),
+            remedy,
+            tense: if loss.ended_ms > now_ms - LOSS_GOES_ON_MS { Tense::Losing } else { Tense::Past },
+        }
+    };
+    let mut problems: Vec<Problem> = recent.iter().take(LOSSES_MAX).map(problem).collect();
+    if let more @ 1.. = recent.len().saturating_sub(LOSSES_MAX) {
+        problems.push(Problem {
+            severity: Severity::Warning,
+            subject: "spool".to_owned(),
+            text: format!("lost metrics {more} more times in the last day"),
+            since_ms: recent.last().map(|loss| loss.began_ms),
+            remedy: "`packetboat outages` lists every loss".to_owned(),
+            tense: Tense::Past,
+        });
+    }
+    problems
+}
+
+/// A spool or a queue that takes nothing more.
+pub(super) fn full(status: &Status) -> Vec<Problem> {
+    let (spool, dir) = (&status.spool, ShellWord::path(&status.spool_dir));
+    let problem = |subject, text: &str, remedy| Problem {
+        severity: Severity::Critical,
+        subject,
+        text: text.to_owned(),
+        since_ms: status.forecast.full_since_ms,
+        remedy,
+        tense: Tense::Losing,
+    };
+    if !spool.is_full {
+        let queue = |queue: &String| {
+            let remedy = "repair the link that is behind, or raise the queue's `max_size`".to_owned();
+            problem(format!("queue {queue}"), "full: its producers have to wait", remedy)
+        };
+        return spool.full_queues.iter().map(queue).collect();
+    }
+    let limit = size(spool.limit_bytes);
+    let remedy = match spool.disk_lacks_bytes {
+        Some(0) => "the disk has room again; if this lasts, raise the quota of the agent's user, `quota -s`"
+            .to_owned(),
+        Some(bytes) => format!(
+            "the disk is full, not the spool: it takes metrics again once {} more are free, `df -h {dir}`",
+            size(bytes.next_multiple_of(MIB))
+        ),
+        None => when_starved(status).unwrap_or_else(|| {
+            format!("repair the link that is behind, or raise the spool's `max_size` above {limit}")
+        }),
+    };
+    vec![problem("spool".to_owned(), "full: producers have to wait, and UDP is lost", remedy)]
+}
+
+/// The remedy if dead or slow links fill the spool, while another link is up and gets nothing.
+fn when_starved(status: &Status) -> Option<String> {
+    let (mut behind, idle) = status.spool.behind_and_idle();
+    let link = |name: &str| status.links.iter().find(|link| link.name == name);
+    let starved = idle.iter().find(|it| link(&it.name).is_some_and(|link| link.state == "up"))?;
+    // The backlog of subscribers has no entry under `forward`.
+    behind.retain(|it| link(&it.name).is_some());
+    let count = behind.len() as u64;
+    let share = status.spool.used_bytes.checked_div(2 * count)?.max(LINK_BYTES_MIN);
+    let larger = match 2 * count * LINK_BYTES_MIN {
+        least if least > status.spool.limit_bytes => {
+            format!(", give the spool `max_size: {}MiB`,", least / MIB)
+        }
+        _ => String::new(),
+    };
+    let names: Vec<&str> = behind.iter().map(|it| &*it.name).collect();
+    Some(format!(
+        "link {} gets nothing, because the backlog of {1} takes the room: repair {1}, or give {2} `max_size: {3}MiB`{larger} \
+         and reload; it then drops its own oldest metrics",
+        starved.name,
+        names.join(" and "),
+        if count == 1 { "that link" } else { "each of them" },
+        share / MIB
+    ))
+}
+
+/// Whether the disk has less room than the spool's limit allows.
+fn is_disk_short(status: &Status) -> bool {
+    let spool = &status.spool;
+    let allowed = spool.limit_bytes.saturating_sub(spool.used_bytes + spool.wal_bytes);
+    spool.disk_room_bytes.is_some_and(|room| room < allowed)
+}
+
+/// A spool that will be full soon, and a disk that cannot hold the whole spool.
+pub(super) fn filling(status: &Status) -> Option<Problem> {
+    let (spool, dir) = (&status.spool, ShellWord::path(&status.spool_dir));
+    if spool.is_full {
+        return None;
+    }
+    let room = spool.disk_room_bytes.unwrap_or(u64::MAX);
+    let is_short = is_disk_short(status);
+    let full_seconds = status.forecast.full_seconds;
+    let severity = match full_seconds {
+        Some(seconds) if seconds < 4 * HOUR_SECONDS => Severity::Critical,
+        Some(seconds) if seconds < 12 * HOUR_SECONDS => Severity::Warning,
+        _ if is_short && room < spool.limit_bytes / 20 => Severity::Critical,
+        _ if is_short => Severity::Warning,
+        _ => return None,
+    };
+    let left = match is_short {
+        true => format!("the disk has only {} left", size(room)),
+        false => format!("{} of {} used", size(spool.used_bytes), size(spool.limit_bytes)),
+    };
+    let text = match full_seconds {
+        Some(seconds) => format!("full in {}; {left}", Rounded(Duration::from_secs(seconds))),
+        None => format!("{left}, and the spool may take {}", size(spool.limit_bytes)),
+    };
+    let remedy = match is_short {
+        true => format!("free some space, `df -h {dir}`, or lower the spool's `max_size`"),
+        false => "repair the link that is behind, or raise the spool's `max_size`".to_owned(),
+    };
+    Some(Problem {
+        severity,
+        subject: "spool".to_owned(),
+        text,
+        since_ms: None,
+        remedy,
+        tense: Tense::Future,
+    })
+}

@@ -6,7 +6,7 @@ use super::fault_list::{Checked, FaultText, every};
 use super::listeners::{CONSUMER_KEYS, Guards, Listeners};
 use super::pacing::{FRESH_FIRST, MAX_RATE};
 use super::section::Section;
-use super::shape::{Key, Shape};
+use super::shape::{Key, Shape, TEXTS};
 use super::tls::{self, NodeTls};
 use super::value::Value;
 use super::{addresses, graphite, machines, pacing, prometheus};
@@ -18,13 +18,13 @@ pub(crate) const KEYS: &[Key] = &[
     Key::required("from", Shape::Text, "The broker or agent to drain."),
     Key::new(
         "graphite",
-        Shape::List(&Shape::Text),
+        TEXTS,
         "The addresses of Graphite, such as 127.0.0.1:2003. Each of them may take every metric.",
     ),
     Key::new(
         "to",
-        Shape::AnyOf(&[Shape::Text, Shape::Map(prometheus::KEYS)]),
-        "Another database instead of `graphite`: prometheus+https://HOST/api/v1/write, or a map with this `url`.",
+        Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(prometheus::KEYS)]),
+        "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, prometheus+https://HOST/api/v1/write, or a map with this `url`.",
     ),
     graphite::CONNECTIONS,
     graphite::CONFIRM,
@@ -40,6 +40,7 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new("listen", Shape::Map(CONSUMER_KEYS), "The listeners. By default there is none."),
 ];
 const GRAPHITE_FIX: &str = "write a list such as [127.0.0.1:2003]";
+const TO_FIX: &str = "write graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
 
 /// Default number of connections to Graphite.
 const CONNECTIONS: usize = 4;
@@ -116,17 +117,58 @@ impl<'c> ConsumerDraft<'c> {
 
     /// The value that names its Graphite, for the place of a fault.
     pub(crate) fn graphite_at(&self) -> &Value<'c> {
-        self.section.get("graphite").unwrap_or(self.section.at())
+        self.section.get("to").or(self.section.get("graphite")).unwrap_or(self.section.at())
     }
 }
 
 fn database(section: &Section<'_>) -> Checked<Database> {
-    let Some(to) = section.get("to") else { return pool(section).map(Database::Graphite) };
-    for at in ["graphite", "connections", "confirm", "fresh_first"].iter().filter_map(|key| section.get(key))
-    {
+    let Some(to) = section.get("to") else {
+        let fix = "write a list such as [127.0.0.1:2003], or name the database under `to`";
+        let endpoints = section.need("graphite", fix, |at| graphites(at, listed_graphite));
+        return pool(section, endpoints);
+    };
+    if let Some(at) = section.get("graphite") {
         at.fault("has no effect beside `to`", "remove the key");
     }
-    remote_write(to).map(Database::Prometheus)
+    if names_graphite(to) {
+        return pool(section, graphites(to, pooled_graphite));
+    }
+    let upstream = remote_write(to)?;
+    for at in ["connections", "confirm", "fresh_first"].iter().filter_map(|key| section.get(key)) {
+        at.fault("has no effect on Prometheus remote write", "remove the key");
+    }
+    Ok(Database::Prometheus(upstream))
+}
+
+/// Whether `to` is meant for Graphite. No other database has a list of addresses.
+fn names_graphite(to: &Value<'_>) -> bool {
+    match to.node() {
+        Node::Text(text) => text.starts_with("graphite://"),
+        node => matches!(node, Node::List(_)),
+    }
+}
+
+fn graphites(at: &Value<'_>, parse: fn(&str) -> Result<Endpoint, FaultText>) -> Checked<Vec<Endpoint>> {
+    every(at.one_or_more(GRAPHITE_FIX)?.iter().map(|item| item.parse(parse)))
+}
+
+/// An address under `graphite`.
+fn listed_graphite(text: &str) -> Result<Endpoint, FaultText> {
+    match prometheus::url(text) {
+        Ok(Some(_)) => Err(FaultText::new("is remote write, and no Graphite", "write it under `to`")),
+        _ => addresses::graphite(text),
+    }
+}
+
+/// The address of a Graphite under `to`. It has a scheme, as that of a link.
+fn pooled_graphite(text: &str) -> Result<Endpoint, FaultText> {
+    match addresses::split_scheme(text)? {
+        Some(("graphite", _)) => addresses::graphite(text),
+        _ => Err(FaultText::new(
+            format!("`{}` cannot be in a list", plain(text)),
+            "list only addresses like graphite://HOST:PORT, or write one address without brackets",
+        )),
+    }
 }
 
 /// The address of remote write, or a map with its settings.
@@ -134,10 +176,10 @@ fn remote_write(at: &Value<'_>) -> Checked<PrometheusUpstream> {
     let url = |at: &Value<'_>| {
         at.parse(|text| match prometheus::url(text)? {
             Some(url) => Ok(url),
-            None => Err(FaultText::new(
-                format!("`{}` is no Prometheus remote write", plain(text)),
-                "write prometheus+https://HOST/api/v1/write, or list a Graphite under `graphite`",
-            )),
+            None if text.starts_with("graphite://") => {
+                Err(FaultText::new("is only for remote write", format!("write `to: {}`", plain(text))))
+            }
+            None => Err(FaultText::new(format!("`{}` is no address of a database", plain(text)), TO_FIX)),
         })
     };
     let Node::Map(_) = at.node() else { return Ok(PrometheusUpstream::plain(url(at)?)) };
@@ -147,17 +189,14 @@ fn remote_write(at: &Value<'_>) -> Checked<PrometheusUpstream> {
     prometheus::Extras::read(&section)?.upstream(url?, credentials?, tls?, &section)
 }
 
-fn pool(section: &Section<'_>) -> Checked<GraphiteUpstream> {
-    let endpoints = section.need("graphite", GRAPHITE_FIX, |at| {
-        every(at.items(GRAPHITE_FIX)?.iter().map(|item| item.parse(addresses::graphite)))
-    });
+fn pool(section: &Section<'_>, endpoints: Checked<Vec<Endpoint>>) -> Checked<Database> {
     let connections = section.read("connections", graphite::connections);
     let confirm = graphite::confirm(section);
-    Ok(GraphiteUpstream {
+    Ok(Database::Graphite(GraphiteUpstream {
         endpoints: endpoints?,
         connections: connections?.unwrap_or(CONNECTIONS),
         confirm: confirm?,
-    })
+    }))
 }
 
 #[cfg(test)]
@@ -195,11 +234,45 @@ mod tests {
         let token = read("{ url: 'prometheus+https://p', passcode_file: /token }");
         assert_eq!(token, ("https://p:443/api/v1/write".to_owned(), Some("/token".into())));
         check_consumer(
-            "from: eu, to: 'graphite://g', confirm: kernel",
-            "line 4: consumers.c.confirm: has no effect beside `to`; remove the key\n\
-             line 4: consumers.c.to: `graphite://g` is no Prometheus remote write; write \
-             prometheus+https://HOST/api/v1/write, or list a Graphite under `graphite`",
+            "from: eu, to: 'prometheus+http://p', confirm: kernel",
+            "line 4: consumers.c.confirm: has no effect on Prometheus remote write; remove the key",
         );
+    }
+
+    #[test]
+    fn a_consumer_takes_the_address_of_graphite_as_a_link_does() {
+        let read = |database: &str| {
+            let settings =
+                format!("from: eu, {database}, connections: 2, confirm: kernel, fresh_first: false");
+            Topology::parse(&text(&settings)).unwrap_or_else(|faults| panic!("{faults}"))
+        };
+        for form in
+            ["to: 'graphite://g'", "to: ['graphite://g:2003']", "graphite: 'graphite://g'", "graphite: g"]
+        {
+            assert_eq!(read(form), read("graphite: [g]"), "{form}");
+        }
+        assert_eq!(read("to: ['graphite://g', 'graphite://[::1]:7']"), read("graphite: [g, '[::1]:7']"));
+    }
+
+    #[test]
+    fn a_misplaced_address_gets_its_remedy() {
+        for (database, expected) in [
+            ("to: 'g:2003'", format!("to: `g:2003` is no address of a database; {}", super::TO_FIX)),
+            (
+                "to: { url: 'graphite://g' }",
+                "to.url: is only for remote write; write `to: graphite://g`".into(),
+            ),
+            (
+                "graphite: 'prometheus+http://p'",
+                "graphite: is remote write, and no Graphite; write it under `to`".into(),
+            ),
+            ("graphite: g, to: 'graphite://g'", "graphite: has no effect beside `to`; remove the key".into()),
+        ] {
+            check_consumer(&format!("from: eu, {database}"), &format!("line 4: consumers.c.{expected}"));
+        }
+        let circle = "mesh: m\nagents: { a: {} }\nconsumers: { c: { from: a, to: 'graphite://127.0.0.1' } }";
+        let faults = Topology::parse(circle).unwrap_err().to_string();
+        assert!(faults.starts_with("line 3: consumers.c.to: "), "{faults}");
     }
 
     #[test]
@@ -229,12 +302,7 @@ mod tests {
         check_consumer(
             "connections: 1",
             "line 4: consumers.c.from: is missing; name the broker or agent to drain\n\
-             line 4: consumers.c.graphite: is missing; write a list such as [127.0.0.1:2003]",
-        );
-        check_consumer(
-            "from: eu, graphite: '127.0.0.1:2003'",
-            "line 4: consumers.c.graphite: is the text `127.0.0.1:2003`, and a list is wanted; write a list such as \
-             [127.0.0.1:2003]",
+             line 4: consumers.c.graphite: is missing; write a list such as [127.0.0.1:2003], or name the database under `to`",
         );
     }
 

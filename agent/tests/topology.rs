@@ -164,3 +164,49 @@ fn targets_replaces_its_file_whole_or_not_at_all() {
     assert_eq!(std::io::read_to_string(reader).unwrap(), "old");
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
 }
+
+#[test]
+fn init_replaces_only_the_example_of_the_package_without_being_told() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("my topology.yaml");
+    let read = |ending: &str| std::fs::read_to_string(format!("{}{ending}", file.display())).unwrap();
+    let init = |flags: &[&str]| topology(&[&["init", "-o", file.to_str().unwrap()], flags].concat(), "");
+    let shipped = include_str!("../../deploy/topology.yaml");
+    std::fs::write(&file, shipped).unwrap();
+
+    let (code, said, error) = init(&["--to", "stomp://localhost", "--consumer", "g"]);
+    assert_eq!((code, &*read(".example")), (Some(0), shipped), "{error}");
+    assert!(
+        said.contains(&format!("\n  packetboat agent edge -t '{}' & packetboat consumer", file.display())),
+        "{said}"
+    );
+    assert!(
+        said.ends_with("\n  packetboat emit --to 127.0.0.1:61623 hello 1\n  packetboat status\n"),
+        "{said}"
+    );
+    assert!(
+        topology(&["check", file.to_str().unwrap()], "").1.ends_with("1 brokers, 1 agents, 1 consumers\n")
+    );
+
+    let first = read("");
+    let (code, _, error) = init(&["--to", "g"]);
+    assert!(code == Some(1) && error.contains("--force") && read("") == first, "{error}");
+    for to in ["g", "h"] {
+        assert_eq!(init(&["--to", to, "--force"]).0, Some(0));
+    }
+    assert_eq!(read(".old"), first);
+    assert!(read(".old2").contains("graphite://g:2003") && read("").contains("graphite://h:2003"));
+}
+
+#[test]
+fn init_names_the_flag_that_is_missing_or_does_not_fit() {
+    for (flags, remedy) in [
+        (&[][..], "--to graphite://"),
+        (&["--to", "g", "--login", "me"], "remove --login"),
+        (&["--to", "g", "--consumer", "g"], "remove --consumer"),
+        (&["--to", "stomp://mq", "--agent", "mq"], "`mq`"),
+    ] {
+        let (code, text, error) = topology(&[&["init", "-o", "-"], flags].concat(), "");
+        assert!(code == Some(1) && text.is_empty() && error.contains(remedy), "{flags:?}: {error}");
+    }
+}

@@ -55,6 +55,13 @@ impl Display for Visible<'_> {
     }
 }
 
+/// Writes a path as one word of a shell command.
+pub fn shell_word(path: &std::path::Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:@+".contains(it));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

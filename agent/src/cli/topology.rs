@@ -1,8 +1,9 @@
-//! `packetboat topology`: checks a topology, and answers questions about it.
+//! `packetboat topology`: writes a first topology, checks one, and answers questions about it.
 
 mod file;
 mod flows;
 mod host;
+mod init;
 mod plan;
 mod route;
 mod targets;
@@ -16,6 +17,8 @@ use crate::cli::{Failure, TOPOLOGY, load};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TopologyCommand {
+    /// Write a first topology, from a few questions or from flags
+    Init(Box<init::InitArguments>),
     /// Check a topology and print all its faults; the exit code is 78 if there are any
     Check(CheckArguments),
     /// Show where a metric goes, link by link
@@ -51,6 +54,7 @@ pub(super) struct GraphArguments {
 
 pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
     match command {
+        TopologyCommand::Init(arguments) => Ok(init::run(arguments)?),
         TopologyCommand::Check(arguments) => check(arguments),
         TopologyCommand::Route(arguments) => route::run(arguments),
         TopologyCommand::Plan(arguments) => plan::run(arguments),

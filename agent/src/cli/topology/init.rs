@@ -1,0 +1,182 @@
+//! `packetboat topology init`: writes a first topology, and says what to run next.
+
+mod next_steps;
+mod questions;
+
+use std::fs;
+use std::io::{self, IsTerminal, Write};
+use std::net::{IpAddr, UdpSocket};
+use std::path::{self, Path, PathBuf};
+
+use ::topology::first::{First, Here, NextHop, Protocol, parse_name};
+use ::topology::plan::{Effect, plan};
+use ::topology::{Mesh, Topology};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::Args;
+use rustix::process::geteuid;
+
+use self::next_steps::NextSteps;
+use self::questions::Questions;
+use super::file;
+use crate::cli::TOPOLOGY;
+
+/// The file that the package installs. As long as nobody has changed it, it holds nobody's work.
+const SHIPPED: &str = include_str!("../../../../deploy/topology.yaml");
+const MESH: &str = "metrics";
+/// The package enables the unit of this agent.
+const AGENT: &str = "edge";
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct InitArguments {
+    /// Where the metrics go: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker as
+    /// stomp://HOST:PORT or stomp+tls://HOST:PORT. Without it, the command asks
+    #[arg(long, value_name = "URL", value_parser = NextHop::parse)]
+    to: Option<NextHop>,
+    /// The user at the broker or at remote write
+    #[arg(long, value_name = "USER")]
+    login: Option<String>,
+    /// Add a consumer that drains the broker into this database
+    #[arg(long, value_name = "URL", value_parser = NextHop::parse_database)]
+    consumer: Option<NextHop>,
+    /// Let other hosts send metrics and read the status, without a login
+    #[arg(long)]
+    open: bool,
+    /// The name of the agent, by default edge
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    agent: Option<String>,
+    /// The name of the mesh, by default metrics
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    mesh: Option<String>,
+    /// The file to write; `-` prints the topology instead
+    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    output: PathBuf,
+    /// Replace the file if it exists, and keep a copy. The unchanged example of the package needs no --force
+    #[arg(long)]
+    force: bool,
+}
+
+pub(super) fn run(arguments: &InitArguments) -> Result<()> {
+    let stdin = io::stdin();
+    let is_asked = arguments.to.is_none() && stdin.is_terminal();
+    let mut questions = is_asked.then(|| Questions::new(stdin.lock(), io::stderr()));
+    let output = Some(&*arguments.output).filter(|file| *file != Path::new("-"));
+    let old =
+        output.map(|file| replaceable(file, arguments.force, questions.as_mut())).transpose()?.flatten();
+    let first = match &mut questions {
+        Some(questions) => questions.first(arguments)?,
+        None => from_flags(arguments)?,
+    };
+    let output = output.map(path::absolute).transpose()?;
+    let (text, mesh) = write(&first, output.as_deref())?;
+    let mut out = io::stdout().lock();
+    let Some(output) = output else { return Ok(out.write_all(text.as_bytes())?) };
+
+    let cannot_write = || cannot_write(&output);
+    let old = old.filter(|old| old != text.as_bytes());
+    let copy = old.as_deref().map(|old| keep_copy(&output, old)).transpose().with_context(cannot_write)?;
+    file::replace(&output, &text).with_context(cannot_write)?;
+    let kept = copy.map(|copy| format!(" The former file is {}.", copy.display()));
+    writeln!(out, "Wrote {}.{}", output.display(), kept.unwrap_or_default())?;
+    let old = old.and_then(|old| Topology::parse(&String::from_utf8_lossy(&old)).ok());
+    let changes = old.iter().flat_map(|old| plan(old, &mesh));
+    for change in changes.filter(|change| change.effect == Effect::Orphan) {
+        writeln!(out, "If metrics wait at `{}`: {}.", change.node, change.text)?;
+    }
+    let has_units = output == Path::new(TOPOLOGY) && has_units();
+    Ok(write!(out, "{}", NextSteps { mesh: &mesh, old: old.as_ref(), file: &output, has_units })?)
+}
+
+fn cannot_write(file: &Path) -> String {
+    let who = if geteuid().is_root() { "" } else { "use sudo, or " };
+    format!("cannot write {} ({who}name another file with -o)", file.display())
+}
+
+/// Makes sure that `file` may be written, before anybody answers questions in vain. Returns its content.
+fn replaceable(
+    file: &Path,
+    force: bool,
+    questions: Option<&mut Questions<impl io::BufRead, impl Write>>,
+) -> Result<Option<Vec<u8>>> {
+    let dir = path::absolute(file)?.with_file_name("");
+    fs::create_dir_all(&dir).with_context(|| cannot_write(file))?;
+    rustix::fs::access(&dir, rustix::fs::Access::WRITE_OK).with_context(|| cannot_write(file))?;
+    let name = file.display();
+    let old = match fs::metadata(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Ok(old) if !old.is_file() => bail!("{name} is not a regular file; name a file with -o, or `-`"),
+        _ => fs::read(file).with_context(|| format!("cannot read {name}"))?,
+    };
+    let is_told = match questions {
+        _ if force || old.is_empty() || old == SHIPPED.as_bytes() => true,
+        Some(questions) => questions.yes_or_no(&format!("{name} exists. Replace it, and keep a copy?"))?,
+        None => false,
+    };
+    ensure!(
+        is_told,
+        "{name} exists, and stays as it is; replace it with --force, or name another file with -o"
+    );
+    Ok(Some(old).filter(|old| !old.is_empty()))
+}
+
+fn from_flags(arguments: &InitArguments) -> Result<First> {
+    let missing = "say where the metrics go, such as --to graphite://HOST:2003, or run this on a terminal";
+    Ok(First {
+        mesh: arguments.mesh.clone().unwrap_or_else(|| MESH.to_owned()),
+        agent: arguments.agent.clone().unwrap_or_else(|| AGENT.to_owned()),
+        to: arguments.to.clone().context(missing)?,
+        login: arguments.login.clone(),
+        consumer: arguments.consumer.clone(),
+        open: arguments.open,
+    })
+}
+
+/// Makes the text for the file `output`, and checks it as every node will.
+fn write(first: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
+    let protocol = first.to.protocol;
+    ensure!(first.login.is_none() || protocol != Protocol::Graphite, "Graphite has no login; remove --login");
+    let no_broker = "a consumer drains a broker; remove --consumer, or send --to stomp://HOST:PORT";
+    ensure!(first.consumer.is_none() || protocol == Protocol::Stomp, no_broker);
+    let output = output.unwrap_or(Path::new(TOPOLOGY));
+    // Only root and the units can make a directory under /var/lib.
+    let spool_dir = match output == Path::new(TOPOLOGY) || geteuid().is_root() {
+        true => Path::new("/var/lib/packetboat").join(&first.agent),
+        false => output.with_file_name("spool").join(&first.agent),
+    };
+    let passcode_file = output.with_file_name(format!("{}.passcode", first.to.name()));
+    let text = first.text(Here { spool_dir: &spool_dir, passcode_file: &passcode_file, is_own: &is_own });
+    let mesh = Topology::parse(&text).map_err(|faults| {
+        let faults: Vec<String> = faults.faults().iter().map(ToString::to_string).collect();
+        anyhow!("nothing was written: {}", faults.join(". "))
+    })?;
+    Ok((text, mesh))
+}
+
+/// Whether `host` is the name of this machine, or one of its addresses. No nameserver is asked.
+fn is_own(host: &str) -> bool {
+    let name = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
+    let host = host.to_ascii_lowercase();
+    match host.parse::<IpAddr>() {
+        Ok(ip) => UdpSocket::bind((ip, 0)).is_ok(),
+        Err(_) => name.split('.').next() == host.split('.').next(),
+    }
+}
+
+/// Copies `old` beside `file`, under a name that no other content has.
+fn keep_copy(file: &Path, old: &[u8]) -> io::Result<PathBuf> {
+    let ending = if old == SHIPPED.as_bytes() { "example" } else { "old" };
+    let mut copy = PathBuf::from(format!("{}.{ending}", file.display()));
+    for number in 2.. {
+        if copy.symlink_metadata().is_err() || fs::read(&copy).is_ok_and(|other| other == old) {
+            break;
+        }
+        copy.set_extension(format!("{ending}{number}"));
+    }
+    fs::copy(file, &copy)?;
+    Ok(copy)
+}
+
+/// Whether systemd runs, and has the units of the package.
+fn has_units() -> bool {
+    let has_unit = |dir| Path::new(dir).join("systemd/system/packetboat@.service").exists();
+    Path::new("/run/systemd/system").exists() && ["/etc", "/lib", "/usr/lib"].into_iter().any(has_unit)
+}

@@ -1,0 +1,111 @@
+//! The three commands that follow a first topology: start it, send a metric, and look at it.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use ::topology::Mesh;
+use ::topology::flows::Server;
+use ::topology::model::Database;
+use ::topology::text::shell_word;
+
+use crate::cli::TOPOLOGY;
+
+const STOMP_PORT: u16 = 61613;
+const HTTP_PORT: u16 = 9613;
+
+pub(super) struct NextSteps<'a> {
+    /// The new topology, which has one agent.
+    pub(super) mesh: &'a Mesh,
+    /// The topology that it replaces.
+    pub(super) old: Option<&'a Mesh>,
+    pub(super) file: &'a Path,
+    /// Whether systemd runs the nodes of this file.
+    pub(super) has_units: bool,
+}
+
+impl fmt::Display for NextSteps<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(file) = self.passcode_file() {
+            let access = if self.has_units { "-m 0640 -g packetboat" } else { "-m 0600" };
+            writeln!(f, "\nSave the passcode first. Type it, then Enter and Ctrl-D:\n")?;
+            writeln!(f, "  install {access} /dev/stdin {}", shell_word(file))?;
+        }
+        let listen = &self.mesh.agents[0].listen;
+        let flag = |flag, listener: Option<SocketAddr>, usual| {
+            let port = listener.map(|it| it.port()).filter(|port| *port != usual);
+            port.map(|port| format!(" {flag} 127.0.0.1:{port}")).unwrap_or_default()
+        };
+        writeln!(f, "\nStart it, send a metric, and see where it is:\n")?;
+        writeln!(f, "  {}", if self.has_units { self.start_units() } else { self.start_processes() })?;
+        writeln!(f, "  packetboat emit{} hello 1", flag("--to", listen.stomp, STOMP_PORT))?;
+        writeln!(f, "  packetboat status{}", flag("--url", listen.http, HTTP_PORT))
+    }
+}
+
+impl NextSteps<'_> {
+    fn passcode_file(&self) -> Option<&Path> {
+        let file = match self.mesh.agents[0].dials().first()?.server {
+            Server::Stomp(broker) => &broker.passcode_file,
+            Server::Database(Database::Prometheus(database)) => &database.passcode_file,
+            Server::Database(Database::Graphite(_)) | Server::Polled(_) => &None,
+        };
+        file.as_deref().filter(|file| !file.exists())
+    }
+
+    /// A unit that runs already has the old listeners, so only a restart helps. One that is gone may hold their ports.
+    fn start_units(&self) -> String {
+        let (new, old) = (units(self.mesh), self.old.map(units).unwrap_or_default());
+        let gone: Vec<&str> = old.iter().filter(|unit| !new.contains(unit)).map(String::as_str).collect();
+        let mut commands = Vec::new();
+        if !gone.is_empty() {
+            commands.push(format!("systemctl disable --now {}", gone.join(" ")));
+        }
+        commands.extend(["enable", "restart"].map(|verb| format!("systemctl {verb} {}", new.join(" "))));
+        commands.join(" && ")
+    }
+
+    fn start_processes(&self) -> String {
+        let agent = &self.mesh.agents[0];
+        let file = if self.file == Path::new(TOPOLOGY) {
+            String::new()
+        } else {
+            format!(" -t {}", shell_word(self.file))
+        };
+        let consumers = self.mesh.consumers.iter().map(|consumer| {
+            let (name, dir) = (&consumer.name, agent.spool.dir.with_file_name(&consumer.name));
+            format!(" packetboat consumer {name}{file} --dead-letters {} &", shell_word(&dir))
+        });
+        format!("packetboat agent {}{file} &{}", agent.name, consumers.collect::<String>())
+    }
+}
+
+/// The units of the nodes that name no other host.
+fn units(mesh: &Mesh) -> Vec<String> {
+    let agents =
+        mesh.agents.iter().filter(|it| it.host.is_none()).map(|it| format!("packetboat@{}", it.name));
+    let consumers = mesh.consumers.iter().filter(|it| it.host.is_none());
+    agents.chain(consumers.map(|it| format!("packetboat-consumer@{}", it.name))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use ::topology::Topology;
+
+    use super::*;
+
+    #[test]
+    fn the_agent_of_the_package_makes_room_for_one_with_another_name() {
+        let old = Topology::parse(super::super::SHIPPED).unwrap();
+        let start = |name| {
+            let mesh = Topology::parse(&format!("mesh: m\nagents: {{ {name}: {{}} }}")).unwrap();
+            NextSteps { mesh: &mesh, old: Some(&old), file: Path::new(TOPOLOGY), has_units: true }
+                .start_units()
+        };
+        assert_eq!(start("edge"), "systemctl enable packetboat@edge && systemctl restart packetboat@edge");
+        assert!(
+            start("us")
+                .starts_with("systemctl disable --now packetboat@edge && systemctl enable packetboat@us &&")
+        );
+    }
+}

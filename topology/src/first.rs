@@ -1,0 +1,306 @@
+//! Writes a first topology with comments: one agent, its next hop, and perhaps a consumer behind a broker.
+
+use std::path::Path;
+
+use crate::check::machines::is_loopback;
+use crate::check::{addresses, prometheus};
+use crate::model::Endpoint;
+use crate::names::{NAME_RULE, is_name, plain};
+
+/// The name of the broker.
+const BROKER: &str = "mq";
+/// The usual port of a listener, and the one that it takes instead if a next hop on this host has that.
+const STOMP_PORTS: [u16; 3] = [addresses::STOMP_PORT, 61623, 61633];
+const GRAPHITE_PORTS: [u16; 3] = [addresses::GRAPHITE_PORT, 2113, 2213];
+const HTTP_PORTS: [u16; 4] = [addresses::HTTP_PORT, 9614, 9615, 9616];
+
+/// A broker or a database.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NextHop {
+    /// What it speaks.
+    pub protocol: Protocol,
+    url: String,
+    endpoint: Endpoint,
+}
+
+/// What a next hop speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocol {
+    /// Graphite's plaintext.
+    Graphite,
+    /// Prometheus remote write.
+    Prometheus,
+    /// STOMP, as a broker does.
+    Stomp,
+}
+
+impl NextHop {
+    /// Parses an address as a topology has it. One without a scheme is a Graphite.
+    ///
+    /// # Errors
+    ///
+    /// Says what is wrong with it, and what helps.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let hop = |protocol, endpoint| Self { protocol, url: text.to_owned(), endpoint };
+        let parsed = addresses::split_scheme(text).and_then(|parts| match parts {
+            None | Some(("graphite", _)) => addresses::graphite(text)
+                .map(|it| Some(Self { url: format!("graphite://{it}"), ..hop(Protocol::Graphite, it) })),
+            Some((scheme, _)) if scheme.starts_with("stomp") => {
+                addresses::broker_url(text).map(|(it, _)| Some(hop(Protocol::Stomp, it)))
+            }
+            Some(_) => Ok(prometheus::url(text)?.map(|url| hop(Protocol::Prometheus, url.endpoint))),
+        });
+        parsed.map_err(|fault| format!("{}; {}", fault.message, fault.fix))?.ok_or_else(|| {
+            let fix = "write graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
+            format!("`{}` is no broker and no database; {fix}", plain(text))
+        })
+    }
+
+    /// As [`NextHop::parse`], for a database.
+    ///
+    /// # Errors
+    ///
+    /// Also if it is a broker.
+    pub fn parse_database(text: &str) -> Result<Self, String> {
+        let hop = Self::parse(text)?;
+        let fault = "a consumer writes into a database; write graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
+        if hop.protocol == Protocol::Stomp { Err(fault.to_owned()) } else { Ok(hop) }
+    }
+
+    /// The name of the link, the broker or the consumer that stands for it.
+    pub fn name(&self) -> &'static str {
+        match self.protocol {
+            Protocol::Graphite => "graphite",
+            Protocol::Prometheus => "prometheus",
+            Protocol::Stomp => BROKER,
+        }
+    }
+}
+
+/// Checks the name of a mesh or a node.
+///
+/// # Errors
+///
+/// Tells the rule for names.
+pub fn parse_name(text: &str) -> Result<String, String> {
+    is_name(text)
+        .then(|| text.to_owned())
+        .ok_or_else(|| format!("`{}` is not a name; {NAME_RULE}", plain(text)))
+}
+
+/// The choices that make a first topology.
+#[derive(Debug, Clone)]
+pub struct First {
+    /// The name of the mesh.
+    pub mesh: String,
+    /// The name of the agent.
+    pub agent: String,
+    /// Where the agent sends its metrics.
+    pub to: NextHop,
+    /// The user at the next hop.
+    pub login: Option<String>,
+    /// The database into which a consumer drains the broker.
+    pub consumer: Option<NextHop>,
+    /// Whether other hosts may send metrics.
+    pub open: bool,
+}
+
+/// The machine that a first topology is for.
+#[derive(Clone, Copy)]
+pub struct Here<'a> {
+    /// The directory of the spool.
+    pub spool_dir: &'a Path,
+    /// The file for the passcode, if there is a login.
+    pub passcode_file: &'a Path,
+    /// Whether a host that is not loopback is this machine.
+    pub is_own: &'a dyn Fn(&str) -> bool,
+}
+
+impl std::fmt::Debug for Here<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Here").field("spool_dir", &self.spool_dir).finish_non_exhaustive()
+    }
+}
+
+impl First {
+    /// The text of the file. [`crate::Topology::parse`] finds choices that do not fit together.
+    pub fn text(&self, here: Here<'_>) -> String {
+        let hops = std::iter::once(&self.to).chain(&self.consumer).map(|hop| &hop.endpoint);
+        let near = hops.filter(|hop| is_loopback(&hop.host) || (here.is_own)(&hop.host));
+        let mut ports = Ports(near.map(|hop| hop.port).collect());
+        let mesh = scalar(&self.mesh);
+        let head = format!(
+            "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
+# The topology of a Packetboat mesh. It describes the whole mesh, so every host can have the same file.
+# After a change, run `packetboat topology check`. Every key: /usr/share/doc/packetboat/docs/topology.md
+
+# The name of the mesh. Every batch carries it.
+mesh: {mesh}
+"
+        );
+        [head, self.broker(here), self.agent(here, &mut ports), self.consumer(&mut ports)].concat()
+    }
+
+    fn broker(&self, here: Here<'_>) -> String {
+        if self.to.protocol != Protocol::Stomp {
+            return String::new();
+        }
+        let (url, login) = (scalar(&self.to.url), self.login(here, "    "));
+        format!(
+            "
+brokers:
+  # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It keeps the metrics in /queue/graphite.
+  {BROKER}:
+    urls: [{url}]
+{login}"
+        )
+    }
+
+    fn login(&self, here: Here<'_>, indent: &str) -> String {
+        let Some(login) = &self.login else { return String::new() };
+        let (login, file) = (scalar(login), scalar(&here.passcode_file.to_string_lossy()));
+        format!("{indent}login: {login}\n{indent}passcode_file: {file} # its first line is the passcode\n")
+    }
+
+    fn agent(&self, here: Here<'_>, ports: &mut Ports) -> String {
+        let (ip, access) = match self.open {
+            true => (
+                "0.0.0.0",
+                "Every host that reaches these ports may send. docs/security.md tells how to add logins and TLS.\n    open: true",
+            ),
+            false => (
+                "127.0.0.1",
+                "Only this host may send. For other hosts, listen on 0.0.0.0 and add `open: true` or `users`.",
+            ),
+        };
+        let [stomp, graphite, http] =
+            [&STOMP_PORTS[..], &GRAPHITE_PORTS, &HTTP_PORTS].map(|it| ports.take(it));
+        let moved = |port: u16, usual: u16| match port == usual {
+            true => String::new(),
+            false => format!(". Another program on this host has port {usual}"),
+        };
+        let (stomp_moved, graphite_moved) =
+            (moved(stomp, STOMP_PORTS[0]), moved(graphite, GRAPHITE_PORTS[0]));
+        let forward = match self.to.protocol {
+            Protocol::Stomp => format!("      to: {BROKER}\n"),
+            Protocol::Graphite | Protocol::Prometheus => format!(
+                "      name: {} # the backlog belongs to this name, so a new address keeps it\n      to: {}\n{}",
+                self.to.name(),
+                scalar(&self.to.url),
+                self.login(here, "      "),
+            ),
+        };
+        let (name, dir) = (scalar(&self.agent), scalar(&here.spool_dir.to_string_lossy()));
+        format!(
+            "
+agents:
+  # The agent of this host.
+  {name}:
+    # {access}
+    listen:
+      stomp: {ip}:{stomp} # STOMP clients, such as `packetboat emit`{stomp_moved}
+      graphite: {ip}:{graphite} # Graphite's plaintext, TCP and UDP{graphite_moved}
+      http: {ip}:{http} # the page for browsers, `packetboat status` and Prometheus
+
+    # Metrics wait here until the next hop has confirmed them. The limit is 4GiB, and at most half of the free space.
+    spool:
+      dir: {dir}
+      #max_size: 20GiB
+
+    # The next hop.
+    forward:
+{forward}"
+        )
+    }
+
+    fn consumer(&self, ports: &mut Ports) -> String {
+        let Some(database) = &self.consumer else { return String::new() };
+        let (name, url, http) = (database.name(), scalar(&database.url), ports.take(&HTTP_PORTS));
+        format!(
+            "
+consumers:
+  # It drains the broker into the database.
+  {name}:
+    from: {BROKER}
+    to: {url}
+    listen: {{ http: 127.0.0.1:{http} }}
+"
+        )
+    }
+}
+
+/// The ports that are taken on this host.
+struct Ports(Vec<u16>);
+
+impl Ports {
+    /// Takes the first free one. Each list has more ports than the other programs and listeners can take.
+    fn take(&mut self, choices: &[u16]) -> u16 {
+        let port = choices.iter().copied().find(|port| !self.0.contains(port)).unwrap_or(choices[0]);
+        self.0.push(port);
+        port
+    }
+}
+
+/// Writes a text so that YAML reads it back as that text.
+fn scalar(text: &str) -> String {
+    let is_word = text.starts_with(|it: char| it.is_ascii_alphabetic() || it == '/')
+        && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
+        && !["true", "false", "null"].iter().any(|word| word.eq_ignore_ascii_case(text));
+    if is_word { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Mesh, Topology};
+
+    fn first(to: &str) -> First {
+        let to = NextHop::parse(to).unwrap();
+        First { mesh: "m".into(), agent: "a".into(), to, login: None, consumer: None, open: false }
+    }
+
+    fn mesh(first: &First) -> Mesh {
+        let (spool_dir, passcode_file) = (Path::new("/my spool #1"), Path::new("/p"));
+        let text = first.text(Here { spool_dir, passcode_file, is_own: &|host| host == "own" });
+        let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}\n{text}"));
+        assert_eq!((mesh.warnings(), &*mesh.agents[0].spool.dir), (vec![], spool_dir));
+        mesh
+    }
+
+    #[test]
+    fn every_choice_makes_a_valid_topology() {
+        let databases = ["g", "localhost", "[::1]:9613", "graphite://g:1", "prometheus+https://p/push?a=b"];
+        for to in databases.into_iter().chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"]) {
+            for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
+                let mut first = First { open, mesh: name.into(), agent: name.into(), ..first(to) };
+                first.login = (open && first.to.protocol != Protocol::Graphite).then(|| "a: b".to_owned());
+                assert_eq!(mesh(&first).agents[0].name, name);
+                for database in databases.into_iter().filter(|_| first.to.protocol == Protocol::Stomp) {
+                    let consumer = Some(NextHop::parse_database(database).unwrap());
+                    assert_eq!(mesh(&First { consumer, ..first.clone() }).consumers.len(), 1);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_agent_leaves_a_next_hop_on_its_host_its_port() {
+        let ports = |to| {
+            let listen = mesh(&first(to)).agents.remove(0).listen;
+            [listen.stomp, listen.graphite].map(|address| address.unwrap().port())
+        };
+        assert_eq!(["g", "localhost", "own"].map(ports), [[61613, 2003], [61613, 2113], [61613, 2113]]);
+        assert_eq!(ports("stomp://127.0.0.1"), [61623, 2003]);
+    }
+
+    #[test]
+    fn a_wrong_address_gets_its_remedy() {
+        for (text, fix) in
+            [("amqp://mq", "stomp://HOST:PORT"), ("https://p", "prometheus+https://p"), ("g:x", "a number")]
+        {
+            let fault = NextHop::parse(text).unwrap_err();
+            assert!(fault.contains(fix), "{fault}");
+        }
+        assert!(NextHop::parse_database("stomp://mq").is_err());
+    }
+}

@@ -1,0 +1,68 @@
+---
+# These tasks write only to the temporary folder, so they also run with --check.
+- name: Let the new version check the new topology
+  check_mode: false
+  diff: false
+  block:
+    - name: Copy the package and the topology
+      ansible.builtin.copy:
+        src: "{{ item.value }}"
+        dest: "{{ packetboat_new.path }}/{{ item.key }}"
+        mode: "0644"
+      loop: "{{ {'packetboat.deb': packetboat_package, 'topology.yaml': packetboat_topology} | dict2items }}"
+      changed_when: false
+
+    - name: Unpack the package
+      ansible.builtin.command:
+        cmd: dpkg-deb --extract packetboat.deb package
+        chdir: "{{ packetboat_new.path }}"
+      changed_when: false
+
+    - name: Read the new version
+      ansible.builtin.command:
+        cmd: dpkg-deb --field packetboat.deb Version
+        chdir: "{{ packetboat_new.path }}"
+      register: packetboat_new_version
+      changed_when: false
+
+    - name: Read the installed version
+      ansible.builtin.command:
+        argv: [dpkg-query, --show, "--showformat=${Version} ${db:Status-Status}", packetboat]
+      register: packetboat_old_version
+      changed_when: false
+      failed_when: packetboat_old_version.rc > 1
+
+    - name: Check the topology
+      ansible.builtin.command:
+        cmd: package/usr/bin/packetboat topology check topology.yaml
+        chdir: "{{ packetboat_new.path }}"
+      changed_when: false
+
+    - name: Look for the topology of this host
+      ansible.builtin.stat:
+        path: "{{ packetboat_file }}"
+      register: packetboat_old
+
+    # With the status 78, the old topology has faults. The new one mends them.
+    - name: Plan the change
+      ansible.builtin.command:
+        cmd: package/usr/bin/packetboat topology plan {{ packetboat_file }} topology.yaml
+        chdir: "{{ packetboat_new.path }}"
+      when: packetboat_old.stat.exists
+      register: packetboat_plan
+      changed_when: false
+      failed_when: packetboat_plan.rc not in [0, 78]
+
+- name: Show the plan
+  ansible.builtin.debug:
+    var: packetboat_plan.stdout_lines
+  when: packetboat_old.stat.exists
+
+# The plan writes such effects in capital letters.
+- name: Refuse a change that may lose metrics
+  vars:
+    packetboat_losses: "{{ packetboat_plan.stdout_lines | default([]) | select('match', '[A-Z]+ ') | list }}"
+  ansible.builtin.assert:
+    that: packetboat_allow_loss | bool or packetboat_losses | length == 0
+    fail_msg: "{{ packetboat_losses | join('; ') }}. To apply this change anyway, add -e packetboat_allow_loss=true"
+    quiet: true

@@ -1,0 +1,54 @@
+---
+- name: Look for a rollout that broke off
+  ansible.builtin.stat:
+    path: "{{ packetboat_unfinished }}"
+  register: packetboat_broken_off
+
+- name: Note that a rollout has begun
+  ansible.builtin.copy:
+    content: ""
+    dest: "{{ packetboat_unfinished }}"
+    mode: "0644"
+  changed_when: false
+  diff: false
+
+# This task reports the change, because the module for apt does not work with --check on a new host.
+- name: Compare the versions
+  ansible.builtin.debug:
+    msg: "installed: {{ packetboat_old_version.stdout or 'nothing' }}; new: {{ packetboat_new_version.stdout }}"
+  register: packetboat_version
+  changed_when: packetboat_old_version.stdout != packetboat_new_version.stdout ~ ' installed'
+
+- name: Install the new version
+  when: packetboat_version is changed and not ansible_check_mode
+  block:
+    - name: Install xz, with which Ansible reads a package
+      ansible.builtin.apt:
+        name: xz-utils
+        update_cache: true
+
+    # The package starts and restarts nothing here. The nodes do that later, when they have their topology.
+    - name: Install the package
+      ansible.builtin.apt:
+        deb: "{{ packetboat_new.path }}/packetboat.deb"
+        policy_rc_d: 101
+
+- name: Install the secrets
+  ansible.builtin.copy:
+    content: "{{ packetboat_secrets[item] }}"
+    dest: /etc/packetboat/{{ item }}
+    owner: root
+    group: packetboat
+    mode: "0640"
+  loop: "{{ packetboat_secrets | list }}"
+  diff: false
+  register: packetboat_secrets_copied
+
+- name: Install the topology
+  ansible.builtin.copy:
+    src: "{{ packetboat_topology }}"
+    dest: "{{ packetboat_file }}"
+    owner: root
+    group: root
+    mode: "0644"
+  register: packetboat_topology_copied

@@ -1,0 +1,40 @@
+---
+- name: Find the enabled nodes
+  ansible.builtin.find:
+    paths: /etc/systemd/system/multi-user.target.wants
+    patterns: [packetboat@*.service, packetboat-consumer@*.service]
+    file_type: link
+  register: packetboat_enabled
+
+# These go first, because they may have the ports of the others. The package enables `edge` by itself.
+- name: Stop the nodes that do not belong on this host
+  ansible.builtin.systemd:
+    name: "{{ item }}"
+    state: stopped
+    enabled: false
+  loop: "{{ packetboat_enabled.files | map(attribute='path') | map('basename') | difference(packetboat_units) }}"
+
+# A reload keeps the producers connected, so the role restarts a node only if it must. Both start a node that does not
+# run. systemd waits until a started node listens, so a node that cannot start fails this task.
+- name: Start, reload or restart the nodes of this host
+  vars:
+    packetboat_restart: >-
+      {{ packetboat_version is changed
+         or packetboat_broken_off.stat.exists
+         or packetboat_plan.rc | default(0) != 0
+         or packetboat_plan.stdout | default('') is search('systemctl restart ' ~ item | replace('.service', '') ~ '$', multiline=true) }}
+    packetboat_reload: "{{ packetboat_topology_copied is changed or packetboat_secrets_copied is changed }}"
+  ansible.builtin.systemd:
+    name: "{{ item }}"
+    state: "{{ 'restarted' if packetboat_restart | bool else 'reloaded' if packetboat_reload | bool else 'started' }}"
+    enabled: true
+  loop: "{{ packetboat_units }}"
+  # With --check, a new host has no units yet.
+  when: packetboat_old.stat.exists or not ansible_check_mode
+
+- name: Note that the rollout has ended
+  ansible.builtin.file:
+    path: "{{ packetboat_unfinished }}"
+    state: absent
+  changed_when: false
+  diff: false

@@ -1,0 +1,30 @@
+#!/bin/bash
+# The beginning of each script that `boot` runs. The last line of a script's output is its verdict.
+set -Eeuo pipefail
+trap '[ $BASH_SUBSHELL != 0 ] || { echo "failed in line $LINENO: $BASH_COMMAND"; journalctl --no-pager -n 30 -o cat -u "packetboat*"; }' ERR
+
+# Nobody answers the questions of apt.
+echo 'APT::Get::Assume-Yes "true"; quiet "2"; Dpkg::Use-Pty "false";' >/etc/apt/apt.conf.d/90unattended
+
+# say STEP: prints the name of the next step.
+say() { echo "== $*"; }
+# until_true COMMAND...: repeats the command for at most a minute, until it succeeds.
+until_true() {
+    local tries=600
+    until "$@" >/dev/null 2>&1; do
+        tries=$((tries - 1))
+        [ "$tries" -gt 0 ] || return 1
+        sleep 0.1
+    done
+}
+# http PATH: prints the response if its status is 200.
+http() {
+    local answer
+    exec 3<>/dev/tcp/127.0.0.1/9613
+    printf 'GET %s HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' "$1" >&3
+    answer=$(cat <&3)
+    exec 3>&-
+    [[ $answer == "HTTP/1.1 200"* ]] && echo "$answer"
+}
+# block KIND [PAGE]: prints the fenced blocks of this kind.
+block() { sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/{/^\`\`\`/!p}" "${@:2}"; }

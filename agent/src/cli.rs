@@ -15,6 +15,7 @@ mod reach;
 mod sink;
 mod spool;
 mod status;
+mod steer;
 mod tls;
 mod topology;
 
@@ -67,6 +68,12 @@ enum Command {
     /// Inspect or change a spool, whether its agent runs or not
     #[command(subcommand)]
     Spool(spool::SpoolCommand),
+    /// Let the agent on this host take no new metrics and send what waits; says when the host may go
+    Drain(steer::DrainArguments),
+    /// Pause a link of the agent on this host; its metrics wait in the spool
+    Pause(steer::LinkArguments),
+    /// Let a paused link run again
+    Resume(steer::LinkArguments),
     /// Show what is wrong with a node or a whole mesh, and what helps
     Status(status::StatusArguments),
     /// List when links were down or stalled, and every loss of metrics
@@ -202,6 +209,10 @@ pub fn main() -> ExitCode {
         Command::Emit(arguments) => return emit::run(&arguments),
         Command::Topology(command) => ignore_broken_pipe(topology::run(&command)),
         Command::Spool(command) => ignore_broken_pipe(spool::run(&command)),
+        // A closed pipe must not look like a drained agent.
+        Command::Drain(arguments) => steer::drain(&arguments),
+        Command::Pause(arguments) => steer::pause(&arguments),
+        Command::Resume(arguments) => steer::resume(&arguments),
         Command::Status(arguments) => ignore_broken_pipe(status::run(&arguments)),
         Command::Outages(arguments) => ignore_broken_pipe(outages::run(&arguments)),
         Command::Audit(arguments) => ignore_broken_pipe(audit::run(&arguments)),

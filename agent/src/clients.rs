@@ -7,9 +7,11 @@
 pub(crate) mod accept_loop;
 pub(crate) mod bind;
 pub(crate) mod budget;
+pub(crate) mod clocks;
 pub(crate) mod files;
 pub mod neighbours;
 pub(crate) mod network;
+pub(crate) mod producers;
 pub(crate) mod session_errors;
 pub(crate) mod silent;
 pub(crate) mod troubled_clients;

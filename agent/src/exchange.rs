@@ -6,6 +6,7 @@
 use std::future::pending;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -34,6 +35,7 @@ pub(crate) struct InUse<T> {
 struct Offer<T> {
     value: T,
     users: TaskTracker,
+    is_dismissed: AtomicBool,
     withdrawn: CancellationToken,
     interrupted: CancellationToken,
 }
@@ -48,7 +50,18 @@ impl<T> Exchange<T> {
     pub(crate) fn offer(&self, value: T) {
         let (users, withdrawn) = (TaskTracker::new(), CancellationToken::new());
         let interrupted = self.stop.child_token();
-        self.offered.send_replace(Some(Arc::new(Offer { value, users, withdrawn, interrupted })));
+        self.offered.send_replace(Some(Arc::new(Offer {
+            value,
+            users,
+            is_dismissed: false.into(),
+            withdrawn,
+            interrupted,
+        })));
+    }
+
+    /// Lets the next [`Self::withdraw`] end the sessions of the present value.
+    pub(crate) fn dismiss(&self) {
+        self.offered.borrow().iter().for_each(|offer| offer.is_dismissed.store(true, Ordering::Release));
     }
 
     /// Offers nothing more, and waits until nobody uses the value.
@@ -106,6 +119,11 @@ impl<T> InUse<T> {
     /// it, because each further token costs all sessions a lock.
     pub(crate) fn interrupted(&self) -> &CancellationToken {
         &self.offer.interrupted
+    }
+
+    /// Whether the session has to end once the value is withdrawn, instead of going on with the next one.
+    pub(crate) fn is_dismissed(&self) -> bool {
+        self.offer.is_dismissed.load(Ordering::Acquire)
     }
 
     /// Lets the value go, and waits for the next one.

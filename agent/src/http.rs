@@ -106,10 +106,9 @@ async fn dead_letters(State(shown): State<Arc<Shown>>) -> Result<Response, ShowE
 }
 
 async fn ready(State(shown): State<Arc<Shown>>) -> Response {
-    if shown.monitor.is_accepting() {
-        "accepting\n".into_response()
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "the spool is full\n").into_response()
+    match shown.monitor.refusal() {
+        None => "accepting\n".into_response(),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
     }
 }
 

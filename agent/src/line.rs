@@ -118,13 +118,15 @@ pub enum Reason {
     Duplicate,
     /// Its time has not come yet.
     InFuture,
+    /// Its name is too long for the files of a Graphite.
+    NameTooLong,
     /// That database refuses it for another reason.
     Database,
 }
 
 impl Reason {
     /// Every reason, in the order of its discriminants.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::TooLong,
         Self::Fields,
         Self::Name,
@@ -137,6 +139,7 @@ impl Reason {
         Self::TooOld,
         Self::Duplicate,
         Self::InFuture,
+        Self::NameTooLong,
         Self::Database,
     ];
 
@@ -155,6 +158,7 @@ impl Reason {
             Self::TooOld => "too_old",
             Self::Duplicate => "duplicate",
             Self::InFuture => "in_future",
+            Self::NameTooLong => "name_too_long",
             Self::Database => "database",
         }
     }

@@ -18,7 +18,6 @@ use prometheus::{Encoder, Histogram, HistogramOpts, HistogramVec, Opts, Registry
 use serde::{Deserialize, Serialize};
 
 use self::links::LinkMetrics;
-use self::process::ProcessMetrics;
 use crate::line::{Input, Reason};
 
 /// Why the metrics cannot be made or shown.
@@ -40,7 +39,6 @@ const AGE_BUCKETS: [f64; 15] = [
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    process: ProcessMetrics,
     poll_up: GaugeVec,
     accepted: IntCounterVec,
     rejected: IntCounterVec,
@@ -117,8 +115,8 @@ impl Metrics {
             "packetboat_commit_seconds",
             "Time of one spool transaction, to the end of its fsync.",
         );
+        process::register(&make)?;
         Ok(Self {
-            process: ProcessMetrics::new(&make)?,
             poll_up: make.gauges(
                 "packetboat_poll_up",
                 "1 if the last poll of a munin-node or an exporter brought its metrics, else 0.",
@@ -172,11 +170,6 @@ impl Metrics {
     /// Notes whether `target` told its metrics when it was asked.
     pub(crate) fn polled(&self, target: &str, is_up: bool) {
         self.poll_up.with_label_values(&[target]).set(f64::from(is_up));
-    }
-
-    /// Tells whether the node runs with an older topology than its file has.
-    pub fn topology_stale(&self, is_stale: bool) {
-        self.process.topology_stale(is_stale);
     }
 
     /// The committed lines of each input since the start.

@@ -5,8 +5,10 @@ pub(crate) mod agent;
 pub(crate) mod consumer;
 pub(crate) mod control;
 mod heap;
+mod plaintext;
 pub(crate) mod reload;
 mod spool_keeper;
+pub(crate) mod steering;
 mod systemd;
 pub(crate) mod task_group;
 
@@ -34,6 +36,8 @@ pub(crate) use spool_keeper::run_on_a_thread;
 
 /// The time between two runs of the spool's upkeep. The forecasts get a new report as often.
 const TICK: Duration = Duration::from_secs(1);
+/// How often the node looks for its problems by itself.
+const TELL_EVERY: Duration = Duration::from_secs(5);
 /// A reload and a stop wait this long for an HTTP request.
 const REQUEST_TIME: Duration = Duration::from_secs(1);
 
@@ -150,4 +154,16 @@ pub(crate) async fn look_after(spool: SpoolHandle, shown: Monitor, stop: Cancell
     }
     shown.last_tick().await?;
     Ok(())
+}
+
+/// Tells the problems of the node to the log and to systemd, until `stop`.
+pub(crate) async fn tell_problems(shown: Monitor, stop: CancellationToken) {
+    let (mut tick, mut line) = (interval(TELL_EVERY), systemd::StatusLine::default());
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    while stop.run_until_cancelled(tick.tick()).await.is_some() {
+        // Every request for a page gets the error as its answer.
+        let Ok(status) = shown.status().await else { continue };
+        shown.log_problems(&status);
+        line.show(&status);
+    }
 }

@@ -10,6 +10,7 @@ pub(crate) mod memory;
 pub(crate) mod monitor;
 pub(crate) mod next_hop;
 pub(crate) mod outages;
+mod problem_log;
 pub(crate) mod problems;
 
 use std::collections::BTreeMap;
@@ -19,7 +20,9 @@ use std::time::Duration;
 use forwarder::{LinkState, LinkWatch};
 use serde::{Deserialize, Serialize};
 
+use crate::clients::clocks::ClockShown;
 use crate::clients::neighbours::NeighbourShown;
+use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
 use crate::metrics::CertificateShown;
 use crate::spool::{Loss, Outage, Report};
@@ -27,6 +30,7 @@ use crate::status::forecast::Forecast;
 use crate::status::inputs::InputShown;
 use crate::status::next_hop::NextHop;
 use crate::status::problems::Problem;
+use crate::users::LockedOutUser;
 
 /// A spool fills for real if its oldest metric has waited for this long.
 const FILLS_AFTER_MS: i64 = 5 * 60 * 1000;
@@ -55,7 +59,16 @@ pub(crate) struct Status {
     pub(crate) links: Vec<LinkShown>,
     /// The nodes that send metrics to this one.
     pub(crate) neighbours: Vec<NeighbourShown>,
+    /// The clocks of the nodes whose batches come here.
+    pub(crate) clocks: Vec<ClockShown>,
     pub(crate) inputs: Vec<InputShown>,
+    /// The producers that have sent most in the last minutes, the largest first.
+    pub(crate) producers: Vec<ProducerShown>,
+    /// Since when the agent takes no new metrics, because of `packetboat drain`.
+    pub(crate) draining_since_ms: Option<i64>,
+    /// Why the node does not use all of its topology file.
+    pub(crate) stale_topology: Option<StaleTopology>,
+    pub(crate) locked_out_users: Vec<LockedOutUser>,
     pub(crate) certificates: Vec<CertificateShown>,
     /// The clients whose lines or sessions were refused lately.
     pub(crate) troubled_clients: Vec<TroubledClient>,
@@ -64,14 +77,29 @@ pub(crate) struct Status {
     pub(crate) spool: Report,
 }
 
+/// A reload that did not apply the whole topology, in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StaleTopology {
+    pub(crate) file: PathBuf,
+    /// The time of the reload.
+    pub(crate) since_ms: i64,
+    /// The first reason why the file was refused. `None` if it was taken.
+    pub(crate) fault: Option<String>,
+    /// The changed keys that need a restart.
+    pub(crate) after_restart: Vec<String>,
+}
+
 /// A link in `/status.json`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LinkShown {
     pub(crate) name: String,
-    /// `up`, `down`, `stalled` or `refused`.
+    /// `up`, `down`, `stalled`, `refused` or `paused`.
     pub(crate) state: String,
     pub(crate) since_ms: i64,
+    /// Whether a few batches pass, although the link is stalled.
+    pub(crate) trickles: bool,
     /// The nodes at the far end. A consumer has two: its Graphite, and the node that it drains.
     pub(crate) next_hops: Vec<NextHop>,
     pub(crate) in_flight_batches: usize,
@@ -117,7 +145,8 @@ impl LinkShown {
     /// restart.
     pub(crate) fn with_history(self, spool: &Report, forecast: &ForecastShown, outages: &[Outage]) -> Self {
         let lasting = outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none());
-        let began_ms = lasting.filter(|_| self.state != "up").map(|outage| outage.began_ms);
+        let began_ms =
+            lasting.filter(|_| !matches!(&*self.state, "up" | "paused")).map(|outage| outage.began_ms);
         let report = spool.links.iter().find(|report| report.name == self.name);
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
         let drain = |lines| match &*self.state {
@@ -137,11 +166,13 @@ impl LinkShown {
             LinkState::Up => "up",
             LinkState::Stalled => "stalled",
             LinkState::Refused => "refused",
+            LinkState::Paused => "paused",
         };
         Self {
             name: watch.name().to_owned(),
             state: state.to_owned(),
             since_ms: status.since_ms,
+            trickles: status.trickles,
             next_hops: next_hops.to_vec(),
             in_flight_batches: status.in_flight_batches,
             oldest_in_flight_ms: status.oldest_in_flight.map(sent_ms),

@@ -49,6 +49,8 @@ pub struct Settings {
     pub destinations: Vec<String>,
     /// Whether clients may subscribe to the destinations.
     pub serves: bool,
+    /// Whether the agent is being drained. Only subscribers are welcome then.
+    pub is_draining: bool,
     /// The nodes with a declared link to this one.
     pub peers: Peers,
     /// The names of the nodes to which this one sends metrics.
@@ -104,6 +106,7 @@ impl Settings {
             node: node.to_owned(),
             destinations,
             serves: false,
+            is_draining: false,
             peers: Peers::new(&[]),
             next_hops: Vec::new(),
             neighbours: Neighbours::none(),

@@ -23,6 +23,7 @@ mod stored_hash;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forwarder::Clock;
 use tokio::time::sleep;
@@ -30,7 +31,7 @@ use topology::model::User;
 
 use crate::clients::network::network;
 
-pub(crate) use hash_file::check_hash_file;
+pub(crate) use hash_file::{LockedOutUser, check_hash_file};
 pub(crate) use peers::own_metrics;
 pub use peers::{OtherNode, Peers, TrustedPeer};
 pub use rights::Rights;
@@ -40,11 +41,15 @@ pub(crate) use stored_hash::tests::quick as quick_hash;
 pub use stored_hash::{HashFault, MakeError};
 
 use checker::{Busy, CheckPasscode, PasscodeChecker};
+use hash_file::HashFile;
 use keyed::{Key, Tag};
 use passcode::UserPasscode;
 use penalties::{LoginSource, Penalties, REFUSED_AFTER, TooOften};
 use remembered::{Remembered, WrongPasscodes};
 use stored_hash::StoredHash;
+
+/// How often the files with hashes are checked while nobody logs in.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// The users of one agent. Cheap to clone. All listeners of an agent share them, and with them the limits.
 #[derive(Clone)]
@@ -193,6 +198,28 @@ impl Users {
         let (key, checker) = (Key::draw()?, PasscodeChecker::new(fits));
         let (penalties, wrong) = (Arc::default(), Arc::default());
         Ok(Self(Some(Arc::new(LoginRules { users, key, checker, penalties, wrong }))))
+    }
+
+    /// Checks the files with hashes again and again, so that a fault shows before the user's next login.
+    pub(crate) async fn keep_looking(self) {
+        loop {
+            for file in self.hash_files() {
+                file.hash().await;
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// The users whose files could not be used at the last look.
+    pub(crate) fn locked_out(&self) -> Vec<LockedOutUser> {
+        self.hash_files().filter_map(HashFile::locked_out).collect()
+    }
+
+    fn hash_files(&self) -> impl Iterator<Item = &HashFile> {
+        self.0.iter().flat_map(|rules| &rules.users).filter_map(|user| match &user.passcode {
+            Some(UserPasscode::File(file)) => Some(&**file),
+            _ => None,
+        })
     }
 
     /// Admits a session, or returns why not. This may take some seconds: a check may have to wait for others,

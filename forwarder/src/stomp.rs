@@ -31,7 +31,7 @@ mod version;
 
 pub use codec::{Connected, ReceiptFrame};
 pub use connection::{Connection, Incoming, StompEnd};
-pub use handshake::{GRAPHITE_PORT, HandshakeError, Spelling};
+pub use handshake::{DRAINED, GRAPHITE_PORT, HandshakeError, Spelling};
 pub use head::{put_head, read_length};
 pub use heartbeat::{agreed_interval, read_intervals};
 pub use login::Login;

@@ -20,14 +20,14 @@ use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lan
 
 mod decode;
 mod knows;
+mod news;
 mod other_meshes;
 mod parts;
-mod waiting;
 
 pub use decode::{Decoded, decode};
 pub use knows::{KNOWN_HERE, KNOWS, Knows};
+pub use news::{News, NewsFeed, Waiting};
 pub use other_meshes::OtherMeshes;
-pub use waiting::{Waiting, WaitingNews};
 
 /// The version of this wire format.
 pub const WIRE_VERSION: &str = "1";
@@ -53,7 +53,7 @@ const CONTENT_ENCODING: &str = "content-encoding";
 pub const ZSTD: &str = "zstd";
 
 /// The eight headers of a batch's identity, and [`LANE`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`] and that of
-/// [`WaitingNews`].
+/// [`NewsFeed`].
 const HEADERS_MAX: usize = 8 + 5;
 
 /// A batch in the form in which it is sent.

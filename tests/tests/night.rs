@@ -194,6 +194,11 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
         HUB,
         ["link mq: confirms nothing", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
     );
+    mesh.tells(
+        "broker full, after a new connection",
+        HUB,
+        ["link mq: moves less than comes in", "memory or disk alarm", "PacketboatLinkStalled"],
+    );
     mesh.tells("wrong passcode", EDGE, ["link far: down", "edge.passcode", "PacketboatLinkDown"]);
     mesh.broker.control(&["set_vm_memory_high_watermark", "0.4"]);
 

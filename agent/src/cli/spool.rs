@@ -12,7 +12,8 @@ use forwarder::Clock;
 
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
-use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments, ask_agent};
+pub(super) use crate::cli::spool::change::ask_agent;
+use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
 use crate::cli::spool::replay::ReplayArguments;
 use crate::figures::grouped;
 use crate::node::control::Request;

@@ -3,7 +3,7 @@
 
 pub(super) mod fetch;
 mod mesh_page;
-mod node_page;
+pub(super) mod node_page;
 pub(super) mod screen;
 
 use std::io::{self, Write};

@@ -1,5 +1,5 @@
 //! Knows the nodes that send metrics to this agent: when each last sent something, and how much waits there.
-//! It also tells this agent's own backlog to the next nodes.
+//! It also tells this agent's own backlog and time to the next nodes.
 //!
 //! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in times of the steady
 //! clock.
@@ -8,11 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forwarder::Reading;
-use forwarder::wire::{Waiting, WaitingNews};
+use forwarder::wire::{News, NewsFeed, Waiting};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use topology::model;
+
+use crate::clients::clocks::Clocks;
 
 /// A neighbour that sends nothing for this long is silent. It reports itself once a minute.
 pub(crate) const SILENT_AFTER_MS: i64 = 3 * 60 * 1000;
@@ -24,8 +26,9 @@ pub struct Neighbours(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     known: BTreeMap<String, Known>,
-    reports: watch::Sender<Waiting>,
-    news: WaitingNews,
+    reports: watch::Sender<News>,
+    clocks: Clocks,
+    news: NewsFeed,
 }
 
 #[derive(Debug)]
@@ -71,8 +74,9 @@ impl Neighbours {
             (name, Known { reports, heard })
         };
         let reports = watch::Sender::default();
-        let news = WaitingNews::of(&reports);
-        Self(Arc::new(Inner { known: neighbours.into_iter().map(known).collect(), reports, news }))
+        let news = NewsFeed::of(&reports);
+        let known = neighbours.into_iter().map(known).collect();
+        Self(Arc::new(Inner { known, reports, clocks: Clocks::default(), news }))
     }
 
     /// Takes over what `before` knows of each neighbour.
@@ -85,22 +89,30 @@ impl Neighbours {
     }
 
     /// This agent's own backlog, for the frames of one connection to another node.
-    pub fn news(&self) -> WaitingNews {
+    pub fn news(&self) -> NewsFeed {
         self.0.news.clone()
     }
 
-    /// Tells the next nodes what waits in this agent's spool.
-    pub fn report(&self, waiting: Waiting) {
-        self.0.reports.send_replace(waiting);
+    /// Tells the next nodes what waits in this agent's spool at `now_ms` of the wall clock.
+    pub fn report(&self, waiting: Waiting, now_ms: i64) {
+        self.0.reports.send_replace(News { waiting: Some(waiting), clock_ms: Some(now_ms) });
     }
 
-    /// Notes that the node `name` has sent a batch itself, and what waits there, if the frame tells it. Does
-    /// nothing if the node is no neighbour, such as a broker.
-    pub fn heard(&self, name: &str, waiting: Option<Waiting>, now_ms: i64) {
+    /// Notes that the node `name` has sent a batch itself, and the news on its frame.
+    pub fn heard(&self, name: &str, news: News, now: Reading) {
+        news.clock_ms.into_iter().for_each(|clock_ms| self.0.clocks.heard(name, clock_ms, now));
         let Some(known) = self.0.known.get(name) else { return };
+        // The age of its backlog is right even if its clock is wrong.
+        let ahead_ms = news.clock_ms.map_or(0, |clock_ms| clock_ms - now.wall_ms);
+        let waiting = news.waiting.map(|it| Waiting { oldest_ms: it.oldest_ms - ahead_ms, ..it });
         let mut heard = known.heard();
-        heard.last_ms = now_ms;
+        heard.last_ms = now.steady_ms();
         heard.waiting = waiting.or(heard.waiting);
+    }
+
+    /// The clocks of the nodes whose batches come here, also through a broker.
+    pub(crate) fn clocks(&self) -> &Clocks {
+        &self.0.clocks
     }
 
     /// As [`Self::shown`], with times of the wall clock.
@@ -147,6 +159,10 @@ mod tests {
         Neighbours::new(vec![neighbour("dmz", true), neighbour("standby", false)], START_MS)
     }
 
+    fn hear(neighbours: &Neighbours, name: &str, waiting: Option<Waiting>, wall_ms: i64) {
+        neighbours.heard(name, News { waiting, clock_ms: None }, Reading { wall_ms, stepped_ms: 0 });
+    }
+
     /// Checks when the nodes `dmz` and `standby` are shown as silent at `now_ms`.
     fn check_silent(neighbours: &Neighbours, now_ms: i64, expected: Option<i64>) {
         let silent: Vec<_> = neighbours.shown(now_ms).iter().map(|node| node.silent_since_ms).collect();
@@ -159,7 +175,7 @@ mod tests {
         check_silent(&neighbours, START_MS + SILENT_AFTER_MS - 1, None);
         check_silent(&neighbours, START_MS + SILENT_AFTER_MS, Some(START_MS));
         let heard_ms = START_MS + SILENT_AFTER_MS + 7;
-        neighbours.heard("dmz", None, heard_ms);
+        hear(&neighbours, "dmz", None, heard_ms);
         check_silent(&neighbours, heard_ms, None);
         check_silent(&neighbours, heard_ms + SILENT_AFTER_MS, Some(heard_ms));
         check_silent(&neighbours, 0, None);
@@ -168,7 +184,7 @@ mod tests {
     #[test]
     fn a_reload_does_not_hide_a_silent_neighbour() {
         let before = neighbours();
-        before.heard("dmz", None, START_MS + 7);
+        hear(&before, "dmz", None, START_MS + 7);
         let after = neighbours();
         after.go_on_from(&before);
         check_silent(&after, START_MS + SILENT_AFTER_MS + 7, Some(START_MS + 7));
@@ -182,27 +198,34 @@ mod tests {
             (dmz.backlog_metrics, dmz.backlog_oldest_ms)
         };
         assert_eq!(backlog(), (None, None));
-        neighbours.heard("dmz", Some(Waiting { lines: 12, oldest_ms: 700 }), START_MS);
-        neighbours.heard("dmz", None, START_MS);
+        hear(&neighbours, "dmz", Some(Waiting { lines: 12, oldest_ms: 700 }), START_MS);
+        hear(&neighbours, "dmz", None, START_MS);
         assert_eq!(backlog(), (Some(12), Some(700)));
-        neighbours.heard("dmz", Some(Waiting::default()), START_MS);
+        hear(&neighbours, "dmz", Some(Waiting::default()), START_MS);
         assert_eq!(backlog(), (Some(0), None));
     }
 
     #[test]
     fn only_neighbours_are_kept() {
         let neighbours = neighbours();
-        neighbours.heard("broker", Some(Waiting { lines: 12, oldest_ms: 700 }), START_MS);
+        hear(&neighbours, "broker", Some(Waiting { lines: 12, oldest_ms: 700 }), START_MS);
         assert_eq!(neighbours.shown(START_MS).len(), 2);
     }
 
     #[test]
     fn the_next_nodes_learn_the_backlog() {
         let neighbours = neighbours();
-        neighbours.report(Waiting { lines: 12, oldest_ms: 800 });
-        assert_eq!(neighbours.news().header().unwrap().1, "12:800");
-        neighbours.report(Waiting::default());
-        assert_eq!(neighbours.news().header().unwrap().1, "0:0");
+        let waiting = Waiting { lines: 12, oldest_ms: 800 };
+        neighbours.report(waiting, 900);
+        assert_eq!(neighbours.news().take(), News { waiting: Some(waiting), clock_ms: Some(900) });
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_change_the_age_of_a_backlog() {
+        let neighbours = neighbours();
+        let news = News { waiting: Some(Waiting { lines: 1, oldest_ms: 700 }), clock_ms: Some(1000) };
+        neighbours.heard("dmz", news, Reading { wall_ms: START_MS, stepped_ms: 0 });
+        assert_eq!(neighbours.shown(START_MS)[0].backlog_oldest_ms, Some(START_MS - 300));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::exchange::{Current, InUse};
 use crate::ingest::dead_letters::DeadLetterLimit;
@@ -43,6 +44,7 @@ struct Shared {
     dead_letter_limit: Mutex<DeadLetterLimit>,
     refused_of_nodes: RefusedLines,
     troubled_clients: Arc<TroubledClients>,
+    producers: Arc<Producers>,
     spool: SpoolHandle,
     metrics: Arc<Metrics>,
     clock: Clock,
@@ -149,6 +151,7 @@ impl Intake {
             dead_letter_limit: Mutex::new(DeadLetterLimit::new()),
             refused_of_nodes: RefusedLines::default(),
             troubled_clients,
+            producers: Arc::new(Producers::new(clock.steady_ms())),
             spool,
             metrics,
             clock,
@@ -194,6 +197,7 @@ impl Intake {
     /// and have just checked [`Intake::full`]. The spool may fill up right after that check, and `accept`
     /// would then wait until there is room again.
     pub async fn take(&self, from: &Sender, queue: usize, checked: &mut Checked) -> PendingCommit {
+        self.0.producers.sent(from, checked.line_count(), &checked.lines);
         let mut commits = Vec::new();
         for piece in self.0.router.pieces(queue, &checked.lines) {
             let shared_batch = &self.0.shared_batches[piece.link_set];
@@ -229,6 +233,7 @@ impl Intake {
     pub async fn accept_whole(&self, from: &Sender, lines: &mut [Checked], ends: Acks) -> PendingCommit {
         let mut entry = Entry::default();
         for (queue, checked) in lines.iter_mut().enumerate() {
+            self.0.producers.sent(from, checked.line_count(), &checked.lines);
             for piece in self.0.router.pieces(queue, &checked.lines) {
                 let shared_batch = &self.0.shared_batches[piece.link_set];
                 if let Some((_, before)) = shared_batch.waiting() {
@@ -261,7 +266,9 @@ impl Intake {
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let Shared { router, spool, clock, refused_of_nodes, .. } = &*self.0;
+        let Shared { router, spool, clock, refused_of_nodes, producers, .. } = &*self.0;
+        let origin = Arc::clone(batch.label.as_ref().map_or(&from.peer, |label| &label.origin));
+        producers.sent(&Sender { input: from.input, peer: origin }, batch.lines(), lines);
         let transit = Transit { router, spool, input: from.input, queue, peer, batch };
         let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |checked| {
             refused_of_nodes.came(peer.name(), checked);
@@ -391,6 +398,11 @@ impl Intake {
     /// The clients of which something was refused. The listeners add those whose sessions fail.
     pub(crate) fn troubled_clients(&self) -> Arc<TroubledClients> {
         Arc::clone(&self.0.troubled_clients)
+    }
+
+    /// The clients that send most.
+    pub(crate) fn producers(&self) -> Arc<Producers> {
+        Arc::clone(&self.0.producers)
     }
 
     /// Counts the refused lines, and returns those to keep as dead letters.

@@ -19,6 +19,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use forwarder::Clock;
+use forwarder::stomp::DRAINED;
 use futures_util::TryStreamExt as _;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
@@ -71,6 +72,8 @@ pub(crate) struct Backend {
     /// The queues by their numbers in the intake.
     pub(crate) queues: Vec<String>,
     pub(crate) intake: Intake,
+    /// Whether the agent is being drained.
+    pub(crate) is_draining: bool,
 }
 
 /// The client that sends a request.
@@ -113,6 +116,8 @@ enum PostError {
     NoDecoder(&'static str),
     #[error("the spool is full; try again later")]
     Full,
+    #[error("{DRAINED}: send them to another agent")]
+    Drained,
     #[error("the body ended early: {0}")]
     Body(io::Error),
     #[error("the body did not go on for {} s", SILENCE_MAX.as_secs())]
@@ -136,7 +141,7 @@ impl IntoResponse for PostError {
             Self::NoQueue(..) => StatusCode::NOT_FOUND,
             Self::NotAllowed(..) | Self::WebPage => StatusCode::FORBIDDEN,
             Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::Full | Self::NotCommitted(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Full | Self::Drained | Self::NotCommitted(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Body(_) => StatusCode::BAD_REQUEST,
             Self::Silent => StatusCode::REQUEST_TIMEOUT,
         };
@@ -369,8 +374,11 @@ impl PostRequest {
 }
 
 impl Backend {
-    /// The number of the queue that `path` names, if these rights allow it.
+    /// The number of the queue that `path` names, if the agent takes metrics and these rights allow it.
     fn queue(&self, path: &str, rights: &Rights) -> Result<usize, PostError> {
+        if self.is_draining {
+            return Err(PostError::Drained);
+        }
         let name = percent_decode_str(path).collect::<Vec<u8>>();
         // A queue's name need not begin with a slash, and a path must.
         let names = [path.as_bytes(), &name, name.get(1..).unwrap_or_default()];

@@ -1,4 +1,4 @@
-//! Keeps the metrics that a database refuses as dead letters.
+//! Keeps the metrics that a database refuses, or cannot store, as dead letters.
 
 use forwarder::LogThrottle;
 use forwarder::sink::prometheus::{Refusals, SampleFault};
@@ -22,6 +22,26 @@ impl RefusedSamples {
         let link = Sender { input: Input::Link, peer: name.into() };
         Self { intake, link, log: Mutex::default() }
     }
+
+    /// Keeps a line whose name is too long for Graphite's files. Graphite itself says nothing.
+    pub(crate) fn has_long_name(&self, line: &[u8]) {
+        self.keep(line, Reason::NameTooLong, None);
+    }
+
+    fn keep(&self, line: &[u8], reason: Reason, answer: Option<&str>) {
+        let mut checked = Checked::default();
+        checked.refuse(reason, line);
+        self.intake.refuse_accepted(&self.link, &mut checked);
+        if self.log.lock().failed(Instant::now(), reason.as_str()).is_some() {
+            tracing::warn!(
+                link = &*self.link.peer,
+                reason = reason.as_str(),
+                line = &*String::from_utf8_lossy(line),
+                answer,
+                "the database refuses metrics, such as this one; `packetboat spool dead-letters` shows more"
+            );
+        }
+    }
 }
 
 impl Refusals for RefusedSamples {
@@ -33,19 +53,6 @@ impl Refusals for RefusedSamples {
             SampleFault::InFuture => Reason::InFuture,
             SampleFault::Other => Reason::Database,
         };
-        let mut checked = Checked::default();
-        checked.refuse(reason, line.as_bytes());
-        self.intake.refuse_accepted(&self.link, &mut checked);
-        let mut log = self.log.lock();
-        if log.failed(Instant::now(), reason.as_str()).is_some() {
-            let (link, reason) = (&*self.link.peer, reason.as_str());
-            tracing::warn!(
-                link,
-                reason,
-                line,
-                answer = text,
-                "the database refuses metrics, such as this one; `packetboat spool dead-letters` shows more"
-            );
-        }
+        self.keep(line.as_bytes(), reason, Some(text));
     }
 }

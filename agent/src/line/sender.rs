@@ -75,7 +75,7 @@ impl Input {
 }
 
 /// The sender of a line. It is stored with a refused line.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Sender {
     /// How the line came in.
     pub input: Input,

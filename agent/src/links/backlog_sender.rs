@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use forwarder::sink::stomp::{RECEIPT_DEADLINE, StompSinkSettings, WINDOW_BYTES, WINDOW_COUNT};
-use forwarder::wire::WaitingNews;
+use forwarder::wire::NewsFeed;
 use forwarder::{Lane, LinkWatch, Pace, Paced, Retry, SendWindow, keep_pumping};
 use tokio_util::sync::CancellationToken;
 use topology::model::{Database, Link, Upstream};
@@ -26,8 +26,8 @@ pub(crate) struct BacklogSender {
     pub(crate) pace: Pace,
     /// Keeps the metrics that a database refuses.
     pub(crate) intake: Intake,
-    /// The backlog of all links, which the next agent learns.
-    pub(crate) news: WaitingNews,
+    /// This agent's backlog and time, which the next node learns.
+    pub(crate) news: NewsFeed,
     pub(crate) watch: LinkWatch,
 }
 
@@ -75,7 +75,7 @@ impl BacklogSender {
                     window_count: WINDOW_COUNT,
                     window_bytes: WINDOW_BYTES,
                     receipt_deadline: RECEIPT_DEADLINE,
-                    waiting: self.news.clone(),
+                    news: self.news.clone(),
                     sends: Arc::default(),
                 };
                 let uplink = StompUplink::new(Failover::new(upstream.clone(), &sink.node), sink);
@@ -83,7 +83,8 @@ impl BacklogSender {
                 keep_pumping(&mut source, uplink, retry, window, watch, stop).await?;
             }
             Upstream::Database(Database::Graphite(upstream)) => {
-                let uplink = GraphiteUplink::new(watch.name(), upstream.clone(), WINDOW_COUNT);
+                let uplink =
+                    GraphiteUplink::new(watch.name(), upstream.clone(), WINDOW_COUNT, self.intake.clone());
                 let uplink = WhileNeeded { uplink, needed };
                 keep_pumping(&mut source, uplink, retry, SendWindow::unlimited(), watch, stop).await?;
             }

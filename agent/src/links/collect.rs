@@ -41,8 +41,8 @@ impl Collector {
     ) -> Self {
         // A checked topology names only queues of the mesh here.
         let queue = mesh.queues.iter().position(|queue| queue.name == collect.queue).unwrap_or(DEFAULT_QUEUE);
-        let inspector = Inspector::new(intake.clone(), Input::Collect, clock.clone())
-            .listening(&collect.from, neighbours);
+        let upstream = (&*collect.from, &collect.upstream);
+        let inspector = Inspector::new(upstream, intake.clone(), Input::Collect, neighbours, clock.clone());
         let settings = SubscriptionSettings {
             queue: collect.queue.clone(),
             mesh: mesh.name.as_str().into(),

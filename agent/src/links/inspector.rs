@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forwarder::Clock;
 use forwarder::source::subscription::{BadLines, Inspect, InspectError, Inspected};
-use forwarder::wire::Waiting;
+use forwarder::wire::News;
+use forwarder::{Clock, Label};
 use futures_util::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use topology::model::StompUpstream;
 
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
@@ -29,20 +30,32 @@ pub(crate) struct Inspector {
     input: Input,
     clock: Clock,
     waiting: Arc<Semaphore>,
-    /// The node that sends the messages, and all neighbours. `None` for a consumer.
-    sender: Option<(String, Neighbours)>,
+    /// The agent or the broker that sends the messages.
+    upstream: String,
+    is_agent: bool,
+    neighbours: Neighbours,
 }
 
 impl Inspector {
-    /// Creates an inspector that keeps dead letters through `intake`. `input` says how the checked lines came
-    /// in.
-    pub(crate) fn new(intake: Intake, input: Input, clock: Clock) -> Self {
-        Self { intake, input, clock, waiting: Arc::new(Semaphore::new(WAITING_MAX)), sender: None }
-    }
-
-    /// Tells `neighbours` about each batch, which the node `name` sends.
-    pub(crate) fn listening(self, name: &str, neighbours: Neighbours) -> Self {
-        Self { sender: Some((name.to_owned(), neighbours)), ..self }
+    /// Creates an inspector for the messages of the node `name` at `upstream`. It keeps dead letters through `intake`, and
+    /// tells `neighbours` about each batch. `input` says how the checked lines came in.
+    pub(crate) fn new(
+        (name, upstream): (&str, &StompUpstream),
+        intake: Intake,
+        input: Input,
+        neighbours: Neighbours,
+        clock: Clock,
+    ) -> Self {
+        let waiting = Arc::new(Semaphore::new(WAITING_MAX));
+        Self {
+            intake,
+            input,
+            clock,
+            waiting,
+            upstream: name.to_owned(),
+            is_agent: upstream.is_agent,
+            neighbours,
+        }
     }
 
     fn from(&self, sender: &str) -> Sender {
@@ -89,9 +102,12 @@ impl Inspect for Inspector {
         self.input == Input::Collect
     }
 
-    fn heard(&self, waiting: Option<Waiting>) {
-        if let Some((name, neighbours)) = &self.sender {
-            neighbours.heard(name, waiting, self.clock.steady_ms());
+    fn heard(&self, label: &Label, news: News) {
+        if self.is_agent {
+            self.neighbours.heard(&self.upstream, news, self.clock.read());
+        } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock_ms) {
+            let clocks = self.neighbours.clocks();
+            clocks.heard_through(&self.upstream, node, label.lane, clock_ms, self.clock.read());
         }
     }
 

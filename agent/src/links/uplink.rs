@@ -52,10 +52,13 @@ pub(crate) struct GraphiteUplink {
 pub(crate) struct GraphiteDown(Option<String>);
 
 impl GraphiteUplink {
-    /// Prepares a pool for the link or consumer `name`. The pool holds at most `leases` unconfirmed leases.
-    pub(crate) fn new(name: &str, upstream: GraphiteUpstream, leases: usize) -> Self {
+    /// Prepares a pool for the link or consumer `name`. The pool holds at most `leases` unconfirmed leases. `intake` keeps the
+    /// metrics that Graphite cannot store.
+    pub(crate) fn new(name: &str, upstream: GraphiteUpstream, leases: usize, intake: Intake) -> Self {
         let window = Load { leases, bytes: GRAPHITE_WINDOW_BYTES };
-        Self { upstream, limits: PoolLimits::with_window(window), health: Arc::new(PoolHealth::new(name)) }
+        let refusals = RefusedSamples::new(name, intake);
+        let health = PoolHealth::new(name).reporting_long_names(move |line| refusals.has_long_name(line));
+        Self { upstream, limits: PoolLimits::with_window(window), health: Arc::new(health) }
     }
 }
 

@@ -14,6 +14,7 @@ pub(super) struct LinkMetrics {
     delivered: IntCounterVec,
     up: GaugeVec,
     stalled: GaugeVec,
+    paused: GaugeVec,
     in_flight_batches: GaugeVec,
     oldest_in_flight_seconds: GaugeVec,
     reconnects: IntCounterVec,
@@ -37,10 +38,12 @@ impl LinkMetrics {
             )?,
             up: make.gauges(
                 "packetboat_link_up",
-                "Whether the link works: 0 while it is down, refused or stalled.", to)?,
+                "Whether the link works: 0 while it is down, refused, stalled or paused.", to)?,
             stalled: make.gauges(
                 "packetboat_link_stalled",
-                "Whether the next hop takes batches and has confirmed none for 30 s; stays 1 until it confirms one.", to)?,
+                "Whether the next hop takes batches and has confirmed none for 30 s, or each session leaves a larger backlog; \
+                 stays 1 until the link moves as much as comes in.", to)?,
+            paused: make.gauges("packetboat_link_paused", "Whether an operator has paused the link.", to)?,
             in_flight_batches: make.gauges("packetboat_in_flight_batches", "Batches sent and not confirmed yet.", to)?,
             oldest_in_flight_seconds: make.gauges(
                 "packetboat_oldest_in_flight_seconds",
@@ -82,6 +85,7 @@ impl LinkMetrics {
         let to = &[to];
         let oldest = status.oldest_in_flight.unwrap_or_default();
         self.stalled.with_label_values(to).set(f64::from(status.state == LinkState::Stalled));
+        self.paused.with_label_values(to).set(f64::from(status.state == LinkState::Paused));
         self.in_flight_batches.with_label_values(to).set(status.in_flight_batches as f64);
         self.oldest_in_flight_seconds.with_label_values(to).set(oldest.as_secs_f64());
     }

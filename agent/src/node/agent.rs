@@ -10,7 +10,9 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use forwarder::{Clock, LinkWatch, Pace};
+use forwarder::{Clock, LinkState, LinkWatch, Pace};
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
 use topology::model::{Agent, Database, Link, Mesh, MeshView, Poll, PollTarget, TlsIdentity, Upstream};
@@ -20,7 +22,6 @@ use crate::clients::files::{self, InputFiles};
 use crate::clients::neighbours::Neighbours;
 use crate::exchange::Exchange;
 use crate::http::{self, Pages};
-use crate::ingest::graphite;
 use crate::ingest::intake::Intake;
 use crate::ingest::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positions};
 use crate::ingest::poll::prometheus::Scraper;
@@ -32,16 +33,17 @@ use crate::links::backlog_sender::BacklogSender;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::collect::Collector;
 use crate::metrics::{Metrics, MetricsError};
-use crate::node::control;
+use crate::node::control::{self, Controlled};
+use crate::node::plaintext::Plaintext;
 use crate::node::reload;
 use crate::node::reload::{NodeTopology, Reloadable, Reloads, Running};
 use crate::node::spool_keeper::SpoolKeeper;
-use crate::node::systemd;
+use crate::node::steering::{Orders, Steering};
 use crate::node::task_group::TaskGroup;
 use crate::node::{self, GuardSettings, Guards, HttpListeners};
 use crate::spool::{Report, SUBSCRIBER_RESTS, Spool, SpoolHandle, Subscribers};
 use crate::status::memory::Memory;
-use crate::status::monitor::{Monitor, Node, WatchedLink};
+use crate::status::monitor::{Monitor, Node, Watched, WatchedLink};
 use crate::status::next_hop::NextHop;
 use crate::stomp;
 use crate::survey::Sightings;
@@ -68,6 +70,10 @@ struct AgentFront {
     memory: Arc<Memory>,
     keeper: SpoolKeeper,
     sightings: Sightings,
+    orders: Orders,
+    /// The orders that the next start follows, and those that the last one followed.
+    due: watch::Receiver<Steering>,
+    steering: Mutex<Steering>,
     stomp: Exchange<stomp::Backend>,
     graphite: Exchange<Intake>,
     posts: Exchange<post::Backend>,
@@ -82,12 +88,18 @@ impl AgentFront {
     /// metrics, and those for HTTP, which stop later.
     async fn listen(agent: &Agent, clock: Clock, keeper: SpoolKeeper) -> Result<(Self, [TaskGroup; 2])> {
         let (mut producers, mut http) = (TaskGroup::default(), TaskGroup::default());
+        let orders = Orders::read(&agent.spool.dir).await;
+        let (wanted, steering) = (orders.wanted(), orders.wanted().borrow().clone());
+        let due = watch::Sender::new(steering.clone());
         let front = Self {
             name: agent.name.clone(),
             clock: clock.clone(),
             memory: Memory::new(agent.limits, clock.clone()),
             keeper,
             sightings: Sightings::default(),
+            orders,
+            due: due.subscribe(),
+            steering: Mutex::default(),
             stomp: Exchange::new(producers.stop_token()),
             graphite: Exchange::new(producers.stop_token()),
             posts: Exchange::new(producers.stop_token()),
@@ -98,12 +110,16 @@ impl AgentFront {
         let listen = &agent.listen;
         let stomp = node::bind("stomp", listen.stomp)?;
         let stomp_tls = node::bind("stomp+tls", listen.stomp_tls)?;
-        let (graphite, graphite_udp) = listen.graphite.map(graphite::bind).transpose()?.unzip();
-        let graphite_tls = node::bind("graphite+tls", listen.graphite_tls)?;
-        let unix = match &listen.unix {
-            Some(path) => Some(graphite::UnixSocket::bind(path).await?),
-            None => None,
+        let clients = || front.memory.clients.clone();
+        let plaintext = Plaintext {
+            listen: listen.clone(),
+            intake: front.graphite.current(),
+            acceptor: front.acceptor.current(),
+            clients: clients(),
+            clock: clock.clone(),
         };
+        let tasks = plaintext.listen(&steering).await?;
+        producers.try_start("the plaintext listeners", |stop| plaintext.follow(tasks, wanted, due, stop));
         let posts = HttpListeners::bind(
             ("post", listen.post),
             ("post+tls", listen.post_tls),
@@ -113,24 +129,10 @@ impl AgentFront {
             HttpListeners::bind(("http", listen.http), ("https", listen.https), front.acceptor.current())?;
 
         let stomp = Listeners::new(stomp, stomp_tls.map(|it| (it, front.stomp_acceptor.current())));
-        let graphite = Listeners::new(graphite, graphite_tls.map(|it| (it, front.acceptor.current())));
-        let clients = || front.memory.clients.clone();
         if !stomp.is_empty() {
             let backend = front.stomp.current();
             producers
                 .start("stomp listener", |stop| stomp::serve(stomp, backend, clients(), clock.clone(), stop));
-        }
-        let shared = |stop| graphite::SharedState::new(front.graphite.current(), clock.clone(), listen, stop);
-        if !graphite.is_empty() {
-            producers
-                .start("graphite listener", |stop| graphite::serve_tcp(graphite, clients(), shared(stop)));
-        }
-        if let Some(socket) = unix {
-            producers.start("unix listener", |stop| graphite::serve_unix(socket, clients(), shared(stop)));
-        }
-        if let Some(udp) = graphite_udp {
-            let intake = front.graphite.current();
-            producers.start("graphite listener (UDP)", |stop| graphite::serve_udp(udp, intake, clock, stop));
         }
         let service = post::service(front.posts.current(), clients(), front.clock.clone());
         // Beyond the limit of the topology, a request still gets an answer.
@@ -146,7 +148,6 @@ impl AgentFront {
     fn offer(
         &self,
         parts: &Parts<'_>,
-        users: Users,
         subscribers: Arc<[Subscribers]>,
         certificates: Option<&Certificates>,
         shown: Monitor,
@@ -160,7 +161,8 @@ impl AgentFront {
         self.memory.clients.fit(InputFiles::of(agent, parts.mesh.queues.len()));
         let (settings, intake) = (Arc::new(parts.stomp_settings()), parts.intake.clone());
         let queues = settings.destinations.clone();
-        self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone() });
+        let (users, is_draining) = (parts.users.clone(), settings.is_draining);
+        self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone(), is_draining });
         self.stomp.offer(stomp::Backend { settings, users, intake, subscribers });
         self.graphite.offer(parts.intake.clone());
         let surveyor = self.sightings.surveyor(parts.mesh, &agent.name, &agent.client_tls, &self.clock);
@@ -173,6 +175,17 @@ impl Reloadable for AgentFront {
 
     fn clock(&self) -> &Clock {
         &self.clock
+    }
+
+    fn memory(&self) -> &Memory {
+        &self.memory
+    }
+
+    async fn steered(&self) {
+        if self.due.clone().wait_for(|due| *due != *self.steering.lock()).await.is_err() {
+            // The listeners have ended, and the agent is about to end.
+            std::future::pending().await
+        }
     }
 
     fn guards(agent: &Agent) -> GuardSettings<'_> {
@@ -255,6 +268,8 @@ impl Reloadable for AgentFront {
         let neighbours = Neighbours::new(mesh.neighbours.clone(), clock.steady_ms());
         self.memory.go_on_hearing(&neighbours);
         let memory = Arc::clone(&self.memory);
+        let steering = self.due.borrow().clone();
+        self.steering.lock().clone_from(&steering);
         let parts = Parts {
             mesh,
             agent,
@@ -264,6 +279,8 @@ impl Reloadable for AgentFront {
             spool,
             intake,
             neighbours,
+            users: users.clone(),
+            steering,
             before,
         };
 
@@ -275,20 +292,32 @@ impl Reloadable for AgentFront {
         let watched = sending.chain(collecting);
         let watched =
             watched.map(|(watch, next_hop)| WatchedLink { watch: watch.clone(), next_hops: vec![next_hop] });
-        let shown = parts.shown(watched.collect())?;
+        let watched: Vec<WatchedLink> = watched.collect();
+        let names = watched.iter().map(|link| link.watch.name().to_owned()).collect();
+        let shown = parts.shown(watched)?;
+        let controlled = Controlled {
+            spool: parts.spool.clone(),
+            monitor: shown.clone(),
+            orders: self.orders.clone(),
+            links: names,
+            clock: self.clock.clone(),
+        };
         // Commands must reach the agent as soon as its pages say that it is ready.
-        let control = control::serve(agent.spool.dir.clone(), parts.spool.clone(), self.clock.clone());
-        self.offer(&parts, users.clone(), parts.subscribers(&backlogs), certificates.as_ref(), shown.clone());
+        let control = control::serve(agent.spool.dir.clone(), controlled);
+        self.offer(&parts, parts.subscribers(&backlogs), certificates.as_ref(), shown.clone());
 
         let [mut linking, mut taking_in, mut sealing, mut upkeep, mut storing] =
             std::array::from_fn(|_| TaskGroup::default());
-        for link in links {
+        let runs = |watch: &LinkWatch| watch.status().state != LinkState::Paused;
+        for link in links.into_iter().filter(|link| runs(&link.watch)) {
             linking.try_start(format!("link {}", link.watch.name()), |stop| link.forward(stop));
         }
-        for (collecting, watch) in collects {
+        for (collecting, watch) in collects.into_iter().filter(|(_, watch)| runs(watch)) {
             linking.start(format!("collecting from {}", watch.name()), |stop| collecting.run(watch, stop));
         }
-        parts.start_polling(&mut linking).await;
+        if !parts.steering.is_draining() {
+            parts.start_polling(&mut linking).await;
+        }
         if mesh.self_metrics {
             let (reports, memory) = (parts.self_metrics(), Arc::clone(&self.memory));
             linking.start("self metrics", |stop| async move {
@@ -296,8 +325,13 @@ impl Reloadable for AgentFront {
             });
         }
         let (stomp, graphite, posts) = (self.stomp.clone(), self.graphite.clone(), self.posts.clone());
+        let due = self.due.clone();
         taking_in.start("taking metrics in", |stop| async move {
             stop.cancelled().await;
+            // Producers that send without a receipt must learn of a drain before their next metric.
+            if due.borrow().is_draining() {
+                stomp.dismiss();
+            }
             tokio::join!(stomp.withdraw(), graphite.withdraw(), posts.withdraw());
         });
         let intake = parts.intake.clone();
@@ -307,15 +341,14 @@ impl Reloadable for AgentFront {
         upkeep.start("the control socket", |stop| async move {
             stop.run_until_cancelled(control).await;
         });
-        let for_systemd = shown.clone();
-        upkeep.start("the status line", |stop| systemd::keep_status(for_systemd, stop));
+        upkeep.start("telling the problems", |stop| node::tell_problems(shown.clone(), stop));
         parts.start_upkeep(&mut upkeep, certificates.clone(), shown);
         let dir = agent.spool.dir.display().to_string();
         storing.try_start(
             "the spool",
             |stop| async move { node::close(spool, thread, stop).await.context(dir) },
         );
-        Ok(Running { parts: vec![linking, taking_in, sealing, upkeep, storing], metrics, spool: own })
+        Ok(Running { parts: vec![linking, taking_in, sealing, upkeep, storing], spool: own })
     }
 }
 
@@ -329,6 +362,8 @@ struct Parts<'a> {
     spool: SpoolHandle,
     intake: Intake,
     neighbours: Neighbours,
+    users: Users,
+    steering: Steering,
     /// The spool as the last run of the agent left it.
     before: Report,
 }
@@ -337,16 +372,23 @@ impl Parts<'_> {
     fn watch(&self, name: &str) -> LinkWatch {
         let before = self.before.links.iter().find(|link| link.name == name);
         let watch = LinkWatch::new(name, self.clock.clone(), self.metrics.link_observer(name, "agent"));
-        self.memory.go_on_watching(watch.confirmed_before(before.and_then(|link| link.confirmed_ms)))
+        let watch =
+            self.memory.go_on_watching(watch.confirmed_before(before.and_then(|link| link.confirmed_ms)));
+        match self.steering.paused_since_ms(name) {
+            Some(since_ms) => watch.paused_since(since_ms),
+            None => watch,
+        }
     }
 
+    /// The links that collect. An agent that is being drained has none.
     fn collects(&self) -> Vec<(Collector, LinkWatch)> {
         let collect = |collect| {
             let (intake, neighbours, clock) =
                 (self.intake.clone(), self.neighbours.clone(), self.clock.clone());
             Collector::new(self.mesh, self.agent, collect, intake, neighbours, clock)
         };
-        self.agent.collect.iter().map(|from| (collect(from), self.watch(&from.name))).collect()
+        let all = self.agent.collect.iter().filter(|_| !self.steering.is_draining());
+        all.map(|from| (collect(from), self.watch(&from.name))).collect()
     }
 
     /// Starts a task for each program that the agent asks for its metrics.
@@ -430,9 +472,14 @@ impl Parts<'_> {
     fn shown(&self, links: Vec<WatchedLink>) -> Result<Monitor, MetricsError> {
         let node = Node { mesh: self.mesh.name.clone(), name: self.agent.name.clone(), kind: "agent" };
         let (metrics, spool) = (Arc::clone(&self.metrics), self.spool.clone());
-        let (neighbours, memory, clock) =
-            (self.neighbours.clone(), Arc::clone(&self.memory), self.clock.clone());
-        Monitor::new(node, metrics, spool, links, neighbours, memory, clock)
+        let watched = Watched {
+            links,
+            neighbours: self.neighbours.clone(),
+            producers: self.intake.producers(),
+            users: self.users.clone(),
+            draining_since_ms: self.steering.draining_since_ms,
+        };
+        Monitor::new(node, metrics, spool, watched, Arc::clone(&self.memory), self.clock.clone())
     }
 
     fn stomp_settings(&self) -> stomp::Settings {
@@ -440,6 +487,7 @@ impl Parts<'_> {
         let destinations = mesh.queues.iter().map(|queue| queue.name.clone()).collect();
         let mut settings = stomp::Settings::new(&mesh.name, &agent.name, destinations);
         settings.serves = agent.serve;
+        settings.is_draining = self.steering.is_draining();
         settings.peers = Peers::new(&mesh.peers);
         settings.next_hops = agent.forward.iter().flat_map(|link| link.to.clone()).collect();
         settings.neighbours = self.neighbours.clone();
@@ -457,11 +505,14 @@ impl Parts<'_> {
         }
     }
 
-    /// Starts the tasks that look after certificates and the spool.
+    /// Starts the tasks that look after certificates, users and the spool.
     fn start_upkeep(self, tasks: &mut TaskGroup, certificates: Option<Certificates>, shown: Monitor) {
         let identities = identities(self.agent);
         let of_links = LinkCertificates::new(identities, self.clock.clone(), self.metrics);
         tasks.start("looking after the certificates", |stop| tls::keep_looking(certificates, of_links, stop));
+        tasks.start("looking after the users", |stop| async move {
+            stop.run_until_cancelled(self.users.keep_looking()).await;
+        });
         tasks.try_start("looking after the spool", |stop| node::look_after(self.spool, shown, stop));
     }
 }

@@ -29,15 +29,15 @@ use crate::metrics::Metrics;
 use crate::node::reload;
 use crate::node::reload::{NodeTopology, Reloadable, Reloads, Running};
 use crate::node::spool_keeper::SpoolKeeper;
-use crate::node::systemd;
 use crate::node::task_group::TaskGroup;
 use crate::node::{self, GuardSettings, Guards, HttpListeners};
 use crate::spool::{LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle};
 use crate::status::memory::Memory;
-use crate::status::monitor::{Monitor, Node, WatchedLink};
+use crate::status::monitor::{Monitor, Node, Watched, WatchedLink};
 use crate::status::next_hop::NextHop;
 use crate::survey::Sightings;
 use crate::tls::{self, Acceptor, ClientCertificate, LinkCertificates};
+use crate::users::Users;
 
 /// Messages without an acknowledgement, at first. Full batches of so many take a carbon about two seconds.
 const PREFETCH: u16 = 128;
@@ -85,6 +85,10 @@ impl Reloadable for ConsumerFront {
 
     fn clock(&self) -> &Clock {
         &self.clock
+    }
+
+    fn memory(&self) -> &Memory {
+        &self.memory
     }
 
     fn guards(consumer: &Consumer) -> GuardSettings<'_> {
@@ -137,17 +141,18 @@ impl Reloadable for ConsumerFront {
             Duration::ZERO,
         );
 
-        let subscribers = subscribers(mesh, consumer, intake.clone(), &clock);
+        let neighbours = Neighbours::none();
+        let subscribers = subscribers(mesh, consumer, intake.clone(), neighbours.clone(), &clock);
         let observer = metrics.link_observer(&consumer.name, "consumer");
         let watch = self.memory.go_on_watching(LinkWatch::new(&consumer.name, clock.clone(), observer));
         let node = Node { mesh: mesh.name.clone(), name: consumer.name.clone(), kind: "consumer" };
         let links = vec![WatchedLink { watch: watch.clone(), next_hops: NextHop::of_consumer(consumer) }];
+        let (producers, users) = (intake.producers(), Users::everybody());
         let shown = Monitor::new(
             node,
             Arc::clone(&metrics),
             spool.clone(),
-            links,
-            Neighbours::none(),
+            Watched { links, neighbours, producers, users, draining_since_ms: None },
             Arc::clone(&self.memory),
             clock.clone(),
         )?;
@@ -166,7 +171,8 @@ impl Reloadable for ConsumerFront {
                 let (sink_retry, retry) = (Retry::default(), Retry::default());
                 match database {
                     Database::Graphite(upstream) => {
-                        let graphite = GraphiteUplink::new(&name, upstream, usize::from(PREFETCH_MAX));
+                        let graphite =
+                            GraphiteUplink::new(&name, upstream, usize::from(PREFETCH_MAX), intake);
                         drain(graphite, sink_retry, subscriber, retry, &watch, &stop).await;
                     }
                     Database::Prometheus(upstream) => {
@@ -179,8 +185,7 @@ impl Reloadable for ConsumerFront {
         sealing.start("keeping dead letters", |stop| async move { intake.keep_sealing(stop).await });
         let pages = self.pages.clone();
         upkeep.start("the pages", |stop| node::withdraw_pages(pages, stop));
-        let for_systemd = shown.clone();
-        upkeep.start("the status line", |stop| systemd::keep_status(for_systemd, stop));
+        upkeep.start("telling the problems", |stop| node::tell_problems(shown.clone(), stop));
         let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
         let of_links = LinkCertificates::new(identity.into_iter(), clock, Arc::clone(&metrics));
         upkeep.start("looking after the certificates", |stop| {
@@ -190,7 +195,7 @@ impl Reloadable for ConsumerFront {
         upkeep.try_start("looking after the dead letters", |stop| node::look_after(storage, shown, stop));
         let own = spool.clone();
         storing.try_start("the dead letters", |stop| node::close(spool, thread, stop));
-        Ok(Running { parts: vec![draining, sealing, upkeep, storing], metrics, spool: own })
+        Ok(Running { parts: vec![draining, sealing, upkeep, storing], spool: own })
     }
 }
 
@@ -199,6 +204,7 @@ fn subscribers(
     mesh: &MeshView,
     consumer: &Consumer,
     intake: Intake,
+    neighbours: Neighbours,
     clock: &Clock,
 ) -> Vec<Subscriber<Inspector>> {
     let settings = SubscriptionSettings {
@@ -211,7 +217,8 @@ fn subscribers(
         hold_max: forwarder::source::subscription::HOLD_MAX,
         clock: clock.clone(),
     };
-    let inspector = Inspector::new(intake, Input::Queue, clock.clone());
+    let inspector =
+        Inspector::new((&consumer.from, &consumer.broker), intake, Input::Queue, neighbours, clock.clone());
     Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector, consumer.pacing)
 }
 

@@ -1,4 +1,4 @@
-//! The control socket of an agent. Commands use it to change the spool while the agent runs. HTTP can only
+//! The control socket of an agent. Commands use it to change the spool, and to steer the agent, while the agent runs. HTTP can only
 //! read.
 //!
 //! The socket lies in the spool's directory. A request is one line of JSON, and so is its answer. The agent
@@ -21,7 +21,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 use topology::model::UNIX_PATH_BYTES_MAX;
 
+use crate::node::steering::{Order, Orders, covers};
 use crate::spool::{CONTROL_SOCKET, Change, SpoolHandle, Touched};
+use crate::status::monitor::Monitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
 const REQUEST_BYTES_MAX: u64 = 64 * 1024;
@@ -40,15 +42,30 @@ pub(crate) enum Request {
     Change(Change),
     /// List the batches that rest. The answer is a list of [`crate::spool::RestingBatch`].
     Resting,
+    /// Drain the agent, or pause a link. The answer is `None`, or why a restart would forget the order. The status shows when it
+    /// is in force.
+    Steer(Order),
+    /// The answer is the [`crate::status::Status`].
+    Status,
+}
+
+/// The parts of an agent that requests need.
+pub(super) struct Controlled {
+    pub(super) spool: SpoolHandle,
+    pub(super) monitor: Monitor,
+    pub(super) orders: Orders,
+    /// The names of the links, as the status shows them.
+    pub(super) links: Vec<String>,
+    pub(super) clock: Clock,
 }
 
 /// Opens the socket in `dir` at once. The future answers its requests, one after the other, for ever.
-pub(crate) fn serve(dir: PathBuf, spool: SpoolHandle, clock: Clock) -> impl Future<Output = ()> {
+pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()> {
     let mut bound = bind(&dir);
     async move {
         loop {
             match bound {
-                Ok(listener) => answer_until_deleted(listener, &dir, &spool, &clock).await,
+                Ok(listener) => answer_until_deleted(listener, &dir, &agent).await,
                 Err(error) => {
                     tracing::warn!(
                         dir = %dir.display(),
@@ -63,13 +80,13 @@ pub(crate) fn serve(dir: PathBuf, spool: SpoolHandle, clock: Clock) -> impl Futu
     }
 }
 
-async fn answer_until_deleted(listener: UnixListener, dir: &Path, spool: &SpoolHandle, clock: &Clock) {
+async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Controlled) {
     // The spool makes a deleted directory again.
     while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
         let Ok(accepted) = timeout(LOOK, listener.accept()).await else { continue };
         match accepted {
             Ok((stream, _)) => {
-                if let Err(error) = converse(stream, spool, clock).await {
+                if let Err(error) = converse(stream, agent).await {
                     tracing::debug!(%error, "a control connection failed");
                 }
             }
@@ -103,13 +120,13 @@ fn at_socket<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Res
     act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(CONTROL_SOCKET))
 }
 
-async fn converse(mut stream: UnixStream, spool: &SpoolHandle, clock: &Clock) -> io::Result<()> {
+async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> {
     let mut line = String::new();
     let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
     timeout(CLIENT_TIME, reader.read_line(&mut line)).await??;
     let user = stream.peer_cred()?.uid();
     let answer = if user == 0 || user == geteuid().as_raw() {
-        carry_out(&line, spool, clock).await
+        carry_out(&line, agent).await
     } else {
         Err("only root and the agent's own user may change its spool".to_owned())
     };
@@ -118,23 +135,39 @@ async fn converse(mut stream: UnixStream, spool: &SpoolHandle, clock: &Clock) ->
     timeout(CLIENT_TIME, stream.write_all(&line)).await?
 }
 
-async fn carry_out(request: &str, spool: &SpoolHandle, clock: &Clock) -> Result<Value, String> {
+async fn carry_out(request: &str, agent: &Controlled) -> Result<Value, String> {
     let request = serde_json::from_str(request).map_err(|error| {
         format!("the agent has another version and does not understand the command: {error}")
     })?;
     let answer = match request {
-        Request::Change(change) => serde_json::to_value(make(change, spool, clock).await?),
+        Request::Change(change) => serde_json::to_value(make(change, agent).await?),
         Request::Resting => {
-            let resting = spool.look(|spool| spool.resting_batches()).await;
+            let resting = agent.spool.look(|spool| spool.resting_batches()).await;
             serde_json::to_value(resting.map_err(|error| error.to_string())?)
+        }
+        Request::Steer(order) => serde_json::to_value(steer(&order, agent).await?),
+        Request::Status => {
+            serde_json::to_value(agent.monitor.status().await.map_err(|error| error.to_string())?)
         }
     };
     answer.map_err(|error| error.to_string())
 }
 
-async fn make(change: Change, spool: &SpoolHandle, clock: &Clock) -> Result<Vec<Touched>, String> {
+async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, String> {
+    if let Order::Pause(link) | Order::Resume(link) = order
+        && !agent.links.iter().any(|known| covers(link, known))
+    {
+        let known = if agent.links.is_empty() { "none".to_owned() } else { agent.links.join(", ") };
+        return Err(format!("the agent has no link `{link}`; it has {known}"));
+    }
+    tracing::info!(?order, "a command steers the agent");
+    Ok(agent.orders.take(order, agent.clock.now_ms()).await.err().map(|error| error.to_string()))
+}
+
+async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String> {
     let (action, is_dry_run) = (change.action.to_string(), change.is_dry_run);
-    let touched = spool.change(change, clock.now_ms()).await.map_err(|error| error.to_string())?;
+    let touched =
+        agent.spool.change(change, agent.clock.now_ms()).await.map_err(|error| error.to_string())?;
     if !is_dry_run {
         let metrics: u64 = touched.iter().map(|touched| touched.lines).sum();
         tracing::info!(action, metrics, "a command changed the spool");

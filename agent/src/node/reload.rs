@@ -2,27 +2,33 @@
 //!
 //! The listeners and their connections stay. The links stop first, and wait for the receipts of the batches in
 //! flight. Meanwhile the node still takes metrics. Then its producers wait a moment, until the other parts have
-//! stopped and all of them run again. If they cannot start with the new topology, they start with the old one.
+//! stopped and all of them run again. If they cannot start with the new topology, they start with the old one. An operator's
+//! order restarts them in the same way (see `steering`).
 
 use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Agent, Consumer, MeshView};
 use topology::{Faults, Mesh, NoSuchNode, Topology};
 
-use crate::metrics::Metrics;
 use crate::node::heap;
 use crate::node::systemd;
 use crate::node::task_group;
 use crate::node::task_group::TaskGroup;
 use crate::node::{GuardSettings, Guards};
 use crate::spool::SpoolHandle;
+use crate::status::StaleTopology;
+use crate::status::memory::Memory;
+
+/// How often an order is tried again while the spool has no file.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// Tells a node when to load its topology again, and loads it.
 #[derive(Debug)]
@@ -39,11 +45,11 @@ impl Reloads {
         Ok(Self(Some((topology.to_owned(), signal(SignalKind::hangup())?))))
     }
 
-    /// Waits for the next signal. Cancel-safe.
-    async fn next(&mut self) -> Result<Mesh, Faults> {
+    /// Waits for the next signal. Returns the file, and what it holds. Cancel-safe.
+    async fn next(&mut self) -> (PathBuf, Result<Mesh, Faults>) {
         let Some((topology, hangup)) = &mut self.0 else { return pending().await };
         hangup.recv().await;
-        Topology::load(topology)
+        (topology.clone(), Topology::load(topology))
     }
 }
 
@@ -73,7 +79,6 @@ impl NodeTopology<Consumer> {
 pub(crate) struct Running {
     /// In the order in which they stop.
     pub parts: Vec<TaskGroup>,
-    pub metrics: Arc<Metrics>,
     pub spool: SpoolHandle,
 }
 
@@ -90,6 +95,14 @@ pub(crate) trait Reloadable: Sync {
 
     /// Tells the time.
     fn clock(&self) -> &Clock;
+
+    /// Everything that outlives a reload.
+    fn memory(&self) -> &Memory;
+
+    /// Completes while an operator's order waits for the next [`Self::start`]. Cancel-safe.
+    fn steered(&self) -> impl Future<Output = ()> + Send {
+        pending()
+    }
 
     /// Finds this node's part of the mesh.
     fn find(&self, mesh: &Mesh) -> Result<NodeTopology<Self::Entry>, NoSuchNode>;
@@ -133,15 +146,22 @@ pub(crate) async fn run<N: Reloadable>(
             biased;
             error = task_group::first_end(groups) => return Err(error),
             () = stop.cancelled() => break,
-            loaded = reloads.next() => loaded,
+            loaded = reloads.next() => Some(loaded),
+            () = node.steered() => None,
+        };
+        let Some((file, loaded)) = loaded else {
+            running = restart(&node, running, &present).await?;
+            continue;
         };
         systemd::reloading();
         let loaded = loaded.map_err(|faults| faults.to_string());
         let found = loaded.and_then(|mesh| node.find(&mesh).map_err(|missing| missing.to_string()));
-        match heap::compact(found) {
-            Ok(new) => running = reload(&node, running, &mut present, new).await?,
-            Err(faults) => refuse(&running.metrics, &faults),
-        }
+        let outcome;
+        (running, outcome) = match heap::compact(found) {
+            Ok(new) => reload(&node, running, &mut present, new).await?,
+            Err(faults) => (running, Err(faults)),
+        };
+        node.memory().reloaded(report(outcome, file, node.clock().now_ms()));
         systemd::ready();
     }
     systemd::stopping();
@@ -152,11 +172,44 @@ pub(crate) async fn run<N: Reloadable>(
     Ok(())
 }
 
-/// Logs why a topology cannot be used.
-fn refuse(metrics: &Metrics, faults: &str) {
-    metrics.topology_stale(true);
-    faults.lines().for_each(|fault| tracing::error!("{fault}"));
-    tracing::error!("the changed topology is refused, and the old one stays in use");
+/// How a reload ended: with the changed keys that need a restart, or with the faults for which it was refused.
+type Outcome = Result<Vec<&'static str>, String>;
+
+/// Logs and returns why the node does not use all of `file`.
+fn report(outcome: Outcome, file: PathBuf, since_ms: i64) -> Option<StaleTopology> {
+    let stale = StaleTopology { file, since_ms, ..StaleTopology::default() };
+    match outcome {
+        Ok(keys) if keys.is_empty() => None,
+        Ok(keys) => {
+            tracing::warn!(
+                keys = keys.join(", "),
+                "some changes need a restart; until then the old settings stay in use"
+            );
+            Some(StaleTopology { after_restart: keys.into_iter().map(str::to_owned).collect(), ..stale })
+        }
+        Err(faults) => {
+            faults.lines().for_each(|fault| tracing::error!("{fault}"));
+            tracing::error!("the changed topology is refused, and the old one stays in use");
+            Some(StaleTopology { fault: Some(faults.lines().next().unwrap_or_default().to_owned()), ..stale })
+        }
+    }
+}
+
+/// Whether the spool may close. If somebody has deleted its file, it would lose its backlog.
+async fn may_close(running: &Running, clock: &Clock) -> bool {
+    let now_ms = clock.now_ms();
+    matches!(running.spool.read(move |spool| spool.has_file(now_ms)).await, Ok(Ok(true)))
+}
+
+/// Starts everything behind the listeners again, with the same topology.
+async fn restart<N: Reloadable>(node: &N, running: Running, present: &Present<N::Entry>) -> Result<Running> {
+    if !may_close(&running, node.clock()).await {
+        sleep(RETRY).await;
+        return Ok(running);
+    }
+    drop(running.spool);
+    task_group::finish(running.parts).await?;
+    node.start(&present.topology, &present.guards).await
 }
 
 /// Exchanges everything behind the listeners.
@@ -165,7 +218,7 @@ async fn reload<N: Reloadable>(
     running: Running,
     present: &mut Present<N::Entry>,
     mut new: NodeTopology<N::Entry>,
-) -> Result<Running> {
+) -> Result<(Running, Outcome)> {
     let old = &present.topology;
     let after_restart = N::keep(&old.entry, &mut new.entry);
     let changed = N::differences(old, &new).join(", ");
@@ -173,18 +226,11 @@ async fn reload<N: Reloadable>(
     let guards = present.guards.go_on(N::guards(&old.entry), N::guards(&new.entry), node.clock()).await;
     let guards = match guards {
         Ok(guards) => guards,
-        Err(error) => {
-            refuse(&running.metrics, &format!("{error:#}"));
-            return Ok(running);
-        }
+        Err(error) => return Ok((running, Err(format!("{error:#}")))),
     };
-    let now_ms = node.clock().now_ms();
-    if !matches!(running.spool.read(move |spool| spool.has_file(now_ms)).await, Ok(Ok(true))) {
-        refuse(
-            &running.metrics,
-            "the spool's file was deleted, and cannot be written again: make room on its disk, then reload again",
-        );
-        return Ok(running);
+    if !may_close(&running, node.clock()).await {
+        let fault = "the spool's file was deleted, and cannot be written again: make room on its disk, then reload again";
+        return Ok((running, Err(fault.to_owned())));
     }
     drop(running.spool);
     task_group::finish(running.parts).await?;
@@ -193,17 +239,11 @@ async fn reload<N: Reloadable>(
         Err(error) => {
             let running = node.start(old, &present.guards).await;
             let running = running.context("cannot start again with the old topology")?;
-            refuse(&running.metrics, &format!("{error:#}"));
-            return Ok(running);
+            return Ok((running, Err(format!("{error:#}"))));
         }
     };
     *present = Present { topology: new, guards };
-    running.metrics.topology_stale(!after_restart.is_empty());
     let changed = if changed.is_empty() { "nothing for this node" } else { &changed };
     tracing::info!(changed, "the topology is reloaded");
-    if !after_restart.is_empty() {
-        let keys = after_restart.join(", ");
-        tracing::warn!(keys, "some changes need a restart; until then the old settings stay in use");
-    }
-    Ok(running)
+    Ok((running, Ok(after_restart)))
 }

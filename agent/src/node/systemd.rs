@@ -2,18 +2,10 @@
 //!
 //! There is no watchdog: a slow disk would restart the node again and again.
 
-use std::time::Duration;
-
 use sd_notify::NotifyState;
-use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 use crate::figures::grouped;
 use crate::status::Status;
-use crate::status::monitor::Monitor;
-
-/// How often the status line is made anew.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// The node works, after its start or after a reload.
 pub(crate) fn ready() {
@@ -32,20 +24,17 @@ pub(crate) fn stopping() {
     tell(&[NotifyState::Stopping]);
 }
 
-/// Keeps the status line of `systemctl status` up to date until `stop`.
-pub(crate) async fn keep_status(shown: Monitor, stop: CancellationToken) {
-    if std::env::var_os("NOTIFY_SOCKET").is_none() {
-        return stop.cancelled().await;
-    }
-    let (mut tick, mut last) = (interval(LOOK_EVERY), String::new());
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        // Every request for a page gets the error as its answer.
-        let Ok(status) = shown.status().await else { continue };
-        let line = status_line(&status);
-        if line != last {
+/// The status line of `systemctl status`.
+#[derive(Debug, Default)]
+pub(crate) struct StatusLine(String);
+
+impl StatusLine {
+    /// Brings it up to date.
+    pub(crate) fn show(&mut self, status: &Status) {
+        let line = status_line(status);
+        if line != self.0 {
             tell(&[NotifyState::Status(&line)]);
-            last = line;
+            self.0 = line;
         }
     }
 }
@@ -71,7 +60,7 @@ fn tell(state: &[NotifyState<'_>]) {
 mod tests {
     use super::*;
     use crate::spool::{Amount, LinkReport, Report};
-    use crate::status::problems::{Problem, Severity};
+    use crate::status::problems::{Problem, Severity, Tense};
 
     #[test]
     fn the_status_line_names_the_worst_problem_or_the_backlog() {
@@ -85,7 +74,7 @@ mod tests {
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: None,
             remedy: String::new(),
-            tense: Default::default(),
+            tense: Tense::Present,
         });
         assert_eq!(status_line(&status), "link eu: down for 2h; 3,100,000 metrics wait");
     }

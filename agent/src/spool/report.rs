@@ -107,7 +107,12 @@ impl Report {
         self.links.iter().map(|link| link.backlog.lines).sum()
     }
 
-    /// When the oldest of them was accepted, in ms since the Unix epoch.
+    /// The lines that wait or are set aside, for all links together.
+    pub(crate) fn unsent_lines(&self) -> i64 {
+        self.links.iter().map(|link| link.backlog.lines + link.aside.lines).sum()
+    }
+
+    /// When the oldest waiting line was accepted, in ms since the Unix epoch.
     pub fn oldest_ms(&self) -> Option<i64> {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::clients::Clients;
+use crate::clients::clocks::ClockShown;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER_MS};
 use crate::line::Input;
 use crate::metrics::{Gauge, GaugeVec, IntCounter, IntCounterVec, Metrics, MetricsError, Registrar};
@@ -107,6 +108,11 @@ pub(super) struct Gauges {
     dead_letters_trimmed: IntCounter,
     connections: GaugeVec,
     refused_logins: IntCounter,
+    locked_out_users: Gauge,
+    draining: Gauge,
+    topology_stale: Gauge,
+    clock_seconds: Gauge,
+    clock_ahead_seconds: GaugeVec,
     neighbours: NeighbourGauges,
 }
 
@@ -145,6 +151,21 @@ impl Gauges {
                 "packetboat_refused_logins_total",
                 "STOMP sessions that were refused because of their login or passcode.",
             )?,
+            locked_out_users: make.gauge(
+                "packetboat_locked_out_users",
+                "Users that cannot log in, because their passcode_hash_file cannot be used.",
+            )?,
+            draining: make.gauge("packetboat_draining", "Whether the agent is being drained, and takes no new metrics.")?,
+            topology_stale: make.gauge(
+                "packetboat_topology_stale",
+                "1 if the last reload did not apply the whole topology file: it has faults, or needs a restart.",
+            )?,
+            clock_seconds: make.gauge("packetboat_clock_timestamp_seconds", "The time on the clock of this host.")?,
+            clock_ahead_seconds: make.gauges(
+                "packetboat_node_clock_ahead_seconds",
+                "How far the clock of the node is ahead of this one's; a slow link makes it seem behind.",
+                &["node"],
+            )?,
             neighbours: NeighbourGauges::new(&make)?,
         })
     }
@@ -175,11 +196,25 @@ impl Gauges {
         raise(&self.dropped.with_label_values(&[to, reason.as_str()]), lines.unsigned_abs());
     }
 
-    pub(super) fn show_clients(&self, clients: &Clients) {
+    pub(super) fn show_clients(&self, clients: &Clients, locked_out_users: usize) {
         for input in [Input::Stomp, Input::Graphite, Input::Unix, Input::Post] {
             self.connections.with_label_values(&[input.as_str()]).set(clients.connections(input) as f64);
         }
         raise(&self.refused_logins, clients.refused_logins());
+        self.locked_out_users.set(locked_out_users as f64);
+    }
+
+    pub(super) fn show_node(&self, is_draining: bool, is_topology_stale: bool) {
+        self.draining.set(f64::from(is_draining));
+        self.topology_stale.set(f64::from(is_topology_stale));
+    }
+
+    pub(super) fn show_clocks(&self, clocks: &[ClockShown], now_ms: i64) {
+        self.clock_seconds.set(seconds(now_ms));
+        self.clock_ahead_seconds.reset();
+        for clock in clocks {
+            self.clock_ahead_seconds.with_label_values(&[&clock.node]).set(clock.ahead_ms as f64 / 1000.0);
+        }
     }
 
     pub(super) fn show_neighbours(&self, neighbours: &[NeighbourShown], now_ms: i64) {

@@ -13,10 +13,12 @@ use crate::clients::neighbours::Neighbours;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::self_metrics::Totals;
 use crate::spool::stamps::Stamps;
+use crate::status::StaleTopology;
 use crate::status::forecast::Forecast;
 use crate::status::inputs::Inputs;
 use crate::status::losses::LossWarnings;
 use crate::status::outages::OutageLog;
+use crate::status::problem_log::ProblemLog;
 
 /// The clients of a node and its recent past. They outlive a reload of the topology.
 #[derive(Debug)]
@@ -40,6 +42,8 @@ pub(super) struct Recent {
     /// `None` until the spool's list of outages is read.
     pub(super) outages: Option<OutageLog>,
     pub(super) warnings: LossWarnings,
+    pub(super) problem_log: ProblemLog,
+    pub(super) stale_topology: Option<StaleTopology>,
     /// The totals in the last report of the agent's own metrics.
     reported: Option<Totals>,
     /// When the links stopped for a reload, or since when they were down. In ms since the Unix epoch.
@@ -73,6 +77,11 @@ impl Memory {
         }
     }
 
+    /// Notes how a reload has ended. `None`: the node uses the whole file.
+    pub(crate) fn reloaded(&self, stale: Option<StaleTopology>) {
+        self.recent().stale_topology = stale;
+    }
+
     /// Keeps the totals of the last report, so that the next one covers the time of the reload.
     pub(crate) fn keep_reported(&self, totals: Totals) {
         self.recent().reported = Some(totals.after_reload());
@@ -102,6 +111,7 @@ impl Recent {
         self.forecast.shift(step_ms);
         self.history.shift(step_ms);
         self.outages.iter_mut().for_each(|outages| outages.shift(step_ms));
+        self.stale_topology.iter_mut().for_each(|stale| stale.since_ms += step_ms);
         self.down_since_ms.values_mut().for_each(|ms| *ms += step_ms);
     }
 }

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use forwarder::stomp::DRAINED;
 use forwarder::{Clock, LinkState, LinkWatch, Reading};
 use serde::Serialize;
 
 use crate::clients::neighbours::Neighbours;
+use crate::clients::producers::Producers;
 use crate::line::Input;
 use crate::metrics::{Metrics, MetricsError};
 use crate::spool::{
@@ -19,10 +21,14 @@ use crate::status::memory::Memory;
 use crate::status::next_hop::NextHop;
 use crate::status::outages::OutageLog;
 use crate::status::{ForecastShown, LinkShown, OutageShown, Status, losses, problems};
+use crate::users::Users;
 
 /// The latest dead letters, as far as the page shows them.
 const DEAD_LETTERS_SHOWN: usize = 20;
 const DEAD_LETTER_BYTES_SHOWN: usize = 200;
+
+/// The backlog of a link is late once its oldest metric has waited for this long.
+const LATE_AFTER_MS: i64 = 10_000;
 
 /// Watches one node, and tells what it knows. Cheap to clone.
 #[derive(Clone)]
@@ -33,12 +39,21 @@ struct Inner {
     metrics: Arc<Metrics>,
     gauges: Gauges,
     spool: SpoolHandle,
-    links: Vec<WatchedLink>,
-    neighbours: Neighbours,
+    watched: Watched,
     memory: Arc<Memory>,
     clock: Clock,
     /// Held by the thread that reads the records, also if its client has left.
     reading_numbers: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The parts of a node that a monitor watches, besides its spool.
+pub(crate) struct Watched {
+    pub links: Vec<WatchedLink>,
+    pub neighbours: Neighbours,
+    pub producers: Arc<Producers>,
+    pub users: Users,
+    /// Since when the node takes no new metrics, in ms since the Unix epoch.
+    pub draining_since_ms: Option<i64>,
 }
 
 /// A link, and the nodes at its far end.
@@ -91,8 +106,7 @@ impl Monitor {
         node: Node,
         metrics: Arc<Metrics>,
         spool: SpoolHandle,
-        links: Vec<WatchedLink>,
-        neighbours: Neighbours,
+        watched: Watched,
         memory: Arc<Memory>,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
@@ -103,8 +117,7 @@ impl Monitor {
             metrics,
             gauges,
             spool,
-            links,
-            neighbours,
+            watched,
             memory,
             clock,
             reading_numbers: Arc::default(),
@@ -114,7 +127,7 @@ impl Monitor {
     /// Updates the forecasts, reports the backlog to the next nodes, and logs losses and stalled links. The node
     /// calls it about once a second.
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
-        self.0.links.iter().for_each(|link| link.watch.look());
+        self.0.watched.producers.look(self.0.clock.steady_ms());
         self.look(false).await
     }
 
@@ -129,7 +142,8 @@ impl Monitor {
         // A read error is not logged here. Every request for a page gets it as its answer.
         if let Ok((mut report, losses, dir)) = self.report(since_ms).await? {
             let now_ms = self.correct(&mut report).wall_ms;
-            self.0.neighbours.report(report.waiting());
+            self.0.watched.neighbours.report(report.waiting(), now_ms);
+            self.look_at_links(&report, now_ms);
             self.measure(&report, now_ms);
             self.remember(&report, now_ms);
             self.warn_of(&losses, &dir, now_ms, is_last);
@@ -140,6 +154,20 @@ impl Monitor {
             self.note_links(now_ms);
         }
         Ok(())
+    }
+
+    fn look_at_links(&self, report: &Report, now_ms: i64) {
+        for WatchedLink { watch, .. } in &self.0.watched.links {
+            let backlog = report.links.iter().find(|it| it.name == watch.name());
+            let late = backlog
+                .filter(|it| it.oldest_ms.is_some_and(|oldest_ms| now_ms - oldest_ms >= LATE_AFTER_MS));
+            watch.look(late.map_or(0, |it| it.backlog.lines.unsigned_abs()));
+        }
+    }
+
+    /// Writes the problems into the log that are not there yet.
+    pub(crate) fn log_problems(&self, status: &Status) {
+        self.0.memory.recent().problem_log.log(&status.problems, self.0.clock.steady_ms());
     }
 
     /// Moves the times of `report` to the clock as it is set now, and returns the present time.
@@ -153,9 +181,13 @@ impl Monitor {
     fn remember(&self, report: &Report, now_ms: i64) {
         let sent = match self.0.node.kind {
             // The spool of a consumer holds no metrics.
-            "consumer" => {
-                self.0.links.iter().map(|link| link.watch.status().confirmed_lines.cast_signed()).sum()
-            }
+            "consumer" => self
+                .0
+                .watched
+                .links
+                .iter()
+                .map(|link| link.watch.status().confirmed_lines.cast_signed())
+                .sum(),
             _ => report.links.iter().map(|link| link.delivered.lines).sum(),
         };
         self.0.memory.recent().history.take(report, [report.accepted.lines, sent], now_ms);
@@ -176,10 +208,10 @@ impl Monitor {
     fn note_links(&self, now_ms: i64) {
         let since_ms = |link: &WatchedLink| {
             let status = link.watch.status();
-            let is_up = status.state == LinkState::Up;
+            let is_up = matches!(status.state, LinkState::Up | LinkState::Paused);
             (link.watch.name().to_owned(), if is_up { now_ms } else { status.since_ms })
         };
-        self.0.memory.recent().down_since_ms = self.0.links.iter().map(since_ms).collect();
+        self.0.memory.recent().down_since_ms = self.0.watched.links.iter().map(since_ms).collect();
     }
 
     fn warn_of(&self, losses: &[Loss], dir: &Path, now_ms: i64, is_last: bool) {
@@ -208,14 +240,14 @@ impl Monitor {
     fn links(&self, now_ms: i64) -> Vec<LinkShown> {
         let recent = self.0.memory.recent();
         let link = |link: &WatchedLink| LinkShown::of(&link.watch, &link.next_hops, &recent.forecast, now_ms);
-        self.0.links.iter().map(link).collect()
+        self.0.watched.links.iter().map(link).collect()
     }
 
     /// Updates the forecasts, and notes which inputs got metrics.
     fn measure(&self, report: &Report, now_ms: i64) {
         let confirmed =
             |link: &WatchedLink| (link.watch.name().to_owned(), link.watch.status().confirmed_lines);
-        let confirmed: Vec<(String, u64)> = self.0.links.iter().map(confirmed).collect();
+        let confirmed: Vec<(String, u64)> = self.0.watched.links.iter().map(confirmed).collect();
         let mut metrics = self.0.metrics.accepted_by_input();
         if self.0.node.kind == "consumer" {
             metrics[Input::Queue as usize] += confirmed.iter().map(|(_, lines)| lines).sum::<u64>();
@@ -244,9 +276,13 @@ impl Monitor {
         let now = self.correct(&mut report);
         let now_ms = now.wall_ms;
         self.0.gauges.show_spool(&report, &forecast, now_ms);
-        self.0.gauges.show_neighbours(&self.0.neighbours.shown_at(now), now_ms);
-        self.0.gauges.show_clients(&self.0.memory.clients);
-        let watches = self.0.links.iter().map(|link| &link.watch);
+        let mut neighbours = self.0.watched.neighbours.shown_at(now);
+        neighbours.retain(|node| !self.is_paused(&node.name));
+        self.0.gauges.show_neighbours(&neighbours, now_ms);
+        self.0.gauges.show_clocks(&self.0.watched.neighbours.clocks().shown(now), now_ms);
+        self.0.gauges.show_clients(&self.0.memory.clients, self.0.watched.users.locked_out().len());
+        self.0.gauges.show_node(self.is_draining(), self.0.memory.recent().stale_topology.is_some());
+        let watches = self.0.watched.links.iter().map(|link| &link.watch);
         watches.for_each(|watch| self.0.metrics.show_link(watch.name(), &watch.status()));
         Ok(self.0.metrics.text()?.into())
     }
@@ -262,6 +298,7 @@ impl Monitor {
         let (now_ms, node) = (now.wall_ms, self.0.node.clone());
         let forecast = ForecastShown::of(&self.0.memory.recent().forecast, &spool, now_ms);
         let links = self.links(now_ms).into_iter();
+        let stale_topology = self.0.memory.recent().stale_topology.clone();
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -273,8 +310,13 @@ impl Monitor {
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
-            neighbours: self.0.neighbours.shown_at(now),
+            neighbours: self.0.watched.neighbours.shown_at(now),
             inputs: self.0.memory.recent().inputs.shown(now_ms),
+            clocks: self.0.watched.neighbours.clocks().shown(now),
+            producers: self.0.watched.producers.shown(now.steady_ms()),
+            draining_since_ms: self.0.watched.draining_since_ms,
+            stale_topology,
+            locked_out_users: self.0.watched.users.locked_out(),
             certificates: self.0.metrics.certificates(),
             troubled_clients: self.0.memory.troubled_clients.shown(),
             spool_dir,
@@ -299,8 +341,19 @@ impl Monitor {
         Ok(page.await??.into())
     }
 
-    /// Whether the spool takes metrics.
-    pub(crate) fn is_accepting(&self) -> bool {
-        !self.0.spool.is_full()
+    /// Why the node takes no metrics. `None` if it takes them.
+    pub(crate) fn refusal(&self) -> Option<&'static str> {
+        if self.is_draining() { Some(DRAINED) } else { self.0.spool.is_full().then_some("the spool is full") }
+    }
+
+    /// Whether a link to the node `name` is paused, so that its silence means nothing.
+    fn is_paused(&self, name: &str) -> bool {
+        let mut links =
+            self.0.watched.links.iter().filter(|link| link.watch.status().state == LinkState::Paused);
+        links.any(|link| link.next_hops.iter().any(|next_hop| next_hop.name == name))
+    }
+
+    fn is_draining(&self) -> bool {
+        self.0.watched.draining_since_ms.is_some()
     }
 }

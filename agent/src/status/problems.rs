@@ -7,6 +7,7 @@ mod clients;
 mod links;
 mod node;
 mod spool;
+mod steering;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,6 +19,8 @@ use crate::figures::grouped;
 use crate::status::Status;
 
 const MINUTE_MS: i64 = 60 * 1000;
+/// Several clients, users or nodes with the same fault are one problem. At most this many of them are named.
+const NAMED_MAX: usize = 3;
 
 /// Something that an operator should know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +78,10 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(spool::full(status));
     problems.extend(links::links(status));
     problems.extend(node::silent_neighbours(status));
+    problems.extend(node::stale_topology(status));
+    problems.extend(node::wrong_clocks(status));
+    problems.extend(clients::locked_out_users(status));
+    problems.extend(steering::all(status));
     problems.extend(spool::filling(status));
     problems.extend(links::backlogs(status));
     problems.extend(status.certificates.iter().filter_map(|certificate| node::expiring(certificate, status)));
@@ -93,6 +100,21 @@ fn foreign(text: &str) -> String {
 /// The time since `since_ms`.
 fn age(status: &Status, since_ms: i64) -> Rounded {
     Rounded(Duration::from_millis((status.now_ms - since_ms).max(0).unsigned_abs()))
+}
+
+/// The systemd unit of the node.
+fn unit(status: &Status) -> String {
+    let template = if status.kind == "consumer" { "packetboat-consumer" } else { "packetboat" };
+    format!("{template}@{}", status.name)
+}
+
+/// Names the first few of `names`, and counts the others.
+fn some_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
+    let named = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
 }
 
 /// A number of metrics, in words.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use forwarder::Rounded;
+use forwarder::stomp::DRAINED;
 
 use crate::users::{Denied, OtherNode};
 
@@ -121,6 +122,8 @@ pub(crate) enum Refusal {
     TransactionRights,
     #[error("the agent is stopping: connect again later, and send again what has no receipt")]
     Stopping,
+    #[error("{DRAINED}: connect to another agent, and send again what has no receipt")]
+    Drained,
 }
 
 /// The beginning of client data, short enough for a message and without a secret.

@@ -231,7 +231,10 @@ impl Server {
                 self.errors.log(peer, &Refusal::NotCommitted(error.to_string()));
             }
             (WriterEnd::NotRead, _) => self.errors.log(peer, &"the client does not read its replies"),
-            (WriterEnd::Done, ReaderEnd::Refused(end @ (Refusal::Stopping | Refusal::Reloaded))) => {
+            (
+                WriterEnd::Done,
+                ReaderEnd::Refused(end @ (Refusal::Stopping | Refusal::Reloaded | Refusal::Drained)),
+            ) => {
                 tracing::debug!(%peer, %end, "stomp session ended");
             }
             (WriterEnd::Done, ReaderEnd::Refused(refusal)) => {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::stomp::Version;
-use forwarder::wire::{self, Decoded, Knows, WaitingNews};
+use forwarder::wire::{self, Decoded, Knows, NewsFeed};
 use tokio::time::Instant;
 
 use crate::line;
@@ -66,7 +66,7 @@ pub(super) struct Session {
     /// The name of the client, if this agent sends its metrics to it, and the topology does not expect any from it.
     next_hop: Option<String>,
     /// The backlog of this agent, which MESSAGEs to a node tell.
-    news: WaitingNews,
+    news: NewsFeed,
     /// Lines of SENDs that the caller has not taken yet, and their RECEIPTs.
     pub(super) gathered: Gathered,
     /// Frames for the client that may leave at once.
@@ -271,6 +271,10 @@ impl Session {
         if self.connected || self.negotiated.is_some() {
             return Err(Refusal::Reconnected(frame.command.as_str()));
         }
+        // Clients with a list of servers try the next one if CONNECT fails.
+        if self.settings.is_draining && !self.settings.serves {
+            return Err(Refusal::Drained);
+        }
         let version = negotiate::version(frame)?;
         let beats = match version {
             Version::V1_0 => Beats { ours: None, clients: None },
@@ -372,6 +376,9 @@ impl Session {
         }
         if self.peer.is_none() && self.has_been_here(frame) {
             return Err(Refusal::Loop);
+        }
+        if self.settings.is_draining {
+            return Err(Refusal::Drained);
         }
         if context.full[queue] {
             return Err(Refusal::SpoolFull);
@@ -495,6 +502,9 @@ impl Session {
     fn commit(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
         let name = frame.header("transaction").ok_or_else(|| missing(frame, "transaction"))?;
         let ended = self.transactions.end(&name)?;
+        if self.settings.is_draining && ended.checked.iter().any(|checked| !checked.is_empty()) {
+            return Err(Refusal::Drained);
+        }
         let mut sent = ended.checked.iter().zip(context.full);
         if sent.any(|(checked, &full)| full && !checked.is_empty()) {
             return Err(Refusal::SpoolFull);

@@ -275,7 +275,7 @@ impl<R: Reader> SessionReader<R> {
             Action::Pass { queue, peer, decoded, receipts } => {
                 self.flush(commands).await?;
                 let Backend { settings, intake, .. } = &*self.backend;
-                settings.neighbours.heard(peer.name(), decoded.waiting, self.common.clock.steady_ms());
+                settings.neighbours.heard(peer.name(), decoded.news, self.common.clock.read());
                 let from = Sender { input: Input::Node, ..self.from.clone() };
                 let pending =
                     intake.accept_peer_batch(&from, queue, &peer, &decoded.batch, &decoded.lines).await;

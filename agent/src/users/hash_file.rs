@@ -8,6 +8,7 @@ use forwarder::dial::passcode::trim;
 use forwarder::log_throttle::Summary;
 use forwarder::{Clock, LogThrottle};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
@@ -35,7 +36,17 @@ pub(super) struct HashFile {
 #[derive(Debug, Default)]
 struct LastRead {
     hash: Option<(FileFingerprint, Arc<StoredHash>)>,
+    fault: Option<String>,
     faults: LogThrottle,
+}
+
+/// A user whose `passcode_hash_file` cannot be used, in `/status.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LockedOutUser {
+    pub(crate) login: String,
+    pub(crate) file: String,
+    /// The fault of the file, and its remedy.
+    pub(crate) fault: String,
 }
 
 /// Why the file cannot be used.
@@ -66,7 +77,9 @@ impl HashFile {
     /// Returns the hash that the file holds now. Returns `None` if the file cannot be used, and the log says
     /// why.
     pub(super) async fn hash(&self) -> Option<Arc<StoredHash>> {
-        match self.look().await {
+        let looked = self.look().await;
+        self.last_read.lock().fault = looked.as_ref().err().map(ToString::to_string);
+        match looked {
             Ok(hash) => {
                 if self.last_read.lock().faults.recovered(Instant::now()).is_some() {
                     tracing::info!(user = self.login, file = %self.path.display(), "the passcode hash file is valid again");
@@ -84,6 +97,12 @@ impl HashFile {
                 None
             }
         }
+    }
+
+    /// The user, if the file could not be used at the last look.
+    pub(super) fn locked_out(&self) -> Option<LockedOutUser> {
+        let fault = self.last_read.lock().fault.clone()?;
+        Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault })
     }
 
     async fn look(&self) -> Result<Arc<StoredHash>, FileFault> {

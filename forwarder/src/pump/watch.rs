@@ -1,6 +1,8 @@
 //! Reports the state of a link. Status pages read a [`LinkStatus`], counters are fed through a
 //! [`LinkObserver`], and the log lines of a link are written here. This module does not know prometheus.
 
+mod headway;
+
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use crate::clock::Clock;
 use crate::duration::Rounded;
 use crate::log_throttle::LogThrottle;
 use crate::pump::flight::Flight;
+use headway::Headway;
 
 /// A link is stalled if its next hop has not answered for this long while a batch was in flight.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -35,12 +38,14 @@ pub enum LinkState {
     Down,
     /// A session is established.
     Up,
-    /// Sessions are established, but the next hop does not answer for the batches that it got. The link stays
-    /// stalled over new sessions, until the next hop answers.
+    /// Sessions are established, but the next hop does not answer for the batches that it got, or each session leaves a
+    /// larger backlog. The link stays stalled over new sessions, until it moves as much as comes in.
     Stalled,
     /// Sessions are established, but the upstream refuses every batch. The link stays
     /// refused until the upstream takes one.
     Refused,
+    /// An operator has paused the link.
+    Paused,
 }
 
 /// The status of a link at one moment.
@@ -51,6 +56,8 @@ pub struct LinkStatus {
     /// When this state began, in ms since the Unix epoch. For a stalled link,
     /// since when no batch was confirmed.
     pub since_ms: i64,
+    /// Whether a few batches pass, although the link is stalled.
+    pub trickles: bool,
     /// Batches that were sent and have no answer yet.
     pub in_flight_batches: usize,
     /// How long the oldest of them has been in flight.
@@ -90,6 +97,7 @@ struct WatchData {
     stands: bool,
     /// When the next hop last confirmed a batch.
     confirmed_ms: Option<i64>,
+    headway: Headway,
     outage: LogThrottle,
     stalls: LogThrottle,
     set_asides: LogThrottle,
@@ -105,6 +113,7 @@ impl LinkWatch {
         let status = LinkStatus {
             state: LinkState::Down,
             since_ms: clock.steady_ms(),
+            trickles: false,
             in_flight_batches: 0,
             oldest_in_flight: None,
             last_error: None,
@@ -123,6 +132,7 @@ impl LinkWatch {
                 stood_before: false,
                 stands: false,
                 confirmed_ms: None,
+                headway: Headway::default(),
                 outage: LogThrottle::default(),
                 stalls: LogThrottle::default(),
                 set_asides: LogThrottle::default(),
@@ -155,6 +165,12 @@ impl LinkWatch {
         self
     }
 
+    /// Shows the link as paused since this time, in ms since the Unix epoch. Nobody runs such a link.
+    pub fn paused_since(self, since_ms: i64) -> Self {
+        self.data().status.state = LinkState::Paused;
+        self.down_since(since_ms)
+    }
+
     /// A past time on the steady clock. A clock that was ahead may have told it.
     fn steady_ms(&self, wall_ms: i64) -> i64 {
         let now = self.inner.clock.read();
@@ -173,30 +189,31 @@ impl LinkWatch {
 
     /// The current status of the link.
     pub fn status(&self) -> LinkStatus {
-        let mut status = self.data().status.clone();
+        let data = self.data();
+        let mut status = LinkStatus { trickles: data.headway.trickles(), ..data.status.clone() };
         status.since_ms += self.inner.clock.read().stepped_ms;
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
         status
     }
 
-    /// Notices a next hop that takes batches and confirms none. Call this about once a second.
-    pub fn look(&self) {
+    /// Notices when a stall begins and ends. Call this about once a second. `late_lines` is the backlog of the link, or 0 if
+    /// none of it has waited for long.
+    pub fn look(&self, late_lines: u64) {
         let mut data = self.data();
-        if data.status.state != LinkState::Up || !self.is_silent() || self.inner.flight.is_empty() {
-            return;
+        let is_idle = self.inner.flight.is_empty();
+        if data.stands && !is_idle && self.is_silent() && data.status.state != LinkState::Refused {
+            self.fell_silent(&mut data);
         }
-        if data.stalls.failed(Instant::now(), "stalled").is_some() {
-            let link = self.name();
-            let in_flight_batches = self.inner.flight.len();
-            tracing::warn!(
-                link,
-                in_flight_batches,
-                silence = %Rounded(self.inner.flight.silence()),
-                "the next hop takes batches and confirms none; check whether it hangs or its disk is full"
-            );
+        let has_session = data.stands;
+        if data.headway.look(late_lines, has_session && is_idle, Instant::now()) {
+            if let Some(stall) = data.stalls.recovered(Instant::now()) {
+                tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop answers again");
+            }
+            if has_session && data.status.state == LinkState::Stalled {
+                self.show_session(&mut data);
+            }
         }
-        self.stalled(&mut data);
     }
 
     /// The batches in flight, for the link's pump.
@@ -221,9 +238,9 @@ impl LinkWatch {
         if refused {
             self.change(&mut data, LinkState::Refused);
         } else if self.is_silent() {
-            self.stalled(&mut data);
+            self.fell_silent(&mut data);
         } else {
-            self.recovered(&mut data);
+            self.show_session(&mut data);
         }
     }
 
@@ -259,10 +276,13 @@ impl LinkWatch {
         }
         data.status.last_error = Some(text);
         let has_stood = std::mem::take(&mut data.stands);
-        match data.status.state {
+        if has_stood && !refused {
+            data.headway.session_failed(self.inner.clock.steady_ms());
+        }
+        match data.headway.stalled_since_ms() {
             _ if refused => self.change(&mut data, LinkState::Refused),
-            // The link stays stalled. The next attempt shows whether the next hop can be reached.
-            LinkState::Stalled if has_stood => {}
+            // The next attempt shows whether the next hop can be reached.
+            Some(since_ms) if has_stood => self.stalled(&mut data, since_ms),
             _ => self.change(&mut data, LinkState::Down),
         }
     }
@@ -284,7 +304,7 @@ impl LinkWatch {
         data.confirmed_ms = Some(now.steady_ms());
         self.answered(&mut data);
         if data.status.state == LinkState::Refused {
-            self.recovered(&mut data);
+            self.show_session(&mut data);
         }
         let age_ms = now.wall_ms.saturating_sub(carried.accepted_ms);
         let age = Duration::from_millis(u64::try_from(age_ms).unwrap_or(0));
@@ -307,10 +327,23 @@ impl LinkWatch {
         self.inner.flight.silence() >= STALLED_AFTER
     }
 
-    fn stalled(&self, data: &mut WatchData) {
+    fn fell_silent(&self, data: &mut WatchData) {
+        let silence = self.inner.flight.silence();
+        if data.status.state == LinkState::Up && data.stalls.failed(Instant::now(), "stalled").is_some() {
+            tracing::warn!(
+                link = self.name(),
+                in_flight_batches = self.inner.flight.len(),
+                silence = %Rounded(silence),
+                "the next hop takes batches and confirms none; check whether it hangs or its disk is full"
+            );
+        }
+        let silence_ms = i64::try_from(silence.as_millis()).unwrap_or(i64::MAX);
         let now_ms = self.inner.clock.steady_ms();
-        let silence_ms = i64::try_from(self.inner.flight.silence().as_millis()).unwrap_or(i64::MAX);
-        let since_ms = data.confirmed_ms.unwrap_or_else(|| now_ms.saturating_sub(silence_ms));
+        data.headway.fell_silent(data.confirmed_ms.unwrap_or_else(|| now_ms.saturating_sub(silence_ms)));
+        self.show_session(data);
+    }
+
+    fn stalled(&self, data: &mut WatchData, since_ms: i64) {
         self.change(data, LinkState::Stalled);
         data.status.since_ms = since_ms;
     }
@@ -318,15 +351,14 @@ impl LinkWatch {
     /// The next hop has answered for a batch.
     fn answered(&self, data: &mut WatchData) {
         self.inner.flight.answered();
-        if data.status.state == LinkState::Stalled {
-            if let Some(stall) = data.stalls.recovered(Instant::now()) {
-                tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop answers again");
-            }
-            self.recovered(data);
-        }
+        data.headway.answered();
     }
 
-    fn recovered(&self, data: &mut WatchData) {
+    /// Shows a link whose session refuses nothing: it is up, unless a stall goes on.
+    fn show_session(&self, data: &mut WatchData) {
+        if let Some(since_ms) = data.headway.stalled_since_ms() {
+            return self.stalled(data, since_ms);
+        }
         if let Some(outage) = data.outage.recovered(Instant::now()) {
             let link = self.name();
             let attempts = outage.attempts;

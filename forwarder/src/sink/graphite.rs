@@ -29,6 +29,7 @@ mod health;
 mod limits;
 mod line;
 mod load;
+mod long_names;
 mod portion;
 mod reachability;
 mod slot;

@@ -17,7 +17,7 @@ use crate::batch::{Lane, Lease, Receipt};
 use crate::dial::Progress;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connected, Connection, Incoming, ReceiptFrame, StompEnd};
-use crate::wire::{self, Encoded, WaitingNews};
+use crate::wire::{self, Encoded, NewsFeed};
 use declarations::Declarations;
 
 mod declarations;
@@ -56,8 +56,8 @@ pub struct StompSinkSettings {
     /// The session counts as silent if batches are in flight and no receipt comes for this long. The time does not count while bytes
     /// are still leaving.
     pub receipt_deadline: Duration,
-    /// The backlog of this node. Only an agent is told.
-    pub waiting: WaitingNews,
+    /// The backlog and the time of this node.
+    pub news: NewsFeed,
     /// Is notified of each SEND.
     pub sends: Arc<Notify>,
 }
@@ -273,9 +273,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
         let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
         match wire::encode(lease.batch(), mesh, node, *encoding) {
             Ok(mut encoded) => {
-                if self.settings.is_agent {
-                    encoded.headers.extend(self.settings.waiting.header());
-                }
+                let mut news = self.settings.news.take();
+                news.waiting = news.waiting.filter(|_| self.settings.is_agent);
+                encoded.headers.extend(news.headers());
                 self.put_in_flight(lease, &encoded);
             }
             Err(error) => self.heard.push_back(Event::Refused(lease, error.to_string())),

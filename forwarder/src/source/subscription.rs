@@ -31,11 +31,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::batch::{Lease, LeaseKey, Receipt};
+use crate::batch::{Label, Lease, LeaseKey, Receipt};
 use crate::clock::Clock;
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::{OtherMeshes, Waiting};
+use crate::wire::{News, OtherMeshes};
 
 mod batches;
 mod checker;
@@ -115,9 +115,8 @@ pub trait Inspect: Send + Sync {
         false
     }
 
-    /// A node has sent a batch. `waiting` is its own backlog, if the message tells it. Called only if the sink
-    /// checks the batches.
-    fn heard(&self, _waiting: Option<Waiting>) {}
+    /// A batch with this label has come. The `news` are those of its last hop.
+    fn heard(&self, _label: &Label, _news: News) {}
 
     /// Keeps a whole body as a dead letter, because it cannot go on.
     fn set_aside(&self, body: &[u8], reason: &str, sender: &str) -> BadLines;

@@ -18,6 +18,8 @@ use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
 
 /// An agent says this to a client of another protocol at its port for Graphite.
 pub const GRAPHITE_PORT: &str = "this port takes Graphite lines";
+/// An agent says this while it is drained.
+pub const DRAINED: &str = "this agent is being drained, and takes no new metrics";
 
 /// How CONNECT writes a backslash in a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,9 @@ pub enum HandshakeError {
     /// The upstream answered with this ERROR.
     #[error("the login was refused: {0} (check login, passcode_file and vhost)")]
     Refused(String),
+    /// The upstream is an agent that is about to go.
+    #[error("that agent is being drained, and takes no new metrics")]
+    Drained,
     /// Neither CONNECTED nor ERROR came in time.
     #[error("no answer to CONNECT within {} (is this the STOMP port?)", Rounded(*.0))]
     Timeout(Duration),
@@ -118,6 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Ok(Ok(Frame::Error(error))) if error.contains(GRAPHITE_PORT) => {
                 Err(HandshakeError::Answer(error))
             }
+            Ok(Ok(Frame::Error(error))) if error.contains(DRAINED) => Err(HandshakeError::Drained),
             Ok(Ok(Frame::Error(error) | Frame::Refused { text: error, .. })) => {
                 Err(HandshakeError::Refused(error))
             }

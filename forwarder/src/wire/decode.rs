@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::parts::{self, Announced};
-use super::waiting::WAITING;
 use super::*;
 use crate::batch::Epoch;
 
@@ -23,8 +22,8 @@ pub struct Decoded {
     /// The name of the batch's mesh, if it is another mesh. The batch then has no label, and its lines count
     /// as lines of an ordinary producer.
     pub other_mesh: Option<String>,
-    /// The backlog of the node that sent the frame, if the frame tells it. Behind a broker it means nothing.
-    pub waiting: Option<Waiting>,
+    /// The news of the node that sent the frame.
+    pub news: News,
 }
 
 impl Decoded {
@@ -72,8 +71,7 @@ pub fn decode<'h>(
     let mut lines = Vec::new();
     batch.append_lines(&mut lines)?;
     parts::check_lines(&lines, &batch.parts)?;
-    let waiting = (headers.0)(WAITING).and_then(Waiting::parse);
-    Ok(Some(Decoded { batch, lines, other_mesh, waiting }))
+    Ok(Some(Decoded { batch, lines, other_mesh, news: News::read(&headers.0) }))
 }
 
 fn is_later(version: &str) -> bool {

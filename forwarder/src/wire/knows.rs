@@ -28,7 +28,7 @@ impl Knows {
     /// Learns from the headers of a SEND. The release `e86179f` lists nothing, but it understands a refused RECEIPT.
     /// No earlier release sends `packetboat-waiting`.
     pub fn learn(&mut self, has_header: impl Fn(&'static str) -> bool) {
-        self.refused_receipt = self.refused_receipt || has_header(super::waiting::WAITING);
+        self.refused_receipt = self.refused_receipt || has_header(super::news::WAITING);
     }
 }
 

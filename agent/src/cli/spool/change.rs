@@ -155,7 +155,7 @@ pub(super) fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
 }
 
 /// Returns the answer of the running agent, or `None` if no agent runs.
-pub(super) fn ask_agent<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<Option<T>> {
+pub(in crate::cli) fn ask_agent<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<Option<T>> {
     match control::ask(dir, request) {
         Ok(answer) => answer.transpose().map_err(anyhow::Error::msg),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {

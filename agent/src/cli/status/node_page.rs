@@ -8,6 +8,7 @@ use forwarder::Rounded;
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
+use crate::clients::producers::ProducerShown;
 use crate::figures::{ShellWord, grouped, size};
 use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
@@ -38,12 +39,21 @@ pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
         page += &screen.separator();
         page += &neighbours(status, screen);
     }
+    if !status.producers.is_empty() {
+        page += &screen.separator();
+        page += &producers(status, screen);
+    }
     page += &screen.separator();
     page + &facts(status, screen)
 }
 
 /// Formats a problem, and below it the remedy. `of` names the node, where that is not clear.
-pub(super) fn problem_paragraphs(problem: &Problem, of: &str, now_ms: i64, screen: &Screen) -> String {
+pub(in crate::cli) fn problem_paragraphs(
+    problem: &Problem,
+    of: &str,
+    now_ms: i64,
+    screen: &Screen,
+) -> String {
     let label = match problem.severity {
         Severity::Critical => (Tone::Bad, "CRITICAL"),
         Severity::Warning => (Tone::Doubtful, "WARNING"),
@@ -68,7 +78,11 @@ fn links(status: &Status, screen: &Screen) -> String {
 }
 
 fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now_ms: i64) -> Vec<Cell> {
-    let tone = if link.state == "up" { Tone::Good } else { Tone::Bad };
+    let tone = match &*link.state {
+        "up" => Tone::Good,
+        "paused" => Tone::Doubtful,
+        _ => Tone::Bad,
+    };
     let state = Cell::text(format!("{} {}", link.state, age(now_ms, link.since_ms))).tone(tone);
     let rate = Cell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
     let Some(report) = report else {
@@ -134,6 +148,22 @@ fn neighbours(status: &Status, screen: &Screen) -> String {
     screen.table(&["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST"], &rows)
 }
 
+/// The producers that have sent most in the last minutes.
+fn producers(status: &Status, screen: &Screen) -> String {
+    let row = |it: &ProducerShown| {
+        let digits = usize::from(it.metrics_per_second < 10.0);
+        vec![
+            Cell::text(&it.client),
+            Cell::text(&it.input),
+            Cell::number(format!("{:.digits$}", it.metrics_per_second)),
+            Cell::number(format!("{:.0}%", it.share * 100.0)),
+            Cell::text(&it.example),
+        ]
+    };
+    let rows: Vec<Vec<Cell>> = status.producers.iter().map(row).collect();
+    screen.table(&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], &rows)
+}
+
 /// The state of the spool and of the inputs.
 fn facts(status: &Status, screen: &Screen) -> String {
     let Status { spool, forecast, .. } = status;
@@ -182,6 +212,7 @@ mod tests {
     use super::*;
     use crate::spool::{Amount, Report};
     use crate::status::ForecastShown;
+    use crate::status::problems::Tense;
 
     const NOW_MS: i64 = 1_797_490_920_000;
     const HOUR_MS: i64 = 3_600_000;
@@ -221,7 +252,7 @@ mod tests {
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: Some(NOW_MS - 2 * HOUR_MS),
             remedy: "try `nc -vz mq 61613`".to_owned(),
-            tense: Default::default(),
+            tense: Tense::Present,
         };
         let spool = Report {
             used_bytes: 2 << 30,
@@ -242,6 +273,13 @@ mod tests {
             problems: vec![problem],
             links: vec![link("eu", "down", Some(62)), link("archive", "up", Some(0))],
             neighbours: vec![dmz],
+            producers: vec![ProducerShown {
+                client: "10.0.0.7".to_owned(),
+                input: "stomp".to_owned(),
+                metrics_per_second: 1234.5,
+                share: 0.42,
+                example: "web.load".to_owned(),
+            }],
             inputs: vec![InputShown { name: "stomp".to_owned(), last_ms: NOW_MS - 1000, is_quiet: false }],
             spool_dir: "/spool".into(),
             forecast: ForecastShown { full_seconds, holds_seconds, ..ForecastShown::default() },
@@ -261,6 +299,9 @@ mod tests {
 
         SENDS HERE  LAST HEARD  WAITING
         dmz         5s ago            0
+
+        SENDS MOST  INPUT  RATE/S  SHARE  SUCH AS
+        10.0.0.7    stomp    1234    42%  web.load
 
         spool     2.0 GiB of 4.0 GiB used, full in 5h; it holds 13h of metrics at today's rate
                   3 dead letters: `packetboat spool dead-letters --dir /spool`

@@ -123,7 +123,7 @@ mod tests {
     use std::sync::Arc;
 
     use forwarder::sink::stomp::{RECEIPT_DEADLINE, WINDOW_BYTES, WINDOW_COUNT};
-    use forwarder::wire::WaitingNews;
+    use forwarder::wire::NewsFeed;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use topology::model::Encoding;
@@ -154,7 +154,7 @@ mod tests {
             window_count: WINDOW_COUNT,
             window_bytes: WINDOW_BYTES,
             receipt_deadline: RECEIPT_DEADLINE,
-            waiting: WaitingNews::none(),
+            news: NewsFeed::none(),
             sends: Arc::default(),
         };
         let mut uplink = StompUplink::new(failover(&[first_port, second_port], false), sink);

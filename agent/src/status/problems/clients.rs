@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Problem, Severity, Tense, age, foreign};
+use super::{Problem, Severity, Tense, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::figures::{ShellWord, grouped};
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 
-/// Several clients with the same fault are one problem. At most this many of them are named.
-const CLIENTS_NAMED_MAX: usize = 3;
 /// The reason for which an agent refuses a wrong passcode.
 pub(super) const WRONG_LOGIN: &str = "wrong login or passcode";
 
@@ -22,11 +20,7 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
     let dir = ShellWord::path(&status.spool_dir);
     let problem = |((reason, trouble), mut clients): ((&str, Trouble), Vec<&TroubledClient>)| {
         clients.sort_by_key(|client| std::cmp::Reverse(client.count));
-        let named: Vec<&str> = clients.iter().map(|client| &*client.client).take(CLIENTS_NAMED_MAX).collect();
-        let more = match clients.len() - named.len() {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
+        let named = some_of(clients.iter().map(|client| &*client.client));
         let count = grouped(clients.iter().map(|client| client.count).sum());
         let hint = clients.iter().find_map(|client| client.hint.as_deref());
         let (text, remedy) = match trouble {
@@ -39,7 +33,14 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
             ),
             Trouble::Samples => (
                 format!("its database refuses metrics: {count}, reason {reason}"),
-                format!("`packetboat spool dead-letters --dir {dir}` shows them"),
+                format!(
+                    "`packetboat spool dead-letters --dir {dir}` shows them{}",
+                    hint.map(|it| format!("; {it}")).unwrap_or_default()
+                ),
+            ),
+            Trouble::Sessions if reason == WRONG_LOGIN && !status.locked_out_users.is_empty() => (
+                format!("cannot log in: {count} attempts"),
+                format!("it may be the user {}: mend the `passcode_hash_file` first", locked_out(status)),
             ),
             Trouble::Sessions if reason == WRONG_LOGIN => (
                 format!("cannot log in: {count} attempts"),
@@ -57,7 +58,7 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
         };
         Problem {
             severity: Severity::Warning,
-            subject: format!("{kind} {}{more}", named.join(", ")),
+            subject: format!("{kind} {named}"),
             text,
             since_ms: clients.iter().map(|client| client.first_ms).min(),
             remedy,
@@ -67,14 +68,33 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
     faults.into_iter().map(problem).collect()
 }
 
+/// Users whose `passcode_hash_file` cannot be used. It is critical once somebody tries to log in in vain.
+pub(super) fn locked_out_users(status: &Status) -> Option<Problem> {
+    let first = status.locked_out_users.first()?;
+    let is_tried = status.troubled_clients.iter().any(|client| fault(&client.reason) == WRONG_LOGIN);
+    Some(Problem {
+        severity: if is_tried { Severity::Critical } else { Severity::Warning },
+        subject: format!("user {}", locked_out(status)),
+        text: "cannot log in, because the agent cannot use its passcode_hash_file".to_owned(),
+        since_ms: None,
+        remedy: format!("{} {}; no restart is needed", first.file, first.fault),
+        tense: Tense::Present,
+    })
+}
+
+fn locked_out(status: &Status) -> String {
+    some_of(status.locked_out_users.iter().map(|user| &*user.login))
+}
+
 /// The fault behind a reason. A client that keeps failing to log in is told to wait.
 fn fault(reason: &str) -> &str {
     if reason.starts_with("too many logins from this address") { WRONG_LOGIN } else { reason }
 }
 
-/// Inputs that got metrics steadily, and now get none. If the spool is full, that is the reason.
+/// Inputs that got metrics steadily, and now get none. A full spool or a drain is reason enough.
 pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
-    let quiet = status.inputs.iter().filter(|input| input.is_quiet && !status.spool.is_full);
+    let takes_metrics = !status.spool.is_full && status.draining_since_ms.is_none();
+    let quiet = status.inputs.iter().filter(|input| input.is_quiet && takes_metrics);
     let problem = |input: &InputShown| {
         let remedy = match &*input.name {
             "stomp" | "graphite" | "post" => {

@@ -16,6 +16,9 @@ const BEHIND_AFTER_MS: i64 = MINUTE_MS;
 /// A batch that is in flight for longer than this shows that the next hop is slow.
 const SLOW_AFTER_MS: i64 = 10 * 1000;
 
+/// Stands for the error of a link that has had none.
+const NOT_DIALLED: &str = "it was not dialled yet";
+
 /// Links that carry nothing, or too little.
 pub(super) fn links(status: &Status) -> Vec<Problem> {
     status.links.iter().filter_map(|link| link_problem(status, link)).collect()
@@ -26,13 +29,16 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         return behind(status, link);
     }
     let lasted_ms = status.now_ms - link.since_ms;
-    if lasted_ms < BLIP_MS {
+    if lasted_ms < BLIP_MS || link.state == "paused" {
         return None;
     }
     let lasted = age(status, link.since_ms);
-    let error = &foreign(link.last_error.as_deref().unwrap_or("it was not dialled yet"));
+    let error = &foreign(link.last_error.as_deref().unwrap_or(NOT_DIALLED));
     let (next_hop, address) = far_end(link, error);
     let (text, remedy) = match &*link.state {
+        "stalled" if link.trickles => {
+            (format!("moves less than comes in for {lasted}"), when_trickling(error, next_hop, address))
+        }
         "stalled" => (format!("confirms nothing for {lasted}"), when_stalled(next_hop, address)),
         "refused" => (
             format!("refuses everything for {lasted}"),
@@ -40,23 +46,27 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         ),
         _ => (format!("down for {lasted}"), format!("{error}. {}", when_down(error, next_hop, address))),
     };
-    let waits = match waiting(status, link) {
-        0 => String::new(),
-        1 => "; 1 metric waits".to_owned(),
-        lines => format!("; {} wait", metrics(lines)),
-    };
     Some(Problem {
         severity: if lasted_ms < CRITICAL_AFTER_MS { Severity::Warning } else { Severity::Critical },
         subject: format!("link {}", link.name),
-        text: text + &waits,
+        text: text + &waits(status, link),
         since_ms: Some(link.since_ms),
         remedy,
         tense: Tense::Present,
     })
 }
 
+/// The end of a problem's text, with the metrics that wait for `link`.
+pub(super) fn waits(status: &Status, link: &LinkShown) -> String {
+    match waiting(status, link) {
+        0 => String::new(),
+        1 => "; 1 metric waits".to_owned(),
+        lines => format!("; {} wait", metrics(lines)),
+    }
+}
+
 /// The metrics that wait for a link: here, or at the agent that it collects from.
-fn waiting(status: &Status, link: &LinkShown) -> i64 {
+pub(super) fn waiting(status: &Status, link: &LinkShown) -> i64 {
     let is_far_end = |name: &str| link.next_hops.iter().any(|next_hop| next_hop.name == name);
     let there = status.neighbours.iter().find(|node| is_far_end(&node.name));
     match report(status, &link.name) {
@@ -225,7 +235,14 @@ fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
         _ if says(&["the database answers "]) => when_database_answers(error).to_owned(),
         Some(file) if says(&["login was refused"]) => {
             let file = file.display();
-            format!("Write the passcode that {host} expects now into {file}; no restart is needed")
+            let there = match next_hop.map(|next_hop| next_hop.kind) {
+                Some(NextHopKind::Agent) => format!(". If it is right, run `packetboat status` on {host}"),
+                _ => String::new(),
+            };
+            format!("Write the passcode that {host} expects now into {file}; no restart is needed{there}")
+        }
+        _ if says(&["is being drained"]) => {
+            format!("Give this link another next hop, or run `packetboat drain --cancel` on {host}")
         }
         _ if says(&["passcode file", "certificate", "TLS"]) => {
             "The link reads its files again at each attempt; no restart is needed".to_owned()
@@ -277,12 +294,28 @@ fn when_stalled(next_hop: Option<&NextHop>, address: &str) -> String {
     let what = match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
         NextHopKind::Agent => format!("its spool is full, or it hangs: on {host}, run `packetboat status`"),
         NextHopKind::Broker => format!(
-            "its disk or memory is full, or it hangs: on {host}, run `df -h` and `rabbitmq-diagnostics alarms`"
+            "it has a memory or disk alarm, or it hangs: on {host}, run `rabbitmq-diagnostics alarms` and `df -h`"
         ),
         NextHopKind::Graphite => format!("it hangs: on {host}, run `systemctl restart carbon-cache`"),
         NextHopKind::Prometheus => format!("the database on {host} hangs: look at its log and its disk"),
     };
     format!("{which} takes metrics and confirms none. Either {what}; or {network}")
+}
+
+/// Advice for a next hop that takes a few batches on each connection. `error` tells how the last one ended.
+fn when_trickling(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
+    let (host, _) = host_and_port(address);
+    match next_hop.map(|next_hop| next_hop.kind) {
+        Some(NextHopKind::Broker) if error.contains("silent for") => format!(
+            "{address} takes a few batches on each connection, and then blocks it. RabbitMQ does so during a memory or disk \
+             alarm: on {host}, run `rabbitmq-diagnostics alarms`, then free memory or disk, or start the consumers"
+        ),
+        _ if error != NOT_DIALLED && !error.contains("silent for") => format!(
+            "each connection passes only a few batches, and ends: {error}. {}",
+            when_slow(next_hop, address)
+        ),
+        _ => when_stalled(next_hop, address),
+    }
 }
 
 /// Advice for a next hop that answers each batch with an error.

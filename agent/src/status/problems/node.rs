@@ -4,11 +4,16 @@ use std::time::Duration;
 
 use forwarder::Rounded;
 
-use super::{Problem, Severity, Tense, age, metrics};
+use super::{Problem, Severity, Tense, age, foreign, metrics, some_of, unit};
+use crate::clients::clocks::ClockShown;
+use crate::figures::ShellWord;
 use crate::metrics::CertificateShown;
 use crate::status::Status;
 
 const DAY_SECONDS: i64 = 24 * 3600;
+/// Clocks that differ by less than this agree.
+const AGREE_MS: u64 = 60_000;
+const SET_CLOCK: &str = "run `timedatectl`, and turn on NTP with `timedatectl set-ntp true`";
 
 /// Agents that send nothing. If this node collects from such an agent and cannot reach it, the link tells.
 pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
@@ -36,7 +41,6 @@ pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
 }
 
 pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> {
-    let unit = if status.kind == "consumer" { "packetboat-consumer" } else { "packetboat" };
     let has_expired = certificate.expiry_seconds.is_some_and(|left| left < 0);
     let tense = if has_expired { Tense::Present } else { Tense::Future };
     let problem = |severity, text, remedy| {
@@ -44,8 +48,7 @@ pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Optio
         Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
     };
     if certificate.is_stale {
-        let remedy =
-            format!("`journalctl -u {unit}@{} -g certificate` tells what is wrong with it", status.name);
+        let remedy = format!("`journalctl -u {} -g certificate` tells what is wrong with it", unit(status));
         return problem(Severity::Warning, "has changed, and cannot be used".to_owned(), remedy);
     }
     let left = certificate.expiry_seconds?;
@@ -59,4 +62,55 @@ pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Optio
         Err(_) => format!("expired {} ago", Rounded(Duration::from_secs(left.unsigned_abs()))),
     };
     problem(severity, text, "put a new certificate in its place; no restart is needed".to_owned())
+}
+
+/// A topology file that the last reload did not apply as a whole.
+pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
+    let (stale, unit) = (status.stale_topology.as_ref()?, unit(status));
+    let (text, remedy) = match &stale.fault {
+        Some(fault) => (
+            "the reload was refused; the old topology is in use, and the next start may fail".to_owned(),
+            format!(
+                "{}. Correct it until `packetboat topology check {} --node {}` finds no fault in the file, then run `systemctl reload {unit}`",
+                foreign(fault),
+                ShellWord::path(&stale.file),
+                status.name
+            ),
+        ),
+        None => (
+            format!("the change of {} needs a restart", stale.after_restart.join(", ")),
+            format!("run `systemctl restart {unit}`; until then the old settings stay in use"),
+        ),
+    };
+    let (subject, since_ms) = ("topology".to_owned(), Some(stale.since_ms));
+    Some(Problem { severity: Severity::Warning, subject, text, since_ms, remedy, tense: Tense::Present })
+}
+
+/// Clocks that differ from this node's. If all others agree with each other, this one is wrong.
+pub(super) fn wrong_clocks(status: &Status) -> Vec<Problem> {
+    let problem = |subject, text, remedy| {
+        let remedy = format!("metrics from a host with a wrong clock get wrong times. {remedy}");
+        Problem { severity: Severity::Warning, subject, text, since_ms: None, remedy, tense: Tense::Present }
+    };
+    let (differing, agreeing): (Vec<_>, Vec<_>) = status.clocks.iter().partition(|clock| clock.differs());
+    if let ([first, _, ..], []) = (&*differing, &*agreeing)
+        && differing.iter().all(|clock| clock.ahead_ms.abs_diff(first.ahead_ms) < AGREE_MS)
+    {
+        let others = some_of(differing.iter().map(|clock| &*clock.node));
+        let text = format!("this host is {} {}", ahead(-first.ahead_ms), foreign(&others));
+        return vec![problem("clock".to_owned(), text, format!("Here, {SET_CLOCK}"))];
+    }
+    let place = if agreeing.is_empty() { "One of the two is wrong: on both hosts" } else { "On its host" };
+    let of_node = |clock: &ClockShown| {
+        let text = format!("its clock is {} this host's", ahead(clock.ahead_ms));
+        problem(format!("node {}", foreign(&clock.node)), text, format!("{place}, {SET_CLOCK}"))
+    };
+    differing.into_iter().map(of_node).collect()
+}
+
+/// A difference between two clocks, in words.
+fn ahead(ahead_ms: i64) -> String {
+    // The delay of a frame must not make 1h 59m of two hours.
+    let seconds = (ahead_ms.unsigned_abs() + 5000) / 10_000 * 10;
+    format!("{} {}", Rounded(Duration::from_secs(seconds)), if ahead_ms > 0 { "ahead of" } else { "behind" })
 }

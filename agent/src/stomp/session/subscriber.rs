@@ -91,7 +91,7 @@ impl Session {
         };
         let redelivered = delivery.is_redelivered();
         if open.takes_frames {
-            encoded.headers.extend(self.news.header());
+            encoded.headers.extend(self.news.take().headers());
         } else {
             // If a subscriber does not acknowledge this batch, the batch rests. For a node it does not rest,
             // because a broken connection is not the fault of the batch.

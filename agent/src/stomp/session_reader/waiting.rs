@@ -121,6 +121,8 @@ impl<R: Reader> SessionReader<R> {
     fn final_refusal(&self) -> Option<Refusal> {
         if self.common.stop.is_cancelled() {
             Some(Refusal::Stopping)
+        } else if self.backend.is_dismissed() && !self.dispatcher.has_started() {
+            Some(Refusal::Drained)
         } else {
             self.dispatcher.has_started().then_some(Refusal::Reloaded)
         }
@@ -205,7 +207,7 @@ impl From<Refusal> for Unread {
 /// Waits until the session is interrupted. If that ends it, also waits until nothing comes for a while.
 async fn interrupted_and_quiet(backend: &InUse<Backend>, ends_with_reload: bool) {
     backend.interrupted().cancelled().await;
-    if ends_with_reload || !backend.withdrawn().is_cancelled() {
+    if ends_with_reload || backend.is_dismissed() || !backend.withdrawn().is_cancelled() {
         sleep(STOP_QUIET).await;
     }
 }

@@ -106,7 +106,7 @@ fn a_refused_link_stays_refused_until_a_batch_is_confirmed() {
 async fn send_and_wait(rig: &Rig, key: u64, seconds: u64) {
     rig.watch.flight().insert(LeaseKey(key));
     tokio::time::advance(Duration::from_secs(seconds)).await;
-    rig.watch.look();
+    rig.watch.look(0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,7 +117,7 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     rig.watch.flight().remove(&LeaseKey(1));
     rig.at(3000).confirmed(&carried(5, 3000), Duration::ZERO);
     tokio::time::advance(Duration::from_secs(3600)).await;
-    rig.watch.look();
+    rig.watch.look(0);
     assert_eq!(rig.state(), (LinkState::Up, 2000), "an idle link is not stalled");
 
     send_and_wait(&rig, 2, 20).await;
@@ -140,7 +140,28 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     rig.at(64_000).stands(false);
     assert_eq!(rig.state(), (LinkState::Stalled, 3000));
     rig.at(65_000).confirmed(&carried(5, 3000), Duration::ZERO);
+    rig.watch.look(0);
     assert_eq!(rig.state(), (LinkState::Up, 65_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
+    let rig = rig();
+    rig.watch.stands(false);
+    rig.watch.confirmed(&carried(5, 0), Duration::ZERO);
+    send_and_wait(&rig, 0, 30).await;
+    for session in 1..10 {
+        rig.watch.flight().remove(&LeaseKey(session - 1));
+        rig.at(60_000 * session.cast_signed()).failed(&lost(), false);
+        rig.watch.stands(false);
+        rig.watch.confirmed(&carried(5, 0), Duration::ZERO);
+        for seconds in [1, 1, 1, 57] {
+            send_and_wait(&rig, session, seconds).await;
+            assert_eq!(rig.state(), (LinkState::Stalled, 1000));
+        }
+    }
+    assert!(rig.watch.status().trickles);
+    assert_eq!(rig.recorder.heard().iter().filter(|it| it.starts_with("up")).count(), 2);
 }
 
 #[test]

@@ -221,14 +221,14 @@ impl Connection {
         self.phase == Phase::Open && !self.is_full() && self.text.len() < TEXT_BYTES
     }
 
-    /// Decodes the lease and queues its lines behind the earlier ones. [`Self::poll`] writes them. If the
+    /// Decodes the lease and queues its lines behind the earlier ones. [`Self::poll`] writes them. Returns these lines. If the
     /// lease does not decode, it is returned and nothing of it is written.
     pub(super) fn carry(
         &mut self,
         WaitingLease { mut lease, together_max, confirmed_bytes, .. }: WaitingLease,
         portion: Portion,
         now: Instant,
-    ) -> Result<(), Box<(Lease, DecodeError)>> {
+    ) -> Result<&[u8], Box<(Lease, DecodeError)>> {
         let text_before = self.text.len();
         if let Err(error) = lease.batch().append_lines(&mut self.text) {
             self.text.truncate(text_before);
@@ -249,7 +249,7 @@ impl Connection {
         self.look_at = now;
         self.look_after = LOOK_AFTER[0];
         self.carried.push_back(SentLease { lease, confirmed_bytes, rest_at, end: self.begun, since: now });
-        Ok(())
+        Ok(&self.text[text_before..])
     }
 
     /// Whether the connection has waited for its FIN for `limit`.

@@ -130,7 +130,14 @@ impl Pool {
     fn drive_connection(&mut self, slot: usize, cx: &mut Context<'_>, now: Instant) -> bool {
         let mut quota = self.quota_of(slot, now);
         let mut undecodable = Vec::new();
-        let end = self.slots[slot].poll_connection(cx, now, &self.limits, &mut quota, &mut undecodable);
+        let end = self.slots[slot].poll_connection(
+            cx,
+            now,
+            &self.limits,
+            &mut quota,
+            &self.health,
+            &mut undecodable,
+        );
         let refused = undecodable.into_iter();
         let refused = refused.map(|(lease, error)| Event::Refused(lease, error.to_string()));
         self.events.extend(refused);

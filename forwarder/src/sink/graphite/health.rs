@@ -9,11 +9,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use topology::model::Endpoint;
 
+use super::long_names;
 use crate::duration::Rounded;
 use crate::log_throttle::{LogThrottle, Summary};
 
 /// The state of the connections to one Graphite. Shared. Create it once per link, not once per pool.
-#[derive(Debug)]
 pub struct PoolHealth {
     name: String,
     connections: AtomicUsize,
@@ -22,7 +22,10 @@ pub struct PoolHealth {
     errors: Mutex<ErrorHistory>,
     /// By slot.
     peers: Mutex<BTreeMap<usize, (Endpoint, SocketAddr)>>,
+    on_long_name: Box<OnLine>,
 }
+
+type OnLine = dyn Fn(&[u8]) + Send + Sync;
 
 #[derive(Debug, Default)]
 struct ErrorHistory {
@@ -42,7 +45,19 @@ impl PoolHealth {
             doubted: AtomicBool::new(false),
             errors: Mutex::default(),
             peers: Mutex::default(),
+            on_long_name: Box::new(|_| {}),
         }
+    }
+
+    /// Lets `report` get each line whose name is too long for whisper. The pool sends these lines all the same, because
+    /// other receivers store them.
+    pub fn reporting_long_names(self, report: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
+        Self { on_long_name: Box::new(report), ..self }
+    }
+
+    /// These lines are about to leave.
+    pub(super) fn sends(&self, lines: &[u8]) {
+        long_names::find(lines).for_each(&self.on_long_name);
     }
 
     /// Number of open connections that take metrics. Half-closed connections do not count.

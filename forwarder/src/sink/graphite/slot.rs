@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, LossReason, WaitingLease};
 use super::endpoints::EndpointId;
+use super::health::PoolHealth;
 use super::limits::{PoolLimits, Quota};
 use super::load::Load;
 use crate::batch::{DecodeError, Lease};
@@ -205,6 +206,7 @@ impl ConnectionSlot {
         now: Instant,
         limits: &PoolLimits,
         quota: &mut Quota,
+        health: &PoolHealth,
         undecodable: &mut Vec<(Lease, DecodeError)>,
     ) -> Poll<Result<(), LossReason>> {
         loop {
@@ -216,7 +218,7 @@ impl ConnectionSlot {
             if connection.written_bytes() > written_before {
                 self.moved_at = now;
             }
-            if end.is_ready() || !self.feed(now, limits, quota, undecodable) {
+            if end.is_ready() || !self.feed(now, limits, quota, health, undecodable) {
                 return end;
             }
         }
@@ -236,6 +238,7 @@ impl ConnectionSlot {
         now: Instant,
         limits: &PoolLimits,
         quota: &mut Quota,
+        health: &PoolHealth,
         undecodable: &mut Vec<(Lease, DecodeError)>,
     ) -> bool {
         let mut fed = false;
@@ -248,8 +251,9 @@ impl ConnectionSlot {
                 break;
             };
             quota.take(&waiting.lease);
-            if let Err(refused) = connection.carry(waiting, quota.portion(), now) {
-                undecodable.push(*refused);
+            match connection.carry(waiting, quota.portion(), now) {
+                Ok(lines) => health.sends(lines),
+                Err(refused) => undecodable.push(*refused),
             }
             fed = true;
         }

@@ -46,7 +46,7 @@ fn settings() -> StompSinkSettings {
         window_count: 4,
         window_bytes: 100_000,
         receipt_deadline: RECEIPT_DEADLINE,
-        waiting: WaitingNews::none(),
+        news: NewsFeed::none(),
         sends: Arc::default(),
     }
 }
@@ -382,14 +382,16 @@ async fn a_cancelled_wait_loses_nothing() {
 #[tokio::test]
 async fn an_agent_learns_how_much_waits_here_and_a_broker_does_not() {
     let reports = tokio::sync::watch::Sender::default();
-    let news = WaitingNews::of(&reports);
-    reports.send_replace(wire::Waiting { lines: 12, oldest_ms: 7000 });
+    let news = NewsFeed::of(&reports);
+    let waiting = Some(wire::Waiting { lines: 12, oldest_ms: 7000 });
+    reports.send_replace(wire::News { waiting, clock_ms: Some(9000) });
     for (is_agent, expected) in [(true, [Some("12\\c7000"), None]), (false, [None, None])] {
         let (connection, mut peer) = session(CONNECTED).await;
-        let settings = StompSinkSettings { is_agent, waiting: news.clone(), ..settings() };
+        let settings = StompSinkSettings { is_agent, news: news.clone(), ..settings() };
         let mut sink = StompSink::new(connection, settings);
         let frames = sent(&mut sink, &mut peer, 0..2, &Arc::default()).await;
         let told: Vec<_> = frames.iter().map(|frame| frame.header("packetboat-waiting")).collect();
         assert_eq!(told, expected, "is_agent: {is_agent}");
+        assert_eq!(frames[0].header("packetboat-clock"), Some("9000"));
     }
 }

@@ -90,13 +90,16 @@ impl<I: Inspect> MessageChecker<I> {
             let reason = format!("the body is {} bytes too large", message.cut_bytes);
             return self.refuse(message, reason);
         }
-        match wire::decode(|name| message.headers.get(name), &message.body, &self.mesh) {
+        let decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
+        if let Ok(Some(Decoded { batch: Batch { label: Some(label), .. }, news, .. })) = &decoded {
+            self.inspect.heard(label, *news);
+        }
+        match decoded {
             Ok(Some(Decoded { lines, other_mesh: Some(mesh), .. })) => {
                 self.other_meshes.came(&mesh, &self.sender_of(message));
                 self.inspect(message, Some(&lines), None)
             }
             Ok(Some(decoded)) if self.inspect.sink_checks_batches() => {
-                self.inspect.heard(decoded.waiting);
                 Outcome::Taken(vec![decoded.into_batch()], None)
             }
             Ok(Some(Decoded { batch, lines, .. })) => self.inspect(message, Some(&lines), Some(batch)),

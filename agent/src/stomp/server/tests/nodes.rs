@@ -331,7 +331,7 @@ async fn nodes_tell_each_other_how_much_waits() {
         let shown = &neighbours.shown(0)[0];
         assert_eq!((shown.backlog_metrics, shown.backlog_oldest_ms), (Some(12), Some(700)));
 
-        neighbours.report(rig.report().await.waiting());
+        neighbours.report(rig.report().await.waiting(), 900);
         node.say(&subscribers::subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
         node.hears("\npacketboat-waiting:1\\c5\n").await;
         rig.stop();

@@ -1,0 +1,184 @@
+//! Compares the clocks of other nodes with this one's. Pure: callers pass in the time.
+//!
+//! A node tells its time on a frame, and the frame takes a while. So a clock seems behind by that delay, and never ahead. The
+//! frame with the least delay counts.
+//!
+//! A frame may wait in a broker for hours. There a clock counts as behind only if the frames of other nodes come on time.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use forwarder::{Lane, Reading};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// A clock that is further ahead than this is wrong.
+const AHEAD_MAX_MS: i64 = 30_000;
+/// A clock that is further behind than this is wrong. A slow link delays its frames by less.
+const BEHIND_MAX_MS: i64 = 120_000;
+/// The frames of two periods of at least this length count. An idle agent sends one frame a minute.
+const PERIOD_MS: i64 = 45_000;
+/// A frame that came on time shows for this long that its broker delays nothing.
+const ON_TIME_FOR_MS: i64 = 90_000;
+/// A node that has not told its time for this long is forgotten.
+const KEPT_MS: i64 = 10 * 60_000;
+/// The limits on the names that come through a broker.
+const NODES_MAX: usize = 4096;
+const NAME_BYTES_MAX: usize = 128;
+
+/// The clocks of the nodes whose batches come here.
+#[derive(Debug, Default)]
+pub(crate) struct Clocks(Mutex<Known>);
+
+/// With times of the steady clock.
+#[derive(Debug, Default)]
+struct Known {
+    nodes: BTreeMap<Arc<str>, Measured>,
+    /// By broker: the node whose frame last came on time, and when.
+    on_time: HashMap<String, (Arc<str>, i64)>,
+}
+
+#[derive(Debug)]
+struct Measured {
+    period_began_ms: i64,
+    /// How far the clock was ahead of the steady clock at most, in this period and in the one before.
+    ahead_ms: [i64; 2],
+}
+
+/// The clock of another node in `/status.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClockShown {
+    pub(crate) node: String,
+    /// How far it is ahead of this node's clock. Negative if it is behind.
+    pub(crate) ahead_ms: i64,
+}
+
+impl ClockShown {
+    /// Whether one of the two clocks is wrong.
+    pub(crate) fn differs(&self) -> bool {
+        !(-BEHIND_MAX_MS..=AHEAD_MAX_MS).contains(&self.ahead_ms)
+    }
+}
+
+impl Clocks {
+    /// Notes the time on a frame that came straight from `node`.
+    pub(crate) fn heard(&self, node: &str, clock_ms: i64, now: Reading) {
+        self.0.lock().note(node, clock_ms, now.steady_ms());
+    }
+
+    /// Notes the time on a frame of `node` that came through `broker`, in this `lane`.
+    pub(crate) fn heard_through(
+        &self,
+        broker: &str,
+        node: &Arc<str>,
+        lane: Lane,
+        clock_ms: i64,
+        now: Reading,
+    ) {
+        let (mut known, ahead_ms) = (self.0.lock(), clock_ms - now.wall_ms);
+        let is_prompt =
+            |(other, at_ms): &(Arc<str>, i64)| other != node && now.steady_ms() - at_ms < ON_TIME_FOR_MS;
+        // A broker may let fresh batches overtake the others.
+        if ahead_ms >= -AHEAD_MAX_MS
+            || (lane == Lane::Fresh && known.on_time.get(broker).is_some_and(is_prompt))
+        {
+            known.note(node, clock_ms, now.steady_ms());
+        }
+        if ahead_ms.abs() <= AHEAD_MAX_MS {
+            known.on_time.insert(broker.to_owned(), (Arc::clone(node), now.steady_ms()));
+        }
+    }
+
+    /// The clocks that are known at `now`, by name.
+    pub(crate) fn shown(&self, now: Reading) -> Vec<ClockShown> {
+        let mut known = self.0.lock();
+        known.nodes.retain(|_, it| now.steady_ms() - it.period_began_ms < KEPT_MS);
+        let shown = |(node, it): (&Arc<str>, &Measured)| ClockShown {
+            node: node.to_string(),
+            ahead_ms: it.ahead_ms[0].max(it.ahead_ms[1]) - now.stepped_ms,
+        };
+        known.nodes.iter().map(shown).collect()
+    }
+}
+
+impl Known {
+    fn note(&mut self, node: &str, clock_ms: i64, now_ms: i64) {
+        let ahead_ms = clock_ms - now_ms;
+        let has_room = self.nodes.len() < NODES_MAX && node.len() <= NAME_BYTES_MAX;
+        match self.nodes.get_mut(node) {
+            Some(it) if now_ms - it.period_began_ms < PERIOD_MS => {
+                it.ahead_ms[0] = it.ahead_ms[0].max(ahead_ms)
+            }
+            Some(it) => *it = Measured { period_began_ms: now_ms, ahead_ms: [ahead_ms, it.ahead_ms[0]] },
+            None if has_room => {
+                self.nodes.insert(node.into(), Measured { period_began_ms: now_ms, ahead_ms: [ahead_ms; 2] });
+            }
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE_MS: i64 = 60_000;
+    const HOURS_MS: i64 = 120 * MINUTE_MS;
+
+    fn at(minute: i64) -> Reading {
+        Reading { wall_ms: 1_000_000_000 + minute * MINUTE_MS, stepped_ms: 0 }
+    }
+
+    fn differing(clocks: &Clocks, now: Reading) -> Vec<(String, i64)> {
+        clocks.shown(now).into_iter().filter(ClockShown::differs).map(|it| (it.node, it.ahead_ms)).collect()
+    }
+
+    #[test]
+    fn a_wrong_clock_differs_until_it_is_corrected() {
+        for ahead_ms in [HOURS_MS, -HOURS_MS] {
+            let clocks = Clocks::default();
+            clocks.heard("us", at(0).wall_ms + ahead_ms, at(0));
+            assert_eq!(differing(&clocks, at(0)), [("us".to_owned(), ahead_ms)]);
+            (1..=2).for_each(|minute| clocks.heard("us", at(minute).wall_ms, at(minute)));
+            assert_eq!(differing(&clocks, at(2)), []);
+        }
+    }
+
+    #[test]
+    fn a_step_of_this_clock_counts_at_once() {
+        let clocks = Clocks::default();
+        clocks.heard("us", at(0).wall_ms + HOURS_MS, at(0));
+        assert_eq!(differing(&clocks, Reading { stepped_ms: HOURS_MS, ..at(120) }), []);
+    }
+
+    #[test]
+    fn frames_that_were_held_up_show_no_wrong_clock() {
+        let clocks = Clocks::default();
+        clocks.heard("us", at(0).wall_ms, at(0));
+        clocks.heard("us", at(1).wall_ms, at(9));
+        assert_eq!(differing(&clocks, at(9)), []);
+    }
+
+    #[test]
+    fn a_broker_with_a_backlog_shows_no_wrong_clock() {
+        let clocks = Clocks::default();
+        let through = |node: &str, lane, sent, came| {
+            clocks.heard_through("mq", &node.into(), lane, at(sent).wall_ms, at(came));
+        };
+        through("us", Lane::Fresh, 0, 0);
+        through("asia", Lane::Fresh, 1, 120);
+        through("us", Lane::Fresh, 2, 120);
+        through("us", Lane::Fresh, 121, 121);
+        through("asia", Lane::Backlog, 3, 121);
+        assert_eq!(differing(&clocks, at(121)), []);
+        through("asia", Lane::Fresh, 2, 122);
+        assert_eq!(differing(&clocks, at(122)), [("asia".to_owned(), -HOURS_MS)]);
+    }
+
+    #[test]
+    fn the_memory_is_bounded() {
+        let clocks = Clocks::default();
+        (0..2 * NODES_MAX).for_each(|node| clocks.heard(&node.to_string(), 0, at(0)));
+        assert_eq!((clocks.shown(at(0)).len(), clocks.shown(at(10)).len()), (NODES_MAX, 0));
+    }
+}

@@ -1,0 +1,151 @@
+//! An operator's orders to a running agent: a drain, and paused links. A file in the spool's directory keeps them, so a restart
+//! changes nothing.
+//!
+//! An order takes three steps. The control socket notes it as wanted. The plaintext listeners close or open, and then it is due.
+//! At last everything behind the listeners starts again, as in a reload. So once the status shows a drain, every metric that
+//! came in is in the spool.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tokio::fs;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::watch;
+
+const FILE: &str = "steering.json";
+
+/// All orders in force. Times are in ms since the Unix epoch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Steering {
+    pub(super) draining_since_ms: Option<i64>,
+    /// By the name of the link.
+    paused_since_ms: BTreeMap<String, i64>,
+}
+
+/// One order of an operator.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Order {
+    Drain,
+    CancelDrain,
+    /// Pause the link with this name.
+    Pause(String),
+    Resume(String),
+}
+
+/// Takes the orders to one agent. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct Orders {
+    file: PathBuf,
+    wanted: watch::Sender<Steering>,
+}
+
+impl Steering {
+    pub(super) fn is_draining(&self) -> bool {
+        self.draining_since_ms.is_some()
+    }
+
+    /// Since when the link with this name is paused.
+    pub(super) fn paused_since_ms(&self, link: &str) -> Option<i64> {
+        self.paused_since_ms.iter().find(|(paused, _)| covers(paused, link)).map(|(_, since_ms)| *since_ms)
+    }
+
+    /// Applies `order`. An order that is in force already keeps its time.
+    fn apply(&mut self, order: &Order, now_ms: i64) {
+        match order {
+            Order::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
+            Order::CancelDrain => self.draining_since_ms = None,
+            Order::Pause(link) => _ = self.paused_since_ms.entry(link.clone()).or_insert(now_ms),
+            Order::Resume(link) => {
+                self.paused_since_ms.retain(|paused, _| !covers(link, paused) && !covers(paused, link))
+            }
+        }
+    }
+}
+
+/// Whether an order for the link `named` applies to `link`. A link such as `eu` has the name `eu:QUEUE` for each further queue.
+pub(crate) fn covers(named: &str, link: &str) -> bool {
+    link.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+}
+
+impl Orders {
+    /// Reads the orders that the spool's directory `dir` keeps.
+    pub(super) async fn read(dir: &Path) -> Self {
+        let file = dir.join(FILE);
+        let kept = match fs::read(&file).await {
+            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
+            // A fault of the directory shows when the spool opens.
+            Err(_) if !file.exists() => Ok(Steering::default()),
+            Err(error) => Err(error),
+        };
+        let steering = kept.unwrap_or_else(|error| {
+            tracing::warn!(file = %file.display(), %error, "cannot read this file, so the agent forgets a drain and paused links");
+            Steering::default()
+        });
+        Self { file, wanted: watch::Sender::new(steering) }
+    }
+
+    /// Tells what the operator wants.
+    pub(super) fn wanted(&self) -> watch::Receiver<Steering> {
+        self.wanted.subscribe()
+    }
+
+    /// Takes an order. An error means that the file does not keep it. It is in force all the same, because a full disk
+    /// must not prevent a drain.
+    pub(super) async fn take(&self, order: &Order, now_ms: i64) -> io::Result<()> {
+        let mut steering = self.wanted.borrow().clone();
+        steering.apply(order, now_ms);
+        let kept = self.keep(&steering).await;
+        self.wanted.send_replace(steering);
+        kept
+    }
+
+    async fn keep(&self, steering: &Steering) -> io::Result<()> {
+        if *steering == Steering::default() {
+            match fs::remove_file(&self.file).await {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        } else {
+            let new = self.file.with_extension("new");
+            let mut file = fs::File::create(&new).await?;
+            file.write_all(&serde_json::to_vec(steering)?).await?;
+            file.flush().await?;
+            file.sync_all().await?;
+            fs::rename(&new, &self.file).await?;
+        }
+        fs::File::open(self.file.with_file_name(".")).await?.sync_all().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn orders_outlive_a_restart_and_keep_their_first_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let orders = Orders::read(dir.path()).await;
+        let link = || "eu".to_owned();
+        for (now_ms, order) in (1..).zip([Order::Drain, Order::Pause(link()), Order::Drain]) {
+            orders.take(&order, now_ms).await.unwrap();
+        }
+        let expected = Steering { draining_since_ms: Some(1), paused_since_ms: [(link(), 2)].into() };
+        assert_eq!(*Orders::read(dir.path()).await.wanted().borrow(), expected);
+        for order in [Order::CancelDrain, Order::Resume(link()), Order::CancelDrain] {
+            orders.take(&order, 9).await.unwrap();
+        }
+        assert!(!dir.path().join(FILE).exists());
+    }
+
+    #[tokio::test]
+    async fn an_order_is_in_force_even_if_the_disk_does_not_keep_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let orders = Orders::read(&dir.path().join("gone")).await;
+        assert!(orders.take(&Order::Drain, 1).await.is_err());
+        assert!(orders.wanted().borrow().is_draining());
+    }
+}

@@ -1,0 +1,62 @@
+//! Writes each problem into the log with its remedy: when it appears, and again when it gets worse.
+
+use std::collections::HashMap;
+
+use crate::status::problems::{Problem, Severity, Tense};
+
+/// A problem that comes back within this time is not logged again.
+const REMEMBERED_MS: i64 = 10 * 60 * 1000;
+
+/// The problems that are in the log, each with its worst severity and with when it was last seen.
+#[derive(Debug, Default)]
+pub(super) struct ProblemLog(HashMap<String, (Severity, i64)>);
+
+impl ProblemLog {
+    /// Logs the new ones among the present `problems`. `now_ms` is the time of the steady clock.
+    pub(super) fn log(&mut self, problems: &[Problem], now_ms: i64) {
+        for Problem { subject, text, remedy, .. } in self.due(problems, now_ms) {
+            tracing::warn!(remedy, "{subject}: {text}");
+        }
+    }
+
+    fn due<'a>(&mut self, problems: &'a [Problem], now_ms: i64) -> Vec<&'a Problem> {
+        self.0.retain(|_, (_, seen_ms)| now_ms - *seen_ms < REMEMBERED_MS);
+        let mut due = Vec::new();
+        for problem in problems.iter().filter(|it| it.severity != Severity::Info && it.tense != Tense::Past) {
+            let (worst, seen_ms) = self.0.entry(identity(problem)).or_insert((Severity::Info, now_ms));
+            due.extend((problem.severity < *worst).then_some(problem));
+            (*worst, *seen_ms) = (problem.severity.min(*worst), now_ms);
+        }
+        due
+    }
+}
+
+/// The words that stay the same while a problem lasts: its subject, and its text up to the first number.
+fn identity(problem: &Problem) -> String {
+    let words = problem.text.split(|char: char| char.is_ascii_digit()).next().unwrap_or_default();
+    // The names of several clients change often.
+    let subject = problem.subject.strip_prefix("client ").map_or(&*problem.subject, |_| "client");
+    format!("{subject}: {words}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_logged_when_it_appears_and_when_it_gets_worse() {
+        let mut log = ProblemLog::default();
+        let mut is_due = |severity, text: &str, minute: i64| {
+            let (subject, text, remedy) = ("link eu".to_owned(), text.to_owned(), String::new());
+            let problem = Problem { severity, subject, text, since_ms: None, remedy, tense: Tense::Present };
+            !log.due(&[problem], minute * 60_000).is_empty()
+        };
+        assert!(is_due(Severity::Warning, "down for 10s", 0));
+        assert!(!is_due(Severity::Warning, "down for 1m", 1));
+        assert!(is_due(Severity::Critical, "down for 2m", 2));
+        assert!(!is_due(Severity::Info, "catches up", 3));
+        assert!(!is_due(Severity::Warning, "down for 10s", 9), "it comes back");
+        assert!(is_due(Severity::Warning, "confirms nothing for 30s", 9));
+        assert!(is_due(Severity::Warning, "down for 10s", 19));
+    }
+}

@@ -1,0 +1,41 @@
+//! Drains and pauses. An operator has asked for them, so they are a warning only once they seem forgotten.
+
+use super::{MINUTE_MS, Problem, Severity, Tense, age, links, metrics};
+use crate::figures::ShellWord;
+use crate::status::{LinkShown, Status};
+
+const FORGOTTEN_AFTER_MS: i64 = 4 * 60 * MINUTE_MS;
+
+pub(super) fn all(status: &Status) -> Vec<Problem> {
+    let pauses = status.links.iter().filter(|link| link.state == "paused").map(|link| pause(status, link));
+    status.draining_since_ms.map(|since_ms| drain(status, since_ms)).into_iter().chain(pauses).collect()
+}
+
+fn drain(status: &Status, since_ms: i64) -> Problem {
+    let left = match status.spool.unsent_lines() {
+        0 => "nothing waits, so the host may go".to_owned(),
+        lines => format!("{} still to send", metrics(lines)),
+    };
+    let text = format!("has taken no new metrics for {}; {left}", age(status, since_ms));
+    let dir = ShellWord::path(&status.spool_dir);
+    let remedy = format!("to take metrics again, run `packetboat drain --cancel --dir {dir}`");
+    problem(status, "drain".to_owned(), text, since_ms, remedy)
+}
+
+fn pause(status: &Status, link: &LinkShown) -> Problem {
+    let text = format!("paused for {}{}", age(status, link.since_ms), links::waits(status, link));
+    let (name, dir) = (ShellWord::of(&link.name), ShellWord::path(&status.spool_dir));
+    let remedy = format!("to go on, run `packetboat resume {name} --dir {dir}`");
+    let mut problem = problem(status, format!("link {}", link.name), text, link.since_ms, remedy);
+    // A drain cannot end meanwhile.
+    if status.draining_since_ms.is_some() && links::waiting(status, link) > 0 {
+        problem.severity = Severity::Warning;
+    }
+    problem
+}
+
+fn problem(status: &Status, subject: String, text: String, since_ms: i64, remedy: String) -> Problem {
+    let severity =
+        if status.now_ms - since_ms < FORGOTTEN_AFTER_MS { Severity::Info } else { Severity::Warning };
+    Problem { severity, subject, text, since_ms: Some(since_ms), remedy, tense: Tense::Present }
+}

@@ -1,0 +1,189 @@
+//! Decides when a stalled link works again, and notices a link that falls behind from session to session. Pure.
+//!
+//! One receipt proves little. A RabbitMQ with a memory or disk alarm takes a batch or two on each new connection, and then
+//! blocks it. So a link stays stalled until it moves as much as comes in.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A link works again once the next hop has answered before this many looks, and the backlog has not grown.
+const ANSWERED_LOOKS: u32 = 3;
+/// A session that gets answers for this long is slow, not stalled.
+const STEADY: Duration = Duration::from_secs(120);
+/// A link is stalled once this many sessions in a row have each left a larger backlog.
+const SHORT_SESSIONS: u32 = 2;
+
+/// How a link gets on, over all its sessions.
+#[derive(Debug, Default)]
+pub(super) struct Headway {
+    /// The late lines at the last look.
+    late_lines: u64,
+    /// The late lines at the end of the last session. 0 if the link has caught up since.
+    left_lines: u64,
+    short_sessions: u32,
+    stall: Option<Stall>,
+}
+
+#[derive(Debug)]
+struct Stall {
+    /// On the steady clock.
+    since_ms: i64,
+    /// Whether the next hop has answered during the stall.
+    trickles: bool,
+    /// Whether it has answered since the last look.
+    has_answered: bool,
+    trial: Option<Trial>,
+}
+
+/// The time since the next hop began to answer again.
+#[derive(Debug)]
+struct Trial {
+    began: Instant,
+    late_lines: u64,
+    answered_looks: u32,
+}
+
+impl Headway {
+    /// Since when the link is stalled, on the steady clock.
+    pub(super) fn stalled_since_ms(&self) -> Option<i64> {
+        self.stall.as_ref().map(|stall| stall.since_ms)
+    }
+
+    /// Whether some batches pass, although the link is stalled.
+    pub(super) fn trickles(&self) -> bool {
+        self.stall.as_ref().is_some_and(|stall| stall.trickles)
+    }
+
+    /// The next hop has been silent since `since_ms`. An earlier stall goes on.
+    pub(super) fn fell_silent(&mut self, since_ms: i64) {
+        let stall = self.stall.get_or_insert(Stall::since(since_ms));
+        (stall.has_answered, stall.trial) = (false, None);
+    }
+
+    /// The next hop has answered for a batch.
+    pub(super) fn answered(&mut self) {
+        if let Some(stall) = &mut self.stall {
+            (stall.trickles, stall.has_answered) = (true, true);
+        }
+    }
+
+    /// A session has failed at `now_ms`.
+    pub(super) fn session_failed(&mut self, now_ms: i64) {
+        let is_short = (1..self.late_lines).contains(&self.left_lines);
+        self.short_sessions = if is_short { self.short_sessions + 1 } else { 0 };
+        self.left_lines = self.late_lines;
+        if self.stall.is_some() {
+            self.fell_silent(now_ms);
+        } else if self.short_sessions >= SHORT_SESSIONS {
+            self.stall = Some(Stall { trickles: true, ..Stall::since(now_ms) });
+        }
+    }
+
+    /// Takes the backlog, about once a second. `is_idle` means that the link has a session, and no batch in flight. Returns
+    /// whether that ends a stall.
+    pub(super) fn look(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
+        self.late_lines = late_lines;
+        if late_lines == 0 {
+            (self.left_lines, self.short_sessions) = (0, 0);
+        }
+        self.stall.take_if(|stall| stall.is_over(late_lines, is_idle, now)).is_some()
+    }
+}
+
+impl Stall {
+    fn since(since_ms: i64) -> Self {
+        Self { since_ms, trickles: false, has_answered: false, trial: None }
+    }
+
+    fn is_over(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
+        let is_on_trial = self.trial.is_some();
+        if std::mem::take(&mut self.has_answered) {
+            self.trial.get_or_insert(Trial { began: now, late_lines, answered_looks: 0 }).answered_looks += 1;
+        }
+        let Some(trial) = &self.trial else { return false };
+        // Late lines beside an idle link rest, or wait for its `max_rate`.
+        let has_sent_all = is_idle && (late_lines == 0 || is_on_trial);
+        let keeps_up = late_lines <= trial.late_lines || now - trial.began >= STEADY;
+        has_sent_all || (trial.answered_looks >= ANSWERED_LOOKS && keeps_up)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A link that has been silent since the time 7.
+    fn stalled() -> Headway {
+        let mut headway = Headway::default();
+        headway.fell_silent(7);
+        headway
+    }
+
+    /// Lets a session run, with a look each second. Returns the second in which the stall ends.
+    fn session(
+        headway: &mut Headway,
+        seconds: u64,
+        answers: impl Fn(u64) -> bool,
+        late_lines: impl Fn(u64) -> u64,
+    ) -> Option<u64> {
+        let began = Instant::now();
+        (0..seconds).find(|&second| {
+            if answers(second) {
+                headway.answered();
+            }
+            headway.look(late_lines(second), false, began + Duration::from_secs(second))
+        })
+    }
+
+    #[test]
+    fn a_few_batches_on_each_connection_do_not_end_a_stall() {
+        let backlogs: [fn(u64) -> u64; 2] = [|second| 1000 + 50 * second, |second| 9000 - second / 20];
+        for backlog in backlogs {
+            let mut headway = stalled();
+            for minute in 0..15 {
+                // Each lane has a connection of its own.
+                let answers = |second| second == 0 || second == 20;
+                assert_eq!(session(&mut headway, 60, answers, |second| backlog(60 * minute + second)), None);
+                headway.session_failed(99);
+            }
+            assert_eq!((headway.stalled_since_ms(), headway.trickles()), (Some(7), true));
+        }
+    }
+
+    #[test]
+    fn a_stall_ends_once_the_backlog_shrinks() {
+        assert_eq!(session(&mut stalled(), 60, |_| true, |second| 9000 - second), Some(2));
+    }
+
+    #[test]
+    fn a_slow_session_that_lasts_is_no_stall() {
+        assert_eq!(
+            session(&mut stalled(), 600, |second| second % 15 == 0, |second| 9000 + second),
+            Some(120)
+        );
+    }
+
+    #[test]
+    fn a_stall_ends_at_once_if_the_link_has_sent_everything() {
+        let mut headway = stalled();
+        assert!(!headway.look(0, true, Instant::now()), "the next hop has not answered");
+        headway.answered();
+        assert!(headway.look(0, true, Instant::now()));
+    }
+
+    #[test]
+    fn sessions_that_each_leave_more_behind_are_a_stall() {
+        let after = |backlogs: &[u64]| {
+            let mut headway = Headway::default();
+            for (now_ms, &late_lines) in (0..).zip(backlogs) {
+                headway.look(late_lines, false, Instant::now());
+                headway.session_failed(now_ms);
+            }
+            headway.stalled_since_ms()
+        };
+        assert_eq!(after(&[10, 20, 30, 40]), Some(2));
+        assert_eq!(after(&[40, 30, 20, 10]), None);
+        assert_eq!(after(&[10, 20, 0, 30, 40]), None);
+    }
+}

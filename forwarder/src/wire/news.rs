@@ -1,0 +1,107 @@
+//! The headers with which a node tells the next one about itself: `packetboat-waiting: LINES:OLDEST_MS` has its backlog,
+//! and `packetboat-clock: MS` its time. They stand on at most one frame a second of each connection.
+
+use tokio::sync::watch;
+
+pub(super) const WAITING: &str = "packetboat-waiting";
+const CLOCK: &str = "packetboat-clock";
+
+/// The news of the node that sends a frame. Most frames have none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct News {
+    /// Its backlog. A broker does not learn it.
+    pub waiting: Option<Waiting>,
+    /// The time on its clock, in ms since the Unix epoch.
+    pub clock_ms: Option<i64>,
+}
+
+/// The backlog of the node that sends a frame. It says nothing about the origin of the batch in the frame.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Waiting {
+    /// The lines that wait, for all links together.
+    pub lines: i64,
+    /// When the oldest of them was accepted, in ms since the Unix epoch. 0 without a backlog.
+    pub oldest_ms: i64,
+}
+
+impl News {
+    /// Reads the headers of a frame, and ignores those that are not valid.
+    pub(super) fn read<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
+        Self { waiting: header(WAITING).and_then(Waiting::parse), clock_ms: header(CLOCK).and_then(number) }
+    }
+
+    /// The headers that tell these news.
+    pub fn headers(self) -> impl Iterator<Item = (&'static str, String)> {
+        let waiting = self.waiting.map(|it| (WAITING, format!("{}:{}", it.lines, it.oldest_ms)));
+        waiting.into_iter().chain(self.clock_ms.map(|clock_ms| (CLOCK, clock_ms.to_string())))
+    }
+}
+
+impl Waiting {
+    fn parse(text: &str) -> Option<Self> {
+        let (lines, oldest_ms) = text.split_once(':')?;
+        Some(Self { lines: number(lines)?, oldest_ms: number(oldest_ms)? })
+    }
+}
+
+/// Reads a number that is too small to overflow a sum.
+fn number(text: &str) -> Option<i64> {
+    text.parse().ok().filter(|number| (0..1 << 60).contains(number))
+}
+
+/// Brings the last news of this node to the frames of one connection. Each connection needs a clone.
+#[derive(Debug, Clone)]
+pub struct NewsFeed(watch::Receiver<News>);
+
+impl NewsFeed {
+    /// The feed of a node that reports to `reports` once a second, from now on.
+    pub fn of(reports: &watch::Sender<News>) -> Self {
+        Self(reports.subscribe())
+    }
+
+    /// A feed without news.
+    pub fn none() -> Self {
+        Self::of(&watch::Sender::default())
+    }
+
+    /// The news for the next frame. They are empty if an earlier frame has told the last report.
+    pub fn take(&mut self) -> News {
+        // An error means that the node stops, and reports nothing more.
+        if self.0.has_changed().unwrap_or(false) { *self.0.borrow_and_update() } else { News::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_connection_tells_each_report_once() {
+        let reports = watch::Sender::default();
+        let link = NewsFeed::of(&reports);
+        let (mut first, none) = (link.clone(), News::default());
+        assert_eq!(first.take(), none, "there was no report yet");
+        let news = News { waiting: Some(Waiting { lines: 1200, oldest_ms: 7 }), clock_ms: Some(9) };
+        reports.send_replace(news);
+        assert_eq!((first.take(), first.take()), (news, none));
+        assert_eq!(link.clone().take(), news, "a later connection tells it too");
+        reports.send_replace(news);
+        assert_eq!(first.take(), news, "the same figures are news again after a second");
+        assert_eq!(NewsFeed::none().take(), none);
+    }
+
+    #[test]
+    fn headers_carry_the_news() {
+        let news = News { waiting: Some(Waiting { lines: 1200, oldest_ms: 7 }), clock_ms: Some(9) };
+        let headers: Vec<_> = news.headers().collect();
+        assert_eq!(headers, [(WAITING, "1200:7".to_owned()), (CLOCK, "9".to_owned())]);
+        assert_eq!(News::read(|name| Some(&*headers.iter().find(|it| it.0 == name)?.1)), news);
+    }
+
+    #[test]
+    fn a_header_that_is_no_backlog_is_ignored() {
+        for text in ["", ":", "5", "5:", "-1:0", "5:6:7", "a:b", "99999999999999999999:0"] {
+            assert_eq!(Waiting::parse(text), None, "{text}");
+        }
+    }
+}

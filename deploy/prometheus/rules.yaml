@@ -1,7 +1,9 @@
 # Prometheus rules for Packetboat. docs/runbook.md has a section for each alert.
 #
-# `last_over_time(x[5m])` bridges a failed scrape, so that it neither fires nor resolves an alert. The links to
-# Grafana begin with https://grafana.example.net: replace it by the address of yours.
+# `last_over_time(x[5m])` bridges a failed scrape, so that it neither fires nor resolves an alert. Links,
+# neighbours and polls may leave the topology. Their series are bridged only while `up` is 0, so that their alerts end at once.
+#
+# The links to Grafana begin with https://grafana.example.net: replace it by the address of yours.
 groups:
   # For graphs over weeks, and for reports.
   - name: packetboat-records
@@ -34,6 +36,9 @@ groups:
           )
       - record: job_instance:packetboat_node:info
         expr: group without () (topk by (job, instance) (1, job_instance:packetboat_node:timestamp))
+
+      - record: job_instance:packetboat_clock:ahead_seconds
+        expr: packetboat_clock_timestamp_seconds - timestamp(packetboat_clock_timestamp_seconds)
 
       # Metrics are lost, or will be soon.
       - alert: PacketboatLosesMetrics
@@ -105,7 +110,12 @@ groups:
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
 
       - alert: PacketboatAgentSilent
-        expr: time() - max by (node) (last_over_time(packetboat_node_last_seen_timestamp_seconds[5m])) > 180
+        expr: >-
+          time() - max by (node) (
+            packetboat_node_last_seen_timestamp_seconds
+            or last_over_time(packetboat_node_last_seen_timestamp_seconds[5m]) and on (job, instance) up == 0
+          ) > 180
+          unless on (node) (job_instance:packetboat_node:info and on (job, instance) last_over_time(packetboat_link_paused[5m]) == 1)
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -114,10 +124,35 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatagentsilent
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=3
 
+      # Clocks. A node that Prometheus does not scrape is compared with its next hop, if the clock of that one is right.
+      - alert: PacketboatClockWrong
+        expr: >-
+          (abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) > 30)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          or (
+            max by (node) (
+              abs(last_over_time(packetboat_node_clock_ahead_seconds[5m])) > 120
+              and on (job, instance) abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) <= 30
+            )
+            unless on (node) job_instance:packetboat_node:info
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of a host is wrong, and so are the times of its metrics.
+          description: >-
+            The clock of {{ $labels.node }} differs from that of Prometheus by {{ $value | humanizeDuration }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatclockwrong
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+
       # Metrics wait.
       - alert: PacketboatLinkDown
         expr: >-
-          (last_over_time(packetboat_link_up[5m]) == 0 unless last_over_time(packetboat_link_stalled[5m]) == 1)
+          (
+            (packetboat_link_up or last_over_time(packetboat_link_up[5m]) and on (job, instance) up == 0) == 0
+            unless last_over_time(packetboat_link_stalled[5m]) == 1
+            unless last_over_time(packetboat_link_paused[5m]) == 1
+          )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
@@ -129,14 +164,32 @@ groups:
 
       - alert: PacketboatLinkStalled
         expr: >-
-          (last_over_time(packetboat_link_stalled[5m]) == 1)
+          ((packetboat_link_stalled or last_over_time(packetboat_link_stalled[5m]) and on (job, instance) up == 0) == 1)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A next hop takes metrics and confirms none.
-          description: The next hop {{ $labels.to }} of {{ $labels.node }} hangs, or the way to it swallows packets.
+          summary: A next hop confirms nothing, or only a few batches on each connection.
+          description: >-
+            The next hop {{ $labels.to }} of {{ $labels.node }} has a memory or disk alarm, or hangs, or the way to it swallows packets.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkstalled
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+
+      - alert: PacketboatPauseForgotten
+        expr: >-
+          (
+            last_over_time(packetboat_link_paused[5m]) == 1
+            or last_over_time(packetboat_draining[5m]) == 1
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 4h
+        labels: { severity: warning }
+        annotations:
+          summary: A pause or a drain has lasted for four hours.
+          description: >-
+            {{ with $labels.to }}The link {{ . }} of {{ $labels.node }} is still paused.
+            {{ else }}{{ $labels.node }} is still being drained.{{ end }}
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatpauseforgotten
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatNextHopSlow
@@ -147,7 +200,7 @@ groups:
               and last_over_time(packetboat_drain_seconds[5m]) > 86400
               or last_over_time(packetboat_oldest_in_flight_seconds[5m]) > 10
             )
-            and last_over_time(packetboat_link_up[5m]) == 1
+            and max_over_time(packetboat_link_up[2m]) == 1
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
@@ -200,11 +253,13 @@ groups:
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=33&var-instance={{ $labels.instance }}
 
       # Producers.
+      # An input counts once metrics came in three different stretches of three minutes, so a test or two with `emit` do not.
       - alert: PacketboatInputSilent
         expr: >-
           (
-            increase(packetboat_accepted_metrics_total{input=~"stomp|graphite|udp"}[10m]) == 0
-            and increase(packetboat_accepted_metrics_total[1h]) > 0
+            increase(packetboat_accepted_metrics_total{input=~"stomp|graphite|udp|unix|post"}[10m]) == 0
+            and count_over_time((increase(packetboat_accepted_metrics_total[3m]) > 0)[1h:3m]) >= 3
+            unless on (job, instance) max_over_time(packetboat_draining[10m]) == 1
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 1m
@@ -222,7 +277,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: A producer sends lines that are no metrics.
+          summary: A producer sends lines that are no metrics, or that the database cannot store.
           description: >-
             {{ $labels.node }} refused {{ $value | humanize }} lines in 5 minutes.
             Input: {{ $labels.input }}. Reason: {{ $labels.reason }}.
@@ -231,7 +286,10 @@ groups:
 
       - alert: PacketboatLoginsRefused
         expr: >-
-          (increase(packetboat_refused_logins_total[5m]) > 0)
+          (
+            increase(packetboat_refused_logins_total[5m]) > 0
+            unless max_over_time(packetboat_locked_out_users[5m]) > 0
+          )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning }
@@ -241,9 +299,22 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatloginsrefused
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
 
+      - alert: PacketboatUserLockedOut
+        expr: >-
+          (last_over_time(packetboat_locked_out_users[5m]) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: An agent cannot use the passcode_hash_file of a user.
+          description: >-
+            {{ $value }} users cannot log in at {{ $labels.node }}, whatever their passcode is.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatuserlockedout
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=32&var-instance={{ $labels.instance }}
+
       - alert: PacketboatPollFails
         expr: >-
-          (last_over_time(packetboat_poll_up[5m]) == 0)
+          ((packetboat_poll_up or last_over_time(packetboat_poll_up[5m]) and on (job, instance) up == 0) == 0)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 10m
         labels: { severity: warning }

@@ -306,6 +306,91 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatTopologyStale", node="edge"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
+  - name: the clock of a host is two hours behind, so its neighbours seem ahead
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_clock_timestamp_seconds{instance="a:9613"}
+        values: 0+60x4 stale 360+60x3 -6600+60x19 stale -5340+60x8 2400+60x29
+      - series: packetboat_node_clock_ahead_seconds{instance="a:9613", node="dmz"}
+        values: 0x4 stale 0x3 7200x19 stale 7200x8 0x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatClockWrong", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: the clock of a host that Prometheus cannot reach is two hours ahead
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_clock_timestamp_seconds{instance="a:9613"}
+        values: 0+60x4 stale 360+60x23 stale 1860+60x38
+      - series: packetboat_node_clock_ahead_seconds{instance="a:9613", node="dmz"}
+        values: 0x4 stale 0x3 7200x19 stale 7200x8 0x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatClockWrong", node="dmz"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: the hash file of a user is missing, and its client is not to blame
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_locked_out_users{instance="a:9613"}
+        values: 0x4 stale 0x3 1x19 stale 1x8 0x29
+      - series: packetboat_refused_logins_total{instance="a:9613"}
+        values: 7x4 stale 7x3 7+60x19 stale 1267+60x8 1747x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatUserLockedOut", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  # Routine work. These tests have courses of their own.
+  - name: a neighbour is renamed, and a dead link is removed
+    interval: 1m
+    input_series:
+      - &always_up { series: 'up{instance="a:9613"}', values: 1x300 }
+      - &named { series: 'packetboat_node_info{instance="a:9613", node="edge"}', values: 1x300 }
+      - { series: 'packetboat_node_last_seen_timestamp_seconds{instance="a:9613", node="old"}', values: 0+60x9 540x2 stale }
+      - { series: 'packetboat_node_last_seen_timestamp_seconds{instance="a:9613", node="new"}', values: _x13 780+60x50 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="old"}', values: 1x9 0x2 stale }
+    promql_expr_test:
+      - { eval_time: 1h, expr: &ever_fired 'count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[5h]))' }
+
+  - name: somebody tries `emit` twice
+    interval: 1m
+    input_series:
+      - *always_up
+      - *named
+      - { series: 'packetboat_accepted_metrics_total{instance="a:9613", input="stomp"}', values: 0x5 1x7 2x60 }
+    promql_expr_test: [{ eval_time: 1h, expr: *ever_fired }]
+
+  - name: a link is paused and an agent is drained, and then both are forgotten
+    interval: 1m
+    input_series:
+      - *always_up
+      - *named
+      - { series: 'packetboat_link_up{instance="a:9613", to="hub"}', values: 1x19 0x280 }
+      - { series: 'packetboat_link_paused{instance="a:9613", to="hub"}', values: 0x19 1x280 }
+      - { series: 'packetboat_draining{instance="a:9613"}', values: 0x19 1x280 }
+      - { series: 'packetboat_accepted_metrics_total{instance="a:9613", input="stomp"}', values: 0+60x19 1140x280 }
+      - { series: 'packetboat_node_last_seen_timestamp_seconds{instance="hub:9613", node="edge"}', values: 0+60x19 1140x280 }
+    promql_expr_test:
+      - { eval_time: 4h, expr: *ever_fired }
+      - { eval_time: 5h, expr: *ever_fired, exp_samples: [{ labels: '{alertname="PacketboatPauseForgotten"}', value: 2 }] }
+
   # The names of nodes. These tests have courses of their own.
   - name: a node is renamed and then dies
     interval: 1m

@@ -8,8 +8,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use tests::certificates::Authority;
+use tests::load::plaintext;
+use tests::mesh_agent_fixture::MeshAgentFixture;
 use tests::network::{Network, can_make_networks};
 use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
 use tests::ports::Port;
 use tests::python::python;
 use tests::scratch::Scratch;
@@ -127,4 +130,54 @@ fn every_shipped_topology_fits_the_json_schema() {
     assert!(is_valid, "{said}");
     let (is_valid, said) = valid(&[wrong]);
     assert!(!is_valid && said.contains("forwrad"), "{said}");
+}
+
+/// The number behind `words` in the output of a plan.
+fn number_behind(words: &str, plan: &str) -> f64 {
+    let word = plan.split_once(words).and_then(|(_, rest)| rest.split(' ').next());
+    let number = word.and_then(|word| word.replace(',', "").parse().ok());
+    number.unwrap_or_else(|| panic!("no number behind `{words}` in {plan}"))
+}
+
+#[test]
+fn a_plan_tells_how_much_a_smaller_limit_drops() {
+    const LINES: usize = 40_000;
+    let (scratch, edge, away) = (Scratch::new("plan"), MeshAgentFixture::new("edge"), Port::free());
+    let text = |spool: &str, link: &str| {
+        let to = format!("to: 'graphite://{}'", away.address());
+        let entry =
+            edge.entry(&scratch, &[&format!("forward: [{{ name: a, {to} }}, {{ name: b, {to}, {link} }}]")]);
+        format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}",
+            entry.replace("spool: {", &format!("spool: {{ {spool}"))
+        )
+    };
+    let file = scratch.write("topology.yaml", &text("", ""));
+    let plan = |new: &str| {
+        let new = scratch.write("new.yaml", new);
+        topology(&["plan", file.to_str().unwrap(), new.to_str().unwrap()]).1
+    };
+    let (of_link, of_spool) =
+        (text("", "max_size: 16MiB"), text("max_size: 16MiB, when_full: drop_oldest,", ""));
+    assert!(plan(&of_link).contains("for the numbers, run this on its host"));
+    let mut agent = edge.start(&file, &scratch);
+    let points = Points::bulky("plan", 100, LINES);
+    plaintext(edge.graphite(), &points, points.all()).unwrap();
+
+    let said = plan(&text("", "max_age: 1h"));
+    assert!(said.contains("waited for 1h: now none of 40,000 waiting metrics"), "{said}");
+    let said = plan(&text("max_size: 16MiB,", ""));
+    assert!(said.contains("they wait at once, behind 40,000 waiting metrics"), "{said}");
+    let planned = [&of_link, &of_spool].map(|new| LINES as f64 - number_behind("now about ", &plan(new)));
+
+    // Both limits act when more metrics come. These are of the same size, so as many stay as the plan has said.
+    for (new, link, planned) in [(&of_link, "b", planned[0]), (&of_spool, "a", planned[1])] {
+        agent.terminate(LIMIT);
+        agent = edge.start(&scratch.write("topology.yaml", new), &scratch);
+        plaintext(edge.graphite(), &points, 0..LINES * 3 / 5).unwrap();
+        until(LIMIT, "the backlog that the plan has left", || {
+            let kept = agent.backlog(link) as f64;
+            when((kept / planned - 1.0).abs() < 0.1, format!("{kept} metrics instead of {planned}"))
+        });
+    }
 }

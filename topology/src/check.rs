@@ -21,7 +21,7 @@ use read::value::Value;
 use read::{agents, brokers, consumers, queues};
 use resolve::{Logins, Upstreams};
 
-pub(crate) use read::{addresses, machines, prometheus, shape};
+pub(crate) use read::{addresses, machines, measures, prometheus, shape};
 
 use crate::fault::Fault;
 use crate::model::{Agent, Broker, Consumer, LinkQueue, Mesh, Queue};

@@ -7,7 +7,7 @@ use crate::check::machines::{Machine, is_loopback};
 use crate::model::{Agent, Consumer, Database, Endpoint, Listen, Mesh, PollTarget, StompUpstream, Upstream};
 
 /// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
-const ANY_NODE: &str = "any node";
+pub(crate) const ANY_NODE: &str = "any node";
 
 /// One connection that a firewall has to allow.
 #[derive(Debug, Clone, PartialEq, Eq)]

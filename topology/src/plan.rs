@@ -1,12 +1,24 @@
-//! Compares two versions of a topology: what a change reroutes, which backlogs it leaves behind, and which nodes need a
+//! Compares two versions of a topology: what a change drops, leaves behind, refuses or reroutes, and which nodes need a
 //! restart. The spool decides by the same rules which link takes over a backlog; a test of the agent compares them.
+
+mod clients;
+#[cfg(test)]
+mod every_key;
+mod limits;
+mod places;
+mod settings;
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Consumer, Mesh, Paths, Pattern, takes_metrics_of};
+use crate::model::{Agent, Consumer, Link, Mesh, MeshView, Paths, Pattern, Queue, takes_metrics_of};
 use crate::route::{Hop, Hops, Stop, Way};
+
+pub use limits::{Bound, Limit};
+
+/// Stands for the node of an effect that concerns the whole mesh.
+const ALL: &str = "(all)";
 
 /// One effect of a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,15 +29,23 @@ pub struct Change {
     pub node: String,
     /// Describes the effect and the remedy: lower case, no full stop.
     pub text: String,
+    /// The limit that causes it, if it is one of a spool.
+    pub limit: Option<Limit>,
 }
 
 /// The kind of an effect, with the worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
+    /// A limit deletes metrics that it kept before.
+    Drop,
     /// Metrics that wait stay behind.
     Orphan,
+    /// Clients that got in before are refused, or have to wait.
+    Refuse,
     /// Metrics take another way.
     Reroute,
+    /// Something else changes that an operator should know, or has to prepare.
+    Note,
     /// The node is gone.
     Stop,
     /// The node is new.
@@ -41,10 +61,11 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     let mut changes = Changes(Vec::new());
     changes.reroutes(old, new);
     let (old_paths, new_paths) = (Paths::of(old), Paths::of(new));
+    let is_common_same = old.common_view() == new.common_view();
     let spools: HashMap<_, _> = new.agents.iter().map(|agent| (spool_place(agent), agent)).collect();
     for agent in &old.agents {
         match new_paths.agent(&agent.name) {
-            Some(now) => changes.agent((&old_paths, agent), (&new_paths, now)),
+            Some(now) => changes.agent((&old_paths, agent), (&new_paths, now), is_common_same),
             None => changes.agent_is_gone((old, agent), new, spools.get(&spool_place(agent)).copied()),
         }
     }
@@ -55,7 +76,12 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
             format!("is new: systemctl enable --now packetboat@{}", agent.name),
         );
     }
-    changes.consumers(old, new);
+    changes.consumers(old, new, is_common_same);
+    changes.queues(old, new);
+    changes.brokers(old, new);
+    changes.firewall(old, new);
+    changes.monitoring(old, new);
+    changes.other_pages(old, new);
     let Changes(mut changes) = changes;
     changes.sort_by_key(|change| change.effect);
     changes
@@ -65,12 +91,21 @@ struct Changes(Vec<Change>);
 
 impl Changes {
     fn add(&mut self, effect: Effect, node: &str, text: impl Into<String>) {
-        self.0.push(Change { effect, node: node.to_owned(), text: text.into() });
+        self.0.push(Change { effect, node: node.to_owned(), text: text.into(), limit: None });
     }
 
     /// Compares an agent that both versions have.
-    fn agent(&mut self, (old, before): (&Paths<'_>, &Agent), (new, now): (&Paths<'_>, &Agent)) {
+    fn agent(
+        &mut self,
+        (old, before): (&Paths<'_>, &Agent),
+        (new, now): (&Paths<'_>, &Agent),
+        is_common_same: bool,
+    ) {
         let name = &now.name;
+        let (hosts, dir) =
+            ([before.host.as_deref(), now.host.as_deref()], before.spool.dir.display().to_string());
+        self.host(name, hosts, &format!("packetboat@{name}"), Some(dir));
+        let surroundings = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
         let (listens, dir) = (before.listen != now.listen, before.spool.dir != now.spool.dir);
         if dir {
             let (from, to) = (before.spool.dir.display(), now.spool.dir.display());
@@ -78,26 +113,42 @@ impl Changes {
                 "its backlog stays in {from}; while the agent is stopped, move that directory to {to}"
             );
             self.add(Effect::Orphan, name, text);
-        } else {
-            self.backlogs((old.mesh(), before), (new.mesh(), now));
         }
+        self.successor((old.mesh(), before), (new.mesh(), now));
         if listens || dir {
             let keys = [("listen", listens), ("spool.dir", dir)];
             let keys: Vec<_> = keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
             let text = format!("another {}: systemctl restart packetboat@{name}", keys.join(" and "));
             self.add(Effect::Restart, name, text);
-        } else if !is_same_for(name, (old, before), (new, now)) {
+        } else if before != now || !is_common_same || surroundings(old) != surroundings(new) {
             self.add(Effect::Reload, name, format!("systemctl reload packetboat@{name}"));
+        }
+    }
+
+    /// Compares an agent with the one that has its spool afterwards.
+    fn successor(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
+        self.backlogs(before, now);
+        if before.1 != now.1 {
+            self.spool_limit(before.1, now.1);
+            self.clients(before.1, now.1);
+            self.agent_settings(before.1, now.1);
+        }
+    }
+
+    /// The page `/mesh` of each node lists all others.
+    fn other_pages(&mut self, old: &Mesh, new: &Mesh) {
+        let told =
+            self.0.iter().filter(|it| matches!(it.effect, Effect::Start | Effect::Restart | Effect::Reload));
+        if told.count() < new.agents.len() + new.consumers.len() && old.roster() != new.roster() {
+            self.add(Effect::Reload, ALL, "every other node needs a reload only for its page /mesh");
         }
     }
 
     /// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
     /// there is only one such backlog, and the link would get its metrics.
     fn backlogs(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
-        let [links_before, links_now] = [before, now].map(|(mesh, agent)| {
-            let links: Vec<_> = agent.forward.iter().map(|link| (&link.name, &link.queues)).collect();
-            (links, agent.serve.then_some(&mesh.queues))
-        });
+        let [links_before, links_now] =
+            [before, now].map(|(mesh, agent)| (&agent.forward, agent.serve, &mesh.queues));
         if links_before == links_now {
             return;
         }
@@ -115,8 +166,12 @@ impl Changes {
         for backlog in new.iter().filter(|new| !known.contains(&(new.link, new.queue))) {
             added.entry(backlog.queue).or_default().push(backlog);
         }
-        let staying: HashSet<_> = new.iter().map(|new| (new.link, new.queue)).collect();
-        let gone = old.iter().zip(&keys_now).filter(|(_, key)| !staying.contains(key)).map(|(old, _)| old);
+        let staying: HashMap<_, _> = new.iter().map(|new| ((new.link, new.queue), new)).collect();
+        for (old, new) in old.iter().zip(&keys_now).filter_map(|(old, key)| Some((old, staying.get(key)?))) {
+            self.backlog_limits((before.0, before.1, old), (now.0, now.1, new));
+        }
+        let gone =
+            old.iter().zip(&keys_now).filter(|(_, key)| !staying.contains_key(key)).map(|(old, _)| old);
         let mut rivals: HashMap<&str, usize> = HashMap::new();
         gone.clone().for_each(|backlog| *rivals.entry(backlog.queue).or_default() += 1);
         let name = &now.1.name;
@@ -126,6 +181,7 @@ impl Changes {
                 Some([heir]) if rivals[backlog.queue] == 1 && heir.takes_metrics_of(backlog, &new) => {
                     let text = format!("the backlog of `{old_name}` goes over to `{}`", heir.name(now.0));
                     self.add(Effect::Reroute, name, text);
+                    self.backlog_limits((before.0, before.1, backlog), (now.0, now.1, heir));
                 }
                 _ => {
                     let dir = now.1.spool.dir.display();
@@ -146,7 +202,7 @@ impl Changes {
         match heir {
             Some(heir) => {
                 self.add(Effect::Stop, name, format!("`{}` takes over its spool: {stop}", heir.name));
-                self.backlogs((old, agent), (new, heir));
+                self.successor((old, agent), (new, heir));
             }
             None => {
                 self.add(Effect::Stop, name, format!("is gone: {stop}"));
@@ -156,12 +212,17 @@ impl Changes {
         }
     }
 
-    fn consumers(&mut self, old: &Mesh, new: &Mesh) {
+    fn consumers(&mut self, old: &Mesh, new: &Mesh, is_common_same: bool) {
         let unit = |consumer: &Consumer| format!("packetboat-consumer@{}", consumer.name);
         let [old_consumers, new_consumers]: [HashMap<_, _>; 2] =
             [old, new].map(|mesh| mesh.consumers.iter().map(|consumer| (&consumer.name, consumer)).collect());
         for consumer in &old.consumers {
             let name = &consumer.name;
+            if let Some(now) = new_consumers.get(name) {
+                self.host(name, [consumer.host.as_deref(), now.host.as_deref()], &unit(now), None);
+                self.listeners(name, (&consumer.listen(), &consumer.tls), (&now.listen(), &now.tls));
+                self.consumer_settings(consumer, now);
+            }
             match new_consumers.get(name).copied() {
                 None => self.add(
                     Effect::Stop,
@@ -175,7 +236,7 @@ impl Changes {
                         format!("another listen: systemctl restart {}", unit(now)),
                     );
                 }
-                Some(now) if now != consumer || old.name != new.name => {
+                Some(now) if now != consumer || !is_common_same => {
                     self.add(Effect::Reload, name, format!("systemctl reload {}", unit(now)));
                 }
                 Some(_) => {}
@@ -269,42 +330,35 @@ fn spool_place(agent: &Agent) -> (Machine, &Path) {
     (Machine::of(agent.host.as_deref()), &agent.spool.dir)
 }
 
-/// Whether a running agent would notice no difference.
-fn is_same_for(agent: &str, (old, before): (&Paths<'_>, &Agent), (new, now): (&Paths<'_>, &Agent)) -> bool {
-    let [old_mesh, new_mesh] =
-        [old.mesh(), new.mesh()].map(|mesh| (&mesh.name, &mesh.queues, mesh.self_metrics));
-    let others =
-        |paths: &Paths<'_>| (paths.peers(agent), paths.neighbours(agent), paths.complete_origins(agent));
-    let has_same_origins = |from: &str| old.origins(from) == new.origins(from);
-    let has_same_drains = |queue: &str| old.drains(agent, queue) == new.drains(agent, queue);
-    before == now
-        && old_mesh == new_mesh
-        && others(old) == others(new)
-        && now.collect.iter().all(|collect| has_same_origins(&collect.from))
-        && (!now.serve || new.mesh().queues.iter().all(|queue| has_same_drains(&queue.name)))
-}
-
 /// A backlog in the spool of an agent.
 struct Backlog<'m> {
     /// The link that sends it. `None`: subscribers fetch it.
     link: Option<&'m str>,
     queue: &'m str,
     patterns: &'m [Pattern],
+    /// The settings of its link, and those of its queue.
+    settings: Option<&'m Link>,
+    declared: &'m Queue,
 }
 
 impl<'m> Backlog<'m> {
     fn all((mesh, agent): (&'m Mesh, &'m Agent)) -> Vec<Backlog<'m>> {
+        let queues: HashMap<&str, &Queue> = mesh.queues.iter().map(|queue| (&*queue.name, queue)).collect();
         let of_links = agent.forward.iter().flat_map(|link| {
-            link.queues.iter().map(|carried| Backlog {
-                link: Some(&link.name),
-                queue: &carried.queue,
-                patterns: &link.patterns,
-            })
+            link.queues
+                .iter()
+                .filter_map(|carried| queues.get(&*carried.queue))
+                .map(move |&queue| (Some(link), queue))
         });
-        let of_subscribers = mesh.queues.iter().filter(|_| agent.serve);
-        of_links
-            .chain(of_subscribers.map(|queue| Backlog { link: None, queue: &queue.name, patterns: &[] }))
-            .collect()
+        let of_subscribers = mesh.queues.iter().filter(|_| agent.serve).map(|queue| (None, queue));
+        let backlog = |(settings, declared): (Option<&'m Link>, &'m Queue)| Backlog {
+            link: settings.map(|link| &*link.name),
+            queue: &declared.name,
+            patterns: settings.map_or(&[], |link| &link.patterns),
+            settings,
+            declared,
+        };
+        of_links.chain(of_subscribers).map(backlog).collect()
     }
 
     /// Whether this one of `all` backlogs would get the metrics of `gone`.
@@ -340,7 +394,9 @@ mod tests {
             Topology::parse(&format!("{HEAD}{text}")).unwrap_or_else(|faults| panic!("{faults}"))
         });
         let change = |change: &Change| format!("{:?} {}: {}", change.effect, change.node, change.text);
-        assert_eq!(plan(&old, &new).iter().map(change).collect::<Vec<_>>(), expected);
+        // `every_key` tests the others.
+        let is_of_a_node = |change: &&Change| change.effect != Effect::Note && change.node != ALL;
+        assert_eq!(plan(&old, &new).iter().filter(is_of_a_node).map(change).collect::<Vec<_>>(), expected);
     }
 
     fn agent(settings: &str) -> String {
@@ -358,7 +414,12 @@ mod tests {
         check(
             &agent("forward: { to: eu }"),
             &agent("forward: { to: eu }, listen: { stomp: 127.0.0.1:7 }"),
-            &["Restart a: another listen: systemctl restart packetboat@a"],
+            &[
+                "Refuse a: clients of `stomp` at 127.0.0.1:61613 need another address",
+                "Refuse a: clients of `graphite` at 127.0.0.1:2003 need another address",
+                "Refuse a: clients of `http` at 127.0.0.1:9613 need another address",
+                "Restart a: another listen: systemctl restart packetboat@a",
+            ],
         );
         check(
             &agent("forward: { to: eu }, spool: { dir: /a }"),
@@ -480,7 +541,12 @@ mod tests {
             )
         };
         let reroute = "Reroute a: metrics: now to the dead letters of b, before to b";
-        check(&text(""), &text("prefixes: a."), &[reroute, "Reload b: systemctl reload packetboat@b"]);
+        let refuse = "Refuse b: the user `a` may send only a.*; its other lines become dead letters";
+        check(
+            &text(""),
+            &text("prefixes: a."),
+            &[refuse, reroute, "Reload b: systemctl reload packetboat@b"],
+        );
     }
 
     #[test]
@@ -503,9 +569,7 @@ mod tests {
             .unwrap()
         };
         let (old, new) = (mesh(""), mesh(", b: { host: b, forward: { to: mq } }"));
-        let (before, now) = (Paths::of(&old), Paths::of(&new));
-        let is_same =
-            |name| is_same_for(name, (&before, old.agent(name).unwrap()), (&now, new.agent(name).unwrap()));
-        assert_eq!(["hub", "a"].map(is_same), [false, true]);
+        let reloads = plan(&old, &new).into_iter().filter(|change| change.effect == Effect::Reload);
+        assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL]);
     }
 }

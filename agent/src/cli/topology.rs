@@ -23,7 +23,7 @@ pub(super) enum TopologyCommand {
     Check(CheckArguments),
     /// Show where a metric goes, link by link
     Route(route::RouteArguments),
-    /// Say what a changed topology reroutes, which backlogs it leaves behind, and which nodes need a restart
+    /// Say what a changed topology drops, leaves behind, refuses or reroutes, and which nodes need a restart
     Plan(plan::PlanArguments),
     /// List who must reach whom on which port, for firewalls
     Flows(flows::FlowsArguments),

@@ -32,28 +32,39 @@ pub struct MeshView {
 impl Mesh {
     /// The mesh as the agent or consumer `node` sees it.
     pub fn view(&self, node: &str) -> MeshView {
+        let (paths, mut view) = (Paths::of(self), MeshView { roster: self.roster(), ..self.common_view() });
+        if paths.agent(node).is_some() {
+            let agents = self.agents.iter().map(|agent| &agent.name);
+            view.nodes = agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect();
+        }
+        paths.add_surroundings(node, view)
+    }
+
+    /// The settings that every node works with.
+    pub(crate) fn common_view(&self) -> MeshView {
         let (name, queues, self_metrics) = (self.name.clone(), self.queues.clone(), self.self_metrics);
-        let (common, paths) = (
-            MeshView { name, queues, self_metrics, roster: self.roster(), ..MeshView::default() },
-            Paths::of(self),
-        );
-        let Some(agent) = paths.agent(node) else { return common };
-        let agents = self.agents.iter().map(|agent| &agent.name);
+        MeshView { name, queues, self_metrics, ..MeshView::default() }
+    }
+}
+
+impl Paths<'_> {
+    /// Fills the fields of `view` that differ from agent to agent.
+    pub(crate) fn add_surroundings(&self, node: &str, view: MeshView) -> MeshView {
+        let Some(agent) = self.agent(node) else { return view };
         let drains = |queue: &Queue| {
-            paths.drains(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
+            self.drains(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
         };
         let mut collected = BTreeMap::new();
         for collect in &agent.collect {
-            collected.entry(collect.from.clone()).or_insert_with_key(|from| paths.origins(from));
+            collected.entry(collect.from.clone()).or_insert_with_key(|from| self.origins(from));
         }
         MeshView {
-            nodes: agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect(),
-            peers: paths.peers(node),
-            neighbours: paths.neighbours(node),
-            complete_origins: paths.complete_origins(node),
+            peers: self.peers(node),
+            neighbours: self.neighbours(node),
+            complete_origins: self.complete_origins(node),
             collected,
-            drains: self.queues.iter().map(drains).collect(),
-            ..common
+            drains: self.mesh().queues.iter().map(drains).collect(),
+            ..view
         }
     }
 }

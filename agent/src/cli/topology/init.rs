@@ -78,7 +78,8 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let kept = copy.map(|copy| format!(" The former file is {}.", copy.display()));
     writeln!(out, "Wrote {}.{}", output.display(), kept.unwrap_or_default())?;
     let old = old.and_then(|old| Topology::parse(&String::from_utf8_lossy(&old)).ok());
-    let changes = old.iter().flat_map(|old| plan(old, &mesh));
+    let changes =
+        old.iter().flat_map(|old| plan(old, &mesh).into_iter().filter(|it| old.agent(&it.node).is_ok()));
     for change in changes.filter(|change| change.effect == Effect::Orphan) {
         writeln!(out, "If metrics wait at `{}`: {}.", change.node, change.text)?;
     }

@@ -59,6 +59,22 @@ pub(crate) fn size(text: &str) -> Result<u64, FaultText> {
     }
 }
 
+/// Writes a size as a topology would, in the largest unit that divides it.
+pub(crate) fn write_size(bytes: u64) -> String {
+    in_largest_unit(bytes, &UNITS)
+}
+
+/// The same for a duration of whole seconds.
+pub(crate) fn write_duration(time: Duration) -> String {
+    in_largest_unit(time.as_secs(), &[("s", 1), ("m", 60), ("h", 3600), ("d", 24 * 3600)])
+}
+
+fn in_largest_unit(number: u64, units: &[(&str, u64)]) -> String {
+    let fitting = units.iter().filter(|(_, factor)| number.is_multiple_of(*factor));
+    let (unit, factor) = fitting.max_by_key(|(_, factor)| *factor).unwrap_or(&units[0]);
+    format!("{}{unit}", number / factor)
+}
+
 /// `20gib`, `20G` and `20g` most likely mean 20GiB.
 fn likely_unit(unit: &str) -> Option<&'static str> {
     let same = |known: &str| known.eq_ignore_ascii_case(unit);

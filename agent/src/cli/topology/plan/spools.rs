@@ -1,0 +1,170 @@
+//! Counts the metrics that are beyond a new limit, in the spools of this host. It only reads them.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use ::topology::model::{Agent, Mesh};
+use ::topology::plan::{Bound, Effect, Limit};
+use anyhow::Result;
+
+use crate::figures::{grouped, size};
+use crate::spool::{Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection};
+
+const MIB: u64 = 1 << 20;
+
+/// Says what `limit` does to its spool as that is now. `None` if that spool is not on this host.
+pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
+    let agent = old.agent(&limit.agent)?;
+    let spool = match Inspection::open(&agent.spool.dir) {
+        Err(OpenError::Missing { .. }) => return Ok(None),
+        opened => opened?,
+    };
+    // Agents on several hosts may have the same `spool.dir`.
+    if spool.owner()? != agent.name {
+        return Ok(None);
+    }
+    let links = spool.links()?;
+    let link = links.iter().find(|link| Some(&link.name) == limit.backlog.as_ref());
+    let held = link.map(|link| link.held).unwrap_or_default();
+    let waiting = match limit.backlog {
+        Some(_) => link.map(|link| link.backlog).unwrap_or_default(),
+        None => waiting_once(agent, &old.queue, &links),
+    };
+    let dry_run = |selection: Selection, action| {
+        let Some(link) = link else { return Ok(0) };
+        let selection = Selection { link: Some(link.name.clone()), ..selection };
+        let touched = spool.dry_run(Change { selection, action, is_dry_run: true });
+        touched.map(|touched| touched.iter().map(|it| it.lines).sum())
+    };
+    let before_ms =
+        |time: Duration| now_ms.saturating_sub(i64::try_from(time.as_millis()).unwrap_or(i64::MAX));
+    Ok(Some(match limit.bound {
+        Bound::Size(bytes) => {
+            let (room, taken) = match limit.backlog {
+                Some(_) => (bytes, on_disk(waiting)),
+                None => (room_of_spool(bytes), in_pages(waiting, &agent.spool.dir)?),
+            };
+            let state = format!("waiting metrics ({})", size(taken));
+            match beyond(waiting, taken, room) {
+                0 => told("", 0, waiting, &state),
+                _ if effect == Effect::Refuse => {
+                    format!("they wait at once, behind {} {state}", lines(waiting))
+                }
+                beyond => told("about ", beyond, waiting, &state),
+            }
+        }
+        // A batch stays while one of its timestamps is young.
+        Bound::Age(age) => {
+            let old =
+                Selection { waiting: true, accepted_before_ms: Some(before_ms(age)), ..Selection::default() };
+            told("up to ", dry_run(old, ChangeAction::Discard)?, waiting, "waiting metrics")
+        }
+        Bound::HeldFor(time) => {
+            let confirmed_ms = 0..=before_ms(time);
+            let old =
+                ChangeAction::Replay { confirmed_ms, pattern: None, only_once: false, until_now: false };
+            told("up to ", dry_run(Selection::default(), old)?, held, "held metrics")
+        }
+        Bound::HeldSize(bytes) => {
+            told("about ", beyond(held, held.bytes.unsigned_abs(), bytes), held, "held metrics")
+        }
+    }))
+}
+
+fn lines(amount: Amount) -> String {
+    grouped(amount.lines.unsigned_abs())
+}
+
+fn told(accuracy: &str, beyond: u64, all: Amount, what: &str) -> String {
+    match beyond {
+        _ if all.lines == 0 => "there are none now".to_owned(),
+        0 => format!("now none of {} {what}", lines(all)),
+        _ => format!("now {accuracy}{} of {} {what}", grouped(beyond), lines(all)),
+    }
+}
+
+/// The lines of `amount` that do not fit into `room`, if all of them take `taken` bytes.
+fn beyond(amount: Amount, taken: u64, room: u64) -> u64 {
+    let share = u128::from(amount.lines.unsigned_abs()) * u128::from(taken.saturating_sub(room));
+    u64::try_from(share / u128::from(taken.max(1))).unwrap_or(u64::MAX)
+}
+
+/// The bytes of the file that the limit of a backlog reckons for these batches. A test compares this with what an agent drops.
+fn on_disk(amount: Amount) -> u64 {
+    amount.batches.unsigned_abs() * 150 + amount.bytes.unsigned_abs() * 13 / 10
+}
+
+/// The limit of a whole spool counts the pages in use. The length of the file tells them, unless it has many free pages
+/// or held batches.
+fn in_pages(waiting: Amount, dir: &Path) -> io::Result<u64> {
+    let file_bytes = dir.join("spool.db").metadata()?.len();
+    Ok(file_bytes.clamp(waiting.bytes.unsigned_abs(), on_disk(waiting)))
+}
+
+/// The part of `max_size` that is left beside the write-ahead log and the batches on their way.
+fn room_of_spool(max_size_bytes: u64) -> u64 {
+    max_size_bytes - (max_size_bytes / 8).min(8 * MIB) - (max_size_bytes / 16).min(4 * MIB)
+}
+
+/// The waiting metrics of a spool. It stores a metric only once: the links without `match` share their batches, and
+/// subscribers share those of all links.
+fn waiting_once(agent: &Agent, default_queue: &str, links: &[LinkReport]) -> Amount {
+    let larger = |one: Amount, other: Amount| if one.bytes >= other.bytes { one } else { other };
+    let sum = |one: Amount, other: Amount| Amount {
+        batches: one.batches + other.batches,
+        lines: one.lines + other.lines,
+        bytes: one.bytes + other.bytes,
+    };
+    let mut queues: HashMap<&str, [Amount; 3]> = HashMap::new();
+    for link in links {
+        let (name, queue) = link.name.split_once(':').unwrap_or((&link.name, default_queue));
+        let [subscribed, shared, matched] = queues.entry(queue).or_default();
+        match agent.forward.iter().any(|it| it.name == name && !it.patterns.is_empty()) {
+            _ if name == "subscribers" => *subscribed = link.backlog,
+            true => *matched = sum(*matched, link.backlog),
+            false => *shared = larger(*shared, link.backlog),
+        }
+    }
+    let of_queues =
+        queues.into_values().map(|[subscribed, shared, matched]| larger(subscribed, sum(shared, matched)));
+    of_queues.fold(Amount::default(), sum)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use ::topology::Topology;
+    use forwarder::Clock;
+
+    use super::*;
+    use crate::metrics::Metrics;
+    use crate::spool::{RawBatch, Spool, SpoolConfig, SpoolHandle};
+
+    #[test]
+    fn only_the_old_metrics_of_the_right_agent_are_counted() {
+        let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [mut spool, other] =
+            [&dir, &other].map(|dir| Spool::open(SpoolConfig::for_test(dir.path()), 0).unwrap());
+        // Only a handle seals batches.
+        let (sealer, _thread) = SpoolHandle::new(other, Arc::new(Metrics::new().unwrap()), Clock::system());
+        for (lines, at_ms) in [(3, 1000), (2, 100_000)] {
+            let raw = "a 1 1\n".repeat(lines as usize).into_bytes();
+            let batch = RawBatch { raw, lines, accepted_ms: (at_ms, at_ms), ..RawBatch::default() };
+            let sealed = sealer.seal(batch, 0);
+            spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        }
+        drop(spool);
+        let counted = |agent: &str| {
+            let text =
+                format!("mesh: m\nagents: {{ {agent}: {{ spool: {{ dir: {} }} }} }}", dir.path().display());
+            let bound = Bound::Age(Duration::from_secs(60));
+            let limit = Limit { agent: agent.to_owned(), backlog: Some("eu".to_owned()), bound };
+            count(&Topology::parse(&text).unwrap(), Effect::Drop, &limit, 120_000).unwrap()
+        };
+        assert_eq!(counted("us-east").as_deref(), Some("now up to 3 of 5 waiting metrics"));
+        assert_eq!(counted("another"), None);
+    }
+}

@@ -1,0 +1,249 @@
+//! Changes each key of the file by itself, and checks what the plan says. A new key fails here until it has a row.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::plan;
+use crate::check::KEYS;
+use crate::check::shape::Shape;
+use crate::{Mesh, Topology};
+
+const BASE: &str = "mesh: m
+queues: { /queue/b: { max_size: 1GiB }, /queue/c: {} }
+brokers:
+  mq:
+    urls: [stomp+tls://mq]
+    login: l
+    passcode_file: /p
+    tls: &tls { ca: /ca, cert: /c, key: /k }
+    management: { urls: 'https://mq', login: l, passcode_file: /p, tls: *tls }
+  other: { urls: [stomp://other] }
+agents:
+  a:
+    host: a
+    open: true
+    serve: true
+    listen: { stomp: 0.0.0.0:1, stomp+tls: 0.0.0.0:2, graphite: 0.0.0.0:3, graphite+tls: 0.0.0.0:4, post: 0.0.0.0:5,
+              post+tls: 0.0.0.0:6, unix: /s, http: 0.0.0.0:7, https: 0.0.0.0:8 }
+    tls: { ca: /ca, cert: /c, key: /k, client_ca: /ca }
+    spool: { max_size: 8GiB }
+    users:
+      u: { passcode_hash_file: /h, certificate: u, send: /queue/b, subscribe: /queue/b }
+      v: { passcode_hash: '$argon2id$v=19$m=19456,t=2,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY' }
+      n: { passcode_hash_file: /h, role: node, node: x }
+      y: { passcode_hash_file: /h }
+      of-x: { passcode_hash_file: /h, subscribe: /queue/b, role: node, node: x }
+      of-y: { passcode_hash_file: /h, subscribe: /queue/b, role: node, node: y }
+    forward:
+      - { to: mq, login: l, passcode_file: /p, tls: *tls, max_size: 2GiB, hold: { for: 1d } }
+      - { name: g, to: 'graphite://g' }
+      - { name: p, to: 'prometheus+https://p' }
+    poll:
+      - { munin: m }
+      - { prometheus: 'https://e', login: l, passcode_file: /p, tls: *tls }
+  b:
+    host: b
+    collect: { from: mq, login: l, passcode_file: /p, tls: *tls }
+  e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
+consumers:
+  c:
+    host: c
+    from: mq
+    graphite: [g]
+    login: l
+    passcode_file: /p
+    open: true
+    listen: { http: 0.0.0.0:1, https: 0.0.0.0:2 }
+    tls: { ca: /ca, cert: /c, key: /k, client_ca: /ca }
+  x: { from: a, queue: /queue/b, graphite: g, login: of-x, passcode_file: /p }
+  y: { from: a, queue: /queue/b, graphite: g, login: of-y, passcode_file: /p }
+  d: { from: mq, to: { url: 'prometheus+https://p', login: l, passcode_file: /p, tls: *tls } }
+";
+
+/// A key, its new value, and the beginning of a line that the plan must have. `~` removes the key. `nothing` stands for a
+/// value that the nodes do not get, because it only allows others or repeats a default.
+const CHANGES: &str = "
+mesh | n | Note (all): the mesh is now `n`
+queue | /queue/new | Refuse (all): agents refuse STOMP clients that still send to /queue/graphite
+queues./queue/c | ~ | Orphan a: nothing sends the backlog of `mq:/queue/c`
+queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` lets producers wait beyond 64MiB
+queues./queue/b.when_full | drop_oldest | Drop a: `subscribers:/queue/b` drops its oldest metrics beyond 1GiB
+self_metrics | off | Note (all): carbon.packetboat.* ends
+brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:61614 any more
+brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a cluster of RabbitMQ may lose
+brokers.mq.urls | ['stomp+tls://mq:9'] | Note a: the firewall has to let it reach mq:9
+brokers.mq.vhost | v | Orphan mq: no node uses vhost / of mq:61614 any more
+brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
+brokers.mq.prefer_first | true | Reload d
+brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ refuses other `headers`
+brokers.mq.management.urls | https://new | Reload (all)
+brokers.mq.management.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload (all)
+agents.a.region | r | Note (all): Prometheus needs a new list
+agents.a.host | new | Orphan a: its host is new, before a. If that is another machine, its backlog stays in /var/lib/packetboat/a on a
+agents.b.host | ~ | Note b: its host is none, before b
+agents.b.open | true | nothing
+agents.e.serve | false | Refuse e: refuses subscribers
+agents.a.listen.{stomp,stomp+tls,graphite,graphite+tls,post,post+tls,http,https} | 0.0.0.0:9 | Refuse a: clients of
+agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s need another address
+agents.b.listen | { unix: /s } | Restart b
+agents.a.tls.{ca,cert,key} | /x | Reload a
+agents.a.tls.client_ca | /x | Refuse a: takes only client certificates of /x
+agents.a.limits.{connections,connections_per_client} | 100 | Refuse a: takes at most 100 connections
+agents.a.limits.lines_per_second | 100 | Refuse a: lets a client wait that sends more than 100 lines
+agents.a.users | ~ | Note a: has no `users` any more
+agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses STOMP and POST clients without a login
+agents.a.users.u | ~ | Refuse a: the user `u` is gone
+agents.a.users.u.passcode_hash_file | /x | Refuse a: the user `u` may no longer get in with its old passcode
+agents.a.users.v.passcode_hash | '$argon2id$v=19$m=19456,t=3,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY' | Refuse a: the user `v`
+agents.a.users.u.certificate | x | Refuse a: the user `u` no longer gets in with the certificate of u
+agents.a.users.u.{send,subscribe} | /queue/c | Refuse a: the user `u` may no longer s
+agents.a.users.u.prefixes | web. | Refuse a: the user `u` may send only web.*
+agents.a.users.y.role | node | Reload a
+agents.a.users.n.node | y | Reload a
+agents.a.spool.dir | /x | Orphan a: its backlog stays in /var/lib/packetboat/a
+agents.a.spool.max_size | 3GiB | Refuse a: its spool lets producers wait beyond 3GiB
+agents.a.spool.max_size | ~ | Refuse a: its spool lets producers wait beyond its default limit
+agents.a.spool.when_full | drop_oldest | Drop a: its spool drops its oldest metrics beyond 8GiB
+agents.a.spool.commit_interval | 1s | Reload a
+agents.a.forward.1.to | graphite://h | Reroute a: metrics of /queue/graphite: now to mq and h:2003
+agents.a.forward.1.name | h | Reroute a: the backlog of `g` goes over to `h`
+agents.a.forward.1 | { name: h, to: 'graphite://g', max_age: 1h } | Drop a: `h` drops metrics that have waited for 1h
+agents.a.forward.1.match | web.** | Reroute a: `web.**`
+agents.a.forward.0.queue | /queue/b | Orphan a: nothing sends the backlog of `mq`
+agents.a.forward.0.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
+agents.a.forward.0.prefer_first | true | Reload a
+agents.a.forward.0.encoding | zstd | Note a: `mq` sends zstd
+agents.a.forward.0.max_size | 100MB | Drop a: `mq` drops its oldest metrics beyond 100MB
+agents.a.forward.0.when_full | drop_oldest | nothing
+agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics that have waited for 7d
+agents.a.forward.0.max_rate | 5/s | Note a: `mq` moves at most 5 metrics a second
+agents.a.forward.0.fresh_first | false | Note a: `mq` lets fresh metrics wait
+agents.a.forward.0.hold | ~ | Drop a: `mq` deletes the metrics that it holds
+agents.a.forward.0.hold.for | 90m | Drop a: `mq` deletes held metrics after 90m
+agents.a.forward.0.hold.max_size | 1GiB | Drop a: `mq` deletes held metrics beyond 1GiB
+agents.a.forward.1.connections | 9 | Reload a
+agents.a.forward.1.confirm | kernel | Note a: `g` takes a weaker receipt
+agents.a.forward.2.headers | { X-Scope-OrgID: x } | Note a: `p` has other `headers`
+agents.a.forward.2.labels | 'servers.{host}.{name}' | Note a: `p` has other `labels`
+agents.e.collect.from | other | Reroute other
+agents.b.collect.queue | /queue/b | Reroute mq
+agents.b.collect.name | x | Reload b
+agents.b.collect.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload b
+agents.b.collect.prefer_first | true | Reload b
+agents.b.collect.fresh_first | false | Note b: `mq` lets fresh metrics wait
+agents.b.collect.max_rate | 5/s | Note b: `mq` moves at most 5 metrics
+agents.a.poll.0.munin | n | Note a: the metrics of the munin-node m:4949 end
+agents.a.poll.0.rate | true | Note a: the metrics of the munin-node m:4949 get other names or units
+agents.a.poll.0.name | 'x.{host}.{plugin}.{field}' | Note a: the metrics of the munin-node m:4949 get other names
+agents.a.poll.0.every | 5m | Note a: the metrics of the munin-node m:4949 come less often
+agents.a.poll.1.prometheus | https://f | Note a: the metrics of the exporter https://e:443/metrics end
+agents.a.poll.1.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
+consumers.c.host | new | Note c: its host is new, before c. If that is another machine, stop packetboat-consumer@c
+consumers.d.open | true | nothing
+consumers.d.from | other | Reroute other
+consumers.c.queue | /queue/b | Reroute mq
+consumers.c.graphite | h | Reroute c: metrics: now to h:2003
+consumers.c.connections | 9 | Reload c
+consumers.c.confirm | kernel | Note c: takes a weaker receipt
+consumers.c.fresh_first | false | Note c: lets fresh metrics wait
+consumers.c.max_rate | 5/s | Note c: moves at most 5 metrics
+consumers.c.prefer_first | true | Reload c
+consumers.c.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload c
+consumers.c.tls.client_ca | ~ | Note c: asks no client for a certificate
+consumers.c.listen.{http,https} | 0.0.0.0:9 | Note c: other hosts can reach
+consumers.d.to.url | prometheus+https://q | Reroute d
+consumers.d.to.url | prometheus+https://p/other | Reload d
+consumers.d.to.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
+consumers.d.to.headers | { X-Scope-OrgID: x } | Note d: has other `headers`
+consumers.d.to.labels | 'servers.{host}.{name}' | Note d: has other `labels`
+";
+
+/// Each row of [`CHANGES`], once for each key in its braces.
+fn rows() -> Vec<(String, &'static str, &'static str)> {
+    let mut rows = Vec::new();
+    for row in CHANGES.trim().lines() {
+        let [keys, value, expected] = row.split(" | ").collect::<Vec<_>>()[..] else { panic!("{row}") };
+        let (head, tails) = keys.trim_end_matches('}').split_once('{').unwrap_or((keys, ""));
+        rows.extend(tails.split(',').map(|tail| (format!("{head}{tail}"), value, expected)));
+    }
+    rows
+}
+
+/// [`BASE`], with its keys in the order in which [`changed`] writes them.
+fn base() -> Mesh {
+    Topology::parse(&changed("mesh", "m")).unwrap_or_else(|faults| panic!("{faults}"))
+}
+
+fn changed(path: &str, value: &str) -> String {
+    let mut root: Value = serde_yaml::from_str(BASE).unwrap();
+    let (parents, last) = path.rsplit_once('.').unwrap_or(("", path));
+    fn child<'v>(at: &'v mut Value, key: &str) -> &'v mut Value {
+        if let Ok(index) = key.parse::<usize>() { &mut at[index] } else { &mut at[key] }
+    }
+    let parent = parents.split_terminator('.').fold(&mut root, child);
+    match serde_yaml::from_str(value).unwrap() {
+        Value::Null => drop(parent.as_object_mut().unwrap().remove(last).unwrap()),
+        value => *child(parent, last) = value,
+    }
+    serde_yaml::to_string(&root).unwrap()
+}
+
+#[test]
+fn the_plan_tells_the_effect_of_each_key() {
+    let old = base();
+    let mut wrong = Vec::new();
+    for (path, value, expected) in rows() {
+        let new = match Topology::parse(&changed(&path, value)) {
+            Ok(new) => new,
+            Err(faults) => {
+                wrong.push(format!("{path}: {faults}"));
+                continue;
+            }
+        };
+        let lines =
+            plan(&old, &new).into_iter().map(|it| format!("{:?} {}: {}", it.effect, it.node, it.text));
+        let lines: Vec<String> = lines.collect();
+        let is_right = match expected {
+            "nothing" => old == new && lines.is_empty(),
+            _ => lines.iter().any(|line| line.starts_with(expected)) && !plan(&new, &old).is_empty(),
+        };
+        wrong.extend((!is_right).then(|| format!("{path}: no `{expected}` in {lines:?}")));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn looser_limits_drop_nothing() {
+    let loose = base();
+    for (path, value, _) in rows().into_iter().filter(|(.., expected)| expected.starts_with("Drop")) {
+        let changes = plan(&Topology::parse(&changed(&path, value)).unwrap(), &loose);
+        assert!(changes.iter().all(|change| change.effect != super::Effect::Drop), "{path}: {changes:?}");
+    }
+}
+
+/// Adds the paths of all keys below `shape` that have no keys of their own. `*` stands for a name.
+fn leaves(shape: Shape, path: &str, found: &mut BTreeSet<String>) {
+    match shape {
+        Shape::Map(keys) => {
+            keys.iter().for_each(|key| leaves(key.shape, &format!("{path}{}.", key.name), found))
+        }
+        Shape::Names(&map @ Shape::Map(_)) => leaves(map, &format!("{path}*."), found),
+        Shape::List(&each) => leaves(each, path, found),
+        Shape::AnyOf(shapes) => shapes.iter().for_each(|&shape| leaves(shape, path, found)),
+        _ => drop(found.insert(path.to_owned())),
+    }
+}
+
+#[test]
+fn each_key_has_a_row() {
+    let (rows, mut missing) = (rows(), BTreeSet::new());
+    leaves(Shape::Map(KEYS), "", &mut missing);
+    missing.retain(|leaf| {
+        !rows.iter().any(|(path, ..)| {
+            let mut parts = path.split('.').filter(|part| part.parse::<usize>().is_err());
+            leaf.split_terminator('.').all(|key| parts.next().is_some_and(|part| key == "*" || key == part))
+        })
+    });
+    assert_eq!(missing, BTreeSet::new());
+}

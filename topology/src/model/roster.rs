@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use super::{Agent, Broker, Consumer, Management, Mesh, TlsServer};
-use crate::check::machines::Machine;
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -115,14 +114,6 @@ impl Member {
             wants_certificate: wants_certificate(consumer.tls.as_ref()),
             sends_to: Box::default(),
             drains: [(consumer.from.clone(), consumer.queue.clone())].into(),
-        }
-    }
-
-    /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
-    pub fn machine(&self) -> Option<String> {
-        match Machine::of(self.host.as_deref()) {
-            Machine::Named(name) => Some(name),
-            Machine::Unnamed => None,
         }
     }
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::addresses;
 use super::fault_list::Checked;
 use super::value::Value;
-use crate::model::Endpoint;
+use crate::model::{Endpoint, Member};
 
 /// A machine, as the topology describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -25,6 +25,16 @@ impl Machine {
                 Machine::Named(host.trim_end_matches('.').to_ascii_lowercase())
             }
             _ => Machine::Unnamed,
+        }
+    }
+}
+
+impl Member {
+    /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
+    pub fn machine(&self) -> Option<String> {
+        match Machine::of(self.host.as_deref()) {
+            Machine::Named(name) => Some(name),
+            Machine::Unnamed => None,
         }
     }
 }

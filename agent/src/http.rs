@@ -1,4 +1,4 @@
-//! Serves the state of a node over HTTP: the page at `/` with what it reads, `/metrics`, `/numbers.json`, `/healthz` and
+//! Serves the state of a node over HTTP: the pages at `/` and `/mesh` with what they read, `/metrics`, `/numbers.json`, `/healthz` and
 //! `/readyz`. It changes nothing.
 
 mod connections;
@@ -58,7 +58,7 @@ pub(crate) fn pages(monitor: Monitor, surveyor: Surveyor) -> Pages {
         .fallback(async || {
             (
                 StatusCode::NOT_FOUND,
-                "there are /, /metrics, /status.json, /numbers.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
+                "there are /, /mesh, /metrics, /status.json, /mesh.json, /numbers.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
             )
         })
         .with_state(Arc::new(shown))
@@ -87,7 +87,7 @@ fn max_age(request: &HeaderMap) -> Duration {
 }
 
 async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let page = shown.surveyor.page()?;
+    let page = shown.surveyor.page(shown.monitor.status()).await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 

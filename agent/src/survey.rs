@@ -1,39 +1,149 @@
-//! Shows the whole mesh from one of its nodes.
+//! Looks at a whole mesh, for `packetboat status -t` and for the page `/mesh`. Both ask and judge with the same code:
+//!
+//! ```text
+//! Roster --asker, fetch, rabbitmq--> Seen --overview--> Overview, worst first
+//! ```
+//!
+//! A node surveys its mesh only when a browser asks. All browsers share one survey, which is bounded in time, memory and
+//! connections.
+
+pub(crate) mod asker;
+mod digest;
+pub(crate) mod fetch;
+pub(crate) mod overview;
+mod rabbitmq;
+pub(crate) mod seen;
+mod sightings;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::Clock;
-use topology::model::{MeshView, Roster, TlsClient};
+use forwarder::tls::TlsOnce;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
+use topology::model::{Member, MeshView, Roster, TlsClient};
 
-/// The part of the survey that outlives a reload.
-#[derive(Debug, Default)]
-pub(crate) struct Sightings {}
+use crate::clients::files;
+use crate::status::Status;
+use asker::{Asker, Place};
+use fetch::{Cause, Fetcher, NoAnswer, Patience};
+use overview::Overview;
+use seen::Seen;
+pub(crate) use sightings::Sightings;
+
+/// How long a survey waits for the status of a node.
+pub(crate) const PATIENCE: Patience =
+    Patience { silence: Duration::from_secs(3), work: Duration::from_secs(5) };
+/// A node ends its survey after this time. The next one begins with the nodes that this one has skipped.
+const SURVEY_TIME: Duration = Duration::from_secs(10);
+/// A survey serves all requests for this long after its end. The next one begins no sooner after its beginning.
+const SHARED_FOR: Duration = Duration::from_secs(3);
+/// With small pages only, these take 32 MiB at most.
+const NODES_AT_ONCE: usize = 256;
+const LARGE_PAGES_AT_ONCE: usize = 4;
+/// A status with all its losses and outages, and with 5,000 neighbours, has less than 2 MiB.
+const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// `/mesh.json` lists only the worst problems. Each node still shows its own worst one.
+const PROBLEMS_MAX: usize = 100;
 
 /// Makes `/mesh.json` for one topology.
 #[derive(Debug)]
 pub(crate) struct Surveyor {
     mesh: String,
+    /// The name of this node.
     own: String,
     roster: Roster,
+    place: Place,
+    tls: TlsClient,
+    sightings: Sightings,
     clock: Clock,
+    latest: Mutex<Latest>,
+}
+
+#[derive(Debug, Default)]
+struct Latest {
+    /// A survey ends without a page if its browser leaves.
+    begun: Option<Instant>,
+    /// The page, and when it was finished.
+    page: Option<(Bytes, Instant)>,
 }
 
 impl Sightings {
-    /// The surveyor of the node `own`.
-    pub(crate) fn surveyor(&self, mesh: &MeshView, own: &str, _: &TlsClient, clock: &Clock) -> Surveyor {
-        let (roster, clock) = (mesh.roster.clone(), clock.clone());
-        Surveyor { mesh: mesh.name.clone(), own: own.to_owned(), roster, clock }
+    /// The surveyor of the node `own`, which has these settings for TLS.
+    pub(crate) fn surveyor(&self, mesh: &MeshView, own: &str, tls: &TlsClient, clock: &Clock) -> Surveyor {
+        let member = mesh.roster.members.iter().find(|member| member.name == own);
+        // Otherwise everybody could read here what other nodes tell only to clients with a certificate.
+        let identity = tls.identity.clone().filter(|_| !member.is_some_and(has_open_pages));
+        Surveyor {
+            mesh: mesh.name.clone(),
+            own: own.to_owned(),
+            roster: mesh.roster.clone(),
+            place: Place::Node {
+                machine: member.and_then(Member::machine),
+                shows_certificate: identity.is_some(),
+            },
+            tls: TlsClient { ca: tls.ca.clone(), identity },
+            sightings: self.clone(),
+            clock: clock.clone(),
+            latest: Mutex::default(),
+        }
     }
 }
 
+/// Whether other hosts can read the pages of `member` without a certificate.
+fn has_open_pages(member: &Member) -> bool {
+    let unguarded = [member.http, member.https.filter(|_| !member.wants_certificate)];
+    unguarded.iter().flatten().any(|listener| !listener.ip().to_canonical().is_loopback())
+}
+
 impl Surveyor {
-    /// The nodes of the mesh, as JSON.
-    pub(crate) fn page(&self) -> serde_json::Result<Bytes> {
-        let nodes = self.roster.members.iter();
-        let nodes: Vec<_> =
-            nodes.map(|it| serde_json::json!({ "name": it.name, "region": it.region })).collect();
-        let page = serde_json::json!({
-            "mesh": self.mesh, "seen_from": self.own, "now_ms": self.clock.now_ms(), "nodes": nodes,
-        });
-        Ok(serde_json::to_vec(&page)?.into())
+    /// The state of the mesh, as JSON. `own` gives the status of this node, if a new survey needs it. Cancel-safe.
+    pub(crate) async fn page(
+        &self,
+        own: impl Future<Output = Result<Status, impl Display>>,
+    ) -> serde_json::Result<Bytes> {
+        let mut latest = self.latest.lock().await;
+        if let Some((page, _)) = latest.page.as_ref().filter(|(_, ended)| ended.elapsed() < SHARED_FOR) {
+            return Ok(page.clone());
+        }
+        if let Some(begun) = latest.begun {
+            sleep_until(begun + SHARED_FOR).await;
+        }
+        *latest = Latest { begun: Some(Instant::now()), page: None };
+        let mut overview = self.survey(own).await;
+        overview.seen_from = Some(self.own.clone());
+        overview.problems.truncate(PROBLEMS_MAX);
+        let page = Bytes::from(serde_json::to_vec(&overview)?);
+        latest.page = Some((page.clone(), Instant::now()));
+        Ok(page)
+    }
+
+    async fn survey(&self, own: impl Future<Output = Result<Status, impl Display>>) -> Overview {
+        // Each survey reads the certificates anew.
+        let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(self.tls.clone()));
+        let fetcher = fetcher.with_large_pages(LARGE_PAGES_AT_ONCE, PAGE_BYTES_MAX);
+        let asker = Asker::new(&self.mesh, self.place.clone(), fetcher);
+        let asker = asker.with_files(files::for_pages(), &self.roster.members).at_most(NODES_AT_ONCE);
+        let mut others: Vec<_> =
+            self.roster.members.iter().filter(|member| member.name != self.own).collect();
+        self.sightings.order(&mut others);
+        let mut seen = Seen::new(&self.roster);
+        let own = async {
+            let failed = |cause, text| NoAnswer { cause, text };
+            match timeout(PATIENCE.work, own).await {
+                Ok(status) => status.map_err(|error| failed(Cause::Wrong, error.to_string())),
+                Err(_) => Err(failed(Cause::Hangs, "its spool does not answer".to_owned())),
+            }
+        };
+        let (own, _) = tokio::join!(own, timeout(SURVEY_TIME, seen.ask(&asker, others, drop)));
+        seen.excuse_other_machines(&asker);
+        seen.note(&self.own, own.as_ref());
+        let now_ms = self.clock.now_ms();
+        self.sightings.compare(&mut seen, now_ms);
+        Overview::of(&self.mesh, seen, now_ms)
     }
 }

@@ -21,7 +21,7 @@ use topology::model::Endpoint;
 use crate::dial::path::PathWatch;
 use crate::dial::{Transport, Unreachable, dial_watched};
 use crate::tls::{FileError, TlsError, TlsOnce};
-pub use get::{GetError, Page, get};
+pub use get::{ANSWER_BYTES_MAX, GetError, Page, endpoint, get};
 
 /// A TLS handshake may stand still for this long.
 const HANDSHAKE_SILENCE_MAX: Duration = Duration::from_secs(30);

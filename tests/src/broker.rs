@@ -31,6 +31,8 @@ pub use cluster::Cluster;
 pub const LOGIN: &str = "packetboat";
 /// The passcode of [`LOGIN`]. CONNECT carries its colon unescaped.
 pub const PASSCODE: &str = "sea:mail";
+/// A user of RabbitMQ with the same passcode, who may only look at the management API.
+pub const WATCHER: &str = "watcher";
 
 const START_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
@@ -122,12 +124,14 @@ struct Ports {
     distribution: Port,
     /// RabbitMQ only. The nodes of a cluster share one.
     epmd: Arc<Port>,
+    /// The management API of a RabbitMQ that has it.
+    management: Option<Port>,
 }
 
 impl Ports {
     fn free(epmd: Arc<Port>) -> Self {
         let [stomp, native, distribution] = std::array::from_fn(|_| Port::free());
-        Self { stomp, native, distribution, epmd }
+        Self { stomp, native, distribution, epmd, management: None }
     }
 }
 
@@ -151,7 +155,21 @@ impl Broker {
 
     /// Starts a broker without waiting, so that several can start at the same time.
     pub fn launch(kind: Kind) -> Self {
-        let ports = Ports::free(Arc::new(Port::free()));
+        Self::launch_on(kind, Ports::free(Arc::new(Port::free())))
+    }
+
+    /// Starts a RabbitMQ with its management API, and waits as [`Broker::start`] does. Returns the address of the API too.
+    /// Its figures follow within half a second.
+    pub fn start_managed(kind: Kind) -> (Self, SocketAddr) {
+        let port = Port::free();
+        let api = port.address();
+        let ports = Ports { management: Some(port), ..Ports::free(Arc::new(Port::free())) };
+        let mut broker = Self::launch_on(kind, ports);
+        broker.ready();
+        (broker, api)
+    }
+
+    fn launch_on(kind: Kind, ports: Ports) -> Self {
         let address = ports.stomp.address();
         let instance = Instance { processes: Vec::new(), ports, scratch: Scratch::new(&kind.to_string()) };
         let mut broker = Self { kind, address, instance: Some(instance) };

@@ -11,11 +11,11 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 
-use crate::cli::reach::{self, Request, Target, parse_timeout, parse_url};
-use crate::cli::status::fetch::Patience;
+use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
 use crate::figures::grouped;
+use crate::survey::fetch::Patience;
 use comparison::{Comparison, Finding, origins};
 use number_set::NumberSet;
 
@@ -58,11 +58,12 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
         mesh.agent(name).map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
     }
     let patience = Patience { silence: arguments.timeout, work: WORK };
-    let request = Request { page: "numbers.json", patience, urls: &arguments.url, tls: &arguments.tls };
-    let mut agents: Vec<_> = mesh.agents.iter().map(Target::agent).collect();
-    let (first, mut unreachable) = request.ask_all(&mesh.name, &agents)?;
-    agents.retain(|agent| first.contains_key(agent.name));
-    let (second, silent) = request.ask_all(&mesh.name, &agents)?;
+    let options = Options { patience, urls: &arguments.url, tls: &arguments.tls };
+    let mut agents = mesh.roster().members;
+    agents.retain(|member| !member.is_consumer);
+    let (first, mut unreachable) = options.ask_all(&mesh.name, &agents, "numbers.json")?;
+    agents.retain(|agent| first.contains_key(&agent.name));
+    let (second, silent) = options.ask_all(&mesh.name, &agents, "numbers.json")?;
     unreachable.extend(silent);
     let comparison = Comparison::new(&mesh, &first, &second);
     let audit = Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable };

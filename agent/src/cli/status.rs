@@ -1,11 +1,11 @@
 //! `packetboat status`: what is wrong with a node or a mesh, worst first, and what helps. The nodes themselves find
 //! that out. This command shows their `/status.json`.
 
-pub(super) mod fetch;
 mod mesh_page;
 pub(super) mod node_page;
 pub(super) mod screen;
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,22 +13,26 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
+use forwarder::tls::TlsOnce;
 use tokio::runtime::Builder;
 
 use crate::cli::one_line::OneLine;
-use crate::cli::reach::{self, Request, Target, parse_timeout, parse_url};
+use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, load};
 use crate::status::Status;
-use fetch::Patience;
+use crate::survey;
+use crate::survey::fetch::{Fetcher, Patience};
+use crate::survey::overview::Overview;
+use crate::survey::seen::Seen;
 use mesh_page::MeshStatus;
 use node_page::node_page;
 use screen::Screen;
 
 /// The address where a node of the package serves HTTP.
 pub(super) const DEFAULT_URL: &str = "127.0.0.1:9613";
-/// How long a node of a mesh that is alive may take to answer.
-const WORK: Duration = Duration::from_secs(5);
+/// How long a single node may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two pages of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 
@@ -79,38 +83,50 @@ fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure>
     if let Some(topology) = &arguments.topology {
         let mesh = mesh(topology, arguments)?;
         return Ok(match arguments.json {
-            true => serde_json::to_string_pretty(&mesh)? + "\n",
+            true => mesh.json()? + "\n",
             false => mesh.page(screen),
         });
     }
     let url = arguments.url.last().map_or(DEFAULT_URL, String::as_str);
     match arguments.json {
-        true => Ok(fetch::status(url, &arguments.tls)?),
+        true => Ok(status_json(url, &arguments.tls)?),
         false => Ok(node_page(&status(url, &arguments.tls)?, screen)),
     }
 }
 
 /// The state of the node that serves HTTP at `url`.
 pub(super) fn status(url: &str, tls: &TlsArguments) -> Result<Status, Failure> {
-    let page = fetch::status(url, tls)?;
+    let page = status_json(url, tls)?;
     Ok(serde_json::from_str(&page).with_context(|| format!("{url} does not answer like packetboat"))?)
+}
+
+fn status_json(url: &str, tls: &TlsArguments) -> anyhow::Result<String> {
+    let fetcher = Fetcher::new(Patience { silence: TIMEOUT, work: TIMEOUT }, TlsOnce::new(tls.client()));
+    Ok(reach::block_on(fetcher.page(&tls.only_url(url)?, "status.json"))??)
 }
 
 /// Asks all nodes of a mesh.
 fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Failure> {
     let mesh = load(topology)?;
-    let agents = mesh.agents.iter().map(Target::agent);
-    let targets: Vec<Target<'_>> = agents.chain(mesh.consumers.iter().map(Target::consumer)).collect();
+    let roster = mesh.roster();
     let mut urls = Vec::new();
     for url in &arguments.url {
         let (name, url) = parse_url(url).map_err(|fix| anyhow!("--url {url}: with -t, {fix}"))?;
-        if targets.iter().all(|target| target.name != name) {
+        if roster.members.iter().all(|member| member.name != name) {
             return Err(anyhow!("--url {name}={url}: {} has no such node", topology.display()).into());
         }
         urls.push((name, url));
     }
-    let patience = Patience { silence: arguments.timeout, work: WORK };
-    let request = Request { page: "status.json", patience, urls: &urls, tls: &arguments.tls };
-    let (nodes, unreachable) = request.ask_all(&mesh.name, &targets)?;
-    Ok(MeshStatus { mesh: mesh.name.clone(), now_ms: Clock::system().now_ms(), nodes, unreachable })
+    let patience = Patience { silence: arguments.timeout, ..survey::PATIENCE };
+    let asker = Options { patience, urls: &urls, tls: &arguments.tls }.asker(&mesh.name, &roster.members);
+    let (mut seen, mut nodes) = (Seen::new(&roster), BTreeMap::new());
+    let keep = |status: Status| {
+        if arguments.json {
+            nodes.insert(status.name.clone(), status);
+        }
+    };
+    reach::block_on(seen.ask(&asker, roster.members.iter().collect(), keep))?;
+    let unreachable = seen.failures().map(|(name, why)| (name.to_owned(), reach::explain(why))).collect();
+    let overview = Overview::of(&mesh.name, seen, Clock::system().now_ms());
+    Ok(MeshStatus { overview, states: nodes, unreachable })
 }

@@ -2,10 +2,9 @@
 //! `tls`.
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
 
+use anyhow::{Result, ensure};
 use clap::Args;
-use forwarder::tls::TlsOnce;
 use topology::model::{TlsClient, TlsIdentity};
 
 /// The authorities that a command trusts, and the certificate that it shows.
@@ -20,8 +19,6 @@ pub(super) struct TlsArguments {
     /// The private key of the certificate, as a PEM file
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    #[arg(skip)]
-    shared: OnceLock<TlsOnce>,
 }
 
 impl TlsArguments {
@@ -35,8 +32,38 @@ impl TlsArguments {
         TlsClient { ca: self.ca.clone(), identity: identity.map(|(cert, key)| TlsIdentity { cert, key }) }
     }
 
-    /// The same files, read once for all nodes that a command asks.
-    pub(super) fn shared(&self) -> &TlsOnce {
-        self.shared.get_or_init(|| TlsOnce::new(self.client()))
+    /// The address `typed` with a scheme. Without one, it gets https:// if an option names a file, else http://.
+    pub(super) fn with_scheme(&self, typed: &str) -> String {
+        match (typed.contains("://"), self.is_used()) {
+            (true, _) => typed.to_owned(),
+            (false, true) => format!("https://{typed}"),
+            (false, false) => format!("http://{typed}"),
+        }
+    }
+
+    /// The same for the only node that a command asks. The options must have an effect on it.
+    pub(super) fn only_url(&self, typed: &str) -> Result<String> {
+        let url = self.with_scheme(typed);
+        ensure!(
+            !self.is_used() || url.starts_with("https://"),
+            "`--ca` and `--cert` need an address that begins with https://, not {url}"
+        );
+        Ok(url)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scheme_or_a_ca_option_selects_https() {
+        let (none, ca) =
+            (TlsArguments::default(), TlsArguments { ca: Some("/ca".into()), ..Default::default() });
+        assert_eq!(none.only_url("eu:9613").unwrap(), "http://eu:9613");
+        assert_eq!(ca.only_url("eu:9613").unwrap(), "https://eu:9613");
+        assert_eq!(none.only_url("https://eu:9613").unwrap(), "https://eu:9613");
+        let error = ca.only_url("http://eu:9613").unwrap_err().to_string();
+        assert!(error.contains("need an address that begins with https://"), "{error}");
     }
 }

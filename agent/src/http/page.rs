@@ -1,5 +1,5 @@
-//! The page at `/`, for a person with a browser: a few files that are built into the binary. It reads
-//! `/status.json`, `/history.json` and `/dead-letters.json`, and nothing outside the node.
+//! The pages at `/` and `/mesh`, for a person with a browser: a few files that are built into the binary. They read
+//! the JSON of this node, and nothing outside it.
 
 use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
@@ -9,8 +9,12 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 12] = [
     ("/", HTML, include_str!("page/page.html")),
+    ("/mesh", HTML, include_str!("page/mesh.html")),
+    ("/page/mesh.css", CSS, include_str!("page/mesh.css")),
+    ("/page/mesh.js", JAVASCRIPT, include_str!("page/mesh.js")),
+    ("/page/asking.js", JAVASCRIPT, include_str!("page/asking.js")),
     ("/page/page.css", CSS, include_str!("page/page.css")),
     ("/page/page.js", JAVASCRIPT, include_str!("page/page.js")),
     ("/page/elements.js", JAVASCRIPT, include_str!("page/elements.js")),

@@ -14,7 +14,7 @@ use crate::duration::Rounded;
 use crate::tls::TlsOnce;
 
 /// The longest answer that is read.
-const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Why there is no page.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +29,8 @@ pub enum GetError {
     #[error("it has moved to {0}; use that address")]
     Moved(String),
     /// The page has no end, or is the wrong one.
-    #[error("the answer is longer than {} MiB", ANSWER_BYTES_MAX >> 20)]
-    TooLong,
+    #[error("the answer is longer than {} MiB", .0 >> 20)]
+    TooLong(usize),
     /// A header has characters that HTTP does not allow.
     #[error("the value of the header `{0}` is not valid")]
     Header(&'static str),
@@ -44,11 +44,7 @@ pub enum GetError {
 
 /// Returns the answer to `GET url`, if its status is one of success.
 pub async fn get(url: &Uri, limit: Duration, tls: &TlsOnce) -> Result<String, GetError> {
-    let (mut page, mut text) = (Page::open(url, &[], limit, tls).await?, Vec::new());
-    while let Some(piece) = page.next().await? {
-        text.extend_from_slice(&piece);
-    }
-    String::from_utf8(text).map_err(|_| GetError::NoText)
+    Page::open(url, &[], limit, tls).await?.text(ANSWER_BYTES_MAX, Duration::ZERO).await
 }
 
 /// A page that is read piece by piece, so that its size costs no memory.
@@ -74,14 +70,27 @@ impl Page {
         let asked = timeout_at(deadline, ask(url, headers, limit, tls)).await;
         let (connection, body) = asked.map_err(|_| GetError::Silent(Rounded(limit)))??;
         if body.size_hint().lower() > ANSWER_BYTES_MAX as u64 {
-            return Err(GetError::TooLong);
+            return Err(GetError::TooLong(ANSWER_BYTES_MAX));
         }
         Ok(Self { connection, body, bytes: 0, left: deadline - Instant::now(), limit })
     }
 
-    /// Gives the server more `time`.
-    pub fn extend(&mut self, time: Duration) {
-        self.left += time;
+    /// The bytes that are still to come, if the server has told them.
+    pub fn length(&self) -> Option<u64> {
+        self.body.size_hint().exact()
+    }
+
+    /// Reads the rest, which may have `bytes_max`. Each byte gives the server `time_per_byte` more.
+    pub async fn text(mut self, bytes_max: usize, time_per_byte: Duration) -> Result<String, GetError> {
+        let mut text = Vec::new();
+        while let Some(piece) = self.next().await? {
+            if text.len() + piece.len() > bytes_max {
+                return Err(GetError::TooLong(bytes_max));
+            }
+            self.left += time_per_byte * u32::try_from(piece.len()).unwrap_or(u32::MAX);
+            text.extend_from_slice(&piece);
+        }
+        String::from_utf8(text).map_err(|_| GetError::NoText)
     }
 
     /// The next piece. `None` means that the page is complete.
@@ -93,8 +102,18 @@ impl Page {
         let Some(frame) = frame.map_err(|_| GetError::Silent(Rounded(self.limit)))?? else { return Ok(None) };
         let piece = frame.into_data().unwrap_or_default();
         self.bytes += piece.len();
-        if self.bytes > ANSWER_BYTES_MAX { Err(GetError::TooLong) } else { Ok(Some(piece)) }
+        if self.bytes > ANSWER_BYTES_MAX { Err(GetError::TooLong(ANSWER_BYTES_MAX)) } else { Ok(Some(piece)) }
     }
+}
+
+/// The host and the port of `url`.
+pub fn endpoint(url: &Uri) -> Endpoint {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    Endpoint { host, port: url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 }) }
+}
+
+fn is_tls(url: &Uri) -> bool {
+    url.scheme_str() == Some("https")
 }
 
 async fn ask(
@@ -103,10 +122,7 @@ async fn ask(
     limit: Duration,
     tls: &TlsOnce,
 ) -> Result<(HttpConnection, Incoming), GetError> {
-    let is_tls = url.scheme_str() == Some("https");
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let endpoint = Endpoint { host, port: url.port_u16().unwrap_or(if is_tls { 443 } else { 80 }) };
-    let (mut connection, _) = HttpConnection::open(&endpoint, is_tls.then_some(tls), limit).await?;
+    let (mut connection, _) = HttpConnection::open(&endpoint(url), is_tls(url).then_some(tls), limit).await?;
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     for (name, value) in headers {

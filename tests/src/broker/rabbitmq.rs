@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::programs::debian13_command;
 use crate::wait::until;
 
-use super::{Kind, LOGIN, PASSCODE, Ports};
+use super::{Kind, LOGIN, PASSCODE, Ports, WATCHER};
 
 const CONTROL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
 pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
@@ -50,7 +50,7 @@ pub(super) fn launch_epmd(folder: &Path, ports: &Ports) -> Process {
 /// Writes the files of a node into `folder`; `more` are further lines of its configuration.
 pub(super) fn configure(kind: Kind, folder: &Path, ports: &Ports, more: &str) {
     let definitions = folder.join("definitions.json");
-    let settings = format!(
+    let mut settings = format!(
         "listeners.tcp.1 = 127.0.0.1:{native}\n\
          stomp.listeners.tcp.1 = 127.0.0.1:{stomp}\n\
          stomp.default_user = guest\n\
@@ -65,9 +65,17 @@ pub(super) fn configure(kind: Kind, folder: &Path, ports: &Ports, more: &str) {
         stomp = ports.stomp.number(),
         definitions = definitions.display(),
     );
+    let mut plugins = "rabbitmq_stomp".to_owned();
+    if let Some(port) = &ports.management {
+        let port = port.number();
+        settings += &format!(
+            "management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {port}\ncollect_statistics_interval = 500\n"
+        );
+        plugins += ", rabbitmq_management";
+    }
     write(folder, "rabbitmq.conf", &settings);
     write(folder, "definitions.json", &contents(kind).to_string());
-    write(folder, "enabled_plugins", "[rabbitmq_stomp].\n");
+    write(folder, "enabled_plugins", &format!("[{plugins}].\n"));
     write(folder, "env.conf", "");
 }
 
@@ -86,13 +94,16 @@ fn contents(kind: Kind) -> serde_json::Value {
         _ => serde_json::json!({ "name": "/" }),
     };
     let permission = |user| serde_json::json!({ "user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*" });
+    let nothing =
+        serde_json::json!({ "user": WATCHER, "vhost": "/", "configure": "^$", "write": "^$", "read": "^$" });
     serde_json::json!({
         "vhosts": [vhost],
         "users": [
             { "name": "guest", "password": "guest", "tags": "" },
             { "name": LOGIN, "password": PASSCODE, "tags": "" },
+            { "name": WATCHER, "password": PASSCODE, "tags": "monitoring" },
         ],
-        "permissions": [permission("guest"), permission(LOGIN)],
+        "permissions": [permission("guest"), permission(LOGIN), nothing],
     })
 }
 

@@ -1,6 +1,11 @@
 // Builds elements, and brings the page up to date without losing the reader's focus, selection or place. All text
 // goes into text nodes, so it never becomes HTML.
 
+/** The element of the page with this id. */
+export function at(id) {
+  return document.getElementById(id);
+}
+
 /** An HTML element. Children are elements, text, lists of both, or `null` for nothing. */
 export function html(name, attributes, ...children) {
   return fill(document.createElement(name), attributes, children);

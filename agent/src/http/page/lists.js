@@ -1,10 +1,15 @@
-// The lists of the page: problems, outages and losses, and dead letters.
+// The lists of the pages: problems, producers, outages and losses, and dead letters.
 
 import { html } from "./elements.js";
-import { count, duration, moment, plain } from "./words.js";
+import { count, duration, moment, plain, rate } from "./words.js";
 
 const EVENTS_MAX = 20;
-const MARKS = { critical: "✕", warning: "▲", info: "i" };
+const MARKS = { critical: "✕", warning: "▲", info: "i", unknown: "?", ok: "✓" };
+
+/** The sign beside the word for a severity or a level. */
+export function mark(severity) {
+  return html("span", { "aria-hidden": "true" }, MARKS[severity]);
+}
 
 /** What is wrong, worst first. The node has found it out. */
 export function problems({ problems, now_ms }) {
@@ -13,7 +18,7 @@ export function problems({ problems, now_ms }) {
     html(
       "li",
       { class: severity },
-      html("p", { class: "severity" }, html("span", { "aria-hidden": "true" }, MARKS[severity]), ` ${severity}`),
+      html("p", { class: "severity" }, mark(severity), ` ${severity}`),
       html("h2", {}, plain(subject), " ", html("span", {}, plain(text))),
       since_ms == null ? null : html("p", { class: "since" }, `since ${moment(since_ms, now_ms)}`),
       html("p", { class: "remedy" }, withCommands(remedy)),
@@ -24,6 +29,20 @@ export function problems({ problems, now_ms }) {
 /** Text whose commands stand between backticks. One click selects a command. */
 function withCommands(text) {
   return text.split("`").map((part, place) => (place % 2 ? html("code", {}, plain(part)) : plain(part)));
+}
+
+/** The clients that send most. Those of a mesh have their `node`, those of a node their `share` and an `example`. */
+export function producers(all) {
+  if (all.length === 0) return null;
+  const row = ({ client, input, node, metrics_per_second, share, example }) =>
+    html(
+      "li",
+      {},
+      html("span", {}, plain(client), " ", html("small", {}, plain(node == null ? `${input}, such as ${example}` : `${input} at ${node}`))),
+      html("b", {}, " ", rate(metrics_per_second)),
+      share == null ? null : html("span", { class: "share" }, ` ${count(100 * share)}%`),
+    );
+  return [html("h2", {}, "Largest producers"), html("ol", {}, all.map(row))];
 }
 
 /** Outages and losses, the latest first. */

@@ -5,17 +5,22 @@ import { count, duration, moment, plain, rate, size } from "./words.js";
 
 /** Metrics that wait for less than this, in ms, are just on their way. */
 const ON_THEIR_WAY = 60_000;
-/** The inputs that clients send to. */
-const INPUTS = { stomp: "STOMP", graphite: "Graphite", udp: "UDP" };
+/** The inputs whose metrics are not those of producers. Every other input counts, also one of a later release. */
+const OF_THE_MESH = new Set(["node", "collect", "queue", "self", "link"]);
+const INPUTS = { stomp: "STOMP", graphite: "Graphite", udp: "UDP", unix: "Unix socket", post: "POST", munin: "Munin", prometheus: "exporters" };
 
 /** The picture of a node with this `/status.json`. */
 export function picture(status) {
   const { senders, hops } = status.kind === "consumer" ? aroundConsumer(status) : aroundAgent(status);
   return [
     html("ul", { class: "senders", "aria-label": "Senders" }, senders),
-    html("div", { class: "node" }, html("h2", {}, plain(status.name)), status.kind === "agent" ? spool(status) : null),
+    html("div", { class: "node" }, html("h2", {}, plain(status.name)), draining(status), status.kind === "agent" ? spool(status) : null),
     html("ul", { class: "hops", "aria-label": "Next hops" }, hops),
   ];
+}
+
+function draining({ draining_since_ms, now_ms }) {
+  return draining_since_ms == null ? null : html("p", {}, html("b", {}, `draining since ${moment(draining_since_ms, now_ms)}`));
 }
 
 /** A consumer has one link, from the node that it drains to its Graphite. */
@@ -52,10 +57,12 @@ function aroundAgent(status) {
 }
 
 /** All clients that are no node of the mesh. */
-function producers({ inputs, now_ms }) {
-  const used = inputs.filter(({ name }) => name in INPUTS);
-  const quiet = used.filter((input) => input.is_quiet).map(({ name }) => INPUTS[name]);
-  const figures = Object.fromEntries(used.map(({ name, last_ms }) => [INPUTS[name], `${duration(now_ms - last_ms)} ago`]));
+function producers({ inputs, draining_since_ms, now_ms }) {
+  const used = inputs.filter(({ name }) => !OF_THE_MESH.has(name));
+  const title = ({ name }) => INPUTS[name] ?? name;
+  const quiet = used.filter((input) => input.is_quiet).map(title);
+  const figures = Object.fromEntries(used.map((input) => [title(input), `${duration(now_ms - input.last_ms)} ago`]));
+  if (draining_since_ms != null) return neighbour({ name: "producers", state: "refused while this node drains", figures });
   if (quiet.length > 0) return neighbour({ name: "producers", trouble: true, state: `quiet: ${quiet.join(", ")}`, figures });
   return neighbour({ name: "producers", state: used.length > 0 ? null : "no metrics since the start", figures });
 }
@@ -98,7 +105,7 @@ function waiting(lines, oldest_ms, now_ms) {
 
 function condition(link, now_ms) {
   const state = `${link.state} for ${duration(now_ms - link.since_ms)}`;
-  return link.state === "up" ? { state } : { trouble: true, state, error: link.last_error };
+  return link.state === "up" || link.state === "paused" ? { state } : { trouble: true, state, error: link.last_error };
 }
 
 function place({ kind, addresses: [first, ...others] }) {

@@ -1,0 +1,154 @@
+//! The part of a node's status that the view of the mesh needs. Its size is bounded, whatever the node has sent.
+
+use serde::Serialize;
+
+use crate::line::Input;
+use crate::status::next_hop::NextHopKind;
+use crate::status::problems::{self, Problem};
+use crate::status::{LinkShown, Status};
+
+const PROBLEMS_MAX: usize = 16;
+const LINKS_MAX: usize = 16;
+/// The number of producers that a node lists, and that the whole mesh lists.
+pub(super) const PRODUCERS_MAX: usize = 10;
+const NAME_CHARS_MAX: usize = 128;
+const TEXT_CHARS_MAX: usize = 1000;
+
+/// A node that has answered.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Digest {
+    pub(super) figures: Figures,
+    /// Worst first.
+    pub(super) problems: Vec<Problem>,
+    pub(super) producers: Vec<Producer>,
+}
+
+/// The figures of a node. Ages are measured by its own clock.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct Figures {
+    pub(crate) version: Option<String>,
+    pub(crate) waiting_metrics: Option<i64>,
+    pub(crate) oldest_seconds: Option<u64>,
+    /// The time until its spool is full.
+    pub(crate) full_seconds: Option<u64>,
+    pub(crate) draining_since_ms: Option<i64>,
+    /// Those that are not up come first.
+    pub(crate) links: Vec<LinkFigures>,
+}
+
+/// A link that a node dials.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct LinkFigures {
+    pub(crate) name: String,
+    pub(crate) state: String,
+    /// For how long it has this state.
+    pub(crate) state_seconds: u64,
+    /// The agent or broker at the far end. Empty for a database.
+    pub(crate) node: String,
+    /// The kind of the database that it writes to.
+    pub(crate) database: Option<&'static str>,
+    /// Whether it fetches the metrics from there.
+    pub(crate) fetches: bool,
+    pub(crate) metrics_per_second: f64,
+    pub(crate) waiting_metrics: Option<i64>,
+    /// The time until its backlog is gone.
+    pub(crate) drain_seconds: Option<u64>,
+}
+
+/// A client of an agent.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Producer {
+    pub(super) node: String,
+    client: String,
+    input: String,
+    pub(super) metrics_per_second: f64,
+}
+
+impl Digest {
+    pub(super) fn of(status: &Status) -> Self {
+        // The first release tells neither its problems nor its directory.
+        let is_unjudged = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
+        let mut problems = if is_unjudged { judged(status) } else { status.problems.clone() };
+        // Other releases have another order.
+        problems.sort_by_key(Problem::rank);
+        let problem = |problem: &Problem| Problem {
+            subject: cut(&problem.subject, TEXT_CHARS_MAX),
+            text: cut(&problem.text, TEXT_CHARS_MAX),
+            remedy: cut(&problem.remedy, TEXT_CHARS_MAX),
+            ..problem.clone()
+        };
+        let mut links: Vec<_> = status.links.iter().collect();
+        links.sort_by_key(|link| link.state == "up");
+        let figures = Figures {
+            version: Some(cut(&status.version, NAME_CHARS_MAX)),
+            waiting_metrics: (status.kind != "consumer").then(|| status.spool.waiting_lines()),
+            oldest_seconds: status.spool.oldest_ms().map(|oldest_ms| seconds(status.now_ms, oldest_ms)),
+            full_seconds: status.forecast.full_seconds,
+            draining_since_ms: status.draining_since_ms,
+            links: links.into_iter().take(LINKS_MAX).map(|link| LinkFigures::of(link, status)).collect(),
+        };
+        // These metrics count at the agent that took them in.
+        let passed_on = [Input::Node, Input::Collect, Input::Queue].map(Input::as_str);
+        let producers = status.producers.iter().filter(|producer| !passed_on.contains(&&*producer.input));
+        let producers = producers.take(PRODUCERS_MAX).map(|producer| Producer {
+            node: status.name.clone(),
+            client: cut(&producer.client, NAME_CHARS_MAX),
+            input: cut(&producer.input, NAME_CHARS_MAX),
+            metrics_per_second: producer.metrics_per_second,
+        });
+        Self {
+            figures,
+            problems: problems.iter().take(PROBLEMS_MAX).map(problem).collect(),
+            producers: producers.collect(),
+        }
+    }
+}
+
+/// The problems of a node that does not find them itself. It does not tell where its links lead, so no advice would fit.
+fn judged(status: &Status) -> Vec<Problem> {
+    let mut problems = problems::find(status);
+    for problem in &mut problems {
+        let link = status.links.iter().find(|link| problem.subject.strip_prefix("link ") == Some(&link.name));
+        let error =
+            link.and_then(|link| link.last_error.as_ref()).map(|error| error.replace('`', "'") + ". ");
+        problem.remedy =
+            format!("{}Its log tells more; this release gives no advice", error.unwrap_or_default());
+    }
+    problems
+}
+
+impl LinkFigures {
+    fn of(link: &LinkShown, status: &Status) -> Self {
+        let backlog = status.spool.links.iter().find(|report| report.name == link.name);
+        let node =
+            link.next_hops.iter().find(|it| matches!(it.kind, NextHopKind::Agent | NextHopKind::Broker));
+        Self {
+            name: cut(&link.name, NAME_CHARS_MAX),
+            state: cut(&link.state, NAME_CHARS_MAX),
+            state_seconds: seconds(status.now_ms, link.since_ms),
+            node: node.map(|node| cut(&node.name, NAME_CHARS_MAX)).unwrap_or_default(),
+            database: link.next_hops.iter().find_map(|next_hop| match next_hop.kind {
+                NextHopKind::Graphite => Some("Graphite"),
+                NextHopKind::Prometheus => Some("Prometheus"),
+                NextHopKind::Agent | NextHopKind::Broker => None,
+            }),
+            fetches: backlog.is_none(),
+            metrics_per_second: link.confirmed_per_second,
+            waiting_metrics: backlog.map(|report| report.backlog.lines),
+            drain_seconds: link.drain_seconds,
+        }
+    }
+}
+
+/// The whole seconds from `since_ms` to `now_ms`.
+pub(super) fn seconds(now_ms: i64, since_ms: i64) -> u64 {
+    now_ms.saturating_sub(since_ms).max(0).unsigned_abs() / 1000
+}
+
+/// The first `chars_max` characters of `text`.
+pub(super) fn cut(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}

@@ -1,0 +1,239 @@
+//! Judges the answers of a survey, and puts the worst first. Pure: everything follows from a [`Seen`].
+
+mod brokers;
+mod members;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forwarder::Rounded;
+use serde::Serialize;
+
+use super::digest::{Figures, PRODUCERS_MAX, Producer};
+use super::fetch::Cause;
+use super::rabbitmq::QueueState;
+use super::seen::Seen;
+use crate::status::problems::{Problem, Severity, Tense};
+
+/// A text names at most so many nodes.
+const NAMED_MAX: usize = 3;
+
+/// The content of `/mesh.json`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Overview {
+    pub(crate) mesh: String,
+    /// The node that has asked the others. `None`: a command has.
+    pub(crate) seen_from: Option<String>,
+    /// The version of the program that has asked.
+    version: &'static str,
+    pub(crate) now_ms: i64,
+    /// The number of problems, also of those that are not listed.
+    problem_count: usize,
+    /// The problems that need an action, worst first.
+    pub(crate) problems: Vec<MeshProblem>,
+    /// All agents, brokers and consumers, worst first.
+    pub(crate) nodes: Vec<NodeShown>,
+    /// The largest producers of all agents that answer, largest first.
+    producers: Vec<Producer>,
+}
+
+/// A problem of one node or of several.
+#[derive(Debug, Serialize)]
+pub(crate) struct MeshProblem {
+    #[serde(flatten)]
+    pub(crate) problem: Problem,
+    /// The nodes that have it.
+    pub(crate) nodes: Vec<String>,
+    #[serde(skip)]
+    reach: Reach,
+}
+
+/// How much of the mesh a problem stops, most first. Of the same severity, a cause goes before its effects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    /// A whole queue stands still.
+    Queue,
+    /// A node is gone.
+    Node,
+    /// A node tells of one of its parts.
+    Part,
+}
+
+/// A node of the mesh.
+#[derive(Debug, Serialize)]
+pub(crate) struct NodeShown {
+    pub(crate) name: String,
+    /// `agent`, `broker` or `consumer`.
+    pub(crate) kind: &'static str,
+    pub(crate) region: Option<String>,
+    pub(crate) level: Level,
+    /// Its state in a word, such as `dead` or `heard`.
+    pub(crate) state: &'static str,
+    /// Whether it has told its state itself.
+    pub(crate) answers: bool,
+    /// Its worst problem, or how its state is known. Empty if there is nothing to say.
+    pub(crate) what: String,
+    /// The nodes that it sends to and that it fetches from, by the topology.
+    sends_to: Vec<String>,
+    fetches_from: Vec<String>,
+    #[serde(flatten)]
+    pub(crate) figures: Figures,
+    /// The queues of a broker.
+    pub(crate) queues: Vec<QueueState>,
+}
+
+/// How a node is, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Level {
+    Critical,
+    Warning,
+    /// It cannot be seen from here. That is no alarm.
+    Unknown,
+    Ok,
+}
+
+impl Overview {
+    /// Judges a survey that ended at `now_ms`.
+    pub(crate) fn of(mesh: &str, seen: Seen<'_>, now_ms: i64) -> Self {
+        let (mut nodes, mut problems) = members::judge(&seen, now_ms);
+        brokers::judge(&seen, &mut nodes, &mut problems);
+        problems.extend(skipped(&seen));
+        problems.sort_by_key(MeshProblem::rank);
+        let problems = joined(members::joined(problems, &nodes));
+
+        let mut places = HashMap::new();
+        for (place, problem) in problems.iter().enumerate() {
+            for (order, name) in problem.nodes.iter().enumerate() {
+                places.entry(&**name).or_insert((place, order));
+            }
+        }
+        nodes.sort_by_cached_key(|node| {
+            (node.level, places.get(&*node.name).copied().unwrap_or((usize::MAX, 0)))
+        });
+
+        let answers = seen.nodes.into_values().filter_map(|node| node.answer.ok());
+        let mut producers: Vec<_> = answers.flat_map(|digest| digest.producers).collect();
+        producers.sort_by(|one, other| {
+            other
+                .metrics_per_second
+                .total_cmp(&one.metrics_per_second)
+                .then_with(|| one.node.cmp(&other.node))
+        });
+        producers.truncate(PRODUCERS_MAX);
+        let (mesh, version, problem_count) = (mesh.to_owned(), env!("CARGO_PKG_VERSION"), problems.len());
+        Self { mesh, seen_from: None, version, now_ms, problem_count, problems, nodes, producers }
+    }
+}
+
+impl MeshProblem {
+    fn new(reach: Reach, severity: Severity, node: &str, [subject, text, remedy]: [String; 3]) -> Self {
+        let problem = Problem { severity, subject, text, since_ms: None, remedy, tense: Tense::Present };
+        Self { problem, nodes: vec![node.to_owned()], reach }
+    }
+
+    /// Lower is worse. A loss that goes on comes before a node that is gone, but after the queue that may cause it.
+    fn rank(&self) -> impl Ord + use<> {
+        let Self { problem, reach, .. } = self;
+        (problem.severity, *reach != Reach::Queue, problem.tense, *reach, problem.rank())
+    }
+}
+
+impl NodeShown {
+    /// A node of which nothing is known yet.
+    fn unknown(name: &str, kind: &'static str) -> Self {
+        Self {
+            name: name.to_owned(),
+            kind,
+            region: None,
+            level: Level::Unknown,
+            state: "unknown",
+            answers: false,
+            what: String::new(),
+            sends_to: Vec::new(),
+            fetches_from: Vec::new(),
+            figures: Figures::default(),
+            queues: Vec::new(),
+        }
+    }
+
+    fn is(&mut self, level: Level, state: &'static str, what: String) {
+        (self.level, self.state, self.what) = (level, state, what);
+    }
+}
+
+impl From<Severity> for Level {
+    fn from(severity: Severity) -> Self {
+        match severity {
+            Severity::Critical => Self::Critical,
+            Severity::Warning => Self::Warning,
+            Severity::Info => Self::Ok,
+        }
+    }
+}
+
+impl Level {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+            Self::Unknown => "unknown",
+            Self::Ok => "ok",
+        }
+    }
+}
+
+/// Makes one problem of those that have the same subject and remedy, as when a hundred agents lose their broker. Each subject gets
+/// the name of its node. The order stays.
+fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
+    let (mut joined, mut places) = (Vec::<MeshProblem>::new(), HashMap::new());
+    for next in problems {
+        let Problem { severity, subject, remedy, .. } = &next.problem;
+        let place = places.entry((*severity as u8, subject.clone(), remedy.clone())).or_insert(joined.len());
+        match joined.get_mut(*place) {
+            // Two losses of one node are two problems.
+            Some(first) if next.reach == Reach::Part && first.nodes[0] != next.nodes[0] => {
+                if !first.nodes.contains(&next.nodes[0]) {
+                    first.nodes.extend(next.nodes);
+                }
+            }
+            _ => joined.push(next),
+        }
+    }
+    for MeshProblem { problem, nodes, .. } in joined.iter_mut().filter(|it| it.reach == Reach::Part) {
+        problem.subject = format!("{}, {}", nodes[0], problem.subject);
+        if nodes.len() > 1 {
+            problem.text += &format!("; likewise at {}", named(&nodes[1..]));
+        }
+    }
+    joined
+}
+
+/// The nodes for which the survey had no time. Nobody can say that they are well.
+fn skipped(seen: &Seen<'_>) -> Option<MeshProblem> {
+    let count = seen.failures().filter(|(_, why)| why.cause == Cause::Skipped).count();
+    let texts = [
+        "this page".to_owned(),
+        format!("had no time to ask {count} of {} nodes", seen.nodes.len()),
+        "Many nodes are slow or silent. They take turns; `packetboat status -t FILE` asks all at once"
+            .to_owned(),
+    ];
+    (count > 0).then(|| MeshProblem {
+        nodes: Vec::new(),
+        ..MeshProblem::new(Reach::Node, Severity::Warning, "", texts)
+    })
+}
+
+/// `a`, `a and b`, or `a, b, c and 2 more`.
+fn named(names: &[impl AsRef<str>]) -> String {
+    let mut shown: Vec<_> = names.iter().take(NAMED_MAX).map(|name| name.as_ref().to_owned()).collect();
+    shown.extend((names.len() > NAMED_MAX).then(|| format!("{} more", names.len() - NAMED_MAX)));
+    let last = shown.pop().unwrap_or_default();
+    if shown.is_empty() { last } else { format!("{} and {last}", shown.join(", ")) }
+}
+
+fn rounded(seconds: u64) -> Rounded {
+    Rounded(Duration::from_secs(seconds))
+}

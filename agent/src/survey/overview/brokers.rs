@@ -1,0 +1,202 @@
+//! Judges the brokers, and finds the queues that nobody drains.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use topology::model::{ListedBroker, Member};
+
+use super::members::{host, unit};
+use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named};
+use crate::figures::grouped;
+use crate::status::problems::Severity;
+use crate::survey::digest::{LinkFigures, cut};
+use crate::survey::fetch::Cause;
+use crate::survey::rabbitmq::{BrokerHost, QueueState};
+use crate::survey::seen::Seen;
+
+const HOST_CHARS_MAX: usize = 128;
+
+/// The links that lead to a broker, each with its node.
+type Links<'a> = Vec<(&'a NodeShown, &'a LinkFigures)>;
+
+/// Adds the brokers to `nodes`, which has the members in the order of the roster.
+pub(super) fn judge(seen: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut Vec<MeshProblem>) {
+    let mut found = undrained(seen, nodes);
+    // The problem of the queue names the nodes that are gone.
+    let named: HashSet<_> = found.iter().flat_map(|it| &it.nodes).collect();
+    problems.retain(|it| {
+        !(it.reach == Reach::Node
+            && it.problem.severity == Severity::Critical
+            && named.contains(&it.nodes[0]))
+    });
+    let mut links: HashMap<&str, Links<'_>> = HashMap::new();
+    for (node, link) in nodes.iter().flat_map(|node| node.figures.links.iter().map(move |link| (node, link)))
+    {
+        links.entry(&link.node).or_default().push((node, link));
+    }
+    let mut brokers = Vec::new();
+    for broker in &seen.roster.brokers {
+        let mut shown = by_its_links(broker, links.remove(&*broker.name).unwrap_or_default());
+        found.extend(by_its_management(&mut shown, broker, seen));
+        let own =
+            found.iter().filter(|it| it.nodes.contains(&broker.name)).min_by_key(|it| it.problem.severity);
+        if let Some(own) = own.filter(|own| Level::from(own.problem.severity) <= shown.level) {
+            let level = Level::from(own.problem.severity);
+            shown.is(level, level.word(), own.problem.text.clone());
+        }
+        brokers.push(shown);
+    }
+    nodes.extend(brokers);
+    problems.extend(found);
+}
+
+/// A broker as the nodes see it that dial it.
+fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
+    let mut shown = NodeShown::unknown(&broker.name, "broker");
+    let up = links.iter().filter(|(_, link)| link.state == "up").count();
+    // The link of a consumer also breaks with its database.
+    let is_broken = |(node, link): &&(&NodeShown, &LinkFigures)| {
+        node.kind == "agent" && node.level < Level::Unknown && !matches!(&*link.state, "up" | "paused")
+    };
+    let broken: Vec<_> = links.iter().filter(is_broken).collect();
+    let is_up_for_agents = links.iter().any(|(node, link)| node.kind == "agent" && link.state == "up");
+    match broken.iter().min_by_key(|(node, _)| node.level) {
+        Some((node, link)) if up == 0 || (link.state != "down" && !is_up_for_agents) => {
+            let what = format!(
+                "no agent gets metrics through: link {} of {} is {}",
+                link.name, node.name, link.state
+            );
+            shown.is(node.level, node.level.word(), what);
+        }
+        _ if up > 0 => shown.is(Level::Ok, "heard", format!("{up} of {} links to it are up", links.len())),
+        _ => shown.what = "no node that answers has a link to it that is up".to_owned(),
+    }
+    shown
+}
+
+/// Adds what the management API tells.
+fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'_>) -> Vec<MeshProblem> {
+    let problem = |reach, severity, text: String, remedy: String| {
+        MeshProblem::new(reach, severity, &broker.name, [format!("broker {}", broker.name), text, remedy])
+    };
+    let Some(management) = &broker.management else { return Vec::new() };
+    let state = match seen.brokers.get(&*broker.name) {
+        Some(Ok(state)) => state,
+        Some(Err(why)) if why.cause == Cause::Wrong => {
+            let remedy = why.text.replace("LOGIN", &format!("'{}'", management.login));
+            return vec![problem(
+                Reach::Node,
+                Severity::Warning,
+                "its queues cannot be read".to_owned(),
+                remedy,
+            )];
+        }
+        failure => {
+            let why = failure.and_then(|it| it.as_ref().err()).map_or("no answer in time", |why| &why.text);
+            shown.what += &format!("; its queues are not known: {why}");
+            return Vec::new();
+        }
+    };
+    (shown.answers, shown.queues) = (true, state.queues.clone());
+    if shown.level >= Level::Unknown {
+        shown.is(Level::Ok, "ok", String::new());
+    }
+    let hosts = |has_it: fn(&BrokerHost) -> bool| {
+        let hosts = state.hosts.iter().filter(|host| has_it(host));
+        let names: Vec<_> = hosts.map(|host| cut(&host.name, HOST_CHARS_MAX).replace('`', "'")).collect();
+        (!names.is_empty()).then(|| named(&names))
+    };
+    let alarm = |kind: &str, hosts: String, remedy: &str| {
+        let remedy = format!(
+            "{remedy}; `rabbitmq-diagnostics status` shows the limit. The metrics wait at the agents"
+        );
+        problem(
+            Reach::Queue,
+            Severity::Critical,
+            format!("{kind} alarm on {hosts}: it takes no metrics"),
+            remedy,
+        )
+    };
+    let stopped = |hosts| {
+        let remedy = "Start it there: `systemctl start rabbitmq-server`".to_owned();
+        problem(Reach::Node, Severity::Warning, format!("the cluster runs without {hosts}"), remedy)
+    };
+    let found = [
+        hosts(|host| host.disk_free_alarm).map(|hosts| alarm("disk", hosts, "Make room on its disk")),
+        hosts(|host| host.mem_alarm)
+            .map(|hosts| alarm("memory", hosts, "Drain its queues, or give it more memory")),
+        hosts(|host| host.running == Some(false)).map(stopped),
+    ];
+    found.into_iter().flatten().collect()
+}
+
+/// The queues of brokers and agents from which nobody takes the metrics.
+fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
+    let mut queues: BTreeMap<(&str, &str), (Vec<_>, Option<&QueueState>)> = BTreeMap::new();
+    for (member, shown) in seen.roster.members.iter().zip(nodes) {
+        for (from, queue) in &member.drains {
+            queues.entry((from, queue)).or_default().0.push((member, shown));
+        }
+    }
+    for (broker, state) in &seen.brokers {
+        for queue in state.iter().flat_map(|state| &state.queues) {
+            queues.entry((broker, &queue.name)).or_default().1 = Some(queue);
+        }
+    }
+    let judge =
+        |((from, queue), (drains, state)): ((&str, &str), (Vec<_>, _))| of_queue(from, queue, &drains, state);
+    let mut found: Vec<_> = queues.into_iter().filter_map(judge).collect();
+    for MeshProblem { problem, nodes, .. } in &mut found {
+        problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.lost_since_ms).max();
+    }
+    found
+}
+
+/// The problem of one queue at the node `from`, which `drains` should drain.
+fn of_queue(
+    from: &str,
+    queue: &str,
+    drains: &[(&Member, &NodeShown)],
+    state: Option<&QueueState>,
+) -> Option<MeshProblem> {
+    let (messages, consumers) = state.map_or((None, None), |state| (state.messages, state.consumers));
+    let waiting = match messages {
+        None | Some(0) => String::new(),
+        Some(1) => "; 1 message waits".to_owned(),
+        Some(messages) => format!("; {} messages wait", grouped(messages)),
+    };
+    let is_left = consumers == Some(0) && !waiting.is_empty();
+    let is_gone = |node: &NodeShown| !node.answers && node.level == Level::Critical;
+    let commands = |verb: &str| {
+        let command = |(member, _): &(&Member, _)| {
+            format!("On {}, run `systemctl {verb} {}`", host(member), unit(member))
+        };
+        drains.iter().take(NAMED_MAX).map(command).collect::<Vec<_>>().join(". ")
+    };
+    let no_consumer = format!("{from} has no consumer");
+    let (severity, subject, remedy) = if drains.is_empty() {
+        let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
+        is_left.then_some((Severity::Warning, no_consumer, remedy))?
+    } else if drains.iter().all(|(member, node)| member.is_consumer && is_gone(node)) {
+        let is_dead = drains.iter().all(|(_, node)| node.state == "dead");
+        let who = match drains.len() {
+            1 => format!("the only consumer of {from} is"),
+            2 => format!("both consumers of {from} are"),
+            all => format!("all {all} consumers of {from} are"),
+        };
+        let (state, verb) = if is_dead { ("dead", "start") } else { ("gone", "status") };
+        (Severity::Critical, format!("{who} {state}"), commands(verb))
+    } else if is_left && drains.iter().all(|(_, node)| !node.answers) {
+        // A node that answers tells itself why it takes nothing.
+        (Severity::Critical, no_consumer, commands("status"))
+    } else {
+        return None;
+    };
+    let mut found = MeshProblem::new(
+        Reach::Queue,
+        severity,
+        from,
+        [subject, format!("nobody drains {queue}{waiting}"), remedy],
+    );
+    found.nodes.splice(0..0, drains.iter().map(|(member, _)| member.name.clone()));
+    Some(found)
+}

@@ -1,0 +1,179 @@
+//! Judges the agents and the consumers.
+
+use std::collections::{BTreeMap, HashMap};
+
+use topology::model::Member;
+
+use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named, rounded};
+use crate::clients::neighbours::SILENT_AFTER_MS;
+use crate::figures::grouped;
+use crate::status::problems::{Problem, Severity};
+use crate::survey::digest::{Digest, seconds};
+use crate::survey::fetch::{Cause, NoAnswer};
+use crate::survey::seen::{Heard, Seen, SeenNode};
+
+/// A node that gives no status for this long is critical, as a link is.
+const CRITICAL_AFTER_SECONDS: u64 = 120;
+
+/// All members in the order of the roster, and their problems.
+pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshProblem>) {
+    let (mut nodes, mut problems) = (Vec::new(), Vec::new());
+    for member in &seen.roster.members {
+        let mut shown = NodeShown {
+            region: member.region.clone(),
+            sends_to: member.sends_to.to_vec(),
+            fetches_from: member.drains.iter().map(|(from, _)| from.clone()).collect(),
+            ..NodeShown::unknown(&member.name, if member.is_consumer { "consumer" } else { "agent" })
+        };
+        let node = &seen.nodes[&*member.name];
+        match &node.answer {
+            Ok(digest) => problems.extend(answered(&mut shown, digest, seen)),
+            Err(why) => problems.extend(unanswered(&mut shown, member, node, why, now_ms)),
+        }
+        nodes.push(shown);
+    }
+    (nodes, problems)
+}
+
+fn answered(shown: &mut NodeShown, digest: &Digest, seen: &Seen<'_>) -> Vec<MeshProblem> {
+    // A neighbour that is gone has a problem of its own, and this node is well.
+    let is_own = |problem: &&Problem| {
+        let neighbour = problem.subject.strip_prefix("node ").and_then(|name| seen.nodes.get(name));
+        let is_gone =
+            |node: &SeenNode| node.answer.is_err() && node.heard.as_ref().is_some_and(|it| it.is_silent);
+        !(neighbour.is_some_and(is_gone) && problem.severity == Severity::Critical)
+    };
+    let own: Vec<_> = digest.problems.iter().filter(is_own).collect();
+    let level = own.first().map_or(Level::Ok, |problem| problem.severity.into());
+    let what = own.first().map(|Problem { subject, text, .. }| match own.len() {
+        1 => format!("{subject}: {text}"),
+        all => format!("(1 of {all}) {subject}: {text}"),
+    });
+    let is_draining = level == Level::Ok && digest.figures.draining_since_ms.is_some();
+    shown.is(level, if is_draining { "draining" } else { level.word() }, what.unwrap_or_default());
+    (shown.answers, shown.figures) = (true, digest.figures.clone());
+    let urgent = own.into_iter().filter(|problem| problem.severity != Severity::Info).cloned();
+    urgent
+        .map(|problem| MeshProblem { problem, nodes: vec![shown.name.clone()], reach: Reach::Part })
+        .collect()
+}
+
+fn unanswered(
+    shown: &mut NodeShown,
+    member: &Member,
+    node: &SeenNode,
+    why: &NoAnswer,
+    now_ms: i64,
+) -> Option<MeshProblem> {
+    let heard = node.heard.as_ref();
+    shown.figures.waiting_metrics = heard.and_then(|heard| heard.waiting_metrics);
+    shown.figures.oldest_seconds = heard.and_then(|heard| heard.oldest_seconds);
+    let lost_seconds = node.lost_since_ms.map(|since_ms| seconds(now_ms, since_ms));
+    let lasting = match lost_seconds {
+        Some(CRITICAL_AFTER_SECONDS..) => Severity::Critical,
+        _ => Severity::Warning,
+    };
+    // News from before the loss does not show that it lives.
+    let is_alive = |heard: &Heard| {
+        let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER_MS.unsigned_abs() / 1000);
+        heard.waiting_metrics.is_some() && heard.ago_seconds < limit
+    };
+    let (look, error) = (look_at(member), why.text.replace('`', "'"));
+    let mut since_ms = node.lost_since_ms;
+    let (severity, state, text, remedy) = match (why.cause, heard) {
+        (Cause::Refused, _) => {
+            (Severity::Critical, "dead", "it refuses the connection".to_owned(), when_dead(member))
+        }
+        (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
+            since_ms = Some(now_ms.saturating_sub_unsigned(ago_seconds.saturating_mul(1000)));
+            let text = format!("{by} has heard nothing from it for {}", rounded(*ago_seconds));
+            (Severity::Critical, "silent", text, format!("{look} and `packetboat status`"))
+        }
+        (Cause::Hangs, _) => (
+            lasting,
+            "hangs",
+            "it takes the connection, and does not answer".to_owned(),
+            format!("{look} and `top` ({error})"),
+        ),
+        (Cause::Wrong, _) => {
+            (Severity::Warning, "no status", "its address answers with something else".to_owned(), error)
+        }
+        (_, Some(heard)) if is_alive(heard) => {
+            let what = format!(
+                "not reached from here; {} heard from it {} ago",
+                heard.by,
+                rounded(heard.ago_seconds)
+            );
+            shown.is(Level::Ok, "heard", what);
+            return None;
+        }
+        _ if lost_seconds.is_some() => {
+            let remedy = format!("Is its host up, and the network to it? {look} ({error})");
+            (lasting, "lost", "it has stopped answering".to_owned(), remedy)
+        }
+        _ => {
+            shown.what.clone_from(&why.text);
+            return None;
+        }
+    };
+    shown.is(severity.into(), state, text.clone());
+    let subject = format!("{} {} {}", shown.kind, member.name, verdict(state)[0]);
+    let mut found = MeshProblem::new(Reach::Node, severity, &member.name, [subject, text, remedy]);
+    found.problem.since_ms = since_ms;
+    Some(found)
+}
+
+/// Makes one problem of many nodes that are gone in the same way, as when a site loses its power. The order stays.
+pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
+    let gone = nodes.iter().filter(|node| !node.answers && node.kind != "broker");
+    let states: HashMap<_, _> = gone.map(|node| (&*node.name, (node.level, node.state))).collect();
+    let state =
+        |it: &MeshProblem| states.get(&**it.nodes.first()?).copied().filter(|_| it.reach == Reach::Node);
+    let mut alike: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for problem in &problems {
+        state(problem)
+            .into_iter()
+            .for_each(|state| alike.entry(state).or_default().extend(problem.nodes.clone()));
+    }
+    alike.retain(|_, names| names.len() > NAMED_MAX);
+    let join = |mut first: MeshProblem| {
+        let Some(((_, state), names)) = state(&first).and_then(|it| Some((it, alike.get_mut(&it)?))) else {
+            return Some(first);
+        };
+        // The first one takes all names.
+        first.nodes = std::mem::take(names);
+        let Problem { subject, text, remedy, .. } = &mut first.problem;
+        *remedy = format!("For {}: {text}. {remedy}", first.nodes.first()?);
+        *subject = format!("{} nodes {}", grouped(first.nodes.len() as u64), verdict(state)[1]);
+        *text = named(&first.nodes);
+        Some(first)
+    };
+    problems.into_iter().filter_map(join).collect()
+}
+
+/// The words for one node in this state, and for several.
+fn verdict(state: &str) -> [String; 2] {
+    match state {
+        "hangs" => ["hangs", "hang"].map(str::to_owned),
+        "no status" => ["gives no status", "give no status"].map(str::to_owned),
+        _ => ["is", "are"].map(|verb| format!("{verb} {state}")),
+    }
+}
+
+fn when_dead(member: &Member) -> String {
+    let unit = unit(member);
+    format!("On {}, run `systemctl start {unit}`; `journalctl -u {unit}` tells why it ended", host(member))
+}
+
+fn look_at(member: &Member) -> String {
+    format!("On {}, run `systemctl status {}`", host(member), unit(member))
+}
+
+/// The systemd unit of a node.
+pub(super) fn unit(member: &Member) -> String {
+    format!("packetboat{}@{}", if member.is_consumer { "-consumer" } else { "" }, member.name)
+}
+
+pub(super) fn host(member: &Member) -> &str {
+    member.host.as_deref().unwrap_or("its host")
+}

@@ -1,0 +1,197 @@
+//! Tests of the judgement, with answers that the tests make up.
+
+use serde_json::{Value, json};
+use topology::Topology;
+use topology::model::Roster;
+
+use super::*;
+use crate::survey::Sightings;
+use crate::survey::fetch::NoAnswer;
+use crate::survey::rabbitmq::{BrokerHost, BrokerState};
+
+const NOW_MS: i64 = 1_797_490_920_000;
+const MINUTE_MS: i64 = 60_000;
+
+fn roster() -> Roster {
+    let text = "mesh: m
+brokers: { mq: { urls: [stomp://mq], management: { urls: 'http://mq', login: l, passcode_file: /p } } }
+agents:
+  us: { host: us, forward: { to: mq } }
+  eu: { host: eu, forward: { to: mq } }
+  dmz: { host: dmz }
+consumers:
+  one: { host: g1, from: mq, graphite: [g] }
+  two: { host: g2, from: mq, graphite: [g] }";
+    Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}")).roster()
+}
+
+/// All nodes are well.
+fn seen(roster: &Roster) -> Seen<'_> {
+    let mut seen = Seen::new(roster);
+    roster.members.iter().for_each(|member| answers(&mut seen, &member.name, json!({})));
+    seen
+}
+
+fn answers(seen: &mut Seen<'_>, name: &str, mut status: Value) {
+    (status["name"], status["now_ms"], status["spool_dir"]) = (name.into(), NOW_MS.into(), "/spool".into());
+    seen.note(name, Ok(&serde_json::from_value(status).unwrap()));
+}
+
+fn fails(seen: &mut Seen<'_>, name: &str, cause: Cause) {
+    seen.note(name, Err(&NoAnswer { cause, text: "why".to_owned() }));
+}
+
+fn problem(severity: &str, tense: &str, subject: &str, minutes: i64) -> Value {
+    let since_ms = NOW_MS - minutes * MINUTE_MS;
+    json!({ "severity": severity, "tense": tense, "subject": subject, "text": "bad", "remedy": "mend it", "since_ms": since_ms })
+}
+
+/// A status whose node has heard of `dmz` so many minutes ago.
+fn hearing(minutes: i64) -> Value {
+    let last_ms = NOW_MS - minutes * MINUTE_MS;
+    let silent = (minutes > 3).then_some(last_ms);
+    let problems = Vec::from_iter(silent.map(|_| problem("critical", "present", "node dmz", minutes)));
+    let dmz =
+        json!({ "name": "dmz", "last_seen_ms": last_ms, "silent_since_ms": silent, "backlog_metrics": 7 });
+    json!({ "neighbours": [dmz], "problems": problems })
+}
+
+fn queue(messages: u64, consumers: u64) -> BrokerState {
+    let name = "/queue/graphite".to_owned();
+    BrokerState {
+        hosts: Vec::new(),
+        queues: vec![QueueState { name, messages: Some(messages), consumers: Some(consumers) }],
+    }
+}
+
+/// The problems, then the nodes that are not simply ok.
+fn judged(seen: Seen<'_>) -> Vec<String> {
+    let Overview { problems, nodes, .. } = Overview::of("m", seen, NOW_MS);
+    let problems = problems.iter().map(|it| format!("{}: {}", it.problem.subject, it.problem.text));
+    let nodes =
+        nodes.iter().filter(|node| node.state != "ok").map(|node| format!("{} {}", node.name, node.state));
+    problems.chain([nodes.collect::<Vec<_>>().join(", ")]).collect()
+}
+
+#[test]
+fn dead_consumers_come_before_everything_else() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    let problems =
+        [problem("warning", "future", "certificate /c", 0), problem("critical", "losing", "spool", 1)];
+    answers(&mut seen, "us", json!({ "problems": problems }));
+    ["dmz", "one", "two"].iter().for_each(|name| fails(&mut seen, name, Cause::Refused));
+    seen.brokers.insert("mq", Ok(queue(1234, 0)));
+    let expected = [
+        "both consumers of mq are dead: nobody drains /queue/graphite; 1,234 messages wait",
+        "us, spool: bad",
+        "agent dmz is dead: it refuses the connection",
+        "us, certificate /c: bad",
+        "one dead, two dead, mq critical, us critical, dmz dead",
+    ];
+    assert_eq!(judged(seen), expected);
+}
+
+#[test]
+fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    let links = json!([{ "name": "mq", "state": "down", "next_hops": [{ "kind": "broker", "name": "mq" }] }]);
+    let outage = |minutes| problem("warning", "present", "link mq", minutes);
+    answers(
+        &mut seen,
+        "us",
+        json!({ "problems": [problem("warning", "past", "spool", 0), outage(2)], "links": links }),
+    );
+    answers(&mut seen, "eu", json!({ "problems": [outage(1)] }));
+    let expected =
+        ["eu, link mq: bad; likewise at us", "us, spool: bad", "eu warning, us warning, mq warning"];
+    assert_eq!(judged(seen), expected);
+}
+
+#[test]
+fn a_node_out_of_reach_is_no_alarm_until_its_neighbour_misses_it() {
+    let roster = roster();
+    let check = |cause, heard: Value, expected: &[&str]| {
+        let mut seen = seen(&roster);
+        seen.brokers.insert("mq", Ok(queue(0, 2)));
+        fails(&mut seen, "dmz", cause);
+        answers(&mut seen, "eu", heard);
+        assert_eq!(judged(seen), expected, "{cause:?}");
+    };
+    for cause in [Cause::Closed, Cause::Unreached] {
+        check(cause, json!({}), &["dmz unknown"]);
+        check(cause, hearing(1), &["dmz heard"]);
+        check(
+            cause,
+            hearing(10),
+            &["agent dmz is silent: eu has heard nothing from it for 10m", "dmz silent"],
+        );
+    }
+    check(Cause::Refused, hearing(1), &["agent dmz is dead: it refuses the connection", "dmz dead"]);
+    check(Cause::Skipped, json!({}), &["this page: had no time to ask 1 of 5 nodes", "dmz unknown"]);
+}
+
+#[test]
+fn many_nodes_that_are_gone_in_the_same_way_are_one_problem() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    ["us", "eu", "dmz", "one"].iter().for_each(|name| fails(&mut seen, name, Cause::Refused));
+    fails(&mut seen, "two", Cause::Hangs);
+    let hangs = "consumer two hangs: it takes the connection, and does not answer";
+    assert_eq!(judged(seen)[..2], ["4 nodes are dead: us, eu, dmz and 1 more", hangs]);
+}
+
+#[test]
+fn the_broker_tells_of_consumers_that_cannot_be_asked() {
+    let roster = roster();
+    let check = |state: BrokerState, expected: &[&str]| {
+        let mut seen = seen(&roster);
+        ["one", "two"].iter().for_each(|name| fails(&mut seen, name, Cause::Closed));
+        seen.brokers.insert("mq", Ok(state));
+        assert_eq!(judged(seen), expected);
+    };
+    let (unknown, critical) = ("one unknown, two unknown", "mq critical, one unknown, two unknown");
+    check(queue(5, 1), &[unknown]);
+    check(queue(0, 0), &[unknown]);
+    check(queue(5, 0), &["mq has no consumer: nobody drains /queue/graphite; 5 messages wait", critical]);
+    let hosts = vec![
+        BrokerHost { name: "a".to_owned(), running: Some(false), ..BrokerHost::default() },
+        BrokerHost { name: "b".to_owned(), disk_free_alarm: true, ..BrokerHost::default() },
+    ];
+    let expected = [
+        "broker mq: disk alarm on b: it takes no metrics",
+        "broker mq: the cluster runs without a",
+        critical,
+    ];
+    check(BrokerState { hosts, ..queue(0, 2) }, &expected);
+}
+
+#[test]
+fn a_node_that_has_answered_before_is_missed_for_a_day() {
+    let roster = roster();
+    let level_after = |minutes| {
+        let sightings = Sightings::default();
+        sightings.compare(&mut seen(&roster), 0);
+        let survey = |cause, now_ms| {
+            let mut seen = seen(&roster);
+            fails(&mut seen, "dmz", cause);
+            sightings.compare(&mut seen, now_ms);
+            Overview::of("m", seen, now_ms).nodes.iter().find(|node| node.name == "dmz").unwrap().level
+        };
+        survey(Cause::Unreached, 0);
+        [Cause::Unreached, Cause::Skipped].map(|cause| survey(cause, minutes * MINUTE_MS))
+    };
+    let expected = [Level::Warning, Level::Critical, Level::Unknown].map(|level| [level; 2]);
+    assert_eq!([1, 2, 24 * 60].map(level_after), expected);
+}
+
+#[test]
+fn a_release_that_tells_no_problems_is_judged_here() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    let link = json!({ "name": "mq", "state": "down", "since_ms": NOW_MS - 60 * MINUTE_MS });
+    let status = json!({ "name": "us", "now_ms": NOW_MS, "links": [link] });
+    seen.note("us", Ok(&serde_json::from_value(status).unwrap()));
+    assert_eq!(judged(seen)[0], "us, link mq: down for 1h");
+}

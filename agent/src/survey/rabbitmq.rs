@@ -1,0 +1,130 @@
+//! Asks RabbitMQ's management API for the queues of the mesh, and for its alarms.
+
+use std::time::Duration;
+
+use forwarder::dial::passcode;
+use forwarder::http::{GetError, Page, StatusCode, Uri};
+use forwarder::tls::TlsOnce;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use topology::model::{HttpUrl, ListedBroker, Management};
+
+use super::fetch::{Cause, NoAnswer};
+
+/// Each queue takes a request. A list of all queues would load a broker that has thousands for other programs.
+const QUEUES_MAX: usize = 32;
+/// The answers have a few short fields for each host of a cluster.
+const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+
+/// The state of a RabbitMQ.
+#[derive(Debug, Clone, Default)]
+pub(super) struct BrokerState {
+    pub(super) hosts: Vec<BrokerHost>,
+    /// The queues of the mesh that exist.
+    pub(super) queues: Vec<QueueState>,
+}
+
+/// One node of its cluster. A node that does not run tells no alarms.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(super) struct BrokerHost {
+    pub(super) name: String,
+    pub(super) running: Option<bool>,
+    #[serde(default)]
+    pub(super) mem_alarm: bool,
+    #[serde(default)]
+    pub(super) disk_free_alarm: bool,
+}
+
+/// A queue. RabbitMQ has no figures for it in its first seconds, or while its node is down.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QueueState {
+    /// Its destination in the topology.
+    #[serde(skip_deserializing)]
+    pub(crate) name: String,
+    pub(crate) messages: Option<u64>,
+    pub(crate) consumers: Option<u64>,
+}
+
+/// One address of the API.
+struct Api<'a> {
+    url: &'a HttpUrl,
+    headers: &'a [(&'static str, String)],
+    tls: &'a TlsOnce,
+    limit: Duration,
+}
+
+/// Asks the addresses of `management` in turn. Each request may take `limit`.
+pub(super) async fn ask(
+    broker: &ListedBroker,
+    management: &Management,
+    limit: Duration,
+) -> Result<BrokerState, NoAnswer> {
+    let closed = |text| NoAnswer { cause: Cause::Closed, text };
+    // Only the hosts that show the mesh need the file.
+    let login = passcode::authorization(Some(&management.login), Some(&management.passcode_file)).await;
+    let login = login.map_err(|error| closed(error.to_string()))?;
+    let headers = Vec::from_iter(login.map(|login| ("authorization", login)));
+    let (tls, mut failure) = (TlsOnce::new(management.tls.clone()), closed(String::new()));
+    for url in &management.urls {
+        match (Api { url, headers: &headers, tls: &tls, limit }).state(broker).await {
+            Ok(state) => return Ok(state),
+            Err(why) if failure.cause != Cause::Wrong => failure = why,
+            Err(_) => {}
+        }
+    }
+    Err(failure)
+}
+
+impl Api<'_> {
+    async fn state(&self, broker: &ListedBroker) -> Result<BrokerState, NoAnswer> {
+        let denied = "Write its passcode into `passcode_file`, and give it the tag: `rabbitmqctl set_user_tags LOGIN monitoring`";
+        let hosts = self.get("nodes?columns=name,running,mem_alarm,disk_free_alarm", denied).await?;
+        let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; correct `urls` of `management`"))?;
+        let mut state = BrokerState { hosts, queues: Vec::new() };
+        let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
+        let vhost = &broker.vhost;
+        let denied =
+            format!("Let it see the queues: `rabbitmqctl set_permissions -p '{vhost}' LOGIN '^$' '^$' '^$'`");
+        for destination in broker.queues.iter().take(QUEUES_MAX) {
+            // RabbitMQ names the queues behind exchanges and topics itself.
+            let Some(name) = destination.strip_prefix("/queue/").or(destination.strip_prefix("/amq/queue/"))
+            else {
+                continue;
+            };
+            // A destination has `%2F` for a slash.
+            let name = encoded(name).to_string().replace("%252F", "%2F");
+            let path = format!("queues/{}/{name}?columns=name,messages,consumers", encoded(vhost));
+            let queue: Option<QueueState> = self.get(&path, &denied).await?;
+            state.queues.extend(queue.map(|queue| QueueState { name: destination.clone(), ..queue }));
+        }
+        Ok(state)
+    }
+
+    /// `None` if there is no such thing. `denied` is the remedy for a refused login.
+    async fn get<T: DeserializeOwned>(&self, path: &str, denied: &str) -> Result<Option<T>, NoAnswer> {
+        let url: Uri =
+            format!("{}/api/{path}", self.url).parse().map_err(|_| self.wrong("is no valid address"))?;
+        let text = async {
+            let page = Box::pin(Page::open(&url, self.headers, self.limit, self.tls)).await?;
+            page.text(ANSWER_BYTES_MAX, Duration::ZERO).await
+        };
+        match text.await {
+            Ok(text) => {
+                serde_json::from_str(&text).map(Some).map_err(|_| self.wrong("does not answer like RabbitMQ"))
+            }
+            Err(GetError::Status(StatusCode::NOT_FOUND, _)) => Ok(None),
+            Err(GetError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => {
+                Err(self.wrong(&format!("refuses the login of `management`. {denied}")))
+            }
+            Err(error @ (GetError::Http(_) | GetError::Silent(_))) => {
+                Err(NoAnswer { cause: Cause::Unreached, text: format!("cannot read {}: {error}", self.url) })
+            }
+            Err(error) => Err(self.wrong(&format!("fails: {error}"))),
+        }
+    }
+
+    fn wrong(&self, what: &str) -> NoAnswer {
+        NoAnswer { cause: Cause::Wrong, text: format!("{} {what}", self.url) }
+    }
+}

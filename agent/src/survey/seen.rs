@@ -1,0 +1,134 @@
+//! Collects the answers of one survey: of the nodes, of their neighbours, and of the brokers.
+
+use std::collections::{HashMap, HashSet};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use topology::model::{Member, Roster};
+
+use super::asker::{Asker, on_loopback_only};
+use super::digest::{Digest, cut, seconds};
+use super::fetch::{Cause, NoAnswer};
+use super::rabbitmq::{self, BrokerState};
+use crate::status::Status;
+
+/// Each broker takes one connection at a time.
+const BROKERS_AT_ONCE: usize = 8;
+/// An error may quote what a stranger has sent.
+const WHY_CHARS_MAX: usize = 500;
+
+/// The answers so far.
+#[derive(Debug)]
+pub(crate) struct Seen<'r> {
+    pub(super) roster: &'r Roster,
+    /// By name. It has an entry for each member of the roster, and no others.
+    pub(super) nodes: HashMap<&'r str, SeenNode>,
+    /// By name. A broker without a management API has no entry, nor has one whose answer was late.
+    pub(super) brokers: HashMap<&'r str, Result<BrokerState, NoAnswer>>,
+}
+
+/// An agent or a consumer.
+#[derive(Debug)]
+pub(super) struct SeenNode {
+    pub(super) answer: Result<Digest, NoAnswer>,
+    pub(super) heard: Option<Heard>,
+    /// Since when the surveys have got no answer, if one got an answer before. In ms since the Unix epoch.
+    pub(super) lost_since_ms: Option<i64>,
+}
+
+/// The latest news that a neighbour has of a node.
+#[derive(Debug, Clone)]
+pub(super) struct Heard {
+    pub(super) by: String,
+    pub(super) ago_seconds: u64,
+    /// It should report itself every minute, and does not.
+    pub(super) is_silent: bool,
+    /// `None`: it has never told that.
+    pub(super) waiting_metrics: Option<i64>,
+    pub(super) oldest_seconds: Option<u64>,
+}
+
+impl<'r> Seen<'r> {
+    /// No node is asked yet.
+    pub(crate) fn new(roster: &'r Roster) -> Self {
+        let skipped = || NoAnswer { cause: Cause::Skipped, text: "there was no time to ask it".to_owned() };
+        let unseen = || SeenNode { answer: Err(skipped()), heard: None, lost_since_ms: None };
+        let nodes = roster.members.iter().map(|member| (&*member.name, unseen())).collect();
+        Self { roster, nodes, brokers: HashMap::new() }
+    }
+
+    /// Asks `members` in this order, and all brokers. `keep` gets each whole status. If the caller gives up, the answers
+    /// that have come stay.
+    pub(crate) async fn ask(&mut self, asker: &Asker, members: Vec<&Member>, mut keep: impl FnMut(Status)) {
+        let Self { roster, nodes, brokers } = self;
+        let of_nodes = asker.ask_all(members, "status.json", |member, answer: Result<Status, NoAnswer>| {
+            note(nodes, &member.name, answer.as_ref());
+            answer.into_iter().for_each(&mut keep);
+        });
+        let of_brokers = async {
+            let (limit, mut asking) = (asker.patience().silence, FuturesUnordered::new());
+            for broker in &roster.brokers {
+                let Some(management) = &broker.management else { continue };
+                if asking.len() >= BROKERS_AT_ONCE {
+                    brokers.extend(asking.next().await);
+                }
+                asking.push(async move { (&*broker.name, rabbitmq::ask(broker, management, limit).await) });
+            }
+            while let Some((name, answer)) = asking.next().await {
+                brokers.insert(name, answer);
+            }
+        };
+        tokio::join!(of_nodes, of_brokers);
+        self.excuse_other_machines(asker);
+    }
+
+    /// Notes the answer of a node that needs no connection.
+    pub(super) fn note(&mut self, name: &str, answer: Result<&Status, &NoAnswer>) {
+        note(&mut self.nodes, name, answer);
+    }
+
+    /// A failure on loopback tells nothing about a node that runs on another machine.
+    pub(super) fn excuse_other_machines(&mut self, asker: &Asker) {
+        let members = &self.roster.members;
+        let on_loopback: Vec<_> = members.iter().filter(|member| asker.asks_on_loopback(member)).collect();
+        let answering = on_loopback.iter().filter(|member| self.nodes[&*member.name].answer.is_ok());
+        let mut here: HashSet<_> = answering.map(|member| member.machine()).collect();
+        let named: HashSet<_> = members.iter().filter_map(Member::machine).collect();
+        here.extend(named.into_iter().filter(|name| asker.is_on(name)).map(Some));
+        // The nodes without a `host` are here, unless this is known to be another machine.
+        if here.is_empty() {
+            here.insert(None);
+        }
+        for member in on_loopback.into_iter().filter(|member| !here.contains(&member.machine())) {
+            self.note(&member.name, Err(&on_loopback_only()));
+        }
+    }
+
+    /// The nodes that gave no status, and why.
+    pub(crate) fn failures(&self) -> impl Iterator<Item = (&str, &NoAnswer)> {
+        self.nodes.iter().filter_map(|(name, node)| Some((*name, node.answer.as_ref().err()?)))
+    }
+}
+
+fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status, &NoAnswer>) {
+    if let Some(node) = nodes.get_mut(name) {
+        node.answer =
+            answer.map(Digest::of).map_err(|why| NoAnswer { text: cut(&why.text, WHY_CHARS_MAX), ..*why });
+    }
+    let Ok(status) = answer else { return };
+    for neighbour in &status.neighbours {
+        let Some(node) = nodes.get_mut(&*neighbour.name) else { continue };
+        let heard = Heard {
+            by: name.to_owned(),
+            ago_seconds: seconds(status.now_ms, neighbour.last_seen_ms),
+            is_silent: neighbour.silent_since_ms.is_some(),
+            waiting_metrics: neighbour.backlog_metrics,
+            oldest_seconds: neighbour.backlog_oldest_ms.map(|oldest_ms| seconds(status.now_ms, oldest_ms)),
+        };
+        // A neighbour that has never heard of it counts from its own start.
+        let rank = |it: &Heard| (it.waiting_metrics.is_none() && !it.is_silent, it.ago_seconds);
+        if node.heard.as_ref().is_none_or(|known| (rank(&heard), &heard.by) < (rank(known), &known.by)) {
+            node.heard = Some(heard);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Tests of whole surveys, over real sockets.
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::future::join_all;
+use serde_json::Value;
+use tokio::net::TcpSocket;
+use topology::Topology;
+
+use super::*;
+
+/// The surveyor of the agent `own`, in a mesh with these further `agents`.
+fn surveyor(own: &str, agents: &str) -> Surveyor {
+    let text = format!("mesh: m\nagents:\n  own: {{ host: own, {own} }}\n{agents}");
+    let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}"));
+    Sightings::default().surveyor(&mesh.view("own"), "own", &mesh.agents[0].client_tls, &Clock::system())
+}
+
+/// A port on loopback that refuses connections, until somebody listens on it.
+fn port() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
+async fn mesh(surveyor: &Surveyor, surveys: &AtomicUsize) -> Value {
+    let own = async {
+        surveys.fetch_add(1, Ordering::Relaxed);
+        Ok::<_, Infallible>(Status::default())
+    };
+    serde_json::from_slice(&surveyor.page(own).await.unwrap()).unwrap()
+}
+
+fn count(mesh: &Value, state: &str) -> usize {
+    mesh["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == state).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_browsers_share_a_survey_for_a_moment() {
+    let (surveyor, surveys) = (surveyor("", ""), AtomicUsize::new(0));
+    join_all((0..100).map(|_| mesh(&surveyor, &surveys))).await;
+    assert_eq!(surveys.load(Ordering::Relaxed), 1);
+    tokio::time::advance(SHARED_FOR).await;
+    mesh(&surveyor, &surveys).await;
+    assert_eq!(surveys.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn a_refusal_on_loopback_tells_only_of_the_own_machine() {
+    let (_socket, address) = port();
+    let agent =
+        |name, host| format!("  {name}: {{ {host} listen: {{ unix: /run/{name}, http: '{address}' }} }}\n");
+    let agents = [agent("near", "host: own,"), agent("far", "host: far,"), agent("nameless", "")].concat();
+    let mesh = mesh(&surveyor("", &agents), &AtomicUsize::new(0)).await;
+    assert_eq!(
+        (&mesh["nodes"][0]["name"], count(&mesh, "dead"), count(&mesh, "unknown")),
+        (&"near".into(), 1, 2)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_survey_of_nodes_that_hang_ends_and_the_nodes_take_turns() {
+    const NODES: usize = 1100;
+    let (socket, address) = port();
+    let _never_accepts = socket.listen(4096).unwrap();
+    let mut surveyor = surveyor("", "");
+    let own = surveyor.roster.members[0].clone();
+    let member = |number| Member { name: format!("n{number}"), http: Some(address), ..own.clone() };
+    surveyor.roster.members.extend((0..NODES).map(member));
+    let (surveys, mut skipped) = (AtomicUsize::new(0), Vec::new());
+    while skipped.last() != Some(&0) {
+        let begun = Instant::now();
+        let mesh = mesh(&surveyor, &surveys).await;
+        assert!(begun.elapsed() <= SURVEY_TIME);
+        let left = mesh["nodes"].to_string().matches("no time to ask it").count();
+        assert!(skipped.last().is_none_or(|before| left < *before), "{skipped:?}, then {left}");
+        assert!(left == 0 || mesh["problem_count"] != 0, "nodes that were not asked are a problem");
+        skipped.push(left);
+        tokio::time::advance(SHARED_FOR).await;
+    }
+    assert!(skipped.len() > 1, "all nodes were asked at once");
+}
+
+#[test]
+fn a_node_with_open_pages_shows_no_certificate() {
+    let shows = |listener: &str, more: &str| {
+        let mut own = "open: true, tls: { cert: /c, key: /k".to_owned();
+        write!(own, "{more} }}, listen: {{ unix: /run/a, {listener} }}").unwrap();
+        surveyor(&own, "").tls.identity.is_some()
+    };
+    assert!(shows("http: 127.0.0.1:1", "") && shows("https: 0.0.0.0:1", ", client_ca: /ca"));
+    assert!(!shows("http: 0.0.0.0:1", "") && !shows("https: 0.0.0.0:1", ""));
+}

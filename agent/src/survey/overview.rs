@@ -110,8 +110,10 @@ impl Overview {
                 places.entry(&**name).or_insert((place, order));
             }
         }
+        // Of the nodes that are well, those come first that tell something, such as a pause.
         nodes.sort_by_cached_key(|node| {
-            (node.level, places.get(&*node.name).copied().unwrap_or((usize::MAX, 0)))
+            let place = places.get(&*node.name).copied().unwrap_or((usize::MAX, 0));
+            (node.level, place, !node.answers || node.what.is_empty())
         });
 
         let answers = seen.nodes.into_values().filter_map(|node| node.answer.ok());

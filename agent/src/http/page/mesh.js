@@ -45,12 +45,17 @@ function tally(nodes) {
   return [...counts].map(([level, nodes]) => `${count(nodes)} ${level}`).join(", ");
 }
 
-/** It claims nothing about the nodes that cannot be seen. */
+/** It claims nothing about the nodes that cannot be seen, and reminds of those that somebody has halted. */
 function calm(nodes) {
-  const unseen = nodes.filter(({ level }) => level === "unknown").length;
-  if (unseen === 0) return html("p", { class: "calm" }, "✓ All is well");
-  const rest = `${count(unseen)} of ${count(nodes.length)} nodes cannot be seen from here`;
-  return html("p", { class: "calm" }, "✓ No problem in sight ", html("small", {}, rest));
+  const having = (state) => nodes.filter((node) => node.state === state);
+  const unseen = having("unknown").length;
+  const halted = (state) => {
+    const all = having(state);
+    return all.length > 0 && (all.length === 1 ? `${plain(all[0].name)} is ${state}` : `${count(all.length)} nodes are ${state}`);
+  };
+  const notes = [unseen > 0 && `${count(unseen)} of ${count(nodes.length)} nodes cannot be seen from here`, halted("paused"), halted("draining")];
+  const note = notes.filter(Boolean).join("; ");
+  return html("p", { class: "calm" }, note ? ["✓ No problem in sight ", html("small", {}, note)] : "✓ All is well");
 }
 
 /** The nodes come worst first, and so do their regions. */

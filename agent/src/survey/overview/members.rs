@@ -49,8 +49,12 @@ fn answered(shown: &mut NodeShown, digest: &Digest, seen: &Seen<'_>) -> Vec<Mesh
         1 => format!("{subject}: {text}"),
         all => format!("(1 of {all}) {subject}: {text}"),
     });
-    let is_draining = level == Level::Ok && digest.figures.draining_since_ms.is_some();
-    shown.is(level, if is_draining { "draining" } else { level.word() }, what.unwrap_or_default());
+    let state = match level {
+        Level::Ok if digest.figures.draining_since_ms.is_some() => "draining",
+        Level::Ok if digest.figures.links.iter().any(|link| link.state == "paused") => "paused",
+        _ => level.word(),
+    };
+    shown.is(level, state, what.unwrap_or_default());
     (shown.answers, shown.figures) = (true, digest.figures.clone());
     let urgent = own.into_iter().filter(|problem| problem.severity != Severity::Info).cloned();
     urgent

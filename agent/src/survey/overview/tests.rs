@@ -143,6 +143,21 @@ fn many_nodes_that_are_gone_in_the_same_way_are_one_problem() {
 }
 
 #[test]
+fn a_pause_and_a_drain_are_shown_and_are_no_problem() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    seen.brokers.insert("mq", Ok(queue(0, 2)));
+    answers(&mut seen, "us", json!({ "draining_since_ms": NOW_MS }));
+    let links = json!([{ "name": "mq", "state": "paused" }]);
+    answers(
+        &mut seen,
+        "eu",
+        json!({ "links": links, "problems": [problem("info", "present", "link mq", 1)] }),
+    );
+    assert_eq!(judged(seen), ["eu paused, us draining"]);
+}
+
+#[test]
 fn the_broker_tells_of_consumers_that_cannot_be_asked() {
     let roster = roster();
     let check = |state: BrokerState, expected: &[&str]| {

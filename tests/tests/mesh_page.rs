@@ -1,4 +1,4 @@
-//! The view of a whole mesh: `/mesh` in a real Chromium, `/mesh.json` and `packetboat status -t`.
+//! The view of a whole mesh: `/mesh` in a real chromium, `/mesh.json` and `packetboat status -t`.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

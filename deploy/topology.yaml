@@ -40,6 +40,8 @@ brokers:
     #   install -m 0640 -o root -g packetboat /dev/stdin /etc/packetboat/eu.passcode
     #login: packetboat
     #passcode_file: /etc/packetboat/eu.passcode
+    # RabbitMQ's management API, so that the page /mesh shows its queues and alarms:
+    #management: { urls: [http://mq.example.invalid:15672], login: watcher, passcode_file: /etc/packetboat/watcher.passcode }
 
     # Extra headers for each SEND and each SUBSCRIBE. With these, RabbitMQ keeps the queue on several machines:
     #headers: { send: { x-queue-type: quorum }, subscribe: { x-queue-type: quorum } }

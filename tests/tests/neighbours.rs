@@ -62,7 +62,7 @@ fn the_backlog_of_a_silent_host_is_known_where_its_metrics_are_collected() {
     let mesh = command(&["status", "-t", topology.to_str().unwrap()]);
     let mesh = String::from_utf8(mesh.stdout).unwrap();
     assert!(mesh.contains("1 of 2 nodes answer"), "{mesh}");
-    assert!(mesh.contains("not reached from here; eu heard from it "), "{mesh}");
+    assert!(mesh.contains("agent dmz is dead: it refuses the connection"), "{mesh}");
     let last_seen_ms = neighbour(&collecting)["last_seen_ms"].as_i64().unwrap();
     let gauge = collecting.metrics().get("packetboat_node_last_seen_timestamp_seconds{node=\"dmz\"}");
     assert_eq!(gauge.map(|seconds| (seconds * 1000.0).round()), Some(last_seen_ms as f64));

@@ -26,7 +26,7 @@ http() {
     exec 3>&-
     [[ $answer == "HTTP/1.1 200"* ]] && echo "$answer"
 }
-# waits AGENT NAME: the metric waits in the agent's spool, once. The agent's own figures may wait beside it.
-waits() { [ "$(packetboat spool export --dir "/var/lib/packetboat/$1" --waiting | grep -c "^$2 ")" = 1 ]; }
+# spool_has AGENT NAME: the metric waits in the agent's spool, once. The agent's own figures may wait beside it.
+spool_has() { [ "$(packetboat spool export --dir "/var/lib/packetboat/$1" --waiting | grep -c "^$2 ")" = 1 ]; }
 # block KIND [PAGE]: prints the fenced blocks of this kind.
 block() { sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/{/^\`\`\`/!p}" "${@:2}"; }

@@ -10,5 +10,6 @@ pub(crate) mod poll;
 pub(crate) mod post;
 pub(crate) mod refused_samples;
 pub mod route;
+pub mod rules;
 pub(crate) mod self_metrics;
 pub(crate) mod transit;

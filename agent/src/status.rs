@@ -24,6 +24,7 @@ use crate::clients::clocks::ClockShown;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
+use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
 use crate::spool::{Loss, Outage, Report};
 use crate::status::forecast::Forecast;
@@ -46,6 +47,9 @@ pub(crate) struct Status {
     pub(crate) name: String,
     /// `agent` or `consumer`.
     pub(crate) kind: String,
+    /// The systemd unit, for remedies.
+    #[serde(skip)]
+    pub(crate) unit: String,
     pub(crate) version: String,
     pub(crate) now_ms: i64,
     /// Everything that is wrong, worst first.
@@ -64,6 +68,8 @@ pub(crate) struct Status {
     pub(crate) inputs: Vec<InputShown>,
     /// The producers that have sent most in the last minutes, the largest first.
     pub(crate) producers: Vec<ProducerShown>,
+    /// The rules that drop or rename, in their order.
+    pub(crate) rules: Vec<RuleShown>,
     /// Since when the agent takes no new metrics, because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<i64>,
     /// Why the node does not use all of its topology file.

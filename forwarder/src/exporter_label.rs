@@ -44,6 +44,16 @@ pub(crate) fn labels<'a>(
     iter::from_fn(next).flatten()
 }
 
+/// A name as Graphite gets it.
+pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
+    let tagged = memchr::memchr(b';', name).and_then(|_| std::str::from_utf8(name).ok());
+    tagged.map_or(name.into(), |name| {
+        let mut written = Vec::with_capacity(name.len());
+        write_for_graphite(name, &mut written);
+        written.into()
+    })
+}
+
 /// Writes a tagged name as Graphite gets it.
 pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     let mut parts = name.split(';').peekable();

@@ -102,13 +102,15 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
     let (agents, consumers) = (drafts.agents(&upstreams), drafts.consumers(&upstreams));
     let brokers = drafts.brokers();
     let queues = queues?;
+    let (mut agents, (consumers, ring_agents)) = (agents?, consumers?);
+    agents.extend(ring_agents);
     Ok(Mesh {
         queue: default_queue.to_owned(),
         queues,
         self_metrics: self_metrics?.unwrap_or(true),
         brokers: brokers?,
-        agents: agents?,
-        consumers: consumers?,
+        agents,
+        consumers,
         name: name?,
     })
 }
@@ -188,8 +190,18 @@ impl<'c> Drafts<'c> {
         every(self.agents.iter().map(|(_, agent)| upstreams.agent(by_ref(agent)?)))
     }
 
-    fn consumers(&self, upstreams: &Upstreams<'_, 'c>) -> Checked<Vec<Consumer>> {
-        every(self.consumers.iter().map(|consumer| upstreams.consumer(by_ref(consumer)?)))
+    /// The consumers without a ring, and the agents that stand for the others.
+    fn consumers(&self, upstreams: &Upstreams<'_, 'c>) -> Checked<(Vec<Consumer>, Vec<Agent>)> {
+        let (mut consumers, mut agents) = (Vec::new(), Vec::new());
+        every(self.consumers.iter().map(|draft| {
+            let (draft, consumer) = (by_ref(draft)?, upstreams.consumer(by_ref(draft)?)?);
+            match upstreams.ring_agent(draft, &consumer)? {
+                Some(agent) => agents.push(agent),
+                None => consumers.push(consumer),
+            }
+            Ok(())
+        }))?;
+        Ok((consumers, agents))
     }
 }
 

@@ -101,23 +101,6 @@ impl Consumer {
     }
 }
 
-impl Listen {
-    /// All listeners with a port, each with its key in the topology.
-    pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
-        let all = [
-            ("stomp", self.stomp),
-            ("stomp+tls", self.stomp_tls),
-            ("graphite", self.graphite),
-            ("graphite+tls", self.graphite_tls),
-            ("post", self.post),
-            ("post+tls", self.post_tls),
-            ("http", self.http),
-            ("https", self.https),
-        ];
-        all.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
-    }
-}
-
 impl Mesh {
     /// All connections between machines: first those that nodes open, then those of other clients, then the optional ones.
     pub fn flows(&self) -> Vec<Flow<'_>> {

@@ -158,7 +158,7 @@ impl<'m> Boxes<'m> {
 /// The box of a place, which may be a queue of `agent`.
 fn node(mesh: &Mesh, stop: &Stop<'_>, agent: Option<&Agent>) -> Node {
     let (class, note) = match stop {
-        Stop::Consumer(_) => ("consumer", "consumer".to_owned()),
+        Stop::Consumer(_) | Stop::Dropped(_) => ("consumer", "consumer".to_owned()),
         Stop::Subscribers(_) => ("consumer", "not in the topology".to_owned()),
         Stop::Database(kind, _) => ("database", (*kind).to_owned()),
         Stop::Queue { queue, .. } | Stop::DeadLetters { user: queue, .. } => match agent {

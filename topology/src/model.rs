@@ -3,11 +3,15 @@
 //! Names are resolved: a [`Link`] carries the addresses of the node it leads to. No other code looks them up.
 
 mod label_template;
+mod listen;
 mod lookup;
 mod name_template;
 mod paths;
 mod pattern;
+mod ring;
 mod roster;
+mod rule;
+mod upstream;
 mod view;
 
 use std::fmt;
@@ -18,12 +22,16 @@ use std::time::Duration;
 
 pub(crate) use label_template::LabelPart;
 pub use label_template::{LabelTemplate, Series};
+pub use listen::{Listen, UNIX_PATH_BYTES_MAX};
 pub use lookup::NoSuchNode;
 pub(crate) use name_template::NamePart;
 pub use name_template::{NameTemplate, write_path, write_word};
 pub use paths::Paths;
 pub use pattern::{Pattern, PatternError, takes_metrics_of};
+pub use ring::{Ring, RingHash, RingPlace, Store, Stores};
 pub use roster::{ListedBroker, Member, Roster};
+pub use rule::{Action, Rule, Ruling, apply_rules};
+pub use upstream::*;
 pub use view::MeshView;
 
 /// A whole mesh: every node of one topology file.
@@ -80,29 +88,6 @@ pub struct Management {
     pub tls: TlsClient,
 }
 
-/// How to connect to a STOMP upstream, and which headers to send there.
-#[derive(Debug, Clone, PartialEq)]
-pub struct StompUpstream {
-    /// In failover order, never empty.
-    pub endpoints: Vec<Endpoint>,
-    /// The `host` header of CONNECT.
-    pub vhost: String,
-    /// `None`: CONNECT carries no login.
-    pub login: Option<String>,
-    /// A file whose first line is the passcode; read at each connect.
-    pub passcode_file: Option<PathBuf>,
-    /// Extra headers for each SEND.
-    pub send_headers: Vec<(String, String)>,
-    /// Extra headers for each SUBSCRIBE.
-    pub subscribe_headers: Vec<(String, String)>,
-    /// `None`: the connection is not encrypted.
-    pub tls: Option<TlsClient>,
-    /// Whether to return to the first endpoint as soon as it accepts sessions again.
-    pub prefer_first: bool,
-    /// Whether the endpoints are Packetboat agents.
-    pub is_agent: bool,
-}
-
 /// The TLS settings of a client. The files are read at each connect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsClient {
@@ -128,25 +113,6 @@ pub struct TlsServer {
     pub identity: TlsIdentity,
     /// PEM file of the CAs to trust for client certificates. `None`: clients need no certificate.
     pub client_ca: Option<PathBuf>,
-}
-
-/// A host and a port. The host is resolved at each connect, never in this crate.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Endpoint {
-    /// A DNS name, an IPv4 address, or an IPv6 address without brackets.
-    pub host: String,
-    /// TCP port.
-    pub port: u16,
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
-    }
 }
 
 /// One store-and-forward agent.
@@ -178,6 +144,17 @@ pub struct Agent {
     pub poll: Vec<Poll>,
     /// Whether clients may subscribe to its queues.
     pub serve: bool,
+    /// The rules for all metrics that come in, in order.
+    pub rules: Vec<Rule>,
+    /// Whether the file has it under `consumers`. A consumer with a ring needs a spool, so it is an agent that collects.
+    pub is_consumer: bool,
+}
+
+impl Agent {
+    /// Its systemd unit.
+    pub fn unit(&self) -> String {
+        format!("packetboat{}@{}", if self.is_consumer { "-consumer" } else { "" }, self.name)
+    }
 }
 
 /// A program that an agent asks for its metrics, again and again.
@@ -247,23 +224,6 @@ impl fmt::Display for PollTarget {
             Self::Munin { node, .. } => node.fmt(f),
             Self::Prometheus(Exporter { url, .. }) => url.fmt(f),
         }
-    }
-}
-
-/// The address of a page.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HttpUrl {
-    /// Whether it begins with https://.
-    pub is_tls: bool,
-    /// Host and port.
-    pub endpoint: Endpoint,
-    /// The path, with a query if there is one.
-    pub path: String,
-}
-
-impl fmt::Display for HttpUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.endpoint, self.path)
     }
 }
 
@@ -373,32 +333,6 @@ impl fmt::Debug for PasscodeHash {
     }
 }
 
-/// The longest path that fits into the address of a Unix socket, in bytes.
-pub const UNIX_PATH_BYTES_MAX: usize = 107;
-
-/// The listeners of an agent.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Listen {
-    /// STOMP.
-    pub stomp: Option<SocketAddr>,
-    /// STOMP over TLS.
-    pub stomp_tls: Option<SocketAddr>,
-    /// Graphite plaintext, TCP and UDP on the same port.
-    pub graphite: Option<SocketAddr>,
-    /// Graphite plaintext over TLS.
-    pub graphite_tls: Option<SocketAddr>,
-    /// Metric lines by HTTP POST.
-    pub post: Option<SocketAddr>,
-    /// The same over TLS.
-    pub post_tls: Option<SocketAddr>,
-    /// Graphite plaintext on a Unix socket.
-    pub unix: Option<PathBuf>,
-    /// `/metrics`, `/status.json`, `/healthz`, `/readyz`.
-    pub http: Option<SocketAddr>,
-    /// The same over TLS.
-    pub https: Option<SocketAddr>,
-}
-
 /// The default limit of a spool, in bytes. The limit is lower if half of the free disk space is less than
 /// this.
 pub const SPOOL_BYTES_DEFAULT: u64 = 4 << 30;
@@ -436,6 +370,8 @@ pub struct Link {
     pub upstream: Upstream,
     /// Metric name patterns. Empty: the link takes the metrics that no other link's `match` takes.
     pub patterns: Vec<Pattern>,
+    /// Its store, if it is one of the links that a `ring` stands for. It takes only the names that the ring gives to this store.
+    pub ring: Option<RingPlace>,
     /// The queues that it carries, each over a connection of its own. Never empty. All links that carry every queue share
     /// one list.
     pub queues: Arc<[LinkQueue]>,
@@ -471,87 +407,6 @@ pub struct LinkQueue {
     pub destination: String,
 }
 
-/// The far end of a link.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Upstream {
-    /// A broker or another agent.
-    Stomp(StompUpstream),
-    /// A database, without a broker in between.
-    Database(Database),
-}
-
-/// A database that keeps metrics.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Database {
-    /// A Graphite.
-    Graphite(GraphiteUpstream),
-    /// A Prometheus, or another database that takes its remote write.
-    Prometheus(PrometheusUpstream),
-}
-
-impl Database {
-    /// Its addresses. Never empty.
-    pub fn endpoints(&self) -> &[Endpoint] {
-        match self {
-            Self::Graphite(graphite) => &graphite.endpoints,
-            Self::Prometheus(prometheus) => std::slice::from_ref(&prometheus.url.endpoint),
-        }
-    }
-
-    /// The name of its kind.
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Graphite(_) => "Graphite",
-            Self::Prometheus(_) => "Prometheus",
-        }
-    }
-}
-
-/// Where and how to send by Prometheus remote write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrometheusUpstream {
-    /// The address that takes the samples.
-    pub url: HttpUrl,
-    /// `None`: the passcode, if there is one, is a bearer token.
-    pub login: Option<String>,
-    /// A file whose first line is the passcode; read at each connect.
-    pub passcode_file: Option<PathBuf>,
-    /// How to connect to https://.
-    pub tls: TlsClient,
-    /// Extra headers for each request.
-    pub headers: Vec<(String, String)>,
-    /// The first that fits makes labels of a name. A name that fits none stays as it is.
-    pub labels: Vec<LabelTemplate>,
-}
-
-impl PrometheusUpstream {
-    /// Remote write to `url` without any settings.
-    pub(crate) fn plain(url: HttpUrl) -> Self {
-        let (tls, headers, labels) = Default::default();
-        Self { url, login: None, passcode_file: None, tls, headers, labels }
-    }
-}
-
-/// A Graphite and the pool of connections to it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GraphiteUpstream {
-    /// Interchangeable addresses, such as two carbon-clickhouse of one ClickHouse. Never empty.
-    pub endpoints: Vec<Endpoint>,
-    /// The number of connections to keep open.
-    pub connections: usize,
-    /// The signal that counts as Graphite's receipt.
-    pub confirm: GraphiteConfirm,
-}
-
-/// The signal that counts as Graphite's receipt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GraphiteConfirm {
-    /// Graphite answers our half-close with a FIN: its process has read every byte.
-    HalfClose,
-    /// The receiver's kernel has every byte (`SIOCOUTQ` is zero).
-    Kernel,
-}
-
 /// The encoding of message bodies on a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
@@ -576,6 +431,8 @@ pub struct Consumer {
     pub queue: String,
     /// The database that it writes to.
     pub database: Database,
+    /// The rules for all metrics that it drains, in order.
+    pub rules: Vec<Rule>,
     /// How fast it may write, and in which order.
     pub pacing: Pacing,
     /// The listener for `/metrics`, `/status.json`, `/healthz` and `/readyz`.

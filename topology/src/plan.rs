@@ -70,11 +70,7 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
         }
     }
     for agent in new.agents.iter().filter(|agent| old_paths.agent(&agent.name).is_none()) {
-        changes.add(
-            Effect::Start,
-            &agent.name,
-            format!("is new: systemctl enable --now packetboat@{}", agent.name),
-        );
+        changes.add(Effect::Start, &agent.name, format!("is new: systemctl enable --now {}", agent.unit()));
     }
     changes.consumers(old, new, is_common_same);
     changes.queues(old, new);
@@ -101,10 +97,10 @@ impl Changes {
         (new, now): (&Paths<'_>, &Agent),
         is_common_same: bool,
     ) {
-        let name = &now.name;
+        let (name, unit) = (&now.name, now.unit());
         let (hosts, dir) =
             ([before.host.as_deref(), now.host.as_deref()], before.spool.dir.display().to_string());
-        self.host(name, hosts, &format!("packetboat@{name}"), Some(dir));
+        self.host(name, hosts, &unit, Some(dir));
         let surroundings = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
         let (listens, dir) = (before.listen != now.listen, before.spool.dir != now.spool.dir);
         if dir {
@@ -118,10 +114,10 @@ impl Changes {
         if listens || dir {
             let keys = [("listen", listens), ("spool.dir", dir)];
             let keys: Vec<_> = keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
-            let text = format!("another {}: systemctl restart packetboat@{name}", keys.join(" and "));
+            let text = format!("another {}: systemctl restart {unit}", keys.join(" and "));
             self.add(Effect::Restart, name, text);
         } else if before != now || !is_common_same || surroundings(old) != surroundings(new) {
-            self.add(Effect::Reload, name, format!("systemctl reload packetboat@{name}"));
+            self.add(Effect::Reload, name, format!("systemctl reload {unit}"));
         }
     }
 
@@ -198,7 +194,7 @@ impl Changes {
     /// An agent that the new version does not have. `heir` is the agent with a new name that uses its spool.
     fn agent_is_gone(&mut self, (old, agent): (&Mesh, &Agent), new: &Mesh, heir: Option<&Agent>) {
         let (name, dir) = (&agent.name, agent.spool.dir.display());
-        let stop = format!("systemctl disable --now packetboat@{name}");
+        let stop = format!("systemctl disable --now {}", agent.unit());
         match heir {
             Some(heir) => {
                 self.add(Effect::Stop, name, format!("`{}` takes over its spool: {stop}", heir.name));

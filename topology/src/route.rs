@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use crate::check::machines::{self, ListenerIndex};
-use crate::model::{Database, Endpoint, Link, Mesh, Upstream, User};
+use crate::model::{Database, Endpoint, Link, Mesh, Rule, Ruling, Upstream, User, apply_rules};
 
 /// The beginning of the names under which nodes report themselves. An agent takes these from every node.
 const SELF_METRICS: &str = "carbon.packetboat.";
@@ -34,6 +34,8 @@ pub enum Stop<'m> {
         /// The login of the user.
         user: &'m str,
     },
+    /// A rule of this agent or consumer drops the metric.
+    Dropped(&'m str),
 }
 
 /// One hop: the way from a place to the next one.
@@ -63,6 +65,8 @@ pub enum Way<'m> {
 pub enum Outcome {
     /// Every copy reaches a database.
     Arrives,
+    /// A rule drops a copy.
+    Dropped,
     /// A copy waits in a queue from which no node of the topology takes it.
     Waits,
     /// An agent on the way refuses a copy.
@@ -76,6 +80,19 @@ pub struct Route<'m> {
     pub hops: Vec<Hop<'m>>,
     /// The places where the metric ends, each once.
     pub ends: Vec<Stop<'m>>,
+    /// The nodes on the way whose rules match.
+    pub ruled: Vec<Ruled<'m>>,
+}
+
+/// The effect of the rules of one node on a metric.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Ruled<'m> {
+    /// The name of the agent or consumer.
+    pub node: &'m str,
+    /// The rules that match, in order.
+    pub rules: Vec<&'m Rule>,
+    /// The name of the metric afterwards. `None` if it is dropped.
+    pub name: Option<String>,
 }
 
 impl Route<'_> {
@@ -85,6 +102,7 @@ impl Route<'_> {
             Stop::Database(..) => Outcome::Arrives,
             Stop::Queue { .. } | Stop::Consumer(_) | Stop::Subscribers(_) => Outcome::Waits,
             Stop::DeadLetters { .. } => Outcome::Refused,
+            Stop::Dropped(_) => Outcome::Dropped,
         };
         self.ends.iter().map(outcome).max().unwrap_or(Outcome::Arrives)
     }
@@ -93,9 +111,10 @@ impl Route<'_> {
 impl fmt::Display for Stop<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Stop::Queue { node, .. } | Stop::Consumer(node) | Stop::DeadLetters { node, .. } => {
-                f.write_str(node)
-            }
+            Stop::Queue { node, .. }
+            | Stop::Consumer(node)
+            | Stop::Dropped(node)
+            | Stop::DeadLetters { node, .. } => f.write_str(node),
             Stop::Subscribers(node) => write!(f, "subscribers of {node}"),
             Stop::Database(_, endpoint) => endpoint.fmt(f),
         }
@@ -108,6 +127,8 @@ pub struct Hops<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
     from: HashMap<Stop<'m>, Vec<Hop<'m>>>,
+    /// By agent or consumer.
+    rules: HashMap<&'m str, &'m [Rule]>,
 }
 
 impl<'m> Hops<'m> {
@@ -121,7 +142,10 @@ impl<'m> Hops<'m> {
         for hop in mesh.hops() {
             from.entry(hop.from.clone()).or_default().push(hop);
         }
-        Hops { users: users.collect(), from }
+        let of_agents = mesh.agents.iter().map(|agent| (&*agent.name, &*agent.rules));
+        let rules =
+            of_agents.chain(mesh.consumers.iter().map(|consumer| (&*consumer.name, &*consumer.rules)));
+        Hops { users: users.collect(), from, rules: rules.collect() }
     }
 
     /// Every hop that some metric can take from `stop`.
@@ -153,36 +177,60 @@ impl<'m> Hops<'m> {
     /// The way of the metric `name` from these places on.
     pub fn route(&self, starts: impl IntoIterator<Item = Stop<'m>>, name: &str) -> Route<'m> {
         enum Visit<'m> {
-            Begin(Stop<'m>),
+            Begin(Stop<'m>, String),
             End(Vec<Hop<'m>>),
         }
         // The hops of a place come after those of all places behind it, so the reversed list is in the order of travel.
         // There is no recursion, because a long chain of agents would overflow the stack.
         let (mut seen, mut backwards, mut ends) = (HashSet::new(), Vec::new(), Vec::new());
-        let mut visits: Vec<_> = starts.into_iter().map(Visit::Begin).collect();
+        let mut visits: Vec<_> = starts.into_iter().map(|stop| Visit::Begin(stop, name.to_owned())).collect();
+        let mut all_ruled = Vec::new();
         while let Some(visit) = visits.pop() {
             match visit {
-                Visit::Begin(stop) if seen.insert(stop.clone()) => {
-                    let hops = self.next(&stop, name);
+                Visit::Begin(stop, mut name) if seen.insert((stop.clone(), name.clone())) => {
+                    if let Some(ruled) = self.ruled(&stop, &name) {
+                        all_ruled.push(ruled.clone());
+                        let Some(new) = ruled.name else {
+                            ends.push(Stop::Dropped(ruled.node));
+                            continue;
+                        };
+                        name = new;
+                    }
+                    let hops = self.next(&stop, &name);
                     if hops.is_empty() {
                         ends.push(stop);
                         continue;
                     }
-                    let next: Vec<_> = hops.iter().flat_map(|hop| hop.to.clone()).map(Visit::Begin).collect();
+                    let next = hops.iter().flat_map(|hop| hop.to.clone());
+                    let next: Vec<_> = next.map(|stop| Visit::Begin(stop, name.clone())).collect();
                     visits.push(Visit::End(hops));
                     visits.extend(next);
                 }
-                Visit::Begin(_) => {}
+                Visit::Begin(..) => {}
                 Visit::End(hops) => backwards.extend(hops.into_iter().rev()),
             }
         }
         backwards.reverse();
         ends.reverse();
-        Route { hops: backwards, ends }
+        // A place may be reached under several names.
+        let mut known = HashSet::new();
+        ends.retain(|end| known.insert(end.clone()));
+        Route { hops: backwards, ends, ruled: all_ruled }
+    }
+
+    /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
+    fn ruled(&self, stop: &Stop<'m>, name: &str) -> Option<Ruled<'m>> {
+        let (Stop::Queue { node, .. } | Stop::Consumer(node)) = *stop else { return None };
+        let (all, mut rules) = (*self.rules.get(node)?, Vec::new());
+        let name = match apply_rules(all, name.as_bytes(), |number| rules.push(&all[number])) {
+            Ruling::Passed(name) => Some(String::from_utf8_lossy(&name).into_owned()),
+            Ruling::Dropped => None,
+        };
+        (!rules.is_empty()).then_some(Ruled { node, rules, name })
     }
 
     /// The hops that the metric `name` takes from `stop`. The first link whose `match` fits takes it alone. If none fits,
-    /// every link without a `match` does. Nodes that fetch get all metrics.
+    /// every link without a `match` does. The links of a ring count as one, and share the names. Nodes that fetch get all metrics.
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
         let all = self.all_from(stop);
         let matching = all.iter().position(|hop| match hop.way {
@@ -190,7 +238,10 @@ impl<'m> Hops<'m> {
             Way::Fetch | Way::Write => false,
         });
         let is_taken = |(number, hop): &(usize, &Hop<'_>)| match (hop.way, matching) {
-            (Way::Link(_), Some(matching)) => *number == matching,
+            (Way::Link(Link { ring: Some(place), .. }), _) if !place.keeps(name.as_bytes()) => false,
+            (Way::Link(link), Some(matching)) => {
+                *number == matching + link.ring.as_ref().map_or(0, |place| place.store)
+            }
             (Way::Link(link), None) => link.patterns.is_empty(),
             (Way::Fetch | Way::Write, _) => true,
         };

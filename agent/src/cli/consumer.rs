@@ -6,7 +6,7 @@ use anyhow::Context;
 use forwarder::Clock;
 use tokio::runtime::Builder;
 
-use crate::cli::{Failure, NodeArguments, load, until_told_to_stop};
+use crate::cli::{Failure, NodeArguments, agent, load, until_told_to_stop};
 use crate::node::consumer::run_consumer;
 use crate::node::reload::{NodeTopology, Reloads};
 
@@ -22,7 +22,13 @@ pub(super) struct ConsumerArguments {
 
 pub(super) fn run(arguments: &ConsumerArguments) -> Result<(), Failure> {
     let NodeArguments { name, topology } = &arguments.node;
-    let node = NodeTopology::of_consumer(&load(topology)?, name);
+    let mesh = load(topology)?;
+    if mesh.agent(name).is_ok_and(|agent| agent.is_consumer) {
+        drop(mesh);
+        return agent::run(&arguments.node);
+    }
+    let node = NodeTopology::of_consumer(&mesh, name);
+    drop(mesh);
     let node = node.map_err(|missing| Failure::wrong_node(topology, &missing))?;
     let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new("/var/lib/packetboat").join(name));
     // One task does all the work of a consumer. With several threads it would move between them, and memory

@@ -20,6 +20,7 @@ use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::OpenBatch;
 use crate::ingest::pace::CommitPace;
 use crate::ingest::route::Router;
+use crate::ingest::rules::Rules;
 use crate::ingest::transit::{RefusedLines, Transit};
 use crate::line::{Checked, Reason, Refused};
 use crate::line::{Input, Sender};
@@ -198,10 +199,13 @@ impl Intake {
     /// would then wait until there is room again.
     pub async fn take(&self, from: &Sender, queue: usize, checked: &mut Checked) -> PendingCommit {
         self.0.producers.sent(from, checked.line_count(), &checked.lines);
+        if from.input != Input::Own {
+            self.0.router.rules().apply(checked);
+        }
         let mut commits = Vec::new();
         for piece in self.0.router.pieces(queue, &checked.lines) {
             let shared_batch = &self.0.shared_batches[piece.link_set];
-            let mut rest = piece.lines;
+            let mut rest = &*piece.lines;
             let mut filled = shared_batch.fill(rest, checked, from, self.now());
             loop {
                 let Filled { bytes, commit, is_full } = filled;
@@ -234,12 +238,13 @@ impl Intake {
         let mut entry = Entry::default();
         for (queue, checked) in lines.iter_mut().enumerate() {
             self.0.producers.sent(from, checked.line_count(), &checked.lines);
+            self.0.router.rules().apply(checked);
             for piece in self.0.router.pieces(queue, &checked.lines) {
                 let shared_batch = &self.0.shared_batches[piece.link_set];
                 if let Some((_, before)) = shared_batch.waiting() {
                     self.seal_if_open(shared_batch, &before).await;
                 }
-                let mut rest = piece.lines;
+                let mut rest = &*piece.lines;
                 while !rest.is_empty() {
                     let mut open = OpenBatch::new();
                     let taken = open.fill(rest, checked.timestamps, from.input, self.now());
@@ -398,6 +403,11 @@ impl Intake {
     /// The clients of which something was refused. The listeners add those whose sessions fail.
     pub(crate) fn troubled_clients(&self) -> Arc<TroubledClients> {
         Arc::clone(&self.0.troubled_clients)
+    }
+
+    /// The rules of the node. The intake applies them to all lines that it takes.
+    pub(crate) fn rules(&self) -> &Arc<Rules> {
+        self.0.router.rules()
     }
 
     /// The clients that send most.

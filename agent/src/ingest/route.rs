@@ -1,24 +1,40 @@
 //! Decides which links get a line, by its queue and its name. Lines are routed before they are batched. So a
 //! batch belongs to one queue and one set of links, and always travels whole. Pure.
 
-use topology::model::Pattern;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use forwarder::exporter_label;
+use memchr::{memchr, memchr_iter};
+use topology::model::{Pattern, Ring, RingPlace, Stores};
+
+use crate::ingest::rules::Rules;
 use crate::spool::LinkSet;
 
-/// Routes lines to sets of links.
+/// Routes lines to sets of links. The rules of the node come first.
 #[derive(Debug, Clone)]
 pub struct Router {
     link_sets: Vec<LinkSet>,
     queues: Vec<QueueRoutes>,
+    rules: Arc<Rules>,
 }
 
 /// Decides which link set gets a line of one queue.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 struct QueueRoutes {
-    /// The link set for lines that match no pattern.
-    rest: usize,
-    /// Patterns with their link set, tried in order.
-    rules: Vec<(Vec<Pattern>, usize)>,
+    /// For lines that match no pattern.
+    rest: Choice,
+    /// Tried in order.
+    matching: Vec<(Vec<Pattern>, Choice)>,
+}
+
+/// The link sets for the lines of one `match`, or for all others.
+#[derive(Debug, Clone)]
+enum Choice {
+    One(usize),
+    /// One set for each answer of the ring.
+    ByRing(Arc<Ring>, BTreeMap<Stores, usize>),
 }
 
 /// One link of a queue, and the metrics that it takes.
@@ -28,6 +44,8 @@ pub struct QueueLink {
     pub link: usize,
     /// The metrics that it takes.
     pub takes: LinkFilter,
+    /// Its store, if it shares these metrics with the other links of a ring. Those stand beside it, in the order of the stores.
+    pub ring: Option<RingPlace>,
 }
 
 /// Which metrics of a queue a link takes.
@@ -41,19 +59,19 @@ pub enum LinkFilter {
     Matching(Vec<Pattern>),
 }
 
-/// Consecutive lines that go to the same set of links.
+/// All lines that go to one set of links, in their order.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Piece<'a> {
     /// The number of the set.
     pub link_set: usize,
     /// Whole lines.
-    pub lines: &'a [u8],
+    pub lines: Cow<'a, [u8]>,
 }
 
 impl Router {
-    /// A router for these queues. The links of each queue are in the order of the topology file.
+    /// A router for these queues, without rules. The links of each queue are in the order of the topology file.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
-        let mut router = Self { link_sets: Vec::new(), queues: Vec::new() };
+        let mut router = Self { link_sets: Vec::new(), queues: Vec::new(), rules: Arc::default() };
         for (queue, ways) in queues.iter().enumerate() {
             let routes = router.routes(queue, ways);
             router.queues.push(routes);
@@ -63,26 +81,52 @@ impl Router {
 
     /// A router for one queue, whose lines all go to one link.
     pub fn to_one_link() -> Self {
-        Self::new(&[vec![QueueLink { link: 0, takes: LinkFilter::Rest }]])
+        Self::new(&[vec![QueueLink { link: 0, takes: LinkFilter::Rest, ring: None }]])
+    }
+
+    /// The same router with these rules.
+    pub(crate) fn with_rules(self, rules: Rules) -> Self {
+        Self { rules: Arc::new(rules), ..self }
+    }
+
+    /// The rules to apply before [`Self::pieces`].
+    pub(crate) fn rules(&self) -> &Arc<Rules> {
+        &self.rules
     }
 
     fn routes(&mut self, queue: usize, ways: &[QueueLink]) -> QueueRoutes {
-        let those = |takes: fn(&LinkFilter) -> bool| {
-            ways.iter().filter(move |way| takes(&way.takes)).map(|way| way.link)
-        };
-        let always: Vec<usize> = those(|takes| *takes == LinkFilter::Everything).collect();
-        let mut set = |links: &mut dyn Iterator<Item = usize>| {
-            let mut links: Vec<usize> = links.chain(always.iter().copied()).collect();
+        let those = |takes: LinkFilter| ways.iter().filter(move |way| way.takes == takes);
+        let always = || those(LinkFilter::Everything);
+        let rest = self.choice(queue, &those(LinkFilter::Rest).chain(always()).collect::<Vec<_>>());
+        let of_one_ring =
+            |_: &QueueLink, next: &QueueLink| next.ring.as_ref().is_some_and(|place| place.store > 0);
+        let mut matching = Vec::new();
+        for links in ways.chunk_by(of_one_ring) {
+            if let LinkFilter::Matching(patterns) = &links[0].takes {
+                matching.push((
+                    patterns.clone(),
+                    self.choice(queue, &links.iter().chain(always()).collect::<Vec<_>>()),
+                ));
+            }
+        }
+        QueueRoutes { rest, matching }
+    }
+
+    /// Adds the link sets for lines that go to these `ways`. At most one ring is among them.
+    fn choice(&mut self, queue: usize, ways: &[&QueueLink]) -> Choice {
+        let mut set = |stores: Stores| {
+            let is_chosen =
+                |way: &&&QueueLink| way.ring.as_ref().is_none_or(|place| stores & (1 << place.store) != 0);
+            let mut links: Vec<usize> = ways.iter().filter(is_chosen).map(|way| way.link).collect();
             links.sort_unstable();
             self.link_sets.push(LinkSet { queue, links });
             self.link_sets.len() - 1
         };
-        let rest = set(&mut those(|takes| *takes == LinkFilter::Rest));
-        let rule = |way: &QueueLink| match &way.takes {
-            LinkFilter::Matching(patterns) => Some((patterns.clone(), set(&mut std::iter::once(way.link)))),
-            LinkFilter::Everything | LinkFilter::Rest => None,
+        let Some(RingPlace { ring, .. }) = ways.iter().find_map(|way| way.ring.as_ref()) else {
+            return Choice::One(set(0));
         };
-        QueueRoutes { rest, rules: ways.iter().filter_map(rule).collect() }
+        let choices = ring.choices(usize::MAX).into_iter().flatten();
+        Choice::ByRing(Arc::clone(ring), choices.map(|stores| (stores, set(stores))).collect())
     }
 
     /// Every set that a line can be routed to.
@@ -90,38 +134,36 @@ impl Router {
         &self.link_sets
     }
 
-    /// Cuts `lines` of a queue into pieces by link set, in order.
+    /// Sorts `lines` of a queue by their link sets.
     pub fn pieces<'a>(&self, queue: usize, lines: &'a [u8]) -> Vec<Piece<'a>> {
         let routes = &self.queues[queue];
         if lines.is_empty() {
             return Vec::new();
         }
-        if routes.rules.is_empty() {
-            return vec![Piece { link_set: routes.rest, lines }];
+        if let (Choice::One(link_set), []) = (&routes.rest, &*routes.matching) {
+            return vec![Piece { link_set: *link_set, lines: lines.into() }];
         }
-        let mut pieces: Vec<Piece<'a>> = Vec::new();
-        let mut start = 0;
-        for end in memchr::memchr_iter(b'\n', lines).map(|lf| lf + 1) {
-            let link_set = routes.link_set(&lines[start..end]);
-            match pieces.last_mut() {
-                Some(last) if last.link_set == link_set => {
-                    let from = start - last.lines.len();
-                    last.lines = &lines[from..end];
-                }
-                _ => pieces.push(Piece { link_set, lines: &lines[start..end] }),
-            }
+        let (mut sorted, mut start) = (BTreeMap::<usize, Vec<u8>>::new(), 0);
+        for end in memchr_iter(b'\n', lines).map(|lf| lf + 1) {
+            let line = &lines[start..end];
+            sorted.entry(routes.link_set(line)).or_default().extend_from_slice(line);
             start = end;
         }
-        pieces
+        sorted.into_iter().map(|(link_set, lines)| Piece { link_set, lines: lines.into() }).collect()
     }
 }
 
 impl QueueRoutes {
     fn link_set(&self, line: &[u8]) -> usize {
-        let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();
+        let name = &line[..memchr(b' ', line).unwrap_or(line.len())];
         let takes =
-            |(patterns, _): &&(Vec<Pattern>, usize)| patterns.iter().any(|pattern| pattern.matches(name));
-        self.rules.iter().find(takes).map_or(self.rest, |(_, link_set)| *link_set)
+            |(patterns, _): &&(Vec<Pattern>, Choice)| patterns.iter().any(|pattern| pattern.matches(name));
+        match self.matching.iter().find(takes).map_or(&self.rest, |(_, choice)| choice) {
+            Choice::One(link_set) => *link_set,
+            Choice::ByRing(ring, link_sets) => {
+                link_sets[&ring.stores_of(&exporter_label::for_graphite(name))]
+            }
+        }
     }
 }
 
@@ -130,11 +172,11 @@ mod tests {
     use super::*;
 
     fn matching(link: usize, pattern: &str) -> QueueLink {
-        QueueLink { link, takes: LinkFilter::Matching(vec![Pattern::parse(pattern).unwrap()]) }
+        QueueLink { link, takes: LinkFilter::Matching(vec![Pattern::parse(pattern).unwrap()]), ring: None }
     }
 
     fn way(link: usize, takes: LinkFilter) -> QueueLink {
-        QueueLink { link, takes }
+        QueueLink { link, takes, ring: None }
     }
 
     /// Checks the links and the lines of each piece.
@@ -146,7 +188,7 @@ mod tests {
             .map(|piece| {
                 let set = &router.link_sets()[piece.link_set];
                 assert_eq!(set.queue, queue);
-                (&*set.links, std::str::from_utf8(piece.lines).unwrap())
+                (&*set.links, std::str::from_utf8(&piece.lines).unwrap())
             })
             .collect();
         assert_eq!(found, expected);
@@ -166,14 +208,14 @@ mod tests {
             &ways,
             0,
             "a.x 1 1\na.y 1 1\nb 1 1\na.z 1 1\n",
-            &[(&[0], "a.x 1 1\na.y 1 1\n"), (&[2], "b 1 1\n"), (&[0], "a.z 1 1\n")],
+            &[(&[0], "a.x 1 1\na.y 1 1\na.z 1 1\n"), (&[2], "b 1 1\n")],
         );
     }
 
     #[test]
     fn subscribers_also_get_the_lines_that_links_take() {
         let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::Rest), way(2, LinkFilter::Everything)]];
-        check(&ways, 0, "a.x 1 1\nb 1 1\n", &[(&[0, 2], "a.x 1 1\n"), (&[1, 2], "b 1 1\n")]);
+        check(&ways, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
     }
 
     #[test]

@@ -1,18 +1,17 @@
 //! Takes the batch of another node, whether that node sent it or this one collected it.
 //!
-//! The batch goes on unchanged under three conditions: all its lines pass the line rule, all go to the same
+//! The batch goes on unchanged under three conditions: all its lines pass the line rule and the `rules` unchanged, all go to the same
 //! links, and the topology places its origin behind the node that sent it. Otherwise this node gives the good
 //! lines numbers of its own, and keeps the bad lines as dead letters.
 
-use std::collections::BTreeMap;
-
+use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use forwarder::crc::crc32c;
 use forwarder::{Batch, Label, LogThrottle, Part};
-use memchr::memchr_iter;
+use memchr::{memchr_iter, memrchr};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::ingest::route::Router;
+use crate::ingest::route::{Piece, Router};
 use crate::line;
 use crate::line::Input;
 use crate::line::{Checked, Refused};
@@ -85,16 +84,19 @@ impl Transit<'_> {
             checked.clear();
             line::check_accepted(own, now_seconds, &mut checked);
             self.peer.rights().refuse_names(&mut checked, 0);
-            let mut lost_lines = 0;
-            let kept = match self.whole(part, own, &checked) {
+            self.router.rules().apply(&mut checked);
+            let good = std::mem::take(&mut checked.lines);
+            let (pieces, mut lost_lines) = (self.router.pieces(self.queue, &good), 0);
+            let kept = match self.whole(part, own, &pieces, &checked) {
                 Some(sealed) if is_expected => StoredAs::Whole(sealed),
                 Some(sealed) => StoredAs::Renumbered(vec![sealed]),
                 None => {
                     let dead_letters = refuse(&mut checked);
                     lost_lines = checked.refused_count();
-                    StoredAs::Renumbered(self.pieces(&checked, dead_letters))
+                    StoredAs::Renumbered(self.sealed(&pieces, &checked, dead_letters))
                 }
             };
+            checked.lines = good;
             let number = Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq };
             let sent_by = self.peer.name().clone();
             let (hops, came_ms) = (hops.clone(), now_seconds * 1000);
@@ -115,34 +117,35 @@ impl Transit<'_> {
     }
 
     /// The part as it came, if all its `lines` passed unchanged and go to the same links.
-    fn whole(&self, part: &Part, lines: &[u8], checked: &Checked) -> Option<Sealed> {
-        let pieces = self.router.pieces(self.queue, &checked.lines);
-        let [piece] = pieces.as_slice() else { return None };
+    fn whole(&self, part: &Part, lines: &[u8], pieces: &[Piece<'_>], checked: &Checked) -> Option<Sealed> {
+        let [piece] = pieces else { return None };
         let times = (self.accepted_ms(), checked.timestamps.unwrap_or_default());
         let inputs = self.inputs(part.lines);
-        (checked.lines == lines)
+        (piece.lines == lines)
             .then(|| Sealed::passed(part, self.batch.encoding, piece.link_set, times, inputs))
     }
 
     /// Seals the lines that passed, one batch for each set of links, and the dead letters.
-    fn pieces(&self, checked: &Checked, dead_letters: Vec<NewDeadLetter>) -> Vec<Sealed> {
-        let mut ways: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
-        for piece in self.router.pieces(self.queue, &checked.lines) {
-            ways.entry(piece.link_set).or_default().extend_from_slice(piece.lines);
-        }
-        let seal = |(link_set, raw): (usize, Vec<u8>)| {
-            let lines = u32::try_from(memchr_iter(b'\n', &raw).count()).unwrap_or(u32::MAX);
+    fn sealed(
+        &self,
+        pieces: &[Piece<'_>],
+        checked: &Checked,
+        dead_letters: Vec<NewDeadLetter>,
+    ) -> Vec<Sealed> {
+        let seal = |(link_set, raw): (usize, &[u8])| {
+            let lines = u32::try_from(memchr_iter(b'\n', raw).count()).unwrap_or(u32::MAX);
             let batch = RawBatch {
                 lines,
                 accepted_ms: self.accepted_ms(),
                 timestamps: checked.timestamps.unwrap_or_default(),
                 inputs: self.inputs(lines),
-                raw,
+                raw: raw.to_vec(),
                 dead_letters: Vec::new(),
             };
             self.spool.seal(batch, link_set)
         };
-        let mut sealed: Vec<Sealed> = ways.into_iter().map(seal).collect();
+        let batches = pieces.iter().flat_map(|piece| batches(&piece.lines).map(|raw| (piece.link_set, raw)));
+        let mut sealed: Vec<Sealed> = batches.map(seal).collect();
         if !dead_letters.is_empty() {
             sealed.push(self.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
         }
@@ -158,4 +161,12 @@ impl Transit<'_> {
         inputs[self.input as usize] = lines;
         inputs
     }
+}
+
+/// Cuts whole `lines` into batches. New names may have made them too long for one.
+fn batches(mut lines: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let end = memrchr(b'\n', &lines[..lines.len().min(BATCH_RAW_BYTES_MAX)])?;
+        lines.split_off(..=end)
+    })
 }

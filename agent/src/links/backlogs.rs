@@ -4,6 +4,7 @@
 use topology::model::{Agent, Database, Link, MeshView, Queue, Upstream, WhenFull};
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
+use crate::ingest::rules::Rules;
 use crate::spool::{LinkConfig, QueueConfig, SpoolConfig};
 
 /// One backlog. Its index in [`Backlogs::all`] is its number in the spool.
@@ -46,7 +47,7 @@ impl Backlogs {
                 let Some(carried) = link.queues.iter().find(|carried| carried.queue == declared.name) else {
                     continue;
                 };
-                ways[queue].push(QueueLink { link: all.len(), takes: takes(link) });
+                ways[queue].push(QueueLink { link: all.len(), takes: takes(link), ring: link.ring.clone() });
                 all.push(Backlog {
                     queue,
                     drained_by: DrainedBy::Link { link: number, destination: carried.destination.clone() },
@@ -63,7 +64,7 @@ impl Backlogs {
                 });
             }
             if agent.serve {
-                ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::Everything });
+                ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::Everything, ring: None });
                 let nodes = || mesh.drains[queue].iter();
                 all.push(Backlog {
                     queue,
@@ -78,7 +79,7 @@ impl Backlogs {
                 });
             }
         }
-        Self { all, router: Router::new(&ways) }
+        Self { all, router: Router::new(&ways).with_rules(Rules::new(&agent.rules)) }
     }
 
     /// Returns the configuration of the spool that holds these backlogs.

@@ -93,6 +93,10 @@ impl Inspect for Inspector {
         let mut checked = Checked { lines: Vec::with_capacity(body.len() + 1), ..Checked::default() };
         let check = if of_node { line::check_accepted } else { line::check };
         check(body, self.clock.now_seconds(), &mut checked);
+        // The lines of a consumer pass no intake.
+        if !self.sink_checks_batches() {
+            self.intake.rules().apply(&mut checked);
+        }
         let mut lines = std::mem::take(&mut checked.lines);
         lines.shrink_to_fit();
         Inspected { lines: Bytes::from(lines), bad_lines: self.keep_refused(sender, &mut checked) }

@@ -231,6 +231,7 @@ impl Reloadable for AgentFront {
             ("users", before.users != now.users),
             ("limits", before.limits != now.limits),
             ("tls", before.tls != now.tls),
+            ("rules", before.rules != now.rules),
             ("spool", before.spool != now.spool),
             ("collect", before.collect != now.collect),
             ("poll", before.poll != now.poll),
@@ -470,12 +471,18 @@ impl Parts<'_> {
 
     /// The state that the HTTP pages show.
     fn shown(&self, links: Vec<WatchedLink>) -> Result<Monitor, MetricsError> {
-        let node = Node { mesh: self.mesh.name.clone(), name: self.agent.name.clone(), kind: "agent" };
+        let node = Node {
+            mesh: self.mesh.name.clone(),
+            name: self.agent.name.clone(),
+            kind: "agent",
+            unit: self.agent.unit(),
+        };
         let (metrics, spool) = (Arc::clone(&self.metrics), self.spool.clone());
         let watched = Watched {
             links,
             neighbours: self.neighbours.clone(),
             producers: self.intake.producers(),
+            rules: Arc::clone(self.intake.rules()),
             users: self.users.clone(),
             draining_since_ms: self.steering.draining_since_ms,
         };

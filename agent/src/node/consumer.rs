@@ -22,6 +22,7 @@ use crate::exchange::Exchange;
 use crate::http::{self, Pages};
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
+use crate::ingest::rules::Rules;
 use crate::line::Input;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{GraphiteUplink, PrometheusUplink, Subscriber};
@@ -115,6 +116,7 @@ impl Reloadable for ConsumerFront {
             ("from", (&before.from, &before.broker) != (&now.from, &now.broker)),
             ("queue", before.queue != now.queue),
             ("database", before.database != now.database),
+            ("rules", before.rules != now.rules),
             ("pacing", before.pacing != now.pacing),
             ("tls", before.tls != now.tls),
         ];
@@ -131,7 +133,7 @@ impl Reloadable for ConsumerFront {
         let spool = self.keeper.open(config, &clock, Spool::open_or_wait).await?;
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         let thread = self.keeper.run(thread)?;
-        let router = Router::new(&[Vec::new()]);
+        let router = Router::new(&[Vec::new()]).with_rules(Rules::new(&consumer.rules));
         let intake = Intake::noting_in(
             Arc::clone(&self.memory.troubled_clients),
             router,
@@ -145,14 +147,15 @@ impl Reloadable for ConsumerFront {
         let subscribers = subscribers(mesh, consumer, intake.clone(), neighbours.clone(), &clock);
         let observer = metrics.link_observer(&consumer.name, "consumer");
         let watch = self.memory.go_on_watching(LinkWatch::new(&consumer.name, clock.clone(), observer));
-        let node = Node { mesh: mesh.name.clone(), name: consumer.name.clone(), kind: "consumer" };
+        let unit = format!("packetboat-consumer@{}", consumer.name);
+        let node = Node { mesh: mesh.name.clone(), name: consumer.name.clone(), kind: "consumer", unit };
         let links = vec![WatchedLink { watch: watch.clone(), next_hops: NextHop::of_consumer(consumer) }];
-        let (producers, users) = (intake.producers(), Users::everybody());
+        let (producers, rules, users) = (intake.producers(), Arc::clone(intake.rules()), Users::everybody());
         let shown = Monitor::new(
             node,
             Arc::clone(&metrics),
             spool.clone(),
-            Watched { links, neighbours, producers, users, draining_since_ms: None },
+            Watched { links, neighbours, producers, rules, users, draining_since_ms: None },
             Arc::clone(&self.memory),
             clock.clone(),
         )?;

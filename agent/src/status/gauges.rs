@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER_MS};
+use crate::ingest::rules::RuleShown;
 use crate::line::Input;
 use crate::metrics::{Gauge, GaugeVec, IntCounter, IntCounterVec, Metrics, MetricsError, Registrar};
 use crate::spool::{DropReason, LinkReport, Report};
@@ -109,6 +110,7 @@ pub(super) struct Gauges {
     connections: GaugeVec,
     refused_logins: IntCounter,
     locked_out_users: Gauge,
+    ruled: IntCounterVec,
     draining: Gauge,
     topology_stale: Gauge,
     clock_seconds: Gauge,
@@ -154,6 +156,11 @@ impl Gauges {
             locked_out_users: make.gauge(
                 "packetboat_locked_out_users",
                 "Users that cannot log in, because their passcode_hash_file cannot be used.",
+            )?,
+            ruled: make.counters(
+                "packetboat_rule_metrics_total",
+                "Metrics that a rule has dropped or renamed. They are no losses.",
+                &["action", "rule"],
             )?,
             draining: make.gauge("packetboat_draining", "Whether the agent is being drained, and takes no new metrics.")?,
             topology_stale: make.gauge(
@@ -202,6 +209,10 @@ impl Gauges {
         }
         raise(&self.refused_logins, clients.refused_logins());
         self.locked_out_users.set(locked_out_users as f64);
+    }
+
+    pub(super) fn show_rules(&self, rules: &[RuleShown]) {
+        rules.iter().for_each(|it| raise(&self.ruled.with_label_values(&[&it.action, &it.rule]), it.metrics));
     }
 
     pub(super) fn show_node(&self, is_draining: bool, is_topology_stale: bool) {

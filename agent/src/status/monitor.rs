@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::clients::neighbours::Neighbours;
 use crate::clients::producers::Producers;
+use crate::ingest::rules::Rules;
 use crate::line::Input;
 use crate::metrics::{Metrics, MetricsError};
 use crate::spool::{
@@ -51,6 +52,7 @@ pub(crate) struct Watched {
     pub links: Vec<WatchedLink>,
     pub neighbours: Neighbours,
     pub producers: Arc<Producers>,
+    pub rules: Arc<Rules>,
     pub users: Users,
     /// Since when the node takes no new metrics, in ms since the Unix epoch.
     pub draining_since_ms: Option<i64>,
@@ -73,6 +75,9 @@ pub(crate) struct Node {
     pub name: String,
     /// `agent` or `consumer`.
     pub kind: &'static str,
+    /// Its systemd unit.
+    #[serde(skip)]
+    pub unit: String,
 }
 
 /// The content of `/numbers.json`.
@@ -281,6 +286,7 @@ impl Monitor {
         self.0.gauges.show_neighbours(&neighbours, now_ms);
         self.0.gauges.show_clocks(&self.0.watched.neighbours.clocks().shown(now), now_ms);
         self.0.gauges.show_clients(&self.0.memory.clients, self.0.watched.users.locked_out().len());
+        self.0.gauges.show_rules(&self.0.watched.rules.shown());
         self.0.gauges.show_node(self.is_draining(), self.0.memory.recent().stale_topology.is_some());
         let watches = self.0.watched.links.iter().map(|link| &link.watch);
         watches.for_each(|watch| self.0.metrics.show_link(watch.name(), &watch.status()));
@@ -303,6 +309,7 @@ impl Monitor {
             mesh: node.mesh,
             name: node.name,
             kind: node.kind.to_owned(),
+            unit: node.unit,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             now_ms,
             problems: Vec::new(),
@@ -314,6 +321,7 @@ impl Monitor {
             inputs: self.0.memory.recent().inputs.shown(now_ms),
             clocks: self.0.watched.neighbours.clocks().shown(now),
             producers: self.0.watched.producers.shown(now.steady_ms()),
+            rules: self.0.watched.rules.shown(),
             draining_since_ms: self.0.watched.draining_since_ms,
             stale_topology,
             locked_out_users: self.0.watched.users.locked_out(),

@@ -102,12 +102,6 @@ fn age(status: &Status, since_ms: i64) -> Rounded {
     Rounded(Duration::from_millis((status.now_ms - since_ms).max(0).unsigned_abs()))
 }
 
-/// The systemd unit of the node.
-fn unit(status: &Status) -> String {
-    let template = if status.kind == "consumer" { "packetboat-consumer" } else { "packetboat" };
-    format!("{template}@{}", status.name)
-}
-
 /// Names the first few of `names`, and counts the others.
 fn some_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     let named = names.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");

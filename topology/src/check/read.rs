@@ -20,6 +20,8 @@ pub(crate) mod pacing;
 pub(crate) mod polls;
 pub(crate) mod prometheus;
 pub(crate) mod queues;
+pub(crate) mod rings;
+pub(crate) mod rules;
 pub(crate) mod section;
 pub(crate) mod shape;
 pub(crate) mod spools;

@@ -14,6 +14,8 @@ const SHORT_BYTES_MAX: usize = 1024;
 #[derive(Debug, Clone)]
 pub struct Pattern {
     text: String,
+    /// The bytes before the first star, and after the last one. Most names differ there, which saves the expression.
+    ends: (usize, usize),
     /// It is compiled at its first use, because it takes 14 kB, and a node uses only its own patterns.
     expression: OnceLock<Option<Regex>>,
 }
@@ -48,7 +50,9 @@ impl Pattern {
         } else if text.contains(|char: char| char.is_whitespace() || char.is_control()) {
             error("has blanks, and no metric name has", "write one pattern to an item of the list")
         } else {
-            let pattern = Pattern { text: text.to_owned(), expression: OnceLock::new() };
+            let ends =
+                (text.find('*').unwrap_or(text.len()), text.rsplit('*').next().unwrap_or_default().len());
+            let pattern = Pattern { text: text.to_owned(), ends, expression: OnceLock::new() };
             let is_short = text.len() <= SHORT_BYTES_MAX && text.is_ascii();
             if is_short || pattern.expression().is_some() {
                 Ok(pattern)
@@ -71,8 +75,28 @@ impl Pattern {
     /// Whether a metric name matches. The time grows with the length of the name.
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
         let name = name.as_ref();
-        let untagged = name.split(|&byte| byte == b';').next().unwrap_or(name);
-        self.expression().is_some_and(|expression| expression.is_match(untagged))
+        self.matches_path(name.split(|&byte| byte == b';').next().unwrap_or(name))
+    }
+
+    /// The same for a name without tags.
+    pub(super) fn matches_path(&self, path: &[u8]) -> bool {
+        let (text, (head, tail)) = (self.text.as_bytes(), self.ends);
+        path.starts_with(&text[..head])
+            && path.ends_with(&text[text.len() - tail..])
+            && self.expression().is_some_and(|expression| expression.is_match(path))
+    }
+
+    /// The parts of a matching `path` that the stars stand for. An earlier star takes as much as it can.
+    pub(super) fn catch<'p>(&self, path: &'p [u8]) -> Vec<&'p [u8]> {
+        let Some(caught) = self.expression().and_then(|expression| expression.captures(path)) else {
+            return Vec::new();
+        };
+        caught.iter().skip(1).flatten().map(|part| &path[part.range()]).collect()
+    }
+
+    /// How many times it has `*` or `**`.
+    pub(crate) fn stars(&self) -> usize {
+        self.text.replace("**", "*").matches('*').count()
     }
 
     fn expression(&self) -> Option<&Regex> {
@@ -114,9 +138,9 @@ impl fmt::Display for Pattern {
 fn compile(pattern: &str) -> Result<Regex, regex::Error> {
     let across = pattern.split("**").map(|part| {
         let within = part.split('*').map(regex::escape);
-        within.collect::<Vec<_>>().join("[^.]*")
+        within.collect::<Vec<_>>().join("([^.]*)")
     });
-    let expression = format!("^{}$", across.collect::<Vec<_>>().join(".*"));
+    let expression = format!("^{}$", across.collect::<Vec<_>>().join("(.*)"));
     RegexBuilder::new(&expression).unicode(false).dot_matches_new_line(true).build()
 }
 

@@ -46,7 +46,9 @@ agents:
     host: b
     collect: { from: mq, login: l, passcode_file: /p, tls: *tls }
   e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
+  r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
 consumers:
+  q: { from: mq, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB } }
   c:
     host: c
     from: mq
@@ -69,6 +71,26 @@ queue | /queue/new | Refuse (all): agents refuse STOMP clients that still send t
 queues./queue/c | ~ | Orphan a: nothing sends the backlog of `mq:/queue/c`
 queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` lets producers wait beyond 64MiB
 queues./queue/b.when_full | drop_oldest | Drop a: `subscribers:/queue/b` drops its oldest metrics beyond 1GiB
+agents.r.rules.0.keep | x | Note r: no longer has the rule `keep a`
+agents.r.rules.1.drop | x | Drop r: has the new rule `drop x`
+agents.r.rules.2.rename | x | Note r: has the new rule `rename x to d`
+agents.r.rules.2.to | x | Note r: has the new rule `rename c to x`
+agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: has another ring
+agents.r.forward.graphite.replicas | 1 | Note r: has another ring
+agents.r.forward.graphite.hash | fnv1a_ch | Note r: has another ring
+agents.r.forward.graphite.diverse_replicas | false | Note r: has another ring
+consumers.q.rules.0.keep | x | Note q: no longer has the rule `keep a`
+consumers.q.rules.1.drop | x | Drop q: has the new rule `drop x`
+consumers.q.rules.2.rename | x | Note q: has the new rule `rename x to d`
+consumers.q.rules.2.to | x | Note q: has the new rule `rename c to x`
+consumers.q.graphite.ring | [a:1:a, b:1:c] | Note q: has another ring
+consumers.q.graphite.replicas | 1 | Note q: has another ring
+consumers.q.graphite.hash | fnv1a_ch | Note q: has another ring
+consumers.q.graphite.diverse_replicas | false | Note q: has another ring
+consumers.q.spool.dir | /new | Restart q: another spool.dir: systemctl restart packetboat-consumer@q
+consumers.q.spool.max_size | 64MiB | Refuse q:
+consumers.q.spool.when_full | drop_oldest | Drop q:
+consumers.q.spool.commit_interval | 1s | Reload q: systemctl reload packetboat-consumer@q
 self_metrics | off | Note (all): carbon.packetboat.* ends
 brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:61614 any more
 brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a cluster of RabbitMQ may lose
@@ -216,7 +238,8 @@ fn the_plan_tells_the_effect_of_each_key() {
 #[test]
 fn looser_limits_drop_nothing() {
     let loose = base();
-    for (path, value, _) in rows().into_iter().filter(|(.., expected)| expected.starts_with("Drop")) {
+    let is_limit = |expected: &str| expected.starts_with("Drop") && !expected.contains("rule");
+    for (path, value, _) in rows().into_iter().filter(|(.., expected)| is_limit(expected)) {
         let changes = plan(&Topology::parse(&changed(&path, value)).unwrap(), &loose);
         assert!(changes.iter().all(|change| change.effect != super::Effect::Drop), "{path}: {changes:?}");
     }

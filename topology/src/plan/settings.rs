@@ -1,11 +1,12 @@
 //! Finds the settings of links and polls whose change has an effect that the reload itself does not show.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use super::limits::tighter;
 use super::{Changes, Effect};
 use crate::model::{
-    Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, StompUpstream, Upstream,
+    Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, Rule, StompUpstream,
+    Upstream,
 };
 
 impl Changes {
@@ -30,6 +31,33 @@ impl Changes {
             self.notes(&now.name, &format!("`{}` ", new.name), [old.pacing, new.pacing], notes);
         }
         self.polls(before, now);
+        self.rules(&now.name, &before.rules, &now.rules);
+        let rings = |agent: &Agent| -> Vec<_> {
+            agent
+                .forward
+                .iter()
+                .filter_map(|link| Some(link.ring.clone().filter(|it| it.store == 0)?.ring))
+                .collect()
+        };
+        if rings(before).iter().any(|ring| !rings(now).contains(ring)) {
+            let text = "has another ring, so names move to other stores; let its backlog drain first, and move their files";
+            self.add(Effect::Note, &now.name, text);
+        }
+    }
+
+    fn rules(&mut self, node: &str, before: &[Rule], now: &[Rule]) {
+        let (old, new): (HashSet<_>, HashSet<_>) =
+            (before.iter().map(Rule::to_string).collect(), now.iter().map(Rule::to_string).collect());
+        for rule in now.iter().filter(|rule| !old.contains(&rule.to_string())) {
+            let effect = if rule.action == Action::Drop { Effect::Drop } else { Effect::Note };
+            self.add(effect, node, format!("has the new rule `{rule}`"));
+        }
+        for rule in before.iter().filter(|rule| !new.contains(&rule.to_string())) {
+            self.add(Effect::Note, node, format!("no longer has the rule `{rule}`"));
+        }
+        if old == new && before != now {
+            self.add(Effect::Note, node, "has its rules in another order");
+        }
     }
 
     pub(super) fn consumer_settings(&mut self, before: &Consumer, now: &Consumer) {
@@ -37,6 +65,7 @@ impl Changes {
             .into_iter()
             .chain(encryption(&before.broker, &now.broker));
         self.notes(&now.name, "", [before.pacing, now.pacing], notes);
+        self.rules(&now.name, &before.rules, &now.rules);
     }
 
     fn notes(

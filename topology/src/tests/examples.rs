@@ -142,6 +142,7 @@ fn the_smallest_example_uses_the_defaults() {
         to: vec!["eu".to_owned()],
         upstream: Upstream::Stomp(eu.clone()),
         patterns: Vec::new(),
+        ring: None,
         queues: [LinkQueue {
             queue: "/queue/graphite".to_owned(),
             destination: "/queue/graphite".to_owned(),
@@ -171,6 +172,8 @@ fn the_smallest_example_uses_the_defaults() {
         collect: Vec::new(),
         poll: Vec::new(),
         serve: false,
+        rules: Vec::new(),
+        is_consumer: false,
         spool: SpoolSettings {
             dir: "/var/lib/packetboat/edge".into(),
             max_size_bytes: None,

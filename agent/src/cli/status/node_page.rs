@@ -1,5 +1,6 @@
 //! The page of one node: its problems, then its figures.
 
+use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use crate::status::{LinkShown, Status};
 const LINK_HEAD: [&str; 10] =
     ["LINK", "STATE", "WAITING", "OLDEST", "DRAIN", "RATE/S", "DELIVERED", "SET ASIDE", "HELD", "IN FLIGHT"];
 
+const RULES_SHOWN: usize = 10;
 /// Nobody needs to know how many more days a spool holds.
 const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
 
@@ -42,6 +44,10 @@ pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
     if !status.producers.is_empty() {
         page += &screen.separator();
         page += &producers(status, screen);
+    }
+    if !status.rules.is_empty() {
+        page += &screen.separator();
+        page += &rules(status, screen);
     }
     page += &screen.separator();
     page + &facts(status, screen)
@@ -162,6 +168,15 @@ fn producers(status: &Status, screen: &Screen) -> String {
     };
     let rows: Vec<Vec<Cell>> = status.producers.iter().map(row).collect();
     screen.table(&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], &rows)
+}
+
+/// The rules that have taken most metrics.
+fn rules(status: &Status, screen: &Screen) -> String {
+    let mut rules: Vec<_> = status.rules.iter().collect();
+    rules.sort_by_key(|it| Reverse(it.metrics));
+    let rows: Vec<_> =
+        rules.iter().take(RULES_SHOWN).map(|it| vec![number(it.metrics), Cell::text(&it.rule)]).collect();
+    screen.table(&["METRICS", "RULE"], &rows)
 }
 
 /// The state of the spool and of the inputs.

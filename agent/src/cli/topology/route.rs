@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Write};
 use std::path::PathBuf;
 
 use ::topology::model::Mesh;
-use ::topology::route::{Hop, Hops, Outcome, Route, Stop, Way};
+use ::topology::route::{Hop, Hops, Outcome, Route, Ruled, Stop, Way};
 use anyhow::{Context, anyhow};
 use clap::Args;
 
@@ -16,8 +16,8 @@ use crate::line::{Checked, TIMESTAMP_MIN};
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteArguments {
     /// The name of the metric. With `-`, names or whole metrics come from standard input, one a line. Each answer is a
-    /// line with four fields between tabs: the name; `arrives`, `waits` or `refused`; the places where it ends; the links
-    /// that it takes
+    /// line with four fields between tabs: the name; `arrives`, `dropped`, `waits` or `refused`; the places where it ends; the links
+    /// that it takes. If rules rename it, a fifth field has the new names
     name: String,
     /// The agent that the metric is sent to; by default, every agent
     #[arg(long, value_name = "AGENT")]
@@ -84,6 +84,7 @@ fn is_metric_name(name: &str) -> bool {
 fn fields(name: &str, route: Option<&Route<'_>>) -> String {
     let outcome = match route.map_or(Outcome::Refused, Route::outcome) {
         Outcome::Arrives => "arrives",
+        Outcome::Dropped => "dropped",
         Outcome::Waits => "waits",
         Outcome::Refused => "refused",
     };
@@ -93,13 +94,18 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
         Way::Fetch | Way::Write => None,
     };
     let links: Vec<_> = route.iter().flat_map(|route| &route.hops).filter_map(link).collect();
-    format!("{}\t{outcome}\t{}\t{}", OneLine(name), ends.join(","), links.join(","))
+    let names = route.iter().flat_map(|route| &route.ruled).filter_map(|ruled| ruled.name.as_deref());
+    let mut names: Vec<_> = names.filter(|new| *new != name).collect();
+    names.dedup();
+    let names = if names.is_empty() { String::new() } else { format!("\t{}", names.join(",")) };
+    format!("{}\t{outcome}\t{}\t{}{names}", OneLine(name), ends.join(","), links.join(","))
 }
 
 /// Writes one line for each hop, and one for each place where the metric is stuck.
 fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io::Result<()> {
     let outcome = match route.outcome() {
         Outcome::Arrives => "arrives in Graphite",
+        Outcome::Dropped => "does not arrive everywhere: a rule drops it",
         Outcome::Waits => "does not arrive everywhere: it waits on the way",
         Outcome::Refused => "does not arrive everywhere: it is refused on the way",
     };
@@ -122,6 +128,13 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
     for (from, way, to) in rows {
         writeln!(out, "  {from:from_width$}  {way:way_width$}  {to}")?;
     }
+    for Ruled { node, rules, name } in &route.ruled {
+        let rules = rules.iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(", then ");
+        match name {
+            Some(name) => writeln!(out, "RULE     of {node}: {rules} lets it go on as {name}")?,
+            None => writeln!(out, "DROPPED  by {node}: {rules}")?,
+        }
+    }
     for end in &route.ends {
         match end {
             Stop::Queue { node, queue } => writeln!(
@@ -136,7 +149,7 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
                 out,
                 "KEPT     by {node}: a copy waits for subscribers; if there are none, remove `serve` from {node}"
             )?,
-            Stop::Database(..) | Stop::Consumer(_) => {}
+            Stop::Database(..) | Stop::Consumer(_) | Stop::Dropped(_) => {}
         }
     }
     Ok(())

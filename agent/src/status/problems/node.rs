@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forwarder::Rounded;
 
-use super::{Problem, Severity, Tense, age, foreign, metrics, some_of, unit};
+use super::{Problem, Severity, Tense, age, foreign, metrics, some_of};
 use crate::clients::clocks::ClockShown;
 use crate::figures::ShellWord;
 use crate::metrics::CertificateShown;
@@ -48,7 +48,7 @@ pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Optio
         Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
     };
     if certificate.is_stale {
-        let remedy = format!("`journalctl -u {} -g certificate` tells what is wrong with it", unit(status));
+        let remedy = format!("`journalctl -u {} -g certificate` tells what is wrong with it", status.unit);
         return problem(Severity::Warning, "has changed, and cannot be used".to_owned(), remedy);
     }
     let left = certificate.expiry_seconds?;
@@ -66,7 +66,7 @@ pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Optio
 
 /// A topology file that the last reload did not apply as a whole.
 pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
-    let (stale, unit) = (status.stale_topology.as_ref()?, unit(status));
+    let (stale, unit) = (status.stale_topology.as_ref()?, &status.unit);
     let (text, remedy) = match &stale.fault {
         Some(fault) => (
             "the reload was refused; the old topology is in use, and the next start may fail".to_owned(),

@@ -16,8 +16,12 @@ const HOUR_MS: i64 = 60 * MINUTE_MS;
 
 /// Checks what is found, one line for each problem: severity, subject, text and remedy.
 fn check(status: Status, expected: &[&str]) {
-    let problems =
-        find(&Status { now_ms: NOW_MS, spool_dir: "/spool".into(), name: "edge".into(), ..status });
+    let problems = find(&Status {
+        now_ms: NOW_MS,
+        spool_dir: "/spool".into(),
+        unit: "packetboat@edge".into(),
+        ..status
+    });
     let line = |it: &Problem| format!("{:?} {}: {} | {}", it.severity, it.subject, it.text, it.remedy);
     assert_eq!(problems.iter().map(line).collect::<Vec<_>>(), expected);
 }

@@ -156,7 +156,7 @@ impl<'d, 'c> Edges<'d, 'c> {
         for (number, agent) in agents.iter().enumerate() {
             for link in &agent.links {
                 edges.add_link(number, link, queues);
-                let mut met = like_graphite.behind(link.graphite(), &agent.host, link.to());
+                let mut met = like_graphite.behind(&link.graphite(), &agent.host, link.to());
                 for urls in link.nodes().filter_map(|to| urls.get(to)) {
                     met.extend(like_broker.behind(urls, &agent.host, link.to()));
                 }

@@ -11,8 +11,8 @@ use super::spools::{self, Spool};
 use super::tls::{self, NodeTls};
 use super::users::{self, UserDraft};
 use super::value::Value;
-use super::{machines, polls};
-use crate::model::{Limits, Poll, Queue};
+use super::{machines, polls, rules};
+use crate::model::{Limits, Poll, Queue, Rule};
 use crate::yaml::Node;
 
 pub(crate) const KEYS: &[Key] = &[
@@ -31,6 +31,7 @@ pub(crate) const KEYS: &[Key] = &[
         "The STOMP users by login. By default everybody may do everything.",
     ),
     Key::new("limits", Shape::Map(limits::KEYS), "Limits on the clients."),
+    rules::RULES,
     Key::new("spool", Shape::Map(spools::KEYS), "Where metrics wait until the next hop has confirmed them."),
     Key::new("forward", links::SHAPE, "The next hop: one link or a list of links."),
     Key::new("collect", collects::SHAPE, "The agents and brokers to fetch metrics from."),
@@ -48,6 +49,7 @@ pub(crate) struct AgentDraft<'c> {
     pub(crate) links: Vec<LinkDraft<'c>>,
     pub(crate) collects: Vec<CollectDraft<'c>>,
     pub(crate) polls: Checked<Vec<Poll>>,
+    pub(crate) rules: Checked<Vec<Rule>>,
     pub(crate) tls: Checked<Option<NodeTls>>,
     pub(crate) users: Checked<Vec<UserDraft<'c>>>,
     pub(crate) serve: Checked<Option<bool>>,
@@ -95,6 +97,7 @@ impl<'c> AgentDraft<'c> {
             links: links.map(|(links, _)| links).unwrap_or_default(),
             collects: collects.ok().flatten().unwrap_or_default(),
             polls: section.read("poll", polls::read).map(Option::unwrap_or_default),
+            rules: rules::read(&section),
             tls,
             users,
             serve,
@@ -135,6 +138,7 @@ fn forward<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<(Vec<LinkDraft<'c>>,
     };
     let drafts: Vec<_> = links.iter().filter_map(|link| LinkDraft::read(link, queues).ok()).collect();
     links::check_names(&drafts);
+    links::check_rings(&drafts);
     let are_all = drafts.len() == links.len();
     Ok((drafts, are_all))
 }

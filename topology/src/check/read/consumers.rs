@@ -1,16 +1,19 @@
 //! Reads the consumers, which drain a broker or an agent into a database.
 
+use std::sync::Arc;
+
 use super::brokers::PREFER_FIRST;
 use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
 use super::fault_list::{Checked, FaultText, every};
 use super::listeners::{CONSUMER_KEYS, Guards, Listeners};
 use super::pacing::{FRESH_FIRST, MAX_RATE};
 use super::section::Section;
-use super::shape::{Key, Shape, TEXTS};
+use super::shape::{Key, Shape};
+use super::spools::{self, Spool};
 use super::tls::{self, NodeTls};
 use super::value::Value;
-use super::{addresses, graphite, machines, pacing, prometheus};
-use crate::model::{Database, Endpoint, GraphiteUpstream, Pacing, PrometheusUpstream, Queue};
+use super::{addresses, graphite, machines, pacing, prometheus, rings, rules};
+use crate::model::{Database, Endpoint, GraphiteUpstream, Pacing, PrometheusUpstream, Queue, Ring, Rule};
 use crate::names::plain;
 use crate::yaml::Node;
 
@@ -18,8 +21,8 @@ pub(crate) const KEYS: &[Key] = &[
     Key::required("from", Shape::Text, "The broker or agent to drain."),
     Key::new(
         "graphite",
-        TEXTS,
-        "The addresses of Graphite, such as 127.0.0.1:2003. Each of them may take every metric.",
+        Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(rings::KEYS)]),
+        "The addresses of Graphite, such as 127.0.0.1:2003. Each of them may take every metric. Or a cluster with a hash `ring`.",
     ),
     Key::new(
         "to",
@@ -28,6 +31,8 @@ pub(crate) const KEYS: &[Key] = &[
     ),
     graphite::CONNECTIONS,
     graphite::CONFIRM,
+    Key::new("spool", Shape::Map(spools::KEYS), "Where metrics wait for the stores of a `ring`."),
+    rules::RULES,
     Key::new("queue", Shape::Text, "The queue to drain, by default the default queue."),
     LOGIN,
     PASSCODE_FILE,
@@ -56,7 +61,11 @@ pub(crate) struct ConsumerDraft<'c> {
     pub(crate) pacing: Checked<Pacing>,
     pub(crate) section: Section<'c>,
     pub(crate) from: Checked<Value<'c>>,
+    /// With a ring, it has the addresses of all stores.
     pub(crate) database: Checked<Database>,
+    /// Its ring, and the spool that a ring needs.
+    pub(crate) ring: Checked<Option<(Arc<Ring>, Spool<'c>)>>,
+    pub(crate) rules: Checked<Vec<Rule>>,
 }
 
 impl<'c> ConsumerDraft<'c> {
@@ -74,7 +83,15 @@ impl<'c> ConsumerDraft<'c> {
             }
         }
         let from = section.need("from", "name the broker or agent to drain", |at| Ok(at.clone()));
-        let (pacing, database) = (pacing::read(&section), database(&section));
+        let ring = ring(&section, name);
+        let database = match &ring {
+            Ok(Some((ring, _))) => {
+                pool(&section, Ok(ring.stores().iter().map(|store| store.endpoint.clone()).collect()))
+            }
+            Ok(None) => database(&section),
+            Err(reported) => Err(*reported),
+        };
+        let pacing = pacing::read(&section);
         let is_strict = matches!(database, Ok(Database::Prometheus(_)));
         Ok(ConsumerDraft {
             host: section.read("host", machines::host),
@@ -86,6 +103,8 @@ impl<'c> ConsumerDraft<'c> {
             pacing: if is_strict { pacing.map(Pacing::strict) } else { pacing },
             from,
             database,
+            ring,
+            rules: rules::read(&section),
             section,
         })
     }
@@ -118,6 +137,18 @@ impl<'c> ConsumerDraft<'c> {
     /// The value that names its Graphite, for the place of a fault.
     pub(crate) fn graphite_at(&self) -> &Value<'c> {
         self.section.get("to").or(self.section.get("graphite")).unwrap_or(self.section.at())
+    }
+}
+
+fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spool<'c>)>> {
+    let is_ring = |at: &&Value<'_>| matches!(at.node(), Node::Map(_)) && section.get("to").is_none();
+    match (section.get("graphite").filter(is_ring), section.get("spool")) {
+        (Some(at), _) => {
+            let (ring, spool) = (rings::read(at), Spool::read(section, name));
+            Ok(Some((ring?, spool?)))
+        }
+        (None, Some(at)) => Err(at.fault("has no effect without a `ring`", "remove the key")),
+        (None, None) => Ok(None),
     }
 }
 

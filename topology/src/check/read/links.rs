@@ -13,20 +13,21 @@ use super::section::Section;
 use super::shape::{Key, Shape, TEXTS};
 use super::spools::{MAX_SIZE, WHEN_FULL, when_full};
 use super::value::Value;
-use super::{graphite, holds, holds::HoldDraft, measures, pacing, prometheus, queues};
+use super::{graphite, holds, holds::HoldDraft, measures, pacing, prometheus, queues, rings};
 use crate::model::{
-    Encoding, Endpoint, GraphiteConfirm, Hold, HttpUrl, LinkQueue, Pacing, Pattern, Queue,
+    Encoding, Endpoint, GraphiteConfirm, Hold, HttpUrl, LinkQueue, Pacing, Pattern, Queue, Ring,
     SPOOL_BYTES_DEFAULT, SpoolSettings, TlsClient, WhenFull,
 };
 use crate::names::plain;
 use crate::yaml::Node;
 
 pub(crate) const KEYS: &[Key] = &[
-    Key::required(
+    Key::new(
         "to",
         TEXTS,
         "The next hop: a broker, an agent, a list of agents in failover order, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write.",
     ),
+    Key::new("graphite", Shape::Map(rings::KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
     Key::new("name", Shape::Text, "The name of the link and its backlog, by default that of the next hop."),
     Key::new(
         "match",
@@ -60,6 +61,8 @@ pub(crate) const KEYS: &[Key] = &[
 ];
 /// One link or a list of links.
 pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Shape::Map(KEYS))]);
+/// The name of a ring that has none.
+pub(crate) const RING: &str = "graphite";
 const TO_FIX: &str = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
 /// Keys that do not fit a STOMP upstream, a Graphite, and Prometheus remote write.
 const NOT_FOR_STOMP: &[&str] = &["connections", "confirm", "headers", "labels"];
@@ -97,6 +100,8 @@ pub(crate) enum Target<'c> {
     Nodes(Vec<(&'c str, Value<'c>)>),
     /// The address of a Graphite.
     Graphite(Endpoint),
+    /// The stores of a Graphite cluster.
+    Ring(Arc<Ring>),
     /// The address that takes Prometheus remote write.
     Prometheus(HttpUrl),
 }
@@ -104,7 +109,13 @@ pub(crate) enum Target<'c> {
 impl<'c> LinkDraft<'c> {
     pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<LinkDraft<'c>> {
         let section = Section::open(at.clone(), KEYS)?;
-        let target = section.need("to", TO_FIX, target);
+        let target = match (section.get("graphite"), section.get("to")) {
+            (Some(at), None) => rings::read(at).map(Target::Ring),
+            (Some(at), Some(_)) => {
+                Err(at.fault("is a second next hop beside `to`", "write one link for each"))
+            }
+            (None, _) => section.need("to", TO_FIX, target),
+        };
         if let Ok(target) = &target {
             check_options(&section, target);
         }
@@ -164,22 +175,23 @@ impl<'c> LinkDraft<'c> {
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &'c str> {
         let nodes = match &self.target {
             Ok(Target::Nodes(nodes)) => nodes.as_slice(),
-            Ok(Target::Graphite(_) | Target::Prometheus(_)) | Err(Reported { .. }) => &[],
+            Ok(Target::Graphite(_) | Target::Ring(_) | Target::Prometheus(_)) | Err(Reported { .. }) => &[],
         };
         nodes.iter().map(|(name, _)| *name)
     }
 
-    /// The address of the Graphite that it leads to, if any.
-    pub(crate) fn graphite(&self) -> &[Endpoint] {
+    /// The addresses of the Graphite that it leads to, if any.
+    pub(crate) fn graphite(&self) -> Vec<Endpoint> {
         match &self.target {
-            Ok(Target::Graphite(endpoint)) => std::slice::from_ref(endpoint),
-            Ok(Target::Nodes(_) | Target::Prometheus(_)) | Err(Reported { .. }) => &[],
+            Ok(Target::Graphite(endpoint)) => vec![endpoint.clone()],
+            Ok(Target::Ring(ring)) => ring.stores().iter().map(|store| store.endpoint.clone()).collect(),
+            Ok(Target::Nodes(_) | Target::Prometheus(_)) | Err(Reported { .. }) => Vec::new(),
         }
     }
 
     /// The value that names the target, for the place of a fault.
     pub(crate) fn to(&self) -> &Value<'c> {
-        self.section.get("to").unwrap_or(self.section.at())
+        self.section.get("to").or(self.section.get("graphite")).unwrap_or(self.section.at())
     }
 
     /// The link's own limit, and how the link acts there. It drops its own oldest batches, because it must
@@ -230,7 +242,7 @@ fn target<'c>(at: &Value<'c>) -> Checked<Target<'c>> {
     let items = at.items("name agents in failover order, such as [eu-a, eu-b]")?;
     let nodes = every(items.iter().map(|item| match one_target(item)? {
         Target::Nodes(mut nodes) => Ok(nodes.remove(0)),
-        Target::Graphite(_) | Target::Prometheus(_) => {
+        Target::Graphite(_) | Target::Ring(_) | Target::Prometheus(_) => {
             Err(item.fault("is a URL in a failover list", "write one link for each database"))
         }
     }))?;
@@ -282,6 +294,7 @@ fn name(section: &Section<'_>, target: &Checked<Target<'_>>) -> Checked<String> 
             // A list of targets is never empty.
             Ok(nodes.first().map_or_else(String::new, |(name, _)| (*name).to_owned()))
         }
+        (None, Ok(Target::Ring(_))) => Ok(RING.to_owned()),
         (None, Ok(Target::Graphite(_) | Target::Prometheus(_))) => Err(section.at().fault_at(
             "name",
             "is missing",
@@ -294,7 +307,7 @@ fn name(section: &Section<'_>, target: &Checked<Target<'_>>) -> Checked<String> 
 fn check_options(section: &Section<'_>, target: &Target<'_>) {
     let (misfits, far_end) = match target {
         Target::Nodes(_) => (NOT_FOR_STOMP, "a STOMP upstream"),
-        Target::Graphite(_) => (NOT_FOR_GRAPHITE, "a Graphite"),
+        Target::Graphite(_) | Target::Ring(_) => (NOT_FOR_GRAPHITE, "a Graphite"),
         Target::Prometheus(_) => (NOT_FOR_PROMETHEUS, "Prometheus remote write"),
     };
     for at in misfits.iter().filter_map(|key| section.get(key)) {
@@ -303,7 +316,7 @@ fn check_options(section: &Section<'_>, target: &Target<'_>) {
 }
 
 /// One pattern or a list of them.
-fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
+pub(super) fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
     let one = |at: &Value<'_>| {
         at.parse(|text| {
             Pattern::parse(text)
@@ -348,6 +361,17 @@ pub(crate) fn check_names(links: &[LinkDraft<'_>]) {
                 link.fault_at("name", &message, "give each link a `name` of its own");
             }
         }
+    }
+}
+
+/// Reports two rings that would both get the same metrics. Each choice of stores in one would meet each choice in the other.
+pub(crate) fn check_rings(links: &[LinkDraft<'_>]) {
+    let takes_the_rest = |link: &&LinkDraft<'_>| link.patterns.as_ref().is_ok_and(Vec::is_empty);
+    let mut rings =
+        links.iter().filter(takes_the_rest).filter(|link| matches!(link.target, Ok(Target::Ring(_))));
+    if let Some(second) = rings.nth(1) {
+        let fix = "let another agent write to it, or give one a `match`";
+        second.section.at().fault("is a second ring for the same metrics", fix);
     }
 }
 

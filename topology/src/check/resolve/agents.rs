@@ -41,6 +41,8 @@ impl<'c> Upstreams<'_, 'c> {
             collect: collect?,
             poll: by_ref(&draft.polls)?.clone(),
             serve: self.dialers.serves(draft)?,
+            rules: draft.rules.clone()?,
+            is_consumer: false,
         })
     }
 }

@@ -2,12 +2,13 @@
 
 use super::Upstreams;
 use super::admission::LinkUse;
-use super::upstreams::Dialling;
+use super::upstreams::{Dialling, links_of_ring};
 use crate::check::read::consumers::ConsumerDraft;
 use crate::check::read::fault_list::{Checked, by_ref};
 use crate::check::read::listeners::Listener;
 use crate::check::read::tls::NodeTls;
-use crate::model::Consumer;
+use crate::check::read::{links, queues};
+use crate::model::{Agent, Collect, Consumer, Encoding, Limits, Link, Pacing, Upstream};
 
 impl<'c> Upstreams<'_, 'c> {
     /// Builds a consumer, and resolves the node that it drains.
@@ -39,11 +40,65 @@ impl<'c> Upstreams<'_, 'c> {
             broker,
             queue,
             database: draft.database.clone()?,
+            rules: draft.rules.clone()?,
             pacing: draft.pacing?,
             http: addr(&listeners.http)?,
             https: addr(&listeners.https)?,
             tls: tls.as_ref().and_then(NodeTls::server),
             client_tls: tls.as_ref().map(|tls| tls.client.clone()).unwrap_or_default(),
         })
+    }
+
+    /// Builds the agent that does the work of a consumer with a ring. `None` for other consumers.
+    pub(crate) fn ring_agent(
+        &self,
+        draft: &ConsumerDraft<'c>,
+        consumer: &Consumer,
+    ) -> Checked<Option<Agent>> {
+        let Some((ring, spool)) = by_ref(&draft.ring)? else { return Ok(None) };
+        let (listen, consumer) = (consumer.listen(), consumer.clone());
+        if !queues::has(self.queues, &consumer.queue) {
+            let message = "is no queue of the mesh, and a consumer with a ring needs a backlog for it";
+            return Err(draft.section.at().fault_at("queue", message, "add it to `queues`"));
+        }
+        let link = Link {
+            name: links::RING.to_owned(),
+            to: Vec::new(),
+            upstream: Upstream::Database(consumer.database),
+            patterns: Vec::new(),
+            ring: None,
+            // Its own figures take the default queue.
+            queues: self
+                .all_carried
+                .iter()
+                .filter(|it| [self.queue, &consumer.queue].contains(&&*it.queue))
+                .cloned()
+                .collect(),
+            encoding: Encoding::Plain,
+            max_size_bytes: None,
+            when_full: spool.settings.when_full,
+            pacing: consumer.pacing,
+            max_age: None,
+            hold: None,
+        };
+        let pacing = Pacing { max_rate: None, ..consumer.pacing };
+        let (from, upstream, queue) = (consumer.from, consumer.broker, consumer.queue);
+        Ok(Some(Agent {
+            name: consumer.name,
+            region: None,
+            host: consumer.host,
+            listen,
+            tls: consumer.tls,
+            client_tls: consumer.client_tls,
+            limits: Limits::default(),
+            users: Vec::new(),
+            spool: spool.settings.clone(),
+            forward: links_of_ring(&link, ring),
+            collect: vec![Collect { name: from.clone(), from, upstream, queue, pacing }],
+            poll: Vec::new(),
+            serve: false,
+            rules: consumer.rules,
+            is_consumer: true,
+        }))
     }
 }

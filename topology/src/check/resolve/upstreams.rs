@@ -15,8 +15,8 @@ use crate::check::read::node_index::{Kind, NodeIndex};
 use crate::check::read::queues;
 use crate::check::read::value::Value;
 use crate::model::{
-    Collect, Database, Encoding, Endpoint, GraphiteUpstream, HttpUrl, Link, LinkQueue, PrometheusUpstream,
-    Queue, StompUpstream, TlsClient, Upstream, User,
+    Collect, Database, Encoding, GraphiteUpstream, HttpUrl, Link, LinkQueue, PrometheusUpstream, Queue, Ring,
+    RingPlace, StompUpstream, Store, TlsClient, Upstream, User,
 };
 use crate::names::plain;
 
@@ -55,7 +55,11 @@ pub(crate) struct Dialling<'a> {
 impl<'c> Upstreams<'_, 'c> {
     /// The links of an agent, with the addresses of the nodes they lead to.
     pub(crate) fn links(&self, agent: &AgentDraft<'c>) -> Checked<Vec<Link>> {
-        every(agent.links.iter().map(|link| self.link(agent, link)))
+        let each = |draft: &LinkDraft<'c>| match (self.link(agent, draft)?, &draft.target) {
+            (link, Ok(Target::Ring(ring))) => Ok(links_of_ring(&link, ring)),
+            (link, _) => Ok(vec![link]),
+        };
+        Ok(every(agent.links.iter().map(each))?.concat())
     }
 
     /// The nodes that an agent collects from, with their addresses.
@@ -105,8 +109,8 @@ impl<'c> Upstreams<'_, 'c> {
 
     fn link(&self, agent: &AgentDraft<'c>, link: &LinkDraft<'c>) -> Checked<Link> {
         let upstream = match &link.target {
-            Ok(Target::Graphite(endpoint)) => {
-                graphite(link, endpoint).map(Database::Graphite).map(Upstream::Database)
+            Ok(Target::Graphite(_) | Target::Ring(_)) => {
+                graphite(link).map(Database::Graphite).map(Upstream::Database)
             }
             Ok(Target::Prometheus(url)) => {
                 prometheus(link, url).map(Database::Prometheus).map(Upstream::Database)
@@ -125,6 +129,7 @@ impl<'c> Upstreams<'_, 'c> {
             to: link.nodes().map(str::to_owned).collect(),
             upstream,
             patterns: link.patterns.clone()?,
+            ring: None,
             queues: link.queues(&self.all_carried)?,
             encoding: link.encoding?.unwrap_or(usual),
             max_size_bytes,
@@ -314,9 +319,22 @@ fn join(nodes: &[(&str, Value<'_>)], each: Vec<StompUpstream>) -> Checked<StompU
     Ok(joined)
 }
 
-fn graphite(link: &LinkDraft<'_>, endpoint: &Endpoint) -> Checked<GraphiteUpstream> {
+/// One link for each store of `ring`, with the settings of `link`.
+pub(super) fn links_of_ring(link: &Link, ring: &Arc<Ring>) -> Vec<Link> {
+    let of_store = |(number, store): (usize, &Store)| {
+        let place = RingPlace { ring: Arc::clone(ring), store: number };
+        let mut link = Link { name: format!("{}:{store}", link.name), ring: Some(place), ..link.clone() };
+        if let Upstream::Database(Database::Graphite(graphite)) = &mut link.upstream {
+            graphite.endpoints = vec![store.endpoint.clone()];
+        }
+        link
+    };
+    ring.stores().iter().enumerate().map(of_store).collect()
+}
+
+fn graphite(link: &LinkDraft<'_>) -> Checked<GraphiteUpstream> {
     Ok(GraphiteUpstream {
-        endpoints: vec![endpoint.clone()],
+        endpoints: link.graphite(),
         connections: link.connections?.unwrap_or(CONNECTIONS),
         confirm: link.confirm?,
     })

@@ -1,0 +1,146 @@
+//! The far ends of links, and how to connect to them.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use super::{LabelTemplate, TlsClient};
+
+/// How to connect to a STOMP upstream, and which headers to send there.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StompUpstream {
+    /// In failover order, never empty.
+    pub endpoints: Vec<Endpoint>,
+    /// The `host` header of CONNECT.
+    pub vhost: String,
+    /// `None`: CONNECT carries no login.
+    pub login: Option<String>,
+    /// A file whose first line is the passcode; read at each connect.
+    pub passcode_file: Option<PathBuf>,
+    /// Extra headers for each SEND.
+    pub send_headers: Vec<(String, String)>,
+    /// Extra headers for each SUBSCRIBE.
+    pub subscribe_headers: Vec<(String, String)>,
+    /// `None`: the connection is not encrypted.
+    pub tls: Option<TlsClient>,
+    /// Whether to return to the first endpoint as soon as it accepts sessions again.
+    pub prefer_first: bool,
+    /// Whether the endpoints are Packetboat agents.
+    pub is_agent: bool,
+}
+
+/// A host and a port. The host is resolved at each connect, never in this crate.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Endpoint {
+    /// A DNS name, an IPv4 address, or an IPv6 address without brackets.
+    pub host: String,
+    /// TCP port.
+    pub port: u16,
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+/// The address of a page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpUrl {
+    /// Whether it begins with https://.
+    pub is_tls: bool,
+    /// Host and port.
+    pub endpoint: Endpoint,
+    /// The path, with a query if there is one.
+    pub path: String,
+}
+
+impl fmt::Display for HttpUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}{}", if self.is_tls { "https" } else { "http" }, self.endpoint, self.path)
+    }
+}
+
+/// The far end of a link.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Upstream {
+    /// A broker or another agent.
+    Stomp(StompUpstream),
+    /// A database, without a broker in between.
+    Database(Database),
+}
+
+/// A database that keeps metrics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Database {
+    /// A Graphite.
+    Graphite(GraphiteUpstream),
+    /// A Prometheus, or another database that takes its remote write.
+    Prometheus(PrometheusUpstream),
+}
+
+impl Database {
+    /// Its addresses. Never empty.
+    pub fn endpoints(&self) -> &[Endpoint] {
+        match self {
+            Self::Graphite(graphite) => &graphite.endpoints,
+            Self::Prometheus(prometheus) => std::slice::from_ref(&prometheus.url.endpoint),
+        }
+    }
+
+    /// The name of its kind.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Graphite(_) => "Graphite",
+            Self::Prometheus(_) => "Prometheus",
+        }
+    }
+}
+
+/// Where and how to send by Prometheus remote write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PrometheusUpstream {
+    /// The address that takes the samples.
+    pub url: HttpUrl,
+    /// `None`: the passcode, if there is one, is a bearer token.
+    pub login: Option<String>,
+    /// A file whose first line is the passcode; read at each connect.
+    pub passcode_file: Option<PathBuf>,
+    /// How to connect to https://.
+    pub tls: TlsClient,
+    /// Extra headers for each request.
+    pub headers: Vec<(String, String)>,
+    /// The first that fits makes labels of a name. A name that fits none stays as it is.
+    pub labels: Vec<LabelTemplate>,
+}
+
+impl PrometheusUpstream {
+    /// Remote write to `url` without any settings.
+    pub(crate) fn plain(url: HttpUrl) -> Self {
+        let (tls, headers, labels) = Default::default();
+        Self { url, login: None, passcode_file: None, tls, headers, labels }
+    }
+}
+
+/// A Graphite and the pool of connections to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GraphiteUpstream {
+    /// Interchangeable addresses, such as two carbon-clickhouse of one ClickHouse. Never empty.
+    pub endpoints: Vec<Endpoint>,
+    /// The number of connections to keep open.
+    pub connections: usize,
+    /// The signal that counts as Graphite's receipt.
+    pub confirm: GraphiteConfirm,
+}
+
+/// The signal that counts as Graphite's receipt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GraphiteConfirm {
+    /// Graphite answers our half-close with a FIN: its process has read every byte.
+    HalfClose,
+    /// The receiver's kernel has every byte (`SIOCOUTQ` is zero).
+    Kernel,
+}

@@ -20,7 +20,7 @@ fn allowed() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| files.try_into().ok()).unwrap_or(usize::MAX)
 }
 
-/// How many connections the pages may have. The listener for POST accepts this many more than its limit, to answer them
+/// How many connections the pages may have. A listener for POST or remote write accepts this many more than its limit, to answer them
 /// with 429.
 pub(crate) fn for_pages() -> usize {
     for_pages_of(allowed())
@@ -33,23 +33,24 @@ fn for_pages_of(files: usize) -> usize {
 /// The files for the connections of the inputs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InputFiles {
-    /// An idle connection for POST makes room for a new one, so a fixed part is enough.
-    post: usize,
+    /// For each input that speaks HTTP. An idle connection makes room for a new one there, so a fixed part is enough.
+    of_http: usize,
     /// For all other inputs together.
     shared: usize,
     /// The part of `shared` that each input keeps for itself.
-    own: [(Input, usize); 3],
+    own: [(Input, usize); 4],
 }
 
 impl InputFiles {
     pub(crate) const UNLIMITED: Self =
-        Self { post: usize::MAX, shared: usize::MAX, own: [(Input::Stomp, 0); 3] };
+        Self { of_http: usize::MAX, shared: usize::MAX, own: [(Input::Stomp, 0); 4] };
 
     /// The files that `agent` can spare. Logs if they are fewer than its `limits` allow.
     pub(crate) fn of(agent: &Agent, queues: usize) -> Self {
         let files = allowed();
         let (spared, inputs) = Self::out_of(files, agent, queues);
-        let (connections, wanted) = (spared.post + spared.shared, inputs * agent.limits.connections);
+        let connections = spared.of_http * http_inputs(agent) + spared.shared;
+        let wanted = inputs * agent.limits.connections;
         if connections < wanted {
             tracing::info!(
                 files,
@@ -65,29 +66,42 @@ impl InputFiles {
     /// Shares out `files` among the inputs of `agent`. Also returns the number of inputs.
     fn out_of(files: usize, agent: &Agent, queues: usize) -> (Self, usize) {
         let listen = &agent.listen;
-        let has_post = listen.post.or(listen.post_tls).is_some();
+        let by_http = http_inputs(agent);
         let others = [
             (Input::Stomp, listen.stomp.or(listen.stomp_tls).is_some()),
             (Input::Graphite, listen.graphite.or(listen.graphite_tls).is_some()),
+            (Input::Pickle, listen.pickle.is_some()),
             (Input::Unix, listen.unix.is_some()),
         ];
-        let inputs = others.iter().filter(|(_, listens)| *listens).count() + usize::from(has_post);
+        let inputs = others.iter().filter(|(_, listens)| *listens).count() + by_http;
         let sources = agent.poll.len() + agent.collect.len();
-        let pages = for_pages_of(files) * (1 + usize::from(has_post));
+        let pages = for_pages_of(files) * (1 + by_http);
         let kept = OWN + pages + OF_LINK * agent.forward.len() * queues + OF_SOURCE * sources;
         // Links and polls seldom need all their files at once, so the inputs always get some.
         let all = files.saturating_sub(kept).max(files / 8);
-        let post = if has_post { all / inputs } else { 0 };
-        let own = others.map(|(input, listens)| (input, if listens { (all - post) / 10 } else { 0 }));
-        (Self { post, shared: all - post, own }, inputs)
+        let of_http = if by_http > 0 { all / inputs } else { 0 };
+        let shared = all - of_http * by_http;
+        let own = others.map(|(input, listens)| (input, if listens { shared / 10 } else { 0 }));
+        (Self { of_http, shared, own }, inputs)
     }
 
     /// How many connections `input` may have, beside those that are `open` at the others.
     pub(super) fn left_for(&self, input: Input, open: impl Fn(Input) -> usize) -> usize {
         let others = self.own.iter().filter(|(other, _)| *other != input);
         let taken = others.map(|&(other, own)| open(other).max(own)).sum();
-        if input == Input::Post { self.post } else { self.shared.saturating_sub(taken) }
+        match input {
+            Input::Post | Input::RemoteWrite => self.of_http,
+            _ => self.shared.saturating_sub(taken),
+        }
     }
+}
+
+/// How many inputs of `agent` speak HTTP.
+fn http_inputs(Agent { listen, .. }: &Agent) -> usize {
+    [listen.post.or(listen.post_tls), listen.remote_write.or(listen.remote_write_tls)]
+        .iter()
+        .flatten()
+        .count()
 }
 
 #[cfg(test)]

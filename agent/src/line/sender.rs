@@ -17,6 +17,10 @@ pub enum Input {
     Unix,
     /// Lines by HTTP POST.
     Post,
+    /// Samples by Prometheus remote write.
+    RemoteWrite,
+    /// Carbon's pickle protocol.
+    Pickle,
     /// A plain message of a queue that a consumer drains.
     Queue,
     /// A batch that another node sent to this one.
@@ -35,12 +39,14 @@ pub enum Input {
 
 impl Input {
     /// All inputs, in the order of their discriminants.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 14] = [
         Self::Stomp,
         Self::Graphite,
         Self::Udp,
         Self::Unix,
         Self::Post,
+        Self::RemoteWrite,
+        Self::Pickle,
         Self::Queue,
         Self::Node,
         Self::Collect,
@@ -63,6 +69,8 @@ impl Input {
             Self::Udp => "udp",
             Self::Unix => "unix",
             Self::Post => "post",
+            Self::RemoteWrite => "remote_write",
+            Self::Pickle => "pickle",
             Self::Queue => "queue",
             Self::Node => "node",
             Self::Collect => "collect",

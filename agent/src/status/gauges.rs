@@ -204,7 +204,9 @@ impl Gauges {
     }
 
     pub(super) fn show_clients(&self, clients: &Clients, locked_out_users: usize) {
-        for input in [Input::Stomp, Input::Graphite, Input::Unix, Input::Post] {
+        for input in
+            [Input::Stomp, Input::Graphite, Input::Unix, Input::Post, Input::RemoteWrite, Input::Pickle]
+        {
             self.connections.with_label_values(&[input.as_str()]).set(clients.connections(input) as f64);
         }
         raise(&self.refused_logins, clients.refused_logins());

@@ -21,6 +21,12 @@ pub struct Listen {
     pub post: Option<SocketAddr>,
     /// The same over TLS.
     pub post_tls: Option<SocketAddr>,
+    /// Prometheus remote write.
+    pub remote_write: Option<SocketAddr>,
+    /// The same over TLS.
+    pub remote_write_tls: Option<SocketAddr>,
+    /// Carbon's pickle protocol.
+    pub pickle: Option<SocketAddr>,
     /// Graphite plaintext on a Unix socket.
     pub unix: Option<PathBuf>,
     /// `/metrics`, `/status.json`, `/healthz`, `/readyz`.
@@ -38,6 +44,9 @@ impl Listen {
             ("graphite+tls", self.graphite_tls),
             ("post", self.post),
             ("post+tls", self.post_tls),
+            ("remote_write", self.remote_write),
+            ("remote_write+tls", self.remote_write_tls),
+            ("pickle", self.pickle),
             ("http", self.http),
             ("https", self.https),
         ];

@@ -25,7 +25,8 @@ agents:
     open: true
     serve: true
     listen: { stomp: 0.0.0.0:1, stomp+tls: 0.0.0.0:2, graphite: 0.0.0.0:3, graphite+tls: 0.0.0.0:4, post: 0.0.0.0:5,
-              post+tls: 0.0.0.0:6, unix: /s, http: 0.0.0.0:7, https: 0.0.0.0:8 }
+              post+tls: 0.0.0.0:6, unix: /s, http: 0.0.0.0:7, https: 0.0.0.0:8, remote_write: 0.0.0.0:10,
+              remote_write+tls: 0.0.0.0:11, pickle: 0.0.0.0:12 }
     tls: { ca: /ca, cert: /c, key: /k, client_ca: /ca }
     spool: { max_size: 8GiB }
     users:
@@ -107,6 +108,7 @@ agents.b.host | ~ | Note b: its host is none, before b
 agents.b.open | true | nothing
 agents.e.serve | false | Refuse e: refuses subscribers
 agents.a.listen.{stomp,stomp+tls,graphite,graphite+tls,post,post+tls,http,https} | 0.0.0.0:9 | Refuse a: clients of
+agents.a.listen.{remote_write,remote_write+tls,pickle} | 0.0.0.0:9 | Refuse a: clients of
 agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s need another address
 agents.b.listen | { unix: /s } | Restart b
 agents.a.tls.{ca,cert,key} | /x | Reload a

@@ -97,7 +97,7 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
     let quiet = status.inputs.iter().filter(|input| input.is_quiet && takes_metrics);
     let problem = |input: &InputShown| {
         let remedy = match &*input.name {
-            "stomp" | "graphite" | "post" => {
+            "stomp" | "graphite" | "post" | "remote_write" | "pickle" => {
                 format!(
                     "do its producers run, and do they reach `listen.{}`? `ss -tn` lists them",
                     input.name

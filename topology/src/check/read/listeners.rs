@@ -15,6 +15,7 @@ use crate::model::UNIX_PATH_BYTES_MAX;
 
 const STOMP_TLS: &str = "stomp+tls";
 const POST_TLS: &str = "post+tls";
+const REMOTE_WRITE_TLS: &str = "remote_write+tls";
 pub(crate) const AGENT_KEYS: &[Key] = &[
     Key::new("stomp", Shape::Text, "The address for STOMP, such as 127.0.0.1:61613."),
     Key::new(STOMP_TLS, Shape::Text, "The address for STOMP over TLS, such as 0.0.0.0:61614."),
@@ -30,6 +31,9 @@ pub(crate) const AGENT_KEYS: &[Key] = &[
     ),
     Key::new("post", Shape::Text, "The address for metric lines by HTTP POST, such as 127.0.0.1:2005."),
     Key::new(POST_TLS, Shape::Text, "The same over TLS."),
+    Key::new("remote_write", Shape::Text, "The address for Prometheus remote write, such as 127.0.0.1:9201."),
+    Key::new(REMOTE_WRITE_TLS, Shape::Text, "The same over TLS."),
+    Key::new("pickle", Shape::Text, "The address for carbon's pickle protocol, such as 127.0.0.1:2004."),
     Key::new(
         "unix",
         Shape::Text,
@@ -42,7 +46,18 @@ pub(crate) const CONSUMER_KEYS: &[Key] = &[HTTP, HTTPS];
 const HTTP: Key =
     Key::new("http", Shape::Text, "The address for metrics and status, such as 127.0.0.1:9613.");
 const HTTPS: Key = Key::new("https", Shape::Text, "The same over TLS.");
-const WAYS_IN: [&str; 7] = ["stomp", STOMP_TLS, "graphite", "graphite+tls", "post", POST_TLS, "unix"];
+const WAYS_IN: [&str; 10] = [
+    "stomp",
+    STOMP_TLS,
+    "graphite",
+    "graphite+tls",
+    "post",
+    POST_TLS,
+    "remote_write",
+    REMOTE_WRITE_TLS,
+    "pickle",
+    "unix",
+];
 
 /// A listener, and its place in the file.
 #[derive(Clone)]
@@ -69,6 +84,9 @@ pub(crate) struct Listeners<'c> {
     pub(crate) graphite_tls: Checked<Option<Listener<'c>>>,
     pub(crate) post: Checked<Option<Listener<'c>>>,
     pub(crate) post_tls: Checked<Option<Listener<'c>>>,
+    pub(crate) remote_write: Checked<Option<Listener<'c>>>,
+    pub(crate) remote_write_tls: Checked<Option<Listener<'c>>>,
+    pub(crate) pickle: Checked<Option<Listener<'c>>>,
     pub(crate) unix: Checked<Option<UnixSocket<'c>>>,
     pub(crate) http: Checked<Option<Listener<'c>>>,
     pub(crate) https: Checked<Option<Listener<'c>>>,
@@ -89,6 +107,9 @@ impl<'c> Listeners<'c> {
                 graphite_tls: Ok(None),
                 post: Ok(None),
                 post_tls: Ok(None),
+                remote_write: Ok(None),
+                remote_write_tls: Ok(None),
+                pickle: Ok(None),
                 unix: Ok(None),
                 http: on_loopback("http", HTTP_PORT),
                 https: Ok(None),
@@ -107,6 +128,9 @@ impl<'c> Listeners<'c> {
             graphite_tls: read(&section, owner, "graphite+tls"),
             post: read(&section, owner, "post"),
             post_tls: read(&section, owner, POST_TLS),
+            remote_write: read(&section, owner, "remote_write"),
+            remote_write_tls: read(&section, owner, REMOTE_WRITE_TLS),
+            pickle: read(&section, owner, "pickle"),
             unix: section.read("unix", |at| Ok(UnixSocket { at: at.clone(), path: at.parse(unix_path)? })),
             http: read(&section, owner, "http"),
             https: read(&section, owner, "https"),
@@ -128,6 +152,9 @@ impl<'c> Listeners<'c> {
             graphite_tls: none(),
             post: none(),
             post_tls: none(),
+            remote_write: none(),
+            remote_write_tls: none(),
+            pickle: none(),
             unix: Ok(None),
             http,
             https,
@@ -139,18 +166,25 @@ impl<'c> Listeners<'c> {
         self.in_clear().into_iter().chain(self.over_tls()).filter_map(found)
     }
 
-    fn in_clear(&self) -> [&Checked<Option<Listener<'c>>>; 4] {
-        [&self.stomp, &self.graphite, &self.post, &self.http]
+    fn in_clear(&self) -> [&Checked<Option<Listener<'c>>>; 6] {
+        [&self.stomp, &self.graphite, &self.post, &self.remote_write, &self.pickle, &self.http]
     }
 
-    fn over_tls(&self) -> [&Checked<Option<Listener<'c>>>; 4] {
-        [&self.stomp_tls, &self.graphite_tls, &self.post_tls, &self.https]
+    fn over_tls(&self) -> [&Checked<Option<Listener<'c>>>; 5] {
+        [&self.stomp_tls, &self.graphite_tls, &self.post_tls, &self.remote_write_tls, &self.https]
     }
 
-    /// Without `open: true`, a listener must be on loopback or have a guard. `users` guard STOMP and POST
-    /// listeners, and client certificates guard TLS listeners.
+    /// Without `open: true`, a listener must be on loopback or have a guard. `users` guard STOMP, POST and
+    /// remote write, and client certificates guard TLS listeners.
     pub(crate) fn check_open(&self, open: bool, guards: Guards) {
-        let by_users = [&self.stomp, &self.stomp_tls, &self.post, &self.post_tls];
+        let by_users = [
+            &self.stomp,
+            &self.stomp_tls,
+            &self.post,
+            &self.post_tls,
+            &self.remote_write,
+            &self.remote_write_tls,
+        ];
         let by_certificates = self.over_tls();
         let is_among = |listener: &Listener<'_>, group: &[&Checked<Option<Listener<'_>>>]| {
             group.iter().filter_map(|one| found(one)).any(|one| std::ptr::eq(one, listener))
@@ -164,7 +198,7 @@ impl<'c> Listeners<'c> {
             let owner = listener.owner;
             let mut message = format!("{} can be reached from other machines, by anybody", listener.addr);
             if guards.users {
-                message.push_str(", for `users` guard STOMP and POST only");
+                message.push_str(", for `users` guard STOMP, POST and remote write only");
             }
             let guard = match (users_could, certificates_could) {
                 (true, true) => format!("give `{owner}` `users` or a `tls.client_ca`, "),
@@ -205,7 +239,8 @@ impl<'c> Listeners<'c> {
 
     /// Whether it has a listener that asks for a login. A faulty one counts.
     pub(crate) fn has_logins(&self) -> bool {
-        self.has_stomp() || !matches!((&self.post, &self.post_tls), (Ok(None), Ok(None)))
+        let by_http = [&self.post, &self.post_tls, &self.remote_write, &self.remote_write_tls];
+        self.has_stomp() || by_http.iter().any(|listener| !matches!(listener, Ok(None)))
     }
 
     /// Whether it has a STOMP listener, with or without TLS. A faulty one counts.
@@ -322,7 +357,7 @@ mod tests {
     #[test]
     fn users_protect_only_the_stomp_listeners() {
         let users = "users: { x: { passcode_hash_file: /x } }";
-        let why = ", for `users` guard STOMP and POST only";
+        let why = ", for `users` guard STOMP, POST and remote write only";
         let expected = [
             not_open("http", "0.0.0.0:5", why, ""),
             not_open("graphite+tls", "0.0.0.0:2", why, "give `a` a `tls.client_ca`, "),
@@ -330,6 +365,18 @@ mod tests {
         ];
         check_agent(&format!("{TLS} }}, {users}"), &expected.join("\n"));
         agent(&format!("listen: {{ stomp: 0.0.0.0:1 }}, {users}"));
+    }
+
+    #[test]
+    fn remote_write_has_the_guards_of_post_and_pickle_has_none() {
+        let users = "users: { x: { passcode_hash_file: /x } }";
+        agent(&format!("listen: {{ remote_write: 0.0.0.0:1 }}, {users}"));
+        agent("listen: { remote_write+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }");
+        let open = not_open("remote_write", "0.0.0.0:1", "", "give `a` `users`, ");
+        check_agent("listen: { remote_write: 0.0.0.0:1 }", &open);
+        let open =
+            not_open("pickle", "0.0.0.0:1", ", for `users` guard STOMP, POST and remote write only", "");
+        check_agent(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &open);
     }
 
     #[test]

@@ -48,7 +48,6 @@ use crate::line::{Input, Sender};
 
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
-pub(crate) use file::CONTROL_SOCKET;
 pub use file::OpenError;
 use file::SpoolFile;
 pub(crate) use file::kept::{KeptFile, Reopened};
@@ -58,6 +57,7 @@ use file::reserve::Reserve;
 pub(crate) use file::reserve::disk_free_bytes;
 use file::room::log_full_disk;
 pub(crate) use file::siblings::warn_of_siblings;
+pub(crate) use file::{CONTROL_SOCKET, is_owned};
 use handle::InputLoss;
 pub use handle::commit::{Commit, CommitError};
 pub use handle::source::SpoolSource;

@@ -51,6 +51,8 @@ pub struct Settings {
     pub serves: bool,
     /// Whether the agent is being drained. Only subscribers are welcome then.
     pub is_draining: bool,
+    /// Whether some queue waits for subscribers that are no nodes of the mesh.
+    pub needs_subscribers: bool,
     /// The nodes with a declared link to this one.
     pub peers: Peers,
     /// The names of the nodes to which this one sends metrics.
@@ -107,6 +109,7 @@ impl Settings {
             destinations,
             serves: false,
             is_draining: false,
+            needs_subscribers: false,
             peers: Peers::new(&[]),
             next_hops: Vec::new(),
             neighbours: Neighbours::none(),

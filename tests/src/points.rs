@@ -77,11 +77,13 @@ impl Points {
     }
 }
 
-/// Random letters that depend only on `host`. Each byte is one of 64.
+/// Random letters that depend only on `host`. Each byte is one of 64. Dots keep the parts short enough for whisper.
 fn noise(host: usize, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut random = fastrand::Rng::with_seed(host as u64);
-    (0..bytes).map(|_| char::from(LETTERS[random.usize(..LETTERS.len())])).collect()
+    (1..=bytes)
+        .map(|at| if at % 199 == 0 { '.' } else { char::from(LETTERS[random.usize(..LETTERS.len())]) })
+        .collect()
 }
 
 /// The system time, in seconds since the Unix epoch.

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::io::ErrorKind;
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -108,6 +108,9 @@ fn a_drain_refuses_new_metrics_and_ends_once_graphite_has_all_others() {
     assert!(said.ends_with("and the host of a may go\n"), "{said}");
     assert_eq!(mesh.missing(&points, receipts.into_inner()), 0);
 
+    let successor = TcpListener::bind(mesh.stations[0].graphite()).unwrap();
+    assert!(mesh.run("drain --cancel").unwrap_err().contains("the drain goes on"));
+    drop(successor);
     assert_eq!(mesh.run("drain --cancel").unwrap(), "agent a takes metrics again\n");
     plaintext(mesh.stations[0].graphite(), &points, 0..1).unwrap();
     Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap().send(QUEUE, b"a 1").unwrap();
@@ -119,7 +122,7 @@ fn a_drained_agent_still_serves_its_collector() {
     let (_a, points) = (mesh.start(0), Points::new("collected", 10, 1000));
     plaintext(mesh.stations[0].graphite(), &points, points.all()).unwrap();
     mesh.run("drain --timeout 0s").unwrap_err();
-    let refusal = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap().send(QUEUE, b"a 1").unwrap_err();
+    let refusal = Stomp::connect(mesh.stations[0].stomp(), &[]).map(drop).unwrap_err();
     assert!(refusal.to_string().contains("is being drained"), "{refusal}");
     let b = mesh.start(1);
     assert!(mesh.run("drain").unwrap_err().contains("add --node with one of a, b"));
@@ -164,4 +167,16 @@ fn a_paused_link_keeps_its_metrics_until_it_is_resumed() {
     mesh.run("resume graphite").unwrap();
     mesh.run("drain").unwrap();
     assert_eq!(mesh.missing(&points, 1000), 0);
+}
+
+#[test]
+fn a_drain_fails_if_a_producer_without_a_receipt_loses_metrics() {
+    let mesh = Mesh::new([&["serve: true"], &[]]);
+    let _agent = mesh.start(0);
+    mesh.run("drain").unwrap();
+    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    producer.write("SEND", &[("destination", QUEUE)], b"a 1\nb 1\n").unwrap();
+    assert!(producer.read().unwrap().header("message").unwrap().contains("is being drained"));
+    let said = mesh.run("drain").unwrap_err();
+    assert!(said.contains("metrics were lost: 2 (sent without a receipt during a drain)"), "{said}");
 }

@@ -1,11 +1,13 @@
 //! `packetboat drain`, `pause` and `resume`: orders to the running agent. Each command waits until its order is in force.
 
+use std::collections::HashSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
@@ -16,8 +18,9 @@ use crate::cli::{Failure, TOPOLOGY, load};
 use crate::figures::{ShellWord, grouped};
 use crate::node::control::Request;
 use crate::node::steering::{Order, covers};
-use crate::spool::CONTROL_SOCKET;
+use crate::spool::{DropReason, Loss, is_owned};
 use crate::status::Status;
+use crate::status::losses;
 use crate::status::problems::{Problem, Severity};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -60,42 +63,35 @@ struct AgentArguments {
     dir: Option<PathBuf>,
 }
 
-pub(super) fn drain(arguments: &DrainArguments) -> Result<(), Failure> {
-    let dir = arguments.agent.dir()?;
+pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) -> Result<(), Failure> {
+    let dir = agent.dir()?;
     run(async {
-        if arguments.cancel {
-            let status = steer(&dir, Order::CancelDrain).await?;
+        if *cancel {
+            let (status, _) = agent.steer(&dir, Order::CancelDrain).await?;
             return Ok(writeln!(io::stdout(), "agent {} takes metrics again", status.name)?);
         }
-        let status = steer(&dir, Order::Drain).await?;
+        let (status, lasts) = agent.steer(&dir, Order::Drain).await?;
         let undo = format!("packetboat drain --cancel --dir {}", ShellWord::path(&dir));
-        writeln!(
-            io::stdout(),
-            "agent {} takes no new metrics, also after a restart; `{undo}` undoes that",
-            status.name
-        )?;
-        let status = wait_until_empty(&dir, status, arguments.timeout).await?;
-        Ok(writeln!(io::stdout(), "{}", farewell(&status))?)
+        writeln!(io::stdout(), "agent {} takes no new metrics, {lasts}; `{undo}` undoes that", status.name)?;
+        let status = wait_until_empty(&dir, status, *timeout).await?;
+        Ok(writeln!(io::stdout(), "{}", farewell(&status)?)?)
     })
 }
 
 pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        steer(&dir, Order::Pause(link.clone())).await?;
+        let (Status { name, .. }, lasts) = agent.steer(&dir, Order::Pause(link.clone())).await?;
         let undo = format!("packetboat resume {} --dir {}", ShellWord::of(link), ShellWord::path(&dir));
-        Ok(writeln!(
-            io::stdout(),
-            "link {link} is paused, also after a restart; its metrics wait until `{undo}`"
-        )?)
+        Ok(writeln!(io::stdout(), "link {link} of {name} is paused, {lasts}; its metrics wait for `{undo}`")?)
     })
 }
 
 pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        steer(&dir, Order::Resume(link.clone())).await?;
-        Ok(writeln!(io::stdout(), "link {link} runs again")?)
+        let (Status { name, .. }, _) = agent.steer(&dir, Order::Resume(link.clone())).await?;
+        Ok(writeln!(io::stdout(), "link {link} of {name} runs again")?)
     })
 }
 
@@ -114,8 +110,6 @@ impl AgentArguments {
             let agent = mesh.agent(name).map_err(|missing| Failure::wrong_node(&self.topology, &missing))?;
             return Ok(agent.spool.dir.clone());
         }
-        // Other users cannot look into a spool. The request then tells them why.
-        let may_run = |dir: &Path| dir.join(CONTROL_SOCKET).try_exists().unwrap_or(dir.exists());
         let mut here: Vec<_> = mesh.agents.iter().filter(|agent| may_run(&agent.spool.dir)).collect();
         let names = here.iter().map(|agent| &*agent.name).collect::<Vec<_>>().join(", ");
         // Agents on different hosts may have the same directory.
@@ -127,30 +121,47 @@ impl AgentArguments {
             _ => Err(anyhow!("this host has several agents: add --node with one of {names}").into()),
         }
     }
+
+    /// Gives an order. Returns the status once it is in force, and for how long it is.
+    async fn steer(&self, dir: &Path, order: Order) -> Result<(Status, &'static str)> {
+        if !may_run(dir) {
+            bail!("no agent runs with the spool {}; start it first", dir.display());
+        }
+        // Agents on different hosts may have the same directory.
+        let Status { name, .. } = ask(dir, &Request::Status).await?;
+        if let Some(node) = self.node.as_ref().filter(|node| **node != name) {
+            bail!(
+                "{} belongs to the agent {name} here; run the command on the host of {node}",
+                dir.display()
+            );
+        }
+        let forgotten: Option<String> = ask(dir, &Request::Steer(order.clone())).await?;
+        if let Some(why) = &forgotten {
+            writeln!(
+                io::stderr(),
+                "warning: a restart would forget this, because {} cannot keep it: {why}",
+                dir.display()
+            )?;
+        }
+        let deadline = Instant::now() + ANSWER_TIME;
+        loop {
+            let status = next_status(dir).await?;
+            if is_in_force(&order, &status) {
+                return Ok((
+                    status,
+                    if forgotten.is_some() { "until it restarts" } else { "also after a restart" },
+                ));
+            }
+            if Instant::now() >= deadline {
+                bail!("the agent has not followed yet; `packetboat status` and its log tell why");
+            }
+        }
+    }
 }
 
-/// Gives an order. Returns the status once it is in force.
-async fn steer(dir: &Path, order: Order) -> Result<Status> {
-    let Some(forgotten) = ask_agent::<Option<String>>(dir, &Request::Steer(order.clone()))? else {
-        bail!("no agent runs with the spool {}; start it first", dir.display());
-    };
-    if let Some(why) = forgotten {
-        writeln!(
-            io::stderr(),
-            "warning: a restart would forget this, because {} cannot keep it: {why}",
-            dir.display()
-        )?;
-    }
-    let deadline = Instant::now() + ANSWER_TIME;
-    loop {
-        let status = next_status(dir).await?;
-        if is_in_force(&order, &status) {
-            return Ok(status);
-        }
-        if Instant::now() >= deadline {
-            bail!("the agent has not followed yet; `packetboat status` and its log tell why");
-        }
-    }
+/// Whether an agent may run with this spool. Other users cannot look into it, and the request tells them why.
+fn may_run(dir: &Path) -> bool {
+    is_owned(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 fn is_in_force(order: &Order, status: &Status) -> bool {
@@ -166,24 +177,30 @@ fn is_in_force(order: &Order, status: &Status) -> bool {
     }
 }
 
-/// The status of the agent a moment later. The agent does not answer while it follows an order.
-async fn next_status(dir: &Path) -> Result<Status> {
+/// Asks the agent until it answers. It does not while it follows an order, reloads or restarts.
+async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
     let deadline = Instant::now() + ANSWER_TIME;
     loop {
-        sleep(LOOK_EVERY).await;
-        match ask_agent(dir, &Request::Status) {
-            Ok(Some(status)) => return Ok(status),
-            _ if Instant::now() < deadline => {}
+        match ask_agent(dir, request) {
+            Ok(Some(answer)) => return Ok(answer),
+            Err(error) if !error.chain().any(<dyn std::error::Error>::is::<io::Error>) => return Err(error),
+            _ if Instant::now() < deadline => sleep(LOOK_EVERY).await,
             Ok(None) => bail!("the agent has stopped; start it, and run this command again"),
             Err(error) => return Err(error),
         }
     }
 }
 
+/// The status of the agent a moment later.
+async fn next_status(dir: &Path) -> Result<Status> {
+    sleep(LOOK_EVERY).await;
+    ask(dir, &Request::Status).await
+}
+
 /// Waits until the agent has sent everything. Prints the progress, and each problem that holds it up.
 async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Duration>) -> Result<Status> {
     let (began, screen) = (Instant::now(), Screen::of_stdout());
-    let (mut progress_due, mut told) = (began, Vec::new());
+    let (mut progress_due, mut told) = (began, HashSet::new());
     loop {
         if status.draining_since_ms.is_none() {
             bail!("somebody has cancelled the drain");
@@ -197,8 +214,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
             writeln!(io::stdout(), "{} metrics still to send", grouped(left))?;
         }
         for problem in status.problems.iter().filter(|it| holds_up(it)) {
-            if !told.contains(&problem.subject) {
-                told.push(problem.subject.clone());
+            if told.insert(problem.remedy.clone()) {
                 write!(io::stdout(), "{}", problem_paragraphs(problem, "", status.now_ms, &screen))?;
             }
         }
@@ -213,12 +229,23 @@ fn holds_up(problem: &Problem) -> bool {
     problem.severity != Severity::Info && ["link ", "queue "].iter().any(|it| problem.subject.starts_with(it))
 }
 
-/// The last line of a drain.
-fn farewell(status: &Status) -> String {
-    let done =
-        format!("drained: the next hops have confirmed everything, and the host of {} may go", status.name);
-    match status.spool.links.iter().map(|link| link.held.lines.unsigned_abs()).sum() {
+/// The last line of a drain. It is an error if metrics were lost instead of sent.
+fn farewell(status: &Status) -> Result<String> {
+    let (discarded, lost): (Vec<&Loss>, Vec<&Loss>) = (status.losses.iter())
+        .filter(|loss| Some(loss.ended_ms) >= status.draining_since_ms)
+        .partition(|loss| loss.reason == DropReason::Discarded.as_str());
+    if !lost.is_empty() {
+        let each: Vec<_> =
+            lost.iter().map(|loss| format!("{} ({})", losses::count(loss), losses::cause(loss))).collect();
+        bail!(
+            "nothing waits any more, but metrics were lost: {}. Run `packetboat outages` before the host goes",
+            each.join(", ")
+        );
+    }
+    let all = if discarded.is_empty() { "everything" } else { "all that was not discarded" };
+    let done = format!("drained: the next hops have confirmed {all}, and the host of {} may go", status.name);
+    Ok(match status.spool.links.iter().map(|link| link.held.lines.unsigned_abs()).sum() {
         0 => done,
         held => format!("{done}; without its spool, {} held metrics cannot be replayed", grouped(held)),
-    }
+    })
 }

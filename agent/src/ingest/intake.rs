@@ -387,14 +387,17 @@ impl Intake {
         }
     }
 
-    /// Counts refused lines whose senders have a receipt, and stores dead letters of them without waiting. Those that are
-    /// too many for the dead letters are losses.
+    /// Notes refused lines whose senders have a receipt. Those that are too many for the dead letters are losses.
     pub(crate) fn refuse_accepted(&self, from: &Sender, checked: &mut Checked) {
-        let dead_letters = self.dead_letters(from, checked);
+        self.keep_soon(self.dead_letters(from, checked));
         let lost = checked.refused_count();
         if lost > 0 {
             self.lose(DropReason::Refused, u32::try_from(lost).unwrap_or(u32::MAX));
         }
+    }
+
+    /// Stores dead letters without waiting for room or for their commit.
+    pub(crate) fn keep_soon(&self, dead_letters: Vec<NewDeadLetter>) {
         if !dead_letters.is_empty() {
             self.0.shared_batches[0].refuse(dead_letters, Instant::now());
         }

@@ -269,6 +269,9 @@ impl Reloadable for AgentFront {
         let neighbours = Neighbours::new(mesh.neighbours.clone(), clock.steady_ms());
         self.memory.go_on_hearing(&neighbours);
         let memory = Arc::clone(&self.memory);
+        let links =
+            agent.forward.iter().map(|link| &*link.name).chain(agent.collect.iter().map(|link| &*link.name));
+        self.orders.forget_other_links(&links.collect::<Vec<_>>()).await;
         let steering = self.due.borrow().clone();
         self.steering.lock().clone_from(&steering);
         let parts = Parts {
@@ -301,6 +304,7 @@ impl Reloadable for AgentFront {
             monitor: shown.clone(),
             orders: self.orders.clone(),
             links: names,
+            closed: parts.steering.is_draining().then(|| agent.listen.clone()),
             clock: self.clock.clone(),
         };
         // Commands must reach the agent as soon as its pages say that it is ready.
@@ -495,6 +499,7 @@ impl Parts<'_> {
         let mut settings = stomp::Settings::new(&mesh.name, &agent.name, destinations);
         settings.serves = agent.serve;
         settings.is_draining = self.steering.is_draining();
+        settings.needs_subscribers = mesh.drains.iter().any(Vec::is_empty);
         settings.peers = Peers::new(&mesh.peers);
         settings.next_hops = agent.forward.iter().flat_map(|link| link.to.clone()).collect();
         settings.neighbours = self.neighbours.clone();

@@ -19,8 +19,9 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
-use topology::model::UNIX_PATH_BYTES_MAX;
+use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
+use crate::node::plaintext;
 use crate::node::steering::{Order, Orders, covers};
 use crate::spool::{CONTROL_SOCKET, Change, SpoolHandle, Touched};
 use crate::status::monitor::Monitor;
@@ -56,6 +57,8 @@ pub(super) struct Controlled {
     pub(super) orders: Orders,
     /// The names of the links, as the status shows them.
     pub(super) links: Vec<String>,
+    /// The listeners, if a drain has closed those for plaintext.
+    pub(super) closed: Option<Listen>,
     pub(super) clock: Clock,
 }
 
@@ -159,6 +162,20 @@ async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, Stri
     {
         let known = if agent.links.is_empty() { "none".to_owned() } else { agent.links.join(", ") };
         return Err(format!("the agent has no link `{link}`; it has {known}"));
+    }
+    let wanted = agent.orders.wanted().borrow().clone();
+    match (order, &agent.closed) {
+        (Order::CancelDrain, Some(listen)) if wanted.is_draining() => {
+            plaintext::check_free(listen).await.map_err(|error| format!("the drain goes on: {error:#}"))?;
+        }
+        (Order::Resume(link), _) => {
+            if let Some(whole) = wanted.paused_around(link) {
+                return Err(format!(
+                    "`{link}` is a part of `{whole}`, which is paused as a whole: resume `{whole}`"
+                ));
+            }
+        }
+        _ => {}
     }
     tracing::info!(?order, "a command steers the agent");
     Ok(agent.orders.take(order, agent.clock.now_ms()).await.err().map(|error| error.to_string()))

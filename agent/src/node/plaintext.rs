@@ -27,6 +27,16 @@ pub(super) struct Plaintext {
     pub(super) clock: Clock,
 }
 
+/// Checks that the closed sockets of `listen` can be opened again. A successor may have taken them during a drain.
+pub(super) async fn check_free(listen: &Listen) -> Result<()> {
+    listen.graphite.map(graphite::bind).transpose()?;
+    node::bind("graphite+tls", listen.graphite_tls)?;
+    if let Some(path) = &listen.unix {
+        graphite::UnixSocket::bind(path).await?;
+    }
+    Ok(())
+}
+
 impl Plaintext {
     /// Binds the sockets and starts to listen, unless `steering` has a drain.
     pub(super) async fn listen(&self, steering: &Steering) -> Result<TaskGroup> {

@@ -36,6 +36,7 @@ pub(crate) struct Reloads(Option<(PathBuf, Signal)>);
 
 impl Reloads {
     /// The node keeps its topology.
+    #[cfg(any(test, feature = "demo"))]
     pub(crate) fn never() -> Self {
         Self(None)
     }

@@ -53,15 +53,18 @@ impl Steering {
         self.paused_since_ms.iter().find(|(paused, _)| covers(paused, link)).map(|(_, since_ms)| *since_ms)
     }
 
+    /// The paused link of which `part` is only a part.
+    pub(super) fn paused_around(&self, part: &str) -> Option<&str> {
+        self.paused_since_ms.keys().map(String::as_str).find(|paused| *paused != part && covers(paused, part))
+    }
+
     /// Applies `order`. An order that is in force already keeps its time.
     fn apply(&mut self, order: &Order, now_ms: i64) {
         match order {
             Order::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
             Order::CancelDrain => self.draining_since_ms = None,
             Order::Pause(link) => _ = self.paused_since_ms.entry(link.clone()).or_insert(now_ms),
-            Order::Resume(link) => {
-                self.paused_since_ms.retain(|paused, _| !covers(link, paused) && !covers(paused, link))
-            }
+            Order::Resume(link) => self.paused_since_ms.retain(|paused, _| !covers(link, paused)),
         }
     }
 }
@@ -101,6 +104,22 @@ impl Orders {
         let kept = self.keep(&steering).await;
         self.wanted.send_replace(steering);
         kept
+    }
+
+    /// Ends the pauses of all links but these, so that a later link with the same name does not begin paused.
+    pub(super) async fn forget_other_links(&self, links: &[&str]) {
+        let is_gone =
+            |paused: &String| !links.iter().any(|link| covers(paused, link) || covers(link, paused));
+        let gone: Vec<String> =
+            self.wanted.borrow().paused_since_ms.keys().filter(|it| is_gone(it)).cloned().collect();
+        for link in gone {
+            tracing::warn!(
+                link,
+                "the topology no longer has this paused link; a link that takes over its backlog is not paused"
+            );
+            // If the file keeps the pause, the next start ends it again.
+            drop(self.take(&Order::Resume(link), 0).await);
+        }
     }
 
     async fn keep(&self, steering: &Steering) -> io::Result<()> {
@@ -147,5 +166,18 @@ mod tests {
         let orders = Orders::read(&dir.path().join("gone")).await;
         assert!(orders.take(&Order::Drain, 1).await.is_err());
         assert!(orders.wanted().borrow().is_draining());
+    }
+
+    #[tokio::test]
+    async fn a_pause_ends_with_its_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let orders = Orders::read(dir.path()).await;
+        for link in ["old", "eu", "us:/queue/b"] {
+            orders.take(&Order::Pause(link.to_owned()), 1).await.unwrap();
+        }
+        orders.forget_other_links(&["eu", "us", "older"]).await;
+        let steering = Orders::read(dir.path()).await.wanted().borrow().clone();
+        assert_eq!(steering.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
+        assert_eq!((steering.paused_around("eu:/queue/b"), steering.paused_around("eu")), (Some("eu"), None));
     }
 }

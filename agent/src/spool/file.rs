@@ -156,6 +156,11 @@ impl OpenError {
 /// creates the directories of the package's spools with the same mode.
 const DIR_MODE: u32 = 0o750;
 
+/// Whether a process owns the spool in `dir`.
+pub(crate) fn is_owned(dir: &Path) -> io::Result<bool> {
+    Ok(flock(File::open(dir.join(LOCK))?, FlockOperation::NonBlockingLockShared).is_err())
+}
+
 /// The directory of a spool while this process owns it. Dropping it releases the lock.
 #[derive(Debug)]
 pub(super) struct SpoolFile {

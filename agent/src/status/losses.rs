@@ -145,6 +145,10 @@ fn cause_and_remedy(reason: &str) -> (&str, &'static str) {
             "spool full, and the sender did not wait, as over UDP",
             "raise the spool's `max_size`, or send over STOMP and wait for the receipt",
         ),
+        "drained" => (
+            "sent without a receipt during a drain",
+            "let the producers send to another agent, or run `packetboat drain --cancel --dir DIR`",
+        ),
         other => (other, "`packetboat outages` lists every loss"),
     }
 }

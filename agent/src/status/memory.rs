@@ -48,6 +48,8 @@ pub(super) struct Recent {
     reported: Option<Totals>,
     /// When the links stopped for a reload, or since when they were down. In ms since the Unix epoch.
     pub(super) down_since_ms: HashMap<String, i64>,
+    /// Since when the stalled ones among them are stalled.
+    pub(super) stalled_since_ms: HashMap<String, i64>,
 }
 
 impl Memory {
@@ -68,12 +70,14 @@ impl Memory {
         }
     }
 
-    /// Lets the new watch of a link go on after a reload: the link is down since it stopped or failed.
+    /// Lets the new watch of a link go on after a reload: the link is down since it stopped or failed, and a stall
+    /// goes on.
     pub(crate) fn go_on_watching(&self, watch: LinkWatch) -> LinkWatch {
-        let since_ms = self.recent().down_since_ms.get(watch.name()).copied();
-        match since_ms {
-            Some(since_ms) => watch.down_since(since_ms),
-            None => watch,
+        let recent = self.recent();
+        match [&recent.stalled_since_ms, &recent.down_since_ms].map(|times| times.get(watch.name())) {
+            [Some(&since_ms), _] => watch.stalled_since(since_ms),
+            [None, Some(&since_ms)] => watch.down_since(since_ms),
+            [None, None] => watch,
         }
     }
 
@@ -112,6 +116,9 @@ impl Recent {
         self.history.shift(step_ms);
         self.outages.iter_mut().for_each(|outages| outages.shift(step_ms));
         self.stale_topology.iter_mut().for_each(|stale| stale.since_ms += step_ms);
-        self.down_since_ms.values_mut().for_each(|ms| *ms += step_ms);
+        self.down_since_ms
+            .values_mut()
+            .chain(self.stalled_since_ms.values_mut())
+            .for_each(|ms| *ms += step_ms);
     }
 }

@@ -216,7 +216,11 @@ impl Monitor {
             let is_up = matches!(status.state, LinkState::Up | LinkState::Paused);
             (link.watch.name().to_owned(), if is_up { now_ms } else { status.since_ms })
         };
-        self.0.memory.recent().down_since_ms = self.0.watched.links.iter().map(since_ms).collect();
+        let stall =
+            |link: &WatchedLink| Some((link.watch.name().to_owned(), link.watch.status().stalled_since_ms?));
+        let (links, mut recent) = (&self.0.watched.links, self.0.memory.recent());
+        recent.down_since_ms = links.iter().map(since_ms).collect();
+        recent.stalled_since_ms = links.iter().filter_map(stall).collect();
     }
 
     fn warn_of(&self, losses: &[Loss], dir: &Path, now_ms: i64, is_last: bool) {

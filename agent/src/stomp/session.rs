@@ -209,11 +209,12 @@ impl Session {
     /// end of an open transaction frees memory, and the ACKs of a subscriber make room. So the SENDs of such
     /// clients are refused and do not wait.
     pub(super) fn waits_for(&self, frame: &Frame<'_>, full: &[bool]) -> Option<usize> {
-        if !full.contains(&true) || frame.command != Command::Send || !self.connected {
+        let is_draining = self.settings.is_draining;
+        if !(is_draining || full.contains(&true)) || frame.command != Command::Send || !self.connected {
             return None;
         }
         let must_be_heard = self.transactions.any_open() || self.subscriptions.any_open();
-        self.queue(frame).ok().filter(|&queue| full[queue] && !must_be_heard)
+        self.queue(frame).ok().filter(|&queue| (is_draining || full[queue]) && !must_be_heard)
     }
 
     /// When the session must be refused if nothing more comes, and why.
@@ -271,8 +272,10 @@ impl Session {
         if self.connected || self.negotiated.is_some() {
             return Err(Refusal::Reconnected(frame.command.as_str()));
         }
-        // Clients with a list of servers try the next one if CONNECT fails.
-        if self.settings.is_draining && !self.settings.serves {
+        // A producer that cannot connect keeps its metrics. Only those who may fetch the backlog get in.
+        let is_node = frame.header("packetboat-node").is_some();
+        let may_fetch = self.settings.serves && (is_node || self.settings.needs_subscribers);
+        if self.settings.is_draining && !may_fetch {
             return Err(Refusal::Drained);
         }
         let version = negotiate::version(frame)?;

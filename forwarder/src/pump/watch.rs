@@ -56,6 +56,8 @@ pub struct LinkStatus {
     /// When this state began, in ms since the Unix epoch. For a stalled link,
     /// since when no batch was confirmed.
     pub since_ms: i64,
+    /// Since when the link is stalled. A stall goes on while the link is down.
+    pub stalled_since_ms: Option<i64>,
     /// Whether a few batches pass, although the link is stalled.
     pub trickles: bool,
     /// Batches that were sent and have no answer yet.
@@ -113,6 +115,7 @@ impl LinkWatch {
         let status = LinkStatus {
             state: LinkState::Down,
             since_ms: clock.steady_ms(),
+            stalled_since_ms: None,
             trickles: false,
             in_flight_batches: 0,
             oldest_in_flight: None,
@@ -165,6 +168,12 @@ impl LinkWatch {
         self
     }
 
+    /// Lets a stall go on that began at this time, in ms since the Unix epoch.
+    pub fn stalled_since(self, since_ms: i64) -> Self {
+        self.data().headway.fell_silent(self.steady_ms(since_ms));
+        self.down_since(since_ms)
+    }
+
     /// Shows the link as paused since this time, in ms since the Unix epoch. Nobody runs such a link.
     pub fn paused_since(self, since_ms: i64) -> Self {
         self.data().status.state = LinkState::Paused;
@@ -191,7 +200,9 @@ impl LinkWatch {
     pub fn status(&self) -> LinkStatus {
         let data = self.data();
         let mut status = LinkStatus { trickles: data.headway.trickles(), ..data.status.clone() };
-        status.since_ms += self.inner.clock.read().stepped_ms;
+        let stepped_ms = self.inner.clock.read().stepped_ms;
+        status.since_ms += stepped_ms;
+        status.stalled_since_ms = data.headway.stalled_since_ms().map(|since_ms| since_ms + stepped_ms);
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
         status

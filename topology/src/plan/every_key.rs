@@ -92,6 +92,7 @@ consumers.q.spool.dir | /new | Restart q: another spool.dir: systemctl restart p
 consumers.q.spool.max_size | 64MiB | Refuse q:
 consumers.q.spool.when_full | drop_oldest | Drop q:
 consumers.q.spool.commit_interval | 1s | Reload q: systemctl reload packetboat-consumer@q
+agents.a.spool.max_size | 3GiB | Drop a: its spool deletes the held metrics that do not fit into 3GiB
 self_metrics | off | Note (all): carbon.packetboat.* ends
 brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:61614 any more
 brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a cluster of RabbitMQ may lose

@@ -48,7 +48,20 @@ impl Changes {
         match now.spool.max_size_bytes {
             Some(bytes) => {
                 let limit = Limit { agent: before.name.clone(), backlog: None, bound: Bound::Size(bytes) };
-                self.limit(effect, &now.name, format!("its spool {action} beyond {size}"), limit);
+                self.limit(effect, &now.name, format!("its spool {action} beyond {size}"), limit.clone());
+                let holds = |agent: &Agent| agent.forward.iter().any(|link| link.hold.is_some());
+                if holds(before)
+                    && holds(now)
+                    && bytes < before.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT)
+                {
+                    let text = format!("its spool deletes the held metrics that do not fit into {size}");
+                    self.limit(
+                        Effect::Drop,
+                        &now.name,
+                        text,
+                        Limit { bound: Bound::HeldSize(bytes), ..limit },
+                    );
+                }
             }
             None => {
                 let limit = format!("{size}, half of the free space, or the size that it has already");

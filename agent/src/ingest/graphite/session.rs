@@ -151,8 +151,7 @@ impl<W: Wire> Session<W> {
         self.carry_what_arrived().await
     }
 
-    /// Counts the unread lines of a client that disconnected while the spool was full,
-    /// without waiting for an answer.
+    /// Counts the unread lines of a connection that ends while the spool is full.
     async fn lose_unread(&mut self) {
         let (mut bytes, mut checked) = (Vec::new(), Checked::default());
         loop {
@@ -186,6 +185,9 @@ impl<W: Wire> Session<W> {
             };
             readable?;
             end = self.carry_some().await?;
+        }
+        if !end && self.intake.get().await.full()[DEFAULT_QUEUE] {
+            self.lose_unread().await;
         }
         self.outstanding.all_committed().await?;
         if end { Ok(()) } else { Err(Reset::Stopped) }

@@ -44,6 +44,8 @@ pub enum DropReason {
     /// This node refused them although their sender has its receipt, and they were too
     /// many for the dead letters.
     Refused,
+    /// They came while the agent was being drained, and their sender asked for no receipt.
+    Drained,
 }
 
 impl DropReason {
@@ -58,7 +60,7 @@ impl DropReason {
     ];
 
     /// Every reason for which a node loses metrics before it accepts them.
-    pub const OF_NODE: [Self; 3] = [Self::SpoolFull, Self::UdpBuffer, Self::Refused];
+    pub const OF_NODE: [Self; 4] = [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained];
 
     /// Its name in metrics, in JSON and in the list.
     pub fn as_str(self) -> &'static str {
@@ -77,6 +79,7 @@ impl DropReason {
             Self::SpoolFull => "dropped:spool_full",
             Self::UdpBuffer => "dropped:udp_buffer",
             Self::Refused => "dropped:refused",
+            Self::Drained => "dropped:drained",
         }
     }
 }

@@ -24,7 +24,10 @@ fn drain(status: &Status, since_ms: i64) -> Problem {
 
 fn pause(status: &Status, link: &LinkShown) -> Problem {
     let text = format!("paused for {}{}", age(status, link.since_ms), links::waits(status, link));
-    let (name, dir) = (ShellWord::of(&link.name), ShellWord::path(&status.spool_dir));
+    // A link that was paused as a whole has a part for each further queue.
+    let mut others = status.links.iter().filter(|it| it.state == "paused" && it.since_ms == link.since_ms);
+    let whole = others.find(|it| link.name.starts_with(&format!("{}:", it.name))).unwrap_or(link);
+    let (name, dir) = (ShellWord::of(&whole.name), ShellWord::path(&status.spool_dir));
     let remedy = format!("to go on, run `packetboat resume {name} --dir {dir}`");
     let mut problem = problem(status, format!("link {}", link.name), text, link.since_ms, remedy);
     // A drain cannot end meanwhile.

@@ -6,7 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::super::decode::Decoded;
 use super::super::dispatcher::Dispatched;
@@ -130,27 +130,33 @@ impl<R: Reader> SessionReader<R> {
 
     /// Waits until a full queue has room, or until a reload. Meanwhile the session does not read the producer, and the
     /// producer's timeouts stand still. A producer that has closed its side may be gone. It is refused, so
-    /// that it does not take the place of another client.
+    /// that it does not take the place of another client. During a drain, there is no room for good.
     async fn wait_for_room(&mut self, queue: usize) -> Result<(), Unread> {
-        loop {
+        let refusal = loop {
+            if self.backend.settings.is_draining {
+                self.lose_unread(DropReason::Drained).await;
+                return Err(Refusal::Drained.into());
+            }
             tokio::select! {
                 biased;
                 () = self.backend.intake.room(queue) => return Ok(()),
-                () = self.backend.interrupted().cancelled() => {
-                    return self.final_refusal().map_or(Ok(()), |refusal| Err(refusal.into()));
-                }
+                () = self.backend.interrupted().cancelled() => match self.final_refusal() {
+                    Some(refusal) => break refusal,
+                    None => return Ok(()),
+                },
                 // This batch was on its way when the last subscription was closed. The drop releases it.
                 nobodys = self.dispatcher.next() => drop(nobodys),
-                () = self.reader.left() => break,
+                () = self.reader.left() => break Refusal::SpoolFull,
             }
-        }
-        self.lose_unread().await;
-        Err(Refusal::SpoolFull.into())
+        };
+        self.lose_unread(DropReason::SpoolFull).await;
+        Err(refusal.into())
     }
 
-    /// Counts the lines of all unread SENDs without a receipt as lost. Their producer has left, and nobody will send
+    /// Counts the lines of all unread SENDs without a receipt as lost. Their session ends, and nobody will send
     /// them again.
-    async fn lose_unread(&mut self) {
+    async fn lose_unread(&mut self, reason: DropReason) {
+        let until = Instant::now() + STOP_READING;
         let (version, mut lines) = (self.session.version(), 0);
         loop {
             let mut used = 0;
@@ -164,15 +170,14 @@ impl<R: Reader> SessionReader<R> {
             }
             self.buffer.consume(used);
             let Ok(buffer) = self.buffer.ready() else { break };
-            // The client has left, so this does not wait.
-            match self.reader.read_buf(buffer).await {
-                Ok(read @ 1..) => self.buffer.filled(read),
+            match timeout(STOP_QUIET, self.reader.read_buf(buffer)).await {
+                Ok(Ok(read @ 1..)) if Instant::now() < until => self.buffer.filled(read),
                 _ => break,
             }
         }
         if lines > 0 {
             let lines = u32::try_from(lines).unwrap_or(u32::MAX);
-            self.backend.intake.lose(DropReason::SpoolFull, lines);
+            self.backend.intake.lose(reason, lines);
         }
     }
 

@@ -229,3 +229,12 @@ fn a_step_of_the_clock_does_not_change_the_age_of_a_state() {
 fn a_link_is_not_down_since_a_time_in_the_future() {
     assert_eq!(rig().watch.confirmed_before(Some(9000)).status().since_ms, 1000);
 }
+
+#[test]
+fn a_stall_goes_on_after_a_reload() {
+    let watch = rig().watch.stalled_since(100);
+    watch.stands(false);
+    assert_eq!((watch.status().state, watch.status().since_ms), (LinkState::Stalled, 100));
+    watch.stopped();
+    assert_eq!(watch.status().stalled_since_ms, Some(100));
+}

@@ -27,11 +27,11 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
     }
     let links = spool.links()?;
     let link = links.iter().find(|link| Some(&link.name) == limit.backlog.as_ref());
-    let held = link.map(|link| link.held).unwrap_or_default();
-    let waiting = match limit.backlog {
-        Some(_) => link.map(|link| link.backlog).unwrap_or_default(),
-        None => waiting_once(agent, &old.queue, &links),
+    let amount = |of: fn(&LinkReport) -> Amount| match limit.backlog {
+        Some(_) => link.map(of).unwrap_or_default(),
+        None => stored_once(agent, &old.queue, &links, of),
     };
+    let (waiting, held) = (amount(|link| link.backlog), amount(|link| link.held));
     let dry_run = |selection: Selection, action| {
         let Some(link) = link else { return Ok(0) };
         let selection = Selection { link: Some(link.name.clone()), ..selection };
@@ -66,6 +66,11 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
             let old =
                 ChangeAction::Replay { confirmed_ms, pattern: None, only_once: false, until_now: false };
             told("up to ", dry_run(Selection::default(), old)?, held, "held metrics")
+        }
+        // Held metrics get the room that the waiting ones leave.
+        Bound::HeldSize(bytes) if limit.backlog.is_none() => {
+            let room = room_of_spool(bytes).saturating_sub(on_disk(waiting));
+            told("about ", beyond(held, in_pages(held, &agent.spool.dir)?, room), held, "held metrics")
         }
         Bound::HeldSize(bytes) => {
             told("about ", beyond(held, held.bytes.unsigned_abs(), bytes), held, "held metrics")
@@ -108,9 +113,14 @@ fn room_of_spool(max_size_bytes: u64) -> u64 {
     max_size_bytes - (max_size_bytes / 8).min(8 * MIB) - (max_size_bytes / 16).min(4 * MIB)
 }
 
-/// The waiting metrics of a spool. It stores a metric only once: the links without `match` share their batches, and
-/// subscribers share those of all links.
-fn waiting_once(agent: &Agent, default_queue: &str, links: &[LinkReport]) -> Amount {
+/// The waiting or the held metrics of a spool, as `of` chooses. It stores a metric only once: the links without `match` share their batches, and
+/// subscribers share those of all links. A link that is gone may have had a `match`.
+fn stored_once(
+    agent: &Agent,
+    default_queue: &str,
+    links: &[LinkReport],
+    of: fn(&LinkReport) -> Amount,
+) -> Amount {
     let larger = |one: Amount, other: Amount| if one.bytes >= other.bytes { one } else { other };
     let sum = |one: Amount, other: Amount| Amount {
         batches: one.batches + other.batches,
@@ -121,10 +131,10 @@ fn waiting_once(agent: &Agent, default_queue: &str, links: &[LinkReport]) -> Amo
     for link in links {
         let (name, queue) = link.name.split_once(':').unwrap_or((&link.name, default_queue));
         let [subscribed, shared, matched] = queues.entry(queue).or_default();
-        match agent.forward.iter().any(|it| it.name == name && !it.patterns.is_empty()) {
-            _ if name == "subscribers" => *subscribed = link.backlog,
-            true => *matched = sum(*matched, link.backlog),
-            false => *shared = larger(*shared, link.backlog),
+        match agent.forward.iter().any(|it| it.name == name && it.patterns.is_empty()) {
+            _ if name == "subscribers" => *subscribed = of(link),
+            true => *shared = larger(*shared, of(link)),
+            false => *matched = sum(*matched, of(link)),
         }
     }
     let of_queues =
@@ -142,6 +152,22 @@ mod tests {
     use super::*;
     use crate::metrics::Metrics;
     use crate::spool::{RawBatch, Spool, SpoolConfig, SpoolHandle};
+
+    #[test]
+    fn the_backlog_of_a_removed_link_takes_room_of_its_own() {
+        let text = "mesh: m\nagents: { a: { forward: [{ name: x, to: 'graphite://x' }, { name: y, to: 'graphite://y' }] } }";
+        let link = |(name, lines): (&str, i64)| LinkReport {
+            name: name.to_owned(),
+            backlog: Amount { batches: 1, lines, bytes: lines },
+            ..LinkReport::default()
+        };
+        let links = [("x", 100), ("y", 70), ("gone", 5)].map(link);
+        let stored =
+            stored_once(&Topology::parse(text).unwrap().agents[0], "/queue/graphite", &links, |link| {
+                link.backlog
+            });
+        assert_eq!(stored.lines, 105);
+    }
 
     #[test]
     fn only_the_old_metrics_of_the_right_agent_are_counted() {

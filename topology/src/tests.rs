@@ -291,7 +291,7 @@ brokers:
 agents:
   us-east:
     spool: { dir: spool, max_size: 20 }
-    listen: { stomp: 0.0.0.0:61613, pickle: 0.0.0.0:2004 }
+    listen: { stomp: 0.0.0.0:61613, picle: 0.0.0.0:2004 }
     forward:
       - to: eu-hb
       - { to: us-west, name: us-west }
@@ -307,7 +307,7 @@ mesh: emca
          not expanded)",
         "6: agents.us-east.spool.max_size: `20` is a size without a unit; write a whole number and KiB, MiB, GiB or \
          TiB (kB, MB, GB, TB), such as 4GiB",
-        "7: agents.us-east.listen.pickle: not in this version; remove the key",
+        "7: agents.us-east.listen.picle: there is no key `picle` here; did you mean `pickle`?",
         "7: agents.us-east.listen.stomp: 0.0.0.0:61613 can be reached from other machines, by anybody; listen on \
          127.0.0.1, give `us-east` `users`, or say `open: true` for `us-east`",
         "9: agents.us-east.forward[0].to: no broker or agent is called `eu-hb`; did you mean `eu`?",

@@ -11,6 +11,8 @@
 //! On a Unix socket, the close of an agent that was killed looks like any other. So the receipt is a word there:
 //! the agent answers a half-close with the line `ok`. Any other answer says what is wrong, and silence is no receipt.
 //!
+//! Carbon's pickles have a port of their own, and become lines as they are read.
+//!
 //! A client that speaks HTTP or STOMP gets an answer in its own protocol, which names the right port.
 //!
 //! A UDP client gets no receipt. Datagrams that arrive while the spool is full are dropped and counted.
@@ -18,6 +20,7 @@
 //! This module knows the line rule and the intake, not the spool.
 
 mod outstanding;
+mod pickle;
 mod scratch;
 mod server;
 mod session;
@@ -36,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clients::bind::{self, BindError};
 
+pub(crate) use pickle::serve_pickle;
 pub(crate) use server::SharedState;
 pub(crate) use tcp::serve_tcp;
 pub(crate) use udp::serve_udp;

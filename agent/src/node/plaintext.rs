@@ -1,4 +1,4 @@
-//! The listeners for Graphite's plaintext: TCP, TLS, UDP and the Unix socket. They are closed while the agent is drained.
+//! The listeners for Graphite's plaintext: TCP, TLS, UDP and the Unix socket, and the one for pickles. They are closed while the agent is drained.
 //!
 //! The protocol has no error messages, and most senders never read. But all of them understand a refused connection: they keep
 //! their metrics, or try another host.
@@ -31,6 +31,7 @@ pub(super) struct Plaintext {
 pub(super) async fn check_free(listen: &Listen) -> Result<()> {
     listen.graphite.map(graphite::bind).transpose()?;
     node::bind("graphite+tls", listen.graphite_tls)?;
+    node::bind("pickle", listen.pickle)?;
     if let Some(path) = &listen.unix {
         graphite::UnixSocket::bind(path).await?;
     }
@@ -54,6 +55,11 @@ impl Plaintext {
         }
         if !tcp.is_empty() {
             tasks.start("graphite listener", |stop| graphite::serve_tcp(tcp, clients.clone(), shared(stop)));
+        }
+        if let Some(pickle) = node::bind("pickle", listen.pickle)? {
+            tasks.start("pickle listener", |stop| {
+                graphite::serve_pickle(pickle, clients.clone(), shared(stop))
+            });
         }
         if let Some(udp) = udp {
             let serve = |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), stop);

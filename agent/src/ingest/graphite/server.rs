@@ -14,6 +14,7 @@ use crate::clients::session_errors::SessionErrors;
 use crate::clients::silent::SilentConnections;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::Current;
+use crate::ingest::graphite::pickle::Refusal;
 use crate::ingest::graphite::scratch::Scratches;
 use crate::ingest::graphite::session::{Reset, Session};
 use crate::ingest::graphite::wire::Wire;
@@ -71,6 +72,9 @@ impl SharedState {
         match Session::new(wire, (peer, permit), intake, clock, scratches, listen).run(stop).await {
             Ok(()) => None,
             Err(Reset::WrongPort(_, advice)) => Some((peer, advice)),
+            Err(Reset::Broken(error)) if error.get_ref().is_some_and(|why| why.is::<Refusal>()) => {
+                Some((peer, error.to_string()))
+            }
             Err(reset) => {
                 tracing::debug!(%peer, %reset, "graphite client got no receipt");
                 None

@@ -17,6 +17,7 @@ pub(super) enum Protocol {
     Tls,
     Http,
     Stomp,
+    Pickle,
 }
 
 impl Protocol {
@@ -34,6 +35,8 @@ impl Protocol {
         let version = line.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
         if start.starts_with(b"\x16\x03") {
             Some(Self::Tls)
+        } else if matches!(start, [0, _, _, _, 0x80 | b'(' | b']', ..]) {
+            Some(Self::Pickle)
         } else if HTTP_METHODS.iter().any(is_request)
             || matches!(version, b"HTTP/1.0" | b"HTTP/1.1" | b"HTTP/2.0")
         {
@@ -64,15 +67,21 @@ impl Protocol {
                 "it speaks STOMP, and {GRAPHITE_PORT}: send to {}",
                 port("stomp", listen.stomp, listen.stomp_tls),
             ),
+            Self::Pickle => {
+                format!(
+                    "it sends pickles, and {GRAPHITE_PORT}: send to {}",
+                    port("pickle", listen.pickle, None)
+                )
+            }
         }
     }
 
-    /// The `advice` in this protocol. TLS has no way to say it.
+    /// The `advice` in this protocol. TLS and pickle have no way to say it.
     pub(super) fn answer(self, advice: &str) -> Option<String> {
         let text = advice.replacen("it speaks", "the client speaks", 1);
         let head = format!("content-type:text/plain\r\ncontent-length:{}\r\n", text.len() + 1);
         match self {
-            Self::Tls => None,
+            Self::Tls | Self::Pickle => None,
             Self::Http => Some(format!("HTTP/1.1 400 Bad Request\r\n{head}connection:close\r\n\r\n{text}\n")),
             Self::Stomp => Some(format!("ERROR\nmessage:{}\n\n\0\n", text.replace(':', ";"))),
         }
@@ -94,6 +103,7 @@ mod tests {
             ("PRI * HTTP/2.0\r\n", Some(Protocol::Http)),
             ("\nCONNECT\r\nlogin:a", Some(Protocol::Stomp)),
             ("STOMP\n", Some(Protocol::Stomp)),
+            ("\0\0\0\x30(lp0\n", Some(Protocol::Pickle)),
             ("CONNECT", None),
             ("CONNECT 1\n", None),
             ("GET 1 1700000000\n", None),

@@ -8,8 +8,6 @@ use super::shape::Key;
 use super::value::Value;
 use crate::names::{closest, plain};
 
-/// Keys that are planned but not supported yet. They are faults, so that none is silently ignored.
-const LATER: [&str; 1] = ["pickle"];
 /// Keys that people use to put a secret into the topology.
 const SECRETS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
 
@@ -72,9 +70,6 @@ impl<'c> Section<'c> {
 }
 
 fn unknown(key: &str, value: &Value<'_>, known: &[&str]) -> Reported {
-    if LATER.contains(&key) {
-        return value.fault("not in this version", "remove the key");
-    }
     if SECRETS.contains(&key) {
         let fix = if known.contains(&"passcode_hash") {
             "write its hash as `passcode_hash`, or into a file that `passcode_hash_file` names; `packetboat passcode` makes \
@@ -138,14 +133,6 @@ mod tests {
             "mesh: m\nagents:\n  a:\n    region: x\n    host: b\n    region: y\n",
             "line 6: agents.a.region: is given twice, before this on line 4; keep one of the two",
         );
-    }
-
-    #[test]
-    fn a_planned_key_is_reported_as_not_in_this_version() {
-        let later = |settings, path| {
-            check_agent(settings, &format!("line 4: agents.a.{path}: not in this version; remove the key"))
-        };
-        later("listen: { stomp: 127.0.0.1:1, pickle: 127.0.0.1:2 }", "listen.pickle");
     }
 
     #[test]

@@ -1,0 +1,164 @@
+//! Carbon's pickle protocol: each message is its length in four bytes, and a pickle of that length. The wire turns
+//! messages into lines, so everything else is as for Graphite's plaintext, the receipt too.
+
+mod decode;
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use socket2::SockRef;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::timeout;
+
+use crate::clients::accept_loop::Accept;
+use crate::clients::budget::{Budget, Share};
+use crate::clients::{Clients, ConnectionPermit};
+use crate::ingest::graphite::server::{Arrival, Ended, SharedState, serve};
+use crate::ingest::graphite::session::set_up;
+use crate::ingest::graphite::wire::Wire;
+use crate::line::Input;
+
+pub(super) use decode::Refusal;
+
+/// The longest message. It is carbon's `PICKLE_RECEIVER_MAX_LENGTH`.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// The memory for the unfinished messages of all clients.
+const BUDGET_BYTES: usize = 64 << 20;
+/// How long a client may be silent within a message.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Takes metrics from the connections of `listener` until the stop, and returns once every session has ended.
+pub(crate) async fn serve_pickle(listener: TcpListener, clients: Clients, shared: SharedState) {
+    serve(PickleListener { listener, budget: Budget::new(BUDGET_BYTES) }, Input::Pickle, clients, shared)
+        .await;
+}
+
+struct PickleListener {
+    listener: TcpListener,
+    budget: Budget,
+}
+
+impl Accept for PickleListener {
+    type Accepted = (PickleWire, SocketAddr);
+
+    async fn accept(&self) -> io::Result<Self::Accepted> {
+        let (stream, peer) = self.listener.accept().await?;
+        let (budget, client) = (self.budget.clone(), peer.ip());
+        Ok((PickleWire { stream, budget, client, length: Vec::new(), message: None }, peer))
+    }
+}
+
+impl Arrival for (PickleWire, SocketAddr) {
+    type Peer = SocketAddr;
+
+    fn peer(&self) -> SocketAddr {
+        self.1
+    }
+
+    fn turn_away(self, _: &str) {
+        set_up(SockRef::from(&self.0.stream)).unwrap_or_default();
+    }
+
+    fn begin(
+        self,
+        permit: ConnectionPermit,
+        shared: SharedState,
+        sessions: &mut JoinSet<Ended<SocketAddr>>,
+    ) -> AbortHandle {
+        let (wire, peer) = self;
+        sessions.spawn(async move {
+            set_up(SockRef::from(&wire.stream)).ok()?;
+            shared.run(wire, peer, permit).await
+        })
+    }
+}
+
+/// A connection that sends pickles. It holds no buffer between two messages.
+struct PickleWire {
+    stream: TcpStream,
+    budget: Budget,
+    client: IpAddr,
+    /// The bytes of the next message's length, as far as they have come.
+    length: Vec<u8>,
+    /// The message, as far as it has come. The share is as large as the whole message.
+    message: Option<(Vec<u8>, Share)>,
+}
+
+impl PickleWire {
+    /// Reads until `message` is whole. Returns `false` if the stream ends between two messages. Cancel-safe.
+    async fn receive(&mut self) -> io::Result<bool> {
+        let length = loop {
+            if let Ok(length) = self.length[..].try_into() {
+                break u32::from_be_bytes(length) as usize;
+            }
+            match read_up_to(&mut self.stream, &mut self.length, size_of::<u32>()).await? {
+                0 if self.length.is_empty() => return Ok(false),
+                0 => return Err(Refusal::CutOff.into()),
+                _ => {}
+            }
+        };
+        // Text and TLS begin with a byte that no length has.
+        if self.length[0] > 0 {
+            return Err(Refusal::OtherProtocol.into());
+        }
+        if length > MESSAGE_BYTES_MAX {
+            return Err(Refusal::TooLong.into());
+        }
+        let (message, _) = match &mut self.message {
+            Some(message) => message,
+            none => {
+                let share = self.budget.wait_for(Some(self.client), length).await;
+                none.insert((Vec::with_capacity(length), share))
+            }
+        };
+        while message.len() < length {
+            let read = timeout(SILENCE_MAX, read_up_to(&mut self.stream, message, length)).await;
+            if read.unwrap_or(Ok(0))? == 0 {
+                return Err(Refusal::CutOff.into());
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Reads once, and lets `into` grow to `length` at most. Returns 0 at the end of the stream. Cancel-safe.
+async fn read_up_to(stream: &mut TcpStream, into: &mut Vec<u8>, length: usize) -> io::Result<usize> {
+    stream.take((length - into.len()) as u64).read_buf(into).await
+}
+
+impl Wire for PickleWire {
+    async fn readable(&mut self) -> io::Result<()> {
+        self.receive().await.map(drop)
+    }
+
+    fn broken(&self) -> impl Future<Output = io::Error> + Send {
+        self.stream.broken()
+    }
+
+    /// Adds the lines of one message. `into` grows if they need that.
+    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
+        match self.receive().now_or_never().transpose()? {
+            None => Ok(false),
+            Some(false) => Ok(true),
+            Some(true) => {
+                self.length.clear();
+                if let Some((message, _share)) = self.message.take() {
+                    decode::to_lines(&message, into)?;
+                }
+                Ok(false)
+            }
+        }
+    }
+
+    async fn confirm(&mut self, refused: u64) -> io::Result<()> {
+        self.stream.confirm(refused).await
+    }
+
+    async fn answer(&mut self, text: &str) {
+        self.stream.answer(text).await;
+    }
+}

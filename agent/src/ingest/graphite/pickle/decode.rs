@@ -1,0 +1,358 @@
+//! Turns a pickle of `[(name, (timestamp, value)), ...]` into lines. Pure: no socket.
+//!
+//! A pickle is a program for a stack machine. This one knows the instructions of protocols 0 to 5 that build lists,
+//! tuples, texts and numbers. Python's `pickletools` describes them. Any other instruction refuses the message, so
+//! nothing is ever imported or called. Nothing here recurses.
+
+use std::collections::HashMap;
+use std::io::{self, Write};
+
+/// The most bytes that the lines of one message may have. A pickle can repeat a long name with two bytes.
+const LINES_BYTES_MAX: usize = 4 << 20;
+
+/// Why a client's message is refused. The connection ends with it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("it does not send pickles: send lines to the port of listen.graphite, and send without TLS")]
+    OtherProtocol,
+    #[error(
+        "it sent a pickle of more than 1 MiB, or with more than 4 MiB of lines: send fewer metrics at once"
+    )]
+    TooLong,
+    #[error("it stopped in the middle of a pickle, so the metrics in that one are not stored")]
+    CutOff,
+    #[error(
+        "it sent a pickle with the instruction {0:#04x}: send only lists, tuples, texts and numbers, and no objects \
+         such as Decimal or numpy.float64"
+    )]
+    Instruction(u8),
+    #[error(
+        "it sent a damaged pickle: put the length in front of each one, as four bytes with the highest first"
+    )]
+    Damaged,
+    #[error("it sent a pickle of another form than [(name, (timestamp, value)), ...]")]
+    Form,
+}
+
+impl From<Refusal> for io::Error {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(io::ErrorKind::InvalidData, refusal)
+    }
+}
+
+/// Adds a line to `lines` for each metric of `pickle`, or none at all. The line rule judges the fields.
+pub(super) fn to_lines(pickle: &[u8], lines: &mut Vec<u8>) -> Result<(), Refusal> {
+    let (mut machine, before) = (Machine { rest: pickle, ..Machine::default() }, lines.len());
+    let metrics = machine.run()?;
+    let written = machine.items(metrics)?.iter().try_for_each(|metric| {
+        let [name, point] = machine.pair(*metric)?;
+        let [timestamp, value] = machine.pair(point)?;
+        for (field, end) in [(name, b' '), (value, b' '), (timestamp, b'\n')] {
+            write_field(machine.text(field)?, lines);
+            lines.push(end);
+        }
+        if lines.len() - before > LINES_BYTES_MAX { Err(Refusal::TooLong) } else { Ok(()) }
+    });
+    written.inspect_err(|_| lines.truncate(before))
+}
+
+/// Writes one field. If it is empty or holds a blank or a line end, its line gets too many fields and becomes a dead
+/// letter. So one field can never pass for another.
+fn write_field(text: &[u8], line: &mut Vec<u8>) {
+    match text.trim_ascii() {
+        [] => line.extend_from_slice(b"(empty text)"),
+        text => line.extend(text.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte })),
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Value {
+    /// A range of [`Machine::texts`]. A number is its digits.
+    Text(u32, u32),
+    /// An index of [`Machine::sequences`]: a list or a tuple.
+    Sequence(u32),
+}
+
+#[derive(Default)]
+struct Machine<'p> {
+    /// The instructions that are still to run.
+    rest: &'p [u8],
+    stack: Vec<Value>,
+    /// The heights of the stack at which open sequences begin.
+    marks: Vec<u32>,
+    memo: HashMap<usize, Value>,
+    texts: Vec<u8>,
+    sequences: Vec<Vec<Value>>,
+}
+
+impl<'p> Machine<'p> {
+    /// Runs the pickle, and returns the value that it builds.
+    fn run(&mut self) -> Result<Value, Refusal> {
+        loop {
+            match self.bytes(1)?[0] {
+                b'.' => return self.top(),
+                // PROTO and FRAME
+                0x80 => drop(self.bytes(1)?),
+                0x95 => drop(self.bytes(8)?),
+                b'(' => self.marks.push(self.stack.len() as u32),
+                b']' | b')' => self.collect(0)?,
+                tuple @ 0x85..=0x87 => self.collect(usize::from(tuple - 0x84))?,
+                b'l' | b't' => self.since_mark().and_then(|count| self.collect(count))?,
+                b'a' => self.append(1)?,
+                b'e' => self.since_mark().and_then(|count| self.append(count))?,
+                0x94 => drop(self.memo.insert(self.memo.len(), self.top()?)),
+                put @ (b'p' | b'q' | b'r') => {
+                    let key = self.memo_key(put)?;
+                    self.memo.insert(key, self.top()?);
+                }
+                get @ (b'g' | b'h' | b'j') => {
+                    let key = self.memo_key(get)?;
+                    self.stack.push(*self.memo.get(&key).ok_or(Refusal::Damaged)?);
+                }
+                scalar => {
+                    let start = self.texts.len() as u32;
+                    self.write_scalar(scalar)?;
+                    self.stack.push(Value::Text(start, self.texts.len() as u32));
+                }
+            }
+        }
+    }
+
+    /// Reads the text or number of `instruction`, and adds it to `texts`.
+    fn write_scalar(&mut self, instruction: u8) -> Result<(), Refusal> {
+        let text = match instruction {
+            b'U' | b'C' | 0x8c => self.counted(1)?,
+            b'T' | b'B' | b'X' => self.counted(4)?,
+            b'I' | b'F' => self.line()?,
+            b'L' => self.line().map(|digits| digits.strip_suffix(b"L").unwrap_or(digits))?,
+            b'N' => b"None",
+            0x88 => b"1",
+            0x89 => b"0",
+            b'S' => match self.line()? {
+                [b'\'', text @ .., b'\''] | [b'"', text @ .., b'"'] => {
+                    return unescape(text, &mut self.texts);
+                }
+                _ => return Err(Refusal::Damaged),
+            },
+            b'V' => return self.line().and_then(|text| unescape_unicode(text, &mut self.texts)),
+            b'K' => return self.unsigned(1).map(|number| self.write(number)),
+            b'M' => return self.unsigned(2).map(|number| self.write(number)),
+            b'J' => return self.bytes(4).and_then(signed).map(|number| self.write(number)),
+            0x8a => return self.counted(1).and_then(signed).map(|number| self.write(number)),
+            b'G' => return self.float(),
+            other => return Err(Refusal::Instruction(other)),
+        };
+        self.texts.extend_from_slice(text);
+        Ok(())
+    }
+
+    /// Reads a float, and adds the shortest digits that give the same number. A whole one gets no fraction.
+    fn float(&mut self) -> Result<(), Refusal> {
+        let number = f64::from_be_bytes(self.bytes(8)?.try_into().map_err(|_| Refusal::Damaged)?);
+        if number == 0.0 || (1e-5..1e16).contains(&number.abs()) {
+            self.write(number);
+        } else {
+            self.write(format_args!("{number:e}"));
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, number: impl std::fmt::Display) {
+        // A `Vec` takes everything.
+        write!(self.texts, "{number}").unwrap_or_default();
+    }
+
+    fn bytes(&mut self, count: usize) -> Result<&'p [u8], Refusal> {
+        self.rest.split_off(..count).ok_or(Refusal::Damaged)
+    }
+
+    fn line(&mut self) -> Result<&'p [u8], Refusal> {
+        let end = memchr::memchr(b'\n', self.rest).ok_or(Refusal::Damaged)?;
+        Ok(&self.bytes(end + 1)?[..end])
+    }
+
+    fn unsigned(&mut self, width: usize) -> Result<usize, Refusal> {
+        Ok(self.bytes(width)?.iter().rfold(0, |number, &byte| number << 8 | usize::from(byte)))
+    }
+
+    /// Reads a count of `width` bytes, and as many bytes.
+    fn counted(&mut self, width: usize) -> Result<&'p [u8], Refusal> {
+        self.unsigned(width).and_then(|count| self.bytes(count))
+    }
+
+    fn memo_key(&mut self, instruction: u8) -> Result<usize, Refusal> {
+        match instruction {
+            b'q' | b'h' => self.unsigned(1),
+            b'r' | b'j' => self.unsigned(4),
+            _ => str::from_utf8(self.line()?).ok().and_then(|it| it.parse().ok()).ok_or(Refusal::Damaged),
+        }
+    }
+
+    fn top(&self) -> Result<Value, Refusal> {
+        self.stack.last().copied().ok_or(Refusal::Damaged)
+    }
+
+    /// Removes the last mark, and counts the values above it.
+    fn since_mark(&mut self) -> Result<usize, Refusal> {
+        self.marks.pop().and_then(|mark| self.stack.len().checked_sub(mark as usize)).ok_or(Refusal::Damaged)
+    }
+
+    fn pop(&mut self, count: usize) -> Result<Vec<Value>, Refusal> {
+        let start = self.stack.len().checked_sub(count).ok_or(Refusal::Damaged)?;
+        Ok(self.stack.drain(start..).collect())
+    }
+
+    /// Makes a sequence of the top `count` values.
+    fn collect(&mut self, count: usize) -> Result<(), Refusal> {
+        let items = self.pop(count)?;
+        self.stack.push(Value::Sequence(self.sequences.len() as u32));
+        self.sequences.push(items);
+        Ok(())
+    }
+
+    /// Moves the top `count` values to the sequence below them.
+    fn append(&mut self, count: usize) -> Result<(), Refusal> {
+        let items = self.pop(count)?;
+        let Value::Sequence(index) = self.top()? else { return Err(Refusal::Damaged) };
+        self.sequences[index as usize].extend(items);
+        Ok(())
+    }
+
+    fn items(&self, value: Value) -> Result<&[Value], Refusal> {
+        let Value::Sequence(index) = value else { return Err(Refusal::Form) };
+        Ok(&self.sequences[index as usize])
+    }
+
+    fn pair(&self, value: Value) -> Result<[Value; 2], Refusal> {
+        self.items(value)?.try_into().map_err(|_| Refusal::Form)
+    }
+
+    fn text(&self, value: Value) -> Result<&[u8], Refusal> {
+        let Value::Text(start, end) = value else { return Err(Refusal::Form) };
+        Ok(&self.texts[start as usize..end as usize])
+    }
+}
+
+/// Reads a whole number in two's complement, lowest byte first. Beyond 128 bits it is no metric.
+fn signed(bytes: &[u8]) -> Result<i128, Refusal> {
+    if bytes.len() > size_of::<i128>() {
+        return Err(Refusal::Form);
+    }
+    let sign = if bytes.last().is_some_and(|highest| *highest >= 0x80) { -1 } else { 0 };
+    Ok(bytes.iter().rfold(sign, |number, &byte| number << 8 | i128::from(byte)))
+}
+
+/// Takes `count` hexadecimal digits from `text`.
+fn hex(text: &mut &[u8], count: usize) -> Result<u32, Refusal> {
+    let digits = text.split_off(..count).and_then(|digits| str::from_utf8(digits).ok());
+    digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or(Refusal::Damaged)
+}
+
+/// Reads a `str` of Python 2, as `repr` writes it.
+fn unescape(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> {
+    while let Some(&byte) = text.split_off_first() {
+        match (byte, text.split_first()) {
+            (b'\\', Some((&escape @ (b'x' | b'n' | b'r' | b't' | b'\\' | b'\'' | b'"'), rest))) => {
+                text = rest;
+                into.push(match escape {
+                    b'x' => hex(&mut text, 2)? as u8,
+                    b'n' => b'\n',
+                    b'r' => b'\r',
+                    b't' => b'\t',
+                    itself => itself,
+                });
+            }
+            _ => into.push(byte),
+        }
+    }
+    Ok(())
+}
+
+/// Reads Python's `raw-unicode-escape`: Latin-1 with `\uXXXX` and `\UXXXXXXXX`.
+fn unescape_unicode(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> {
+    while let Some(&byte) = text.split_off_first() {
+        let letter = match (byte, text.split_first()) {
+            (b'\\', Some((&escape @ (b'u' | b'U'), rest))) => {
+                text = rest;
+                // A lone surrogate becomes a control character, which no name may have.
+                char::from_u32(hex(&mut text, if escape == b'u' { 4 } else { 8 })?).unwrap_or('\x1a')
+            }
+            _ => char::from(byte),
+        };
+        into.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    use super::*;
+
+    fn lines(pickle: &[u8]) -> Result<String, Refusal> {
+        let mut lines = Vec::new();
+        let result = to_lines(pickle, &mut lines);
+        assert!(result.is_ok() || lines.is_empty());
+        result.map(|()| String::from_utf8_lossy(&lines).into_owned())
+    }
+
+    /// The pickles of Python 3 are in `tests/tests/pickle.rs`.
+    #[test]
+    fn the_pickles_of_other_senders_become_lines() {
+        for (sender, pickle, line) in [
+            (
+                "Python 2",
+                &b"(lp0\n(S'caf\\xc3\\xa9.it\\'s'\np1\n(I1700000000\nF0.5\ntp2\ntp3\na."[..],
+                "café.it's 0.5 1700000000\n",
+            ),
+            ("Dropwizard", b"(l(S'a\\b'\n(L1700000000L\nS'2.50'\ntta.", "a\\b 2.50 1700000000\n"),
+            ("Go", b"\x80\x02((U\x01a(J\x00\xf1SeG@\x04\0\0\0\0\0\0ttl.", "a 2.5 1700000000\n"),
+            ("none", b"].", ""),
+        ] {
+            assert_eq!(lines(pickle).as_deref(), Ok(line), "{sender}");
+        }
+    }
+
+    #[test]
+    fn a_field_cannot_pass_for_another() {
+        assert_eq!(lines(b"]U\x00K\x02K\x01\x86\x86a.").unwrap(), "(empty text) 1 2\n");
+        assert_eq!(lines(b"]U\x07a 1 2\nbK\x02K\x01\x86\x86a.").unwrap(), "a 1 2 b 1 2\n");
+    }
+
+    #[test]
+    fn everything_else_is_refused() {
+        let repeated =
+            [&b"](X\0\x10\0\0"[..], &[b'a'; 4096], b"K\x02K\x01\x86\x86q\0", &b"h\0".repeat(1024), b"e."];
+        for (pickle, refusal) in [
+            (&b"cos\nsystem\n(S'true'\ntR."[..], Refusal::Instruction(b'c')),
+            (b"\x80\x04\x8c\x02os\x8c\x06system\x93.", Refusal::Instruction(0x93)),
+            (b"}.", Refusal::Instruction(b'}')),
+            (b"]U\x01aK\x02K\x01\x86\x86aU\x01bK\x02K\x01\x87a.", Refusal::Form),
+            (b"]q\0h\0a.", Refusal::Form),
+            (b"K\x01.", Refusal::Form),
+            (b"", Refusal::Damaged),
+            (b"X\xff\xff\xff\xff.", Refusal::Damaged),
+            (b"h\x01.", Refusal::Damaged),
+            (&repeated.concat(), Refusal::TooLong),
+        ] {
+            assert_eq!(lines(pickle), Err(refusal));
+        }
+    }
+
+    #[test]
+    fn deep_nesting_needs_no_stack() {
+        assert_eq!(lines(&[&b")"[..], &[0x85; 1 << 20], b"."].concat()), Err(Refusal::Form));
+    }
+
+    proptest! {
+        #[test]
+        fn no_program_panics(
+            program in vec(select(&b"(])ltae\x85\x86\x87\x94qhKJ\x8aUSVG\\ux'\n\0\x01\x02\xff."[..]), 0..40),
+        ) {
+            drop(lines(&program));
+        }
+    }
+}

@@ -1,12 +1,13 @@
 //! Opens a TCP connection to an endpoint.
 //!
 //! It resolves the name at each connect, so that a moved upstream is found again.
-//! It knows no protocol, no failover and no retry. The caller handles those.
+//! `proxy` opens a tunnel in its place. It knows no protocol of a link, no failover and no retry. The caller handles those.
 
 pub(crate) mod kernel;
 mod names;
 pub mod passcode;
 pub(crate) mod path;
+mod proxy;
 mod transport;
 
 use std::fmt;
@@ -22,6 +23,8 @@ use topology::model::Endpoint;
 use crate::duration::Rounded;
 pub use names::name_moved;
 pub use path::{Progress, has_sent_within};
+pub use proxy::ProxyError;
+pub(crate) use proxy::tunnel;
 pub use transport::Transport;
 
 /// Default time limit for the connects to the addresses of a name.

@@ -16,10 +16,10 @@ use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderValue, InvalidHeaderValue};
 pub use hyper::{Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
-use topology::model::Endpoint;
+use topology::model::{Endpoint, Proxy};
 
 use crate::dial::path::PathWatch;
-use crate::dial::{Transport, Unreachable, dial_watched};
+use crate::dial::{ProxyError, Transport, Unreachable, dial_watched, tunnel};
 use crate::tls::{FileError, TlsError, TlsOnce};
 pub use get::{ANSWER_BYTES_MAX, GetError, Page, endpoint, get};
 
@@ -34,6 +34,9 @@ pub enum HttpError {
     /// The server could not be reached.
     #[error(transparent)]
     Unreachable(#[from] Unreachable),
+    /// There is no tunnel through the proxy.
+    #[error(transparent)]
+    Proxy(#[from] ProxyError),
     /// A file for TLS cannot be used.
     #[error(transparent)]
     File(#[from] FileError),
@@ -76,10 +79,14 @@ impl HttpConnection {
     /// each exchange, and gets the watch of the path for that.
     pub(crate) async fn open(
         endpoint: &Endpoint,
+        proxy: Option<&Proxy>,
         tls: Option<&TlsOnce>,
         limit: Duration,
     ) -> Result<(Self, PathWatch), HttpError> {
-        let (stream, mut path) = dial_watched(endpoint, limit).await?;
+        let (stream, mut path) = match proxy {
+            Some(proxy) => tunnel(proxy, endpoint, limit).await?,
+            None => dial_watched(endpoint, limit).await?,
+        };
         let transport = match tls {
             None => Transport::Tcp(stream),
             Some(tls) => {

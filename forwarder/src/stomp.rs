@@ -9,10 +9,10 @@ use std::fmt;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use topology::model::{Endpoint, StompUpstream};
+use topology::model::{Endpoint, Proxy, StompUpstream};
 
 use crate::dial::passcode::PasscodeError;
-use crate::dial::{self, Transport, Unreachable};
+use crate::dial::{self, ProxyError, Transport, Unreachable};
 use crate::tls::{FileError, TlsError, TlsFiles};
 
 mod codec;
@@ -91,6 +91,9 @@ pub enum EndpointError {
     /// There is no TCP connection.
     #[error(transparent)]
     Dial(#[from] Unreachable),
+    /// There is no tunnel through the proxy.
+    #[error(transparent)]
+    Proxy(#[from] ProxyError),
     /// There is a TCP connection, but no TLS session.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -107,6 +110,7 @@ impl fmt::Display for Listed<'_> {
             f.write_str(if place == 0 { "" } else { "; " })?;
             match error {
                 EndpointError::Dial(unreachable) => write!(f, "{unreachable}")?,
+                EndpointError::Proxy(error) => write!(f, "{error}")?,
                 EndpointError::Tls(error) => write!(f, "{endpoint}: {error}")?,
                 EndpointError::Handshake(error) => write!(f, "{endpoint}: {error}")?,
             }
@@ -127,12 +131,16 @@ pub async fn connect(
         Some(client) => Some(TlsFiles::read(client).await?),
         None => None,
     };
-    let options = ConnectOptions { login, tls, settings };
+    let options = ConnectOptions { login, tls, proxy: upstream.proxy.as_ref(), settings };
     let mut failures = Vec::new();
     for endpoint in &upstream.endpoints {
         match options.enter(endpoint).await {
             Ok(connection) => return Ok(connection),
             Err(error) => failures.push((endpoint.clone(), error)),
+        }
+        // The other endpoints lie behind the same proxy.
+        if let Some((_, EndpointError::Proxy(ProxyError::ToProxy { .. }))) = failures.last() {
+            break;
         }
     }
     Err(ConnectError::Upstream { failures })
@@ -142,6 +150,7 @@ pub async fn connect(
 struct ConnectOptions<'a> {
     login: Login,
     tls: Option<TlsFiles>,
+    proxy: Option<&'a Proxy>,
     settings: &'a StompSettings,
 }
 
@@ -165,7 +174,10 @@ impl ConnectOptions<'_> {
         spelling: Spelling,
     ) -> Result<Connection<Transport>, EndpointError> {
         let settings = self.settings;
-        let (stream, path) = dial::dial_watched(endpoint, settings.connect_timeout).await?;
+        let (stream, path) = match self.proxy {
+            Some(proxy) => dial::tunnel(proxy, endpoint, settings.connect_timeout).await?,
+            None => dial::dial_watched(endpoint, settings.connect_timeout).await?,
+        };
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {
             None => Transport::Tcp(stream),

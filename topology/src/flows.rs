@@ -4,15 +4,19 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use crate::check::machines::{Machine, is_loopback};
-use crate::model::{Agent, Consumer, Database, Endpoint, Listen, Mesh, PollTarget, StompUpstream, Upstream};
+use crate::model::{
+    Agent, Consumer, Database, Endpoint, Listen, Mesh, PollTarget, Proxy, StompUpstream, Upstream,
+};
 
 /// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
 pub(crate) const ANY_NODE: &str = "any node";
+/// Stands for a proxy. No node can have this name.
+const PROXY: &str = "the proxy";
 
 /// One connection that a firewall has to allow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow<'m> {
-    /// The node that opens it. `None`: clients that the topology does not know, such as producers.
+    /// The node or the proxy that opens it. `None`: clients that the topology does not know, such as producers.
     pub from: Option<&'m str>,
     /// The machine of that node, if the topology names it.
     pub from_host: Option<&'m str>,
@@ -50,7 +54,16 @@ pub enum Server<'m> {
     Polled(&'m PollTarget),
 }
 
-impl Server<'_> {
+impl<'m> Server<'m> {
+    /// The proxy through which the node dials it.
+    pub fn proxy(&self) -> Option<&'m Proxy> {
+        match self {
+            Server::Stomp(upstream) => upstream.proxy.as_ref(),
+            Server::Database(database) => database.proxy(),
+            Server::Polled(_) => None,
+        }
+    }
+
     /// The addresses that the node may dial.
     pub fn endpoints(&self) -> &[Endpoint] {
         match self {
@@ -108,16 +121,14 @@ impl Mesh {
             self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), it.listen.clone()));
         let consumers =
             self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), it.listen()));
-        let (mut opened, mut accepted) = (Vec::new(), Vec::new());
+        let (mut opened, mut accepted) = (Opened::default(), Vec::new());
         for (name, host, dials, listen) in agents.chain(consumers) {
-            opened.extend(of_dials(name, host, &dials));
+            dials.iter().for_each(|dial| opened.add_dial((name, host), dial));
             accepted.extend(
                 listen.all().into_iter().flat_map(|(key, address)| from_clients(name, host, key, address)),
             );
         }
-        opened.extend(accepted);
-        opened.extend(self.optional_flows());
-        opened
+        opened.flows.into_iter().chain(accepted).chain(self.optional_flows()).collect()
     }
 
     /// The connections of a node whose page `/mesh` is open. Metrics flow without them.
@@ -152,38 +163,63 @@ impl Mesh {
     }
 }
 
-/// The connections that a node opens. Several links may share a connection's route.
-fn of_dials<'m>(from: &'m str, from_host: Option<&'m str>, dials: &[Dial<'m>]) -> Vec<Flow<'m>> {
-    let (mut flows, mut places): (Vec<Flow<'m>>, HashMap<&Endpoint, usize>) = Default::default();
-    let all =
-        dials.iter().flat_map(|dial| dial.server.endpoints().iter().enumerate().map(move |it| (dial, it)));
-    for (dial, (number, endpoint)) in all {
+/// Connections, each once. Several links may share a connection's route, and several nodes the way from a proxy.
+#[derive(Default)]
+struct Opened<'m> {
+    flows: Vec<Flow<'m>>,
+    places: HashMap<(Opener<'m>, Endpoint), usize>,
+}
+
+/// The name of a node or [`PROXY`], and its machine.
+type Opener<'m> = (&'m str, Option<&'m str>);
+
+impl<'m> Opened<'m> {
+    /// Adds the connections that `node` opens, and those that a proxy opens for it.
+    fn add_dial(&mut self, node: Opener<'m>, dial: &Dial<'m>) {
+        let from = match dial.server.proxy() {
+            Some(Proxy { endpoint, .. }) => {
+                self.add(node, PROXY, endpoint, &dial.purpose);
+                (PROXY, if is_loopback(&endpoint.host) { node.1 } else { Some(&*endpoint.host) })
+            }
+            None => node,
+        };
+        for (number, endpoint) in dial.server.endpoints().iter().enumerate() {
+            let to = match dial.server {
+                Server::Polled(target) => target.kind(),
+                Server::Database(database) => database.kind(),
+                // The agents of a failover list have one endpoint each. A broker has all its endpoints.
+                Server::Stomp(_) => dial.to.get(number).or(dial.to.last()).copied().unwrap_or_default(),
+            };
+            self.add(from, to, endpoint, &dial.purpose);
+        }
+    }
+
+    fn add(
+        &mut self,
+        opener @ (from, from_host): Opener<'m>,
+        to: &'m str,
+        endpoint: &Endpoint,
+        purpose: &str,
+    ) {
         let same_host = from_host.is_some() && Machine::of(from_host) == Machine::of(Some(&endpoint.host));
         if same_host || is_loopback(&endpoint.host) {
-            continue;
+            return;
         }
-        // The agents of a failover list have one endpoint each. A broker has all its endpoints.
-        let node = dial.to.get(number).or(dial.to.last()).copied();
-        let to = match dial.server {
-            Server::Polled(target) => target.kind(),
-            Server::Database(database) => database.kind(),
-            Server::Stomp(_) => node.unwrap_or_default(),
-        };
-        let place = *places.entry(endpoint).or_insert(flows.len());
-        match flows.get_mut(place) {
-            Some(flow) => flow.purpose += &format!(", {}", dial.purpose),
-            None => flows.push(Flow {
+        let place = *self.places.entry((opener, endpoint.clone())).or_insert(self.flows.len());
+        match self.flows.get_mut(place) {
+            Some(flow) if from == PROXY && flow.purpose.split(", ").any(|known| known == purpose) => {}
+            Some(flow) => flow.purpose += &format!(", {purpose}"),
+            None => self.flows.push(Flow {
                 from: Some(from),
                 from_host,
                 to,
                 to_host: Some(endpoint.host.clone()),
                 port: endpoint.port,
                 protocol: "tcp",
-                purpose: dial.purpose.clone(),
+                purpose: purpose.to_owned(),
             }),
         }
     }
-    flows
 }
 
 /// The connections that clients open to a listener.
@@ -214,6 +250,30 @@ fn from_clients<'m>(
 #[cfg(test)]
 mod tests {
     use crate::Topology;
+
+    #[test]
+    fn a_link_through_a_proxy_has_two_halves() {
+        let text = "mesh: m
+brokers: { mq: { urls: [stomp://mq1, stomp://mq2] } }
+agents:
+  a: { host: a, forward: { to: mq, proxy: 'http://p:3128' } }
+  b: { host: b, forward: [{ to: mq, proxy: 'http://p:3128' }, { name: db, to: 'prometheus+https://db', proxy: 'http://p:3128' }] }
+  c: { host: c, forward: { name: db, to: 'prometheus+https://db', proxy: 'socks5://localhost:1080' } }";
+        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
+        let flow = |it: super::Flow<'_>| {
+            let (from, from_host, to_host) = (it.from?, it.from_host?, it.to_host?);
+            Some(format!("{from}@{from_host} -> {}@{to_host} {}: {}", it.to, it.port, it.purpose))
+        };
+        let expected = [
+            "a@a -> the proxy@p 3128: link mq",
+            "the proxy@p -> mq@mq1 61613: link mq",
+            "the proxy@p -> mq@mq2 61613: link mq",
+            "b@b -> the proxy@p 3128: link mq, link db",
+            "the proxy@p -> Prometheus@db 443: link db",
+            "the proxy@c -> Prometheus@db 443: link db",
+        ];
+        assert_eq!(mesh.flows().into_iter().filter_map(flow).collect::<Vec<_>>(), expected);
+    }
 
     #[test]
     fn flows_are_the_connections_between_machines() {

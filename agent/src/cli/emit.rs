@@ -204,6 +204,7 @@ impl EmitArguments {
             send_headers: Vec::new(),
             subscribe_headers: Vec::new(),
             is_agent: true,
+            proxy: None,
             prefer_first: false,
             tls: self.is_tls().then(|| self.tls_files.client()),
         }

@@ -25,7 +25,7 @@ pub(crate) struct Failover {
     node: String,
     /// The index of the endpoint that was used last, or of the next one to try.
     at: usize,
-    /// The far end of the last session.
+    /// The name that this node looked up for the last session, and its address. Behind a proxy, that is the proxy.
     connected: Option<(Endpoint, SocketAddr)>,
     /// Whether the previous endpoint took no messages.
     moves_on: bool,
@@ -59,7 +59,8 @@ impl Failover {
         let is_served = |endpoint: &Endpoint| endpoint.to_string() == connection.peer();
         self.at = self.upstream.endpoints.iter().position(is_served).unwrap_or(0);
         self.moves_on = false;
-        self.connected = self.upstream.endpoints.get(self.at).cloned().zip(connection.address());
+        let proxy = self.upstream.proxy.as_ref().map(|proxy| &proxy.endpoint);
+        self.connected = proxy.or(self.upstream.endpoints.get(self.at)).cloned().zip(connection.address());
         Ok(connection)
     }
 
@@ -160,6 +161,7 @@ pub(crate) mod tests {
             send_headers: Vec::new(),
             subscribe_headers: Vec::new(),
             is_agent: false,
+            proxy: None,
             prefer_first,
             tls: None,
         };

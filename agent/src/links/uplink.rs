@@ -117,7 +117,9 @@ impl Connect for PrometheusUplink {
     }
 
     async fn better(&mut self) {
-        let endpoint = &self.upstream.url.endpoint;
+        // Only the proxy looks up the name behind it.
+        let endpoint =
+            self.upstream.proxy.as_ref().map_or(&self.upstream.url.endpoint, |proxy| &proxy.endpoint);
         name_moved(|| Vec::from_iter(self.memory.address().map(|address| (endpoint.clone(), address)))).await;
     }
 }

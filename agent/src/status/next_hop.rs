@@ -16,6 +16,9 @@ pub(crate) struct NextHop {
     pub(crate) addresses: Vec<String>,
     /// The most lines that the link sends in a second.
     pub(crate) max_rate: Option<u32>,
+    /// Whether the link reaches it only through a proxy.
+    #[serde(skip)]
+    pub(crate) is_behind_proxy: bool,
     /// The file with the passcode that the link sends.
     #[serde(skip)]
     pub(crate) passcode_file: Option<PathBuf>,
@@ -59,6 +62,7 @@ impl NextHop {
             addresses: upstream.endpoints.iter().map(ToString::to_string).collect(),
             passcode_file: upstream.passcode_file.clone(),
             max_rate: None,
+            is_behind_proxy: upstream.proxy.is_some(),
         }
     }
 
@@ -70,6 +74,7 @@ impl NextHop {
         Self {
             kind,
             passcode_file,
+            is_behind_proxy: database.proxy().is_some(),
             addresses: database.endpoints().iter().map(ToString::to_string).collect(),
             ..Self::default()
         }

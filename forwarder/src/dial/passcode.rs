@@ -46,9 +46,14 @@ pub async fn authorization(
     let Some(file) = file else { return Ok(None) };
     let passcode = read(file).await?.trimmed();
     Ok(Some(match login {
-        Some(login) => format!("Basic {}", BASE64_STANDARD.encode(format!("{login}:{}", passcode.expose()))),
+        Some(login) => basic(login, &passcode),
         None => format!("Bearer {}", passcode.expose()),
     }))
+}
+
+/// A login in the scheme Basic of HTTP.
+pub(super) fn basic(login: &str, passcode: &Passcode) -> String {
+    format!("Basic {}", BASE64_STANDARD.encode(format!("{login}:{}", passcode.expose())))
 }
 
 impl fmt::Debug for Passcode {

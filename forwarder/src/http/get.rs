@@ -122,7 +122,8 @@ async fn ask(
     limit: Duration,
     tls: &TlsOnce,
 ) -> Result<(HttpConnection, Incoming), GetError> {
-    let (mut connection, _) = HttpConnection::open(&endpoint(url), is_tls(url).then_some(tls), limit).await?;
+    let (mut connection, _) =
+        HttpConnection::open(&endpoint(url), None, is_tls(url).then_some(tls), limit).await?;
     let mut request = Request::new(Bytes::new());
     *request.uri_mut() = url.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     for (name, value) in headers {

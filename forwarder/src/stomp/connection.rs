@@ -138,7 +138,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.leaving_at
     }
 
-    /// The address of the far end.
+    /// The address of the far end, or of the proxy before it.
     pub fn address(&self) -> Option<SocketAddr> {
         self.path.as_ref().map(|path| path.address)
     }

@@ -115,6 +115,7 @@ fn upstream(ports: &[u16], passcode_file: Option<std::path::PathBuf>) -> StompUp
         send_headers: Vec::new(),
         subscribe_headers: Vec::new(),
         is_agent: false,
+        proxy: None,
         prefer_first: false,
         tls: None,
     }

@@ -84,6 +84,7 @@ fn upstream(port: u16, host: &str, tls: TlsClient) -> StompUpstream {
         tls: Some(tls),
         prefer_first: false,
         is_agent: false,
+        proxy: None,
     }
 }
 

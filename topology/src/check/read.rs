@@ -19,6 +19,7 @@ pub(crate) mod node_index;
 pub(crate) mod pacing;
 pub(crate) mod polls;
 pub(crate) mod prometheus;
+pub(crate) mod proxies;
 pub(crate) mod queues;
 pub(crate) mod rings;
 pub(crate) mod rules;

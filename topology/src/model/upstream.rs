@@ -26,6 +26,47 @@ pub struct StompUpstream {
     pub prefer_first: bool,
     /// Whether the endpoints are Packetboat agents.
     pub is_agent: bool,
+    /// `None`: the node connects straight to the endpoints.
+    pub proxy: Option<Proxy>,
+}
+
+/// A proxy that opens tunnels. It looks up the names of the far ends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proxy {
+    /// Its protocol.
+    pub kind: ProxyKind,
+    /// Its own address.
+    pub endpoint: Endpoint,
+    /// `None`: it gets no login.
+    pub login: Option<ProxyLogin>,
+}
+
+/// The protocol of a proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProxyKind {
+    /// The method CONNECT of HTTP.
+    Http,
+    /// SOCKS, version 5.
+    Socks5,
+}
+
+/// The login at a proxy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProxyLogin {
+    /// The name of the user.
+    pub login: String,
+    /// A file whose first line is the passcode; read at each connect.
+    pub passcode_file: PathBuf,
+}
+
+impl fmt::Display for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = match self.kind {
+            ProxyKind::Http => "http",
+            ProxyKind::Socks5 => "socks5",
+        };
+        write!(f, "{scheme}://{}", self.endpoint)
+    }
 }
 
 /// A host and a port. The host is resolved at each connect, never in this crate.
@@ -91,6 +132,14 @@ impl Database {
         }
     }
 
+    /// The proxy through which it is reached. A Graphite has none, because a proxy would confirm in its place.
+    pub fn proxy(&self) -> Option<&Proxy> {
+        match self {
+            Self::Graphite(_) => None,
+            Self::Prometheus(prometheus) => prometheus.proxy.as_deref(),
+        }
+    }
+
     /// The name of its kind.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -115,13 +164,15 @@ pub struct PrometheusUpstream {
     pub headers: Vec<(String, String)>,
     /// The first that fits makes labels of a name. A name that fits none stays as it is.
     pub labels: Vec<LabelTemplate>,
+    /// `None`: the node connects straight to the database. The box keeps [`Database`] small.
+    pub proxy: Option<Box<Proxy>>,
 }
 
 impl PrometheusUpstream {
     /// Remote write to `url` without any settings.
     pub(crate) fn plain(url: HttpUrl) -> Self {
         let (tls, headers, labels) = Default::default();
-        Self { url, login: None, passcode_file: None, tls, headers, labels }
+        Self { url, login: None, passcode_file: None, tls, headers, labels, proxy: None }
     }
 }
 

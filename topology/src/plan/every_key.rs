@@ -46,6 +46,10 @@ agents:
   b:
     host: b
     collect: { from: mq, login: l, passcode_file: /p, tls: *tls }
+  w:
+    host: w
+    forward: { name: p, to: 'prometheus+https://p', proxy: &proxy { url: 'http://proxy:3128', login: l, passcode_file: /p } }
+    collect: { from: mq, proxy: *proxy }
   e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
   r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
 consumers:
@@ -61,6 +65,7 @@ consumers:
     tls: { ca: /ca, cert: /c, key: /k, client_ca: /ca }
   x: { from: a, queue: /queue/b, graphite: g, login: of-x, passcode_file: /p }
   y: { from: a, queue: /queue/b, graphite: g, login: of-y, passcode_file: /p }
+  v: { host: v, from: mq, proxy: *proxy, to: { url: 'prometheus+https://p', proxy: *proxy } }
   d: { from: mq, to: { url: 'prometheus+https://p', login: l, passcode_file: /p, tls: *tls } }
 ";
 
@@ -177,6 +182,11 @@ consumers.c.prefer_first | true | Reload c
 consumers.c.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload c
 consumers.c.tls.client_ca | ~ | Note c: asks no client for a certificate
 consumers.c.listen.{http,https} | 0.0.0.0:9 | Note c: other hosts can reach
+agents.w.{forward.proxy.url,collect.proxy.url} | socks5://new:1080 | Note w: the firewall has to let it reach new:1080
+agents.w.forward.proxy.{login,passcode_file} | /x | Reload w
+agents.w.collect.proxy.{login,passcode_file} | /x | Reload w
+consumers.v.{proxy.url,to.proxy.url} | socks5://new:1080 | Note v: the firewall has to let it reach new:1080
+consumers.v.{proxy.login,proxy.passcode_file,to.proxy.login,to.proxy.passcode_file} | /x | Reload v
 consumers.d.to.url | prometheus+https://q | Reroute d
 consumers.d.to.url | prometheus+https://p/other | Reload d
 consumers.d.to.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d

@@ -136,6 +136,7 @@ fn the_smallest_example_uses_the_defaults() {
         tls: None,
         prefer_first: false,
         is_agent: false,
+        proxy: None,
     };
     let link = Link {
         name: "eu".to_owned(),

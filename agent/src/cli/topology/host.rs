@@ -175,7 +175,9 @@ impl<'m> Node<'m> {
                             tried.with_context(|| exporter.url.path.clone())
                         }
                     };
-                    Check::new("upstream", format!("{endpoint} ({})", dial.purpose), found)
+                    let way =
+                        dial.server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
+                    Check::new("upstream", format!("{endpoint}{way} ({})", dial.purpose), found)
                 }));
             }
         }

@@ -83,6 +83,7 @@ fn upstream(producers: &Producers) -> StompUpstream {
         send_headers: Vec::new(),
         subscribe_headers: Vec::new(),
         is_agent: true,
+        proxy: None,
         prefer_first: false,
         tls: None,
     }

@@ -1,5 +1,7 @@
 //! The problems of links and of their backlogs.
 
+use forwarder::dial::ProxyError;
+
 use super::{MINUTE_MS, Problem, Severity, Tense, age, foreign, metrics};
 use crate::figures::ShellWord;
 use crate::spool::LinkReport;
@@ -35,16 +37,20 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
     let lasted = age(status, link.since_ms);
     let error = &foreign(link.last_error.as_deref().unwrap_or(NOT_DIALLED));
     let (next_hop, address) = far_end(link, error);
+    let probe = &probe(status, next_hop, address);
     let (text, remedy) = match &*link.state {
-        "stalled" if link.trickles => {
-            (format!("moves less than comes in for {lasted}"), when_trickling(error, next_hop, address))
-        }
-        "stalled" => (format!("confirms nothing for {lasted}"), when_stalled(next_hop, address)),
+        "stalled" if link.trickles => (
+            format!("moves less than comes in for {lasted}"),
+            when_trickling(error, next_hop, address, probe),
+        ),
+        "stalled" => (format!("confirms nothing for {lasted}"), when_stalled(next_hop, address, probe)),
         "refused" => (
             format!("refuses everything for {lasted}"),
             format!("{error}. {}", when_refused(error, next_hop, address)),
         ),
-        _ => (format!("down for {lasted}"), format!("{error}. {}", when_down(error, next_hop, address))),
+        _ => {
+            (format!("down for {lasted}"), format!("{error}. {}", when_down(error, next_hop, address, probe)))
+        }
     };
     Some(Problem {
         severity: if lasted_ms < CRITICAL_AFTER_MS { Severity::Warning } else { Severity::Critical },
@@ -223,8 +229,17 @@ fn host_and_port(address: &str) -> (&str, &str) {
     (host.trim_matches(['[', ']']), port)
 }
 
+/// The command that tries the way to `address`. `nc` would not go through a proxy.
+fn probe(status: &Status, next_hop: Option<&NextHop>, address: &str) -> String {
+    if next_hop.is_some_and(|next_hop| next_hop.is_behind_proxy) {
+        return format!("`packetboat topology check --node {}`", status.name);
+    }
+    let (host, port) = host_and_port(address);
+    format!("`nc -vz {host} {port}`")
+}
+
 /// Advice for a link without a session. Most errors of the links say themselves what is wrong.
-fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
+fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str, probe: &str) -> String {
     let (host, port) = host_and_port(address);
     if let Some(advice) = when_broker_refuses(error, host) {
         return advice;
@@ -244,6 +259,7 @@ fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
         _ if says(&["is being drained"]) => {
             format!("Give this link another next hop, or run `packetboat drain --cancel` on {host}")
         }
+        _ if ProxyError::is_in(error) => "The link tries again by itself".to_owned(),
         _ if says(&["passcode file", "certificate", "TLS"]) => {
             "The link reads its files again at each attempt; no restart is needed".to_owned()
         }
@@ -264,31 +280,29 @@ fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
         }
         _ if says(&["looking up the name"]) => format!("Does `getent hosts {host}` print the right address?"),
         _ if says(&["no answer within", "silent for", "no route to host", "unreachable", "timed out"]) => {
-            format!("The network or a firewall drops the packets: try `nc -vz {host} {port}`")
+            format!("The network or a firewall drops the packets: try {probe}")
         }
         _ => match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
             NextHopKind::Agent => {
                 let name = next_hop.map_or("", |next_hop| name_at(next_hop, address));
                 format!("Does the agent run? On {host}: `systemctl status packetboat@{name}`")
             }
-            NextHopKind::Broker => format!("Does the broker run on {host}? Try `nc -vz {host} {port}`"),
+            NextHopKind::Broker => format!("Does the broker run on {host}? Try {probe}"),
             NextHopKind::Graphite => format!("Does carbon run? On {host}: `systemctl status carbon-cache`"),
-            NextHopKind::Prometheus => format!("Does the database run on {host}? Try `nc -vz {host} {port}`"),
+            NextHopKind::Prometheus => format!("Does the database run on {host}? Try {probe}"),
         },
     }
 }
 
 /// Advice for a next hop that takes batches and confirms none. If there are several, any of them may be meant.
-fn when_stalled(next_hop: Option<&NextHop>, address: &str) -> String {
+fn when_stalled(next_hop: Option<&NextHop>, address: &str, probe: &str) -> String {
     let all = next_hop.map_or(&[][..], |next_hop| &next_hop.addresses);
     let (which, host, network) = match all {
         [_, _, ..] => {
             (format!("one of {}", all.join(", ")), "its host", "the network drops the packets".to_owned())
         }
         _ => {
-            let (host, port) = host_and_port(address);
-            let network = format!("the network drops the packets: `nc -vz {host} {port}`");
-            (address.to_owned(), host, network)
+            (address.to_owned(), host_and_port(address).0, format!("the network drops the packets: {probe}"))
         }
     };
     let what = match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
@@ -303,7 +317,7 @@ fn when_stalled(next_hop: Option<&NextHop>, address: &str) -> String {
 }
 
 /// Advice for a next hop that takes a few batches on each connection. `error` tells how the last one ended.
-fn when_trickling(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
+fn when_trickling(error: &str, next_hop: Option<&NextHop>, address: &str, probe: &str) -> String {
     let (host, _) = host_and_port(address);
     match next_hop.map(|next_hop| next_hop.kind) {
         Some(NextHopKind::Broker) if error.contains("silent for") => format!(
@@ -314,7 +328,7 @@ fn when_trickling(error: &str, next_hop: Option<&NextHop>, address: &str) -> Str
             "each connection passes only a few batches, and ends: {error}. {}",
             when_slow(next_hop, address)
         ),
-        _ => when_stalled(next_hop, address),
+        _ => when_stalled(next_hop, address, probe),
     }
 }
 

@@ -51,7 +51,7 @@ fn report(name: &str) -> LinkReport {
 fn next_hop(kind: NextHopKind, name: &str, address: &str) -> NextHop {
     let addresses = vec![address.to_owned()];
     let passcode_file = Some("/etc/eu.passcode".into());
-    NextHop { kind, name: name.to_owned(), addresses, passcode_file, max_rate: None }
+    NextHop { kind, name: name.to_owned(), addresses, passcode_file, ..NextHop::default() }
 }
 
 fn broker() -> NextHop {
@@ -107,6 +107,21 @@ fn a_link_whose_packets_are_dropped() {
            answer within 5s). The network or a firewall drops the packets: try `nc -vz carbon 2003`",
         ],
     );
+}
+
+#[test]
+fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
+    let remedy = |state, error: &str| {
+        let status = with_link(state, HOUR_MS, error, NextHop { is_behind_proxy: true, ..broker() });
+        find(&Status { now_ms: NOW_MS, name: "edge".into(), ..status }).remove(0).remedy
+    };
+    for (state, error) in [("down", "silent for 25s"), ("down", "connection lost"), ("stalled", "")] {
+        let remedy = remedy(state, error);
+        assert!(remedy.ends_with(" `packetboat topology check --node edge`"), "{remedy}");
+    }
+    let reason = "cannot reach p:1 (looking up the name: no answer within 30s)".to_owned();
+    let error = forwarder::dial::ProxyError::ToProxy { proxy: "http://p:1".into(), reason }.to_string();
+    assert_eq!(remedy("down", &error), format!("{error}. The link tries again by itself"));
 }
 
 #[test]

@@ -362,8 +362,13 @@ async fn open(
 ) -> Result<(HttpConnection, PathWatch), HttpError> {
     let url = &upstream.url;
     let tls = TlsOnce::new(upstream.tls.clone());
-    let (connection, path) =
-        HttpConnection::open(&url.endpoint, url.is_tls.then_some(&tls), CONNECT_TIMEOUT).await?;
+    let (connection, path) = HttpConnection::open(
+        &url.endpoint,
+        upstream.proxy.as_deref(),
+        url.is_tls.then_some(&tls),
+        CONNECT_TIMEOUT,
+    )
+    .await?;
     memory.connected_to(path.address);
     Ok((connection, path))
 }

@@ -98,7 +98,7 @@ pub(crate) fn split_scheme(text: &str) -> Result<Option<(&str, &str)>, FaultText
     Ok(text.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])))
 }
 
-fn endpoint(text: &str, default_port: u16) -> Result<Endpoint, FaultText> {
+pub(super) fn endpoint(text: &str, default_port: u16) -> Result<Endpoint, FaultText> {
     if let Some(extra) = text.find(['/', '?', '#']) {
         let message = format!("`{}` says more than host and port", plain(text));
         return Err(FaultText::new(message, format!("end it before `{}`", plain(&text[extra..]))));

@@ -104,6 +104,7 @@ pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
         tls: tls?.or_else(|| is_tls.then(TlsClient::default)),
         prefer_first: prefer_first?.unwrap_or(false),
         is_agent: false,
+        proxy: None,
     };
     Ok(Broker { name: name.to_owned(), stomp, management: management? })
 }

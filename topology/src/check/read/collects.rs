@@ -7,6 +7,7 @@ use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
 use super::fault_list::Checked;
 use super::links::{LinkDraft, node_name};
 use super::pacing::{FRESH_FIRST, MAX_RATE};
+use super::proxies::PROXY;
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::value::Value;
@@ -21,6 +22,7 @@ const KEYS: &[Key] = &[
     LOGIN,
     PASSCODE_FILE,
     TLS,
+    PROXY,
     PREFER_FIRST,
     FRESH_FIRST,
     MAX_RATE,

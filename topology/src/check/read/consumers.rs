@@ -7,6 +7,7 @@ use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
 use super::fault_list::{Checked, FaultText, every};
 use super::listeners::{CONSUMER_KEYS, Guards, Listeners};
 use super::pacing::{FRESH_FIRST, MAX_RATE};
+use super::proxies::PROXY;
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::spools::{self, Spool};
@@ -37,6 +38,10 @@ pub(crate) const KEYS: &[Key] = &[
     LOGIN,
     PASSCODE_FILE,
     Key::new("tls", Shape::Map(tls::NODE_KEYS), "The certificate of this node, and the CAs to trust."),
+    Key {
+        about: "The proxy on the way to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with this `url` and a login.",
+        ..PROXY
+    },
     PREFER_FIRST,
     FRESH_FIRST,
     MAX_RATE,

@@ -9,6 +9,7 @@ use super::brokers::{PREFER_FIRST, TLS};
 use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
 use super::fault_list::{Checked, FaultText, Reported, by_ref, every};
 use super::pacing::{FRESH_FIRST, MAX_RATE};
+use super::proxies::{self, PROXY};
 use super::section::Section;
 use super::shape::{Key, Shape, TEXTS};
 use super::spools::{MAX_SIZE, WHEN_FULL, when_full};
@@ -38,6 +39,7 @@ pub(crate) const KEYS: &[Key] = &[
     LOGIN,
     PASSCODE_FILE,
     TLS,
+    PROXY,
     PREFER_FIRST,
     Key::new(
         "encoding",
@@ -312,6 +314,9 @@ fn check_options(section: &Section<'_>, target: &Target<'_>) {
     };
     for at in misfits.iter().filter_map(|key| section.get(key)) {
         at.fault(format!("has no effect on {far_end}"), "remove the key");
+    }
+    if let Target::Graphite(_) | Target::Ring(_) = target {
+        proxies::refuse_for_graphite(section);
     }
 }
 

@@ -4,6 +4,7 @@ use super::addresses;
 use super::brokers::TLS;
 use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
 use super::fault_list::{Checked, FaultText, every};
+use super::proxies::{self, PROXY};
 use super::section::{Section, check_repeats};
 use super::shape::{Key, Shape, TEXTS};
 use super::value::Value;
@@ -30,6 +31,7 @@ pub(crate) const KEYS: &[Key] = &[
     LOGIN,
     PASSCODE_FILE,
     TLS,
+    PROXY,
     HEADERS,
     LABELS,
 ];
@@ -85,6 +87,7 @@ impl Extras {
         section: &Section<'_>,
     ) -> Checked<PrometheusUpstream> {
         let Extras { headers, labels } = self;
+        let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint));
         let (login, passcode_file) = credentials.for_http(section)?;
         if let (Some(at), false) = (section.get("tls"), url.is_tls) {
             return Err(at.fault(
@@ -92,7 +95,8 @@ impl Extras {
                 "write prometheus+https://, or remove the key",
             ));
         }
-        Ok(PrometheusUpstream { url, login, passcode_file, tls: tls.unwrap_or_default(), headers, labels })
+        let (tls, proxy) = (tls.unwrap_or_default(), proxy?.map(Box::new));
+        Ok(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy })
     }
 }
 

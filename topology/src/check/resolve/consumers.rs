@@ -7,7 +7,7 @@ use crate::check::read::consumers::ConsumerDraft;
 use crate::check::read::fault_list::{Checked, by_ref};
 use crate::check::read::listeners::Listener;
 use crate::check::read::tls::NodeTls;
-use crate::check::read::{links, queues};
+use crate::check::read::{links, proxies, queues};
 use crate::model::{Agent, Collect, Consumer, Encoding, Limits, Link, Pacing, Upstream};
 
 impl<'c> Upstreams<'_, 'c> {
@@ -29,6 +29,7 @@ impl<'c> Upstreams<'_, 'c> {
         let from_at = by_ref(&draft.from)?;
         let (from, mut broker) = self.drained(from_at, &dialling)?;
         let queue = self.fetched(draft.section.get("queue"), from, broker.is_agent);
+        broker.proxy = proxies::read(&draft.section, &broker.endpoints)?;
         draft.credentials.clone()?.override_in(&mut broker, &draft.section)?;
         let queue = queue?;
         let queues = std::iter::once(&*queue);

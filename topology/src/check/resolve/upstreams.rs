@@ -12,8 +12,8 @@ use crate::check::read::collects::{self, CollectDraft};
 use crate::check::read::fault_list::{Checked, Reported, by_ref, every};
 use crate::check::read::links::{LinkDraft, Target, node_name};
 use crate::check::read::node_index::{Kind, NodeIndex};
-use crate::check::read::queues;
 use crate::check::read::value::Value;
+use crate::check::read::{proxies, queues};
 use crate::model::{
     Collect, Database, Encoding, GraphiteUpstream, HttpUrl, Link, LinkQueue, PrometheusUpstream, Queue, Ring,
     RingPlace, StompUpstream, Store, TlsClient, Upstream, User,
@@ -168,6 +168,7 @@ impl<'c> Upstreams<'_, 'c> {
         {
             return Err(self.not_taken(at, first));
         }
+        upstream.proxy = proxies::read(&link.section, &upstream.endpoints)?;
         let credentials = link.credentials.clone()?;
         credentials.override_in(&mut upstream, &link.section)?;
         by_ref(&link.queue)?;
@@ -206,6 +207,7 @@ impl<'c> Upstreams<'_, 'c> {
         let mut upstream = self.node(&collect.from_at, collect.from, &dialling)?;
         check_said(&dialling, collect.from, &upstream)?;
         if let Some(section) = &collect.section {
+            upstream.proxy = proxies::read(section, &upstream.endpoints)?;
             collect.credentials.clone()?.override_in(&mut upstream, section)?;
         }
         let queues = std::iter::once(&*queue);
@@ -291,6 +293,7 @@ fn agent(next: &AgentDraft<'_>, dialling: &Dialling<'_>, at: &Value<'_>) -> Chec
         tls: is_tls.then(TlsClient::default),
         prefer_first: false,
         is_agent: true,
+        proxy: None,
     })
 }
 

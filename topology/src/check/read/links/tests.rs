@@ -11,7 +11,7 @@ fn a_forward_is_a_link_or_a_list_of_links() {
     check_agent(
         "forward: [eu]",
         "line 4: agents.a.forward[0]: is the text `eu`, and a map is wanted; write a map with keys like `to`, `graphite`, `name`, \
-             `match`, `queue`, `login`, `passcode_file`, `tls`, `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, `fresh_first`, `max_rate`, `max_age`, `hold`",
+             `match`, `queue`, `login`, `passcode_file`, `tls`, `proxy`, `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, `fresh_first`, `max_rate`, `max_age`, `hold`",
     );
     let fix = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
     check_agent("forward: {}", &format!("line 4: agents.a.forward.to: is missing; {fix}"));

@@ -1,0 +1,92 @@
+//! Asks an HTTP proxy for a tunnel (RFC 9110, section 9.3.6).
+
+use hyper::StatusCode;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use topology::model::Endpoint;
+
+use super::{Failed, Login, far_remedy, login_remedy};
+use crate::dial::passcode::basic;
+
+/// The most bytes of the heads of an answer.
+const HEAD_BYTES_MAX: u64 = 16 * 1024;
+const VERSION: &[u8] = b"HTTP/1.";
+
+pub(super) async fn ask(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    login: Option<&Login<'_>>,
+    far: &Endpoint,
+) -> Result<(), Failed> {
+    let authorization = login.map(|it| format!("Proxy-Authorization: {}\r\n", basic(it.name, &it.passcode)));
+    let request = format!(
+        "CONNECT {far} HTTP/1.1\r\nHost: {far}\r\nUser-Agent: packetboat/{}\r\n{}\r\n",
+        env!("CARGO_PKG_VERSION"),
+        authorization.unwrap_or_default()
+    );
+    stream.write_all(request.as_bytes()).await?;
+    let mut answer = stream.take(HEAD_BYTES_MAX);
+    loop {
+        let head = read_head(&mut answer).await?;
+        let status: StatusCode =
+            head.split_whitespace().nth(1).and_then(|code| code.parse().ok()).ok_or_else(no_http)?;
+        if status.is_success() {
+            return Ok(());
+        } else if !status.is_informational() {
+            return Err(refusal(status, &head, login, far));
+        }
+    }
+}
+
+/// Reads byte by byte, because the bytes behind the head belong to the tunnel.
+async fn read_head(answer: &mut tokio::io::Take<impl AsyncRead + Unpin>) -> Result<String, Failed> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+        if answer.limit() == 0 {
+            let reason = format!(
+                "the head of its answer exceeds {HEAD_BYTES_MAX} bytes; look at the log of the proxy"
+            );
+            return Err(Failed::ToProxy(reason));
+        }
+        head.push(answer.read_u8().await?);
+        if !head.starts_with(VERSION) && !VERSION.starts_with(&head) {
+            return Err(no_http());
+        }
+    }
+    Ok(String::from_utf8_lossy(&head).into_owned())
+}
+
+fn no_http() -> Failed {
+    Failed::ToProxy("its answer is not HTTP; check the scheme and the port of its URL".to_owned())
+}
+
+fn refusal(status: StatusCode, head: &str, login: Option<&Login<'_>>, far: &Endpoint) -> Failed {
+    let answer = format!("the proxy answers {status}");
+    let schemes: Vec<_> = values(head, "proxy-authenticate").map(str::to_ascii_lowercase).collect();
+    let takes_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.contains("basic"));
+    let is_unknown_name = values(head, "x-squid-error").any(|error| error.starts_with("ERR_DNS_FAIL"));
+    match status.as_u16() {
+        407 if !takes_basic => Failed::ToProxy(format!(
+            "{answer}, and offers no login by Basic; let it offer that, or let it accept this host without a login"
+        )),
+        // tinyproxy answers a wrong passcode with 401.
+        401 | 407 => Failed::ToProxy(format!("{answer}; {}", login_remedy(login))),
+        403 => Failed::FromProxy(format!(
+            "{answer}; let it allow CONNECT from this host to port {}: by default, squid allows only 443 (SSL_ports)",
+            far.port
+        )),
+        _ if is_unknown_name => Failed::FromProxy(format!(
+            "{answer}, because it cannot look up the name; try getent hosts {} on the host of the proxy",
+            far.host
+        )),
+        // tinyproxy answers 500 if it cannot connect.
+        500 | 502..=504 => Failed::FromProxy(format!("{answer}; {}", far_remedy(far))),
+        _ => Failed::ToProxy(format!(
+            "{answer}; check that this is a proxy that takes CONNECT, and look at its log"
+        )),
+    }
+}
+
+/// The values of a header.
+fn values<'a>(head: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let headers = head.lines().filter_map(|line| line.split_once(':'));
+    headers.filter(move |(it, _)| it.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+}

@@ -1,0 +1,129 @@
+//! Asks a SOCKS5 proxy for a tunnel (RFC 1928), with a login if there is one (RFC 1929).
+
+use std::net::IpAddr;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use topology::model::Endpoint;
+
+use super::{Failed, Login, far_remedy, login_remedy};
+
+const VERSION: u8 = 5;
+const LOGIN_VERSION: u8 = 1;
+const SUCCESS: u8 = 0;
+const CONNECT: u8 = 1;
+// The methods of a login.
+const WITHOUT_LOGIN: u8 = 0;
+const BY_PASSCODE: u8 = 2;
+const NO_METHOD: u8 = 0xff;
+// The kinds of addresses.
+const IPV4: u8 = 1;
+const NAME: u8 = 3;
+const IPV6: u8 = 4;
+
+pub(super) async fn log_in(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    login: Option<&Login<'_>>,
+) -> Result<(), Failed> {
+    let offer: &[u8] = match login {
+        Some(_) => &[VERSION, 2, WITHOUT_LOGIN, BY_PASSCODE],
+        None => &[VERSION, 1, WITHOUT_LOGIN],
+    };
+    stream.write_all(offer).await?;
+    match (read(stream).await?, login) {
+        ([VERSION, WITHOUT_LOGIN], _) => Ok(()),
+        ([VERSION, BY_PASSCODE], Some(login)) => send_passcode(stream, login).await,
+        ([VERSION, NO_METHOD | BY_PASSCODE], None) => {
+            Err(Failed::ToProxy(format!("the proxy wants a login; {}", login_remedy(None))))
+        }
+        ([VERSION, NO_METHOD], Some(_)) => Err(Failed::ToProxy(
+            "the proxy takes no login by passcode from this host; let it offer the method username"
+                .to_owned(),
+        )),
+        _ => Err(no_socks()),
+    }
+}
+
+async fn send_passcode(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    login: &Login<'_>,
+) -> Result<(), Failed> {
+    let mut request = vec![LOGIN_VERSION];
+    put_text(&mut request, "the login", login.name)?;
+    put_text(&mut request, &format!("the passcode in {}", login.file.display()), login.passcode.expose())?;
+    stream.write_all(&request).await?;
+    // Proxies disagree about the version in this answer.
+    match read(stream).await? {
+        [_, SUCCESS] => Ok(()),
+        _ => Err(Failed::ToProxy(format!("the proxy refuses the login; {}", login_remedy(Some(login))))),
+    }
+}
+
+pub(super) async fn ask(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    far: &Endpoint,
+) -> Result<(), Failed> {
+    let mut request = vec![VERSION, CONNECT, 0];
+    match far.host.parse() {
+        Ok(IpAddr::V4(ip)) => request.extend([IPV4].into_iter().chain(ip.octets())),
+        Ok(IpAddr::V6(ip)) => request.extend([IPV6].into_iter().chain(ip.octets())),
+        Err(_) => {
+            request.push(NAME);
+            put_text(&mut request, "the name of the next hop", &far.host)?;
+        }
+    }
+    request.extend(far.port.to_be_bytes());
+    stream.write_all(&request).await?;
+    // ssh closes the connection if it cannot connect.
+    let closed = |_| Failed::FromProxy(format!("the proxy closes the connection; {}", far_remedy(far)));
+    match read(stream).await.map_err(closed)? {
+        [VERSION, SUCCESS] => {}
+        [VERSION, code] => return Err(refusal(code, far)),
+        _ => return Err(no_socks()),
+    }
+    // The answer ends with the address and the port from which the proxy connects.
+    let address_bytes = match read(stream).await? {
+        [_, IPV4] => 4,
+        [_, IPV6] => 16,
+        [_, NAME] => usize::from(stream.read_u8().await?),
+        _ => return Err(no_socks()),
+    };
+    stream.read_exact(&mut vec![0; address_bytes + 2]).await?;
+    Ok(())
+}
+
+async fn read(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<[u8; 2]> {
+    Ok(stream.read_u16().await?.to_be_bytes())
+}
+
+fn put_text(request: &mut Vec<u8>, what: &str, text: &str) -> Result<(), Failed> {
+    let too_long = |_| {
+        Failed::ToProxy(format!(
+            "{what} is longer than the 255 bytes that SOCKS5 can carry; use a shorter one"
+        ))
+    };
+    request.push(u8::try_from(text.len()).map_err(too_long)?);
+    request.extend(text.as_bytes());
+    Ok(())
+}
+
+fn no_socks() -> Failed {
+    Failed::ToProxy("its answer is not SOCKS5; check the scheme and the port of its URL".to_owned())
+}
+
+fn refusal(code: u8, far: &Endpoint) -> Failed {
+    let (meaning, remedy) = match code {
+        1 => ("general failure", far_remedy(far)),
+        2 => (
+            "not allowed by its rules",
+            "add a rule to the proxy that lets this host connect there".to_owned(),
+        ),
+        3 => ("network unreachable", far_remedy(far)),
+        4 => ("host unreachable, or its name unknown", far_remedy(far)),
+        5 => ("connection refused", far_remedy(far)),
+        6 => ("timed out", far_remedy(far)),
+        7 => ("command not supported", "let the proxy allow the command connect".to_owned()),
+        8 => ("kind of address not supported", "name the next hop by its IPv4 address".to_owned()),
+        _ => ("unknown", "look at the log of the proxy".to_owned()),
+    };
+    Failed::FromProxy(format!("the proxy answers with the SOCKS code {code} ({meaning}); {remedy}"))
+}

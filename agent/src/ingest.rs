@@ -9,6 +9,7 @@ mod pace;
 pub(crate) mod poll;
 pub(crate) mod post;
 pub(crate) mod refused_samples;
+pub(crate) mod remote_write;
 pub mod route;
 pub mod rules;
 pub(crate) mod self_metrics;

@@ -5,6 +5,8 @@
 //! Of two tags with one name, Graphite's receivers keep the last. So nodes that do not know this form can pass the
 //! line on, and Graphite gets the right name from them, too.
 
+pub mod sample;
+
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::iter;
@@ -15,17 +17,55 @@ use topology::text::is_invisible;
 /// into Prometheus. This character is larger than letters and digits.
 const MARK: char = '|';
 
+/// Adds a tag for a label. With `keep`, the label travels beside it if they differ.
+pub fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
+    let tag_value = tag_value(value);
+    if keep && (tag != label || tag_value != value) {
+        write(tag, (label, value), line);
+    }
+    line.extend([";", tag, "=", &tag_value]);
+}
+
+/// Puts `exported_` in front of a label until no other one has that name, as Prometheus does.
+pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let mut name = format!("exported_{label}");
+    while is_taken(&name) {
+        name.insert_str(0, "exported_");
+    }
+    name
+}
+
+/// Graphite splits names at `;` and at blanks, and a value must not begin with `~`.
+fn tag_value(value: &str) -> Cow<'_, str> {
+    let is_unfit = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
+    if !value.contains(is_unfit) && !value.starts_with('~') {
+        return value.into();
+    }
+    let value = value.strip_prefix('~').map_or(Cow::Borrowed(value), |rest| format!("_{rest}").into());
+    value.replace(is_unfit, "_").into()
+}
+
 /// Adds a label to a tagged name. The `tag` that Graphite gets in its place must follow.
-pub fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
+fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
     // Writing into a String cannot fail.
     _ = write!(name, ";{tag}={MARK}{label}=");
-    for char in value.chars() {
-        if matches!(char, ';' | '%' | ' ') || is_invisible(char) {
-            char.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| _ = write!(name, "%{byte:02X}"));
+    escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name);
+}
+
+/// Appends `text`, with its unfit characters percent-encoded.
+fn escape(text: &str, is_unfit: impl Fn(char) -> bool, into: &mut String) {
+    for char in text.chars() {
+        if is_unfit(char) {
+            char.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| _ = write!(into, "%{byte:02X}"));
         } else {
-            name.push(char);
+            into.push(char);
         }
     }
+}
+
+/// Whether `tag` says that the names of its series are percent-encoded, and must arrive as they were sent.
+pub(crate) fn is_verbatim(tag: &str) -> bool {
+    tag == sample::VERBATIM
 }
 
 /// The labels of a series, from the `tags` behind its name. Each is as the exporter had it.
@@ -60,7 +100,7 @@ pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     let path = parts.next().unwrap_or_default();
     into.extend_from_slice(path.as_bytes());
     while let Some(tag) = parts.next() {
-        if held(tag, parts.peek()).is_none() {
+        if held(tag, parts.peek()).is_none() && !is_verbatim(tag) {
             into.push(b';');
             into.extend_from_slice(tag.as_bytes());
         }
@@ -74,7 +114,7 @@ fn held<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)> {
     next?.strip_prefix(name)?.starts_with('=').then_some(label)
 }
 
-fn decoded(value: &str) -> Cow<'_, str> {
+pub(crate) fn decoded(value: &str) -> Cow<'_, str> {
     let (start, escaped) = value.split_at(value.find('%').unwrap_or(value.len()));
     if escaped.is_empty() {
         return start.into();

@@ -1,4 +1,4 @@
-//! Real databases that take Prometheus remote write.
+//! Real databases that take Prometheus remote write, and real programs that send it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -171,6 +171,66 @@ impl Database {
     }
 }
 
+/// The name of a job, the exporter that it scrapes, and the seconds between two scrapes.
+pub type Job<'a> = (&'a str, SocketAddr, u32);
+
+/// A program that scrapes an exporter, and sends the samples by remote write.
+#[derive(Debug)]
+pub struct Sender {
+    _process: Process,
+    port: Port,
+    _scratch: Scratch,
+}
+
+impl Sender {
+    /// Starts a Prometheus, which also keeps the samples. Prometheus 3 sends version 2 of the protocol.
+    pub fn prometheus(version: Version, job: Job<'_>, to: SocketAddr) -> Self {
+        let (scratch, port) = (Scratch::new("sender"), Port::free());
+        let message = match version {
+            Version::Two => "",
+            Version::Three => "protobuf_message: io.prometheus.write.v2.Request,",
+        };
+        let config = format!(
+            "{}remote_write: [{{ url: 'http://{to}/api/v1/write', {message} queue_config: {{ batch_send_deadline: 1s }} }}]",
+            scrape_config(job)
+        );
+        let mut command = Process::command(version.program());
+        command.arg(format!("--config.file={}", scratch.write("prometheus.yaml", &config).display()));
+        command.arg(format!("--storage.tsdb.path={}", scratch.path().join("data").display()));
+        command.arg(format!("--web.listen-address={}", port.address()));
+        let process = Process::spawn("sender", &mut command, &scratch.path().join("sender.log"));
+        Self { _process: process, port, _scratch: scratch }
+    }
+
+    /// Starts the vmagent of the Debian that has this `version` of Prometheus.
+    pub fn vmagent(version: Version, job: Job<'_>, to: &[SocketAddr]) -> Self {
+        let (scratch, port) = (Scratch::new("sender"), Port::free());
+        let mut command = Process::command(version.program().with_file_name("vmagent"));
+        command.arg(format!(
+            "-promscrape.config={}",
+            scratch.write("scrape.yaml", &scrape_config(job)).display()
+        ));
+        command.args(to.iter().map(|to| format!("-remoteWrite.url=http://{to}/api/v1/write")));
+        // Several queues overtake each other.
+        command.arg("-remoteWrite.queues=1");
+        command.arg(format!("-remoteWrite.tmpDataPath={}", scratch.path().join("data").display()));
+        command.arg(format!("-httpListenAddr={}", port.address()));
+        let process = Process::spawn("sender", &mut command, &scratch.path().join("sender.log"));
+        Self { _process: process, port, _scratch: scratch }
+    }
+
+    /// Its HTTP address.
+    pub fn address(&self) -> SocketAddr {
+        self.port.address()
+    }
+}
+
+fn scrape_config((job, exporter, seconds): Job<'_>) -> String {
+    format!(
+        "scrape_configs: [{{ job_name: {job}, scrape_interval: {seconds}s, static_configs: [{{ targets: ['{exporter}'] }}] }}]\n"
+    )
+}
+
 fn begin(kind: Kind, port: &Port, lines: &Port, scratch: &Scratch) -> Process {
     let (data, address) = (scratch.path().join("data"), port.address());
     let mut command = Process::command(kind.program());
@@ -205,7 +265,8 @@ fn name(labels: &Value) -> String {
     name
 }
 
-fn samples(values: &Value) -> BTreeMap<i64, f64> {
+/// The samples in the `values` of a series that a query has returned.
+pub fn samples(values: &Value) -> BTreeMap<i64, f64> {
     let sample = |sample: &Value| {
         let seconds = sample[0].as_f64().expect("a time is a number");
         let value = sample[1].as_str().and_then(|value| value.parse().ok()).expect("a value is a number");

@@ -1,7 +1,9 @@
-//! Settings that are valid, and with which a broker may lose metrics that it has confirmed.
+//! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt.
+
+use std::collections::{HashMap, HashSet};
 
 use crate::Fault;
-use crate::model::{Broker, Mesh};
+use crate::model::{Broker, Database, Mesh, Upstream};
 
 const QUEUE_TYPE: &str = "x-queue-type";
 /// With these headers, a broker drops messages that wait, or deletes their queue.
@@ -22,8 +24,69 @@ impl Mesh {
         self.brokers
             .iter()
             .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
+            .chain(overtaking(self))
             .collect()
     }
+}
+
+/// A step of the metrics from one node to another.
+struct Hop<'m> {
+    from: &'m str,
+    to: &'m str,
+    /// Its agent, key and name, if it lets fresh metrics overtake its backlog.
+    overtakes: Option<(&'m str, &'static str, &'m str)>,
+}
+
+/// Prometheus refuses a sample that is older than the last one of its series. So each link between a listener for remote
+/// write and such a database must keep strict order.
+fn overtaking(mesh: &Mesh) -> Vec<Fault> {
+    let (mut hops, mut first, mut last) = (Vec::new(), Vec::new(), Vec::new());
+    for agent in &mesh.agents {
+        let name = &*agent.name;
+        first.extend(agent.listen.remote_write.or(agent.listen.remote_write_tls).map(|_| name));
+        for link in &agent.forward {
+            let overtakes = link.pacing.fresh_first.then_some((name, "forward", &*link.name));
+            hops.extend(link.to.iter().map(|to| Hop { from: name, to, overtakes }));
+            last.extend(matches!(link.upstream, Upstream::Database(Database::Prometheus(_))).then_some(name));
+        }
+        for collect in &agent.collect {
+            let overtakes = collect.pacing.fresh_first.then_some((name, "collect", &*collect.name));
+            hops.push(Hop { from: &collect.from, to: name, overtakes });
+        }
+    }
+    for consumer in &mesh.consumers {
+        // A consumer that writes by remote write always keeps strict order.
+        hops.push(Hop { from: &consumer.from, to: &consumer.name, overtakes: None });
+        last.extend(matches!(consumer.database, Database::Prometheus(_)).then_some(&*consumer.name));
+    }
+    let after_listener = reached(first, hops.iter().map(|hop| (hop.from, hop.to)));
+    let before_database = reached(last, hops.iter().map(|hop| (hop.to, hop.from)));
+    hops.retain(|hop| after_listener.contains(hop.from) && before_database.contains(hop.to));
+    hops.dedup_by_key(|hop| hop.overtakes);
+    let warning = |(agent, key, link)| Fault {
+        path: format!("agents.{agent}.{key}"),
+        line: None,
+        message: format!(
+            "after an outage, `{link}` lets fresh samples of remote write overtake older ones, which Prometheus then refuses"
+        ),
+        fix: "add `fresh_first: false`".to_owned(),
+    };
+    hops.iter().filter_map(|hop| hop.overtakes).map(warning).collect()
+}
+
+/// The nodes `to_see`, and all nodes that `steps` lead to from there.
+fn reached<'m>(
+    mut to_see: Vec<&'m str>,
+    steps: impl Iterator<Item = (&'m str, &'m str)>,
+) -> HashSet<&'m str> {
+    let mut next = HashMap::<_, Vec<_>>::new();
+    steps.for_each(|(from, to)| next.entry(from).or_default().push(to));
+    let mut seen = HashSet::new();
+    while let Some(node) = to_see.pop() {
+        seen.insert(node);
+        to_see.extend(next.remove(node).unwrap_or_default());
+    }
+    seen
 }
 
 /// A classic queue is on one node of a RabbitMQ cluster. While that node is down, RabbitMQ 3.10 confirms metrics on the
@@ -105,6 +168,26 @@ mod tests {
             |headers| warnings(&format!("urls: [stomp://mq], headers: {{ send: {{ {headers} }} }}")).len();
         assert_eq!(["x-queue-type: stream", "exclusive: true", "x-max-length: 2"].map(count), [1; 3]);
         assert_eq!(count("x-max-length: 2, x-overflow: reject-publish"), 0);
+    }
+
+    #[test]
+    fn links_between_remote_write_and_its_database_need_strict_order() {
+        let paths = |listen: &str, order: &str, database: &str| {
+            let text = format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:
+  site: {{ host: s, listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ to: eu{order} }} }}
+  other: {{ host: o, forward: {{ to: eu }} }}
+  hub: {{ host: h, collect: {{ from: eu{order} }}, forward: {{ name: db, to: '{database}://db' }} }}"
+            );
+            Topology::parse(&text).unwrap().warnings().into_iter().map(|it| it.path).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            paths("remote_write", "", "prometheus+http"),
+            ["agents.site.forward", "agents.hub.collect"]
+        );
+        assert_eq!(paths("remote_write", ", fresh_first: false", "prometheus+http"), [""; 0]);
+        assert_eq!(paths("remote_write", "", "graphite"), [""; 0]);
+        assert_eq!(paths("post", "", "prometheus+http"), [""; 0]);
     }
 
     #[test]

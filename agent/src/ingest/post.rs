@@ -2,8 +2,10 @@
 //!
 //! The path names the queue, and `/` is the default queue. A body may have any size: the agent checks it piece by piece
 //! and never keeps all of it in memory. It may be compressed with gzip or zstd.
+//!
+//! The listener for remote write shares [`PostRequest`], and with it logins, limits, reloads and the receipt.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
@@ -27,12 +29,13 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::io::StreamReader;
 use topology::text::Visible;
 
-use crate::clients::Clients;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
+use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::{Current, InUse};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
+use crate::ingest::remote_write::LeftOutCounters;
 use crate::line;
 use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Refused};
@@ -57,7 +60,7 @@ const DECODER_WAIT: Duration = Duration::from_secs(10);
 /// long.
 const READ_ON_TIME: Duration = Duration::from_secs(5);
 /// The agent checks a body in pieces of about this size.
-const READ_BYTES: usize = 16 * 1024;
+pub(super) const READ_BYTES: usize = 16 * 1024;
 /// After so many pieces, the agent waits for their commits before it reads on.
 const PIECES_AT_ONCE: u32 = 256;
 /// A client whose metrics were not taken may try again after this many seconds.
@@ -74,6 +77,7 @@ pub(crate) struct Backend {
     pub(crate) intake: Intake,
     /// Whether the agent is being drained.
     pub(crate) is_draining: bool,
+    pub(crate) left_out: LeftOutCounters,
 }
 
 /// The client that sends a request.
@@ -95,7 +99,7 @@ struct Shared {
 
 /// Why a request is not answered with a receipt.
 #[derive(Debug, thiserror::Error)]
-enum PostError {
+pub(super) enum PostError {
     #[error("use POST with one metric a line: name value timestamp")]
     Method,
     #[error("a login is required: send it with Basic authentication, as `curl -u LOGIN` does")]
@@ -132,9 +136,9 @@ impl From<Denied> for PostError {
     }
 }
 
-impl IntoResponse for PostError {
-    fn into_response(self) -> Response {
-        let status = match &self {
+impl PostError {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Anonymous | Self::Denied(Denied::Wrong | Denied::Changed) => StatusCode::UNAUTHORIZED,
             Self::Denied(_) | Self::TooMany(_) | Self::NoDecoder(_) => StatusCode::TOO_MANY_REQUESTS,
@@ -144,19 +148,29 @@ impl IntoResponse for PostError {
             Self::Full | Self::Drained | Self::NotCommitted(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Body(_) => StatusCode::BAD_REQUEST,
             Self::Silent => StatusCode::REQUEST_TIMEOUT,
-        };
-        let mut answer = (status, format!("{self}\n")).into_response();
-        let (name, value) = match status {
-            StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, "Basic realm=\"packetboat\""),
-            StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, "POST"),
-            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
-                (header::RETRY_AFTER, RETRY_SECONDS)
-            }
-            _ => return answer,
-        };
-        answer.headers_mut().insert(name, header::HeaderValue::from_static(value));
-        answer
+        }
     }
+}
+
+impl IntoResponse for PostError {
+    fn into_response(self) -> Response {
+        refusal(self.status(), &self)
+    }
+}
+
+/// An answer that is no receipt, with the header that its status needs.
+pub(super) fn refusal(status: StatusCode, why: &impl Display) -> Response {
+    let mut answer = (status, format!("{why}\n")).into_response();
+    let (name, value) = match status {
+        StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, "Basic realm=\"packetboat\""),
+        StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, "POST"),
+        StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => {
+            (header::RETRY_AFTER, RETRY_SECONDS)
+        }
+        _ => return answer,
+    };
+    answer.headers_mut().insert(name, header::HeaderValue::from_static(value));
+    answer
 }
 
 /// The service behind the listener.
@@ -170,14 +184,25 @@ async fn answer(
     Extension(client): Extension<HttpClient>,
     request: Request,
 ) -> Result<Response, PostError> {
-    let (head, body) = request.into_parts();
-    let mut body = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
+    let (head, mut body) = head_and_body(request);
     let taken = take(&shared, client, &head, &mut body).await;
-    // A client that asks before it sends its body waits for the answer.
-    if taken.is_err() && !head.headers.contains_key(header::EXPECT) {
-        drop(timeout(READ_ON_TIME, copy_buf(&mut body, &mut sink())).await);
+    if taken.is_err() {
+        read_on(&head, &mut body).await;
     }
     taken
+}
+
+pub(super) fn head_and_body(request: Request) -> (Parts, impl AsyncBufRead + Unpin + Send) {
+    let (head, body) = request.into_parts();
+    (head, StreamReader::new(body.into_data_stream().map_err(io::Error::other)))
+}
+
+/// Reads the rest of a refused body for a while.
+pub(super) async fn read_on(head: &Parts, body: &mut (impl AsyncBufRead + Unpin)) {
+    // A client that asks before it sends its body waits for the answer.
+    if !head.headers.contains_key(header::EXPECT) {
+        drop(timeout(READ_ON_TIME, copy_buf(body, &mut sink())).await);
+    }
 }
 
 async fn take(
@@ -190,17 +215,11 @@ async fn take(
     if head.method != Method::POST && head.method != Method::PUT {
         return Err(PostError::Method);
     }
-    if head.headers.contains_key(header::ORIGIN) {
-        return Err(PostError::WebPage);
-    }
-    let mut permit = shared.clients.enter(client.address, Input::Post).map_err(PostError::TooMany)?;
     let decoded = decoded(shared, client.address, &head.headers, body);
-    let from = Sender { input: Input::Post, peer: client.address.to_canonical().to_string().into() };
-    let mut post = PostRequest::open(shared, client, head.uri.path(), &head.headers).await?;
+    let way = (Input::Post, head.uri.path());
+    let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
     let (mut body, _memory) = post.wait(decoded).await??;
-    let (mut posted, mut unfinished) = (Posted::default(), Unfinished::default());
-    let (mut turn, mut pieces) = (Turn::default(), 0);
-    let mut slowed_until = permit.sent(0, Instant::now());
+    let (mut unfinished, mut turn) = (Unfinished::default(), Turn::default());
     loop {
         let mut read = Vec::new();
         unfinished.continue_in(&mut read);
@@ -211,21 +230,9 @@ async fn take(
             // The body is complete, so its last line is, too.
             line::check(&unfinished.finish(), now_seconds, &mut checked);
         }
-        if !checked.is_empty() {
-            // Only further lines wait. The receipt for earlier ones does not.
-            if let Some(until) = slowed_until {
-                post.wait(sleep_until(until)).await?;
-            }
-            slowed_until = permit.sent(checked.line_count(), Instant::now());
-            post.hand_over(&from, &mut checked, &mut posted).await?;
-        }
-        pieces += 1;
-        if is_end || pieces % PIECES_AT_ONCE == 0 {
-            posted.pending.committed().await?;
-            posted.pending = PendingCommit::of_nothing();
-        }
+        post.take(&mut checked, is_end).await?;
         if is_end {
-            return Ok(posted.answer());
+            return Ok(post.posted.answer());
         }
         turn.processed(read.len()).await;
     }
@@ -262,7 +269,7 @@ async fn decoded<'a>(
 }
 
 /// A request that was admitted. A reload may exchange everything behind it.
-struct PostRequest {
+pub(super) struct PostRequest {
     current: Current<Backend>,
     backend: InUse<Backend>,
     client: HttpClient,
@@ -270,17 +277,29 @@ struct PostRequest {
     path: String,
     /// The number of the queue in the present backend.
     queue: usize,
+    from: Sender,
+    permit: ConnectionPermit,
+    /// Further lines wait until then, because the client is too fast.
+    slowed_until: Option<Instant>,
+    /// How many pieces of the body were taken.
+    pieces: u32,
+    posted: Posted,
 }
 
 impl PostRequest {
     /// Finds out who sends, and whether the spool takes metrics for the queue.
-    async fn open(
-        shared: &Shared,
+    pub(super) async fn open(
+        current: &Current<Backend>,
+        clients: &Clients,
         client: HttpClient,
-        path: &str,
+        (input, path): (Input, &str),
         headers: &HeaderMap,
     ) -> Result<Self, PostError> {
-        let (current, mut backend) = (shared.backend.clone(), shared.backend.get().await);
+        if headers.contains_key(header::ORIGIN) {
+            return Err(PostError::WebPage);
+        }
+        let mut permit = clients.enter(client.address, input).map_err(PostError::TooMany)?;
+        let (current, mut backend) = (current.clone(), current.get().await);
         let (login, passcode) = credentials(headers).unzip();
         let claim = Claim {
             login: login.as_deref(),
@@ -297,7 +316,7 @@ impl PostRequest {
         };
         let admission = admitted.map_err(|denied| {
             if denied != Denied::Anonymous {
-                shared.clients.refused_login();
+                clients.refused_login();
                 backend.intake.troubled_clients().session_refused(client.address, &denied.to_string());
             }
             PostError::from(denied)
@@ -306,7 +325,50 @@ impl PostRequest {
         if backend.intake.full()[queue] {
             return Err(PostError::Full);
         }
-        Ok(Self { current, backend, client, admission, path: path.to_owned(), queue })
+        Ok(Self {
+            from: Sender { input, peer: client.address.to_canonical().to_string().into() },
+            slowed_until: permit.sent(0, Instant::now()),
+            current,
+            backend,
+            client,
+            admission,
+            path: path.to_owned(),
+            queue,
+            permit,
+            pieces: 0,
+            posted: Posted::default(),
+        })
+    }
+
+    pub(super) fn backend(&self) -> &Backend {
+        &self.backend
+    }
+
+    pub(super) fn posted(&self) -> &Posted {
+        &self.posted
+    }
+
+    /// Lets `packetboat status` show that the agent refuses something of this client.
+    pub(super) fn note_refusal(&self, reason: &str) {
+        self.backend.intake.troubled_clients().session_refused(self.client.address, reason);
+    }
+
+    /// Takes the lines of one piece of the body, and empties `checked`. After the last piece, all lines are on disk.
+    pub(super) async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
+        if !checked.is_empty() {
+            // Only further lines wait. The receipt for earlier ones does not.
+            if let Some(until) = self.slowed_until {
+                self.wait(sleep_until(until)).await?;
+            }
+            self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
+            self.hand_over(checked).await?;
+        }
+        self.pieces += 1;
+        if is_last || self.pieces.is_multiple_of(PIECES_AT_ONCE) {
+            self.posted.pending.committed().await?;
+            self.posted.pending = PendingCommit::of_nothing();
+        }
+        Ok(())
     }
 
     /// Goes on with the new backend after a reload. The user and the queue may be gone.
@@ -318,7 +380,7 @@ impl PostRequest {
     }
 
     /// Waits for `event`. A reload does not wait with it.
-    async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, PostError> {
+    pub(super) async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, PostError> {
         let mut event = pin!(event);
         loop {
             tokio::select! {
@@ -330,7 +392,7 @@ impl PostRequest {
     }
 
     /// Reads the next piece of `body`. Returns whether the body has ended.
-    async fn read(
+    pub(super) async fn read(
         &mut self,
         body: &mut (impl AsyncRead + Unpin),
         into: &mut Vec<u8>,
@@ -348,12 +410,7 @@ impl PostRequest {
     }
 
     /// Hands lines to the intake once there is room.
-    async fn hand_over(
-        &mut self,
-        from: &Sender,
-        checked: &mut Checked,
-        posted: &mut Posted,
-    ) -> Result<(), PostError> {
+    async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
         let deadline = Instant::now() + FULL_MAX;
         loop {
             let room = self.backend.withdrawn().run_until_cancelled(self.backend.intake.room(self.queue));
@@ -364,8 +421,9 @@ impl PostRequest {
             }
         }
         self.admission.rights.refuse_names(checked, 0);
+        let posted = &mut self.posted;
         posted.note(checked);
-        let pending = self.backend.intake.take(from, self.queue, checked).await;
+        let pending = self.backend.intake.take(&self.from, self.queue, checked).await;
         if !posted.pending.shares_commit_with(&pending) {
             posted.pending = std::mem::replace(&mut posted.pending, PendingCommit::of_nothing()).and(pending);
         }
@@ -408,8 +466,8 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 /// The lines of a request so far.
-struct Posted {
-    accepted: u64,
+pub(super) struct Posted {
+    pub(super) accepted: u64,
     refused: u64,
     /// The first of them.
     quoted: Vec<Refused>,
@@ -430,17 +488,26 @@ impl Posted {
         self.quoted.extend(checked.refused.iter().take(room).cloned());
     }
 
-    /// A body without any good line is a mistake of its sender.
-    fn answer(&self) -> Response {
-        let mut text = format!("{} metrics accepted\n", self.accepted);
+    /// Says how many lines were refused, and quotes some. Empty if there are none.
+    pub(super) fn refusals(&self) -> String {
+        let mut text = String::new();
         if self.refused == 0 {
-            return text.into_response();
+            return text;
         }
         // Writing into a String cannot fail.
         _ = writeln!(text, "{} lines refused, such as:", self.refused);
         for Refused { reason, line } in &self.quoted {
             let hint = line::hint(reason.as_str(), line).map(|hint| format!(" ({hint})")).unwrap_or_default();
             _ = writeln!(text, "{}: {}{hint}", reason.as_str(), Visible(line));
+        }
+        text
+    }
+
+    /// A body without any good line is a mistake of its sender.
+    fn answer(&self) -> Response {
+        let text = format!("{} metrics accepted\n{}", self.accepted, self.refusals());
+        if self.refused == 0 {
+            return text.into_response();
         }
         let status = if self.accepted == 0 { StatusCode::BAD_REQUEST } else { StatusCode::OK };
         (status, [(REFUSED_LINES, self.refused.to_string())], text).into_response()

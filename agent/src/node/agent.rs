@@ -27,6 +27,7 @@ use crate::ingest::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positio
 use crate::ingest::poll::prometheus::Scraper;
 use crate::ingest::poll::{self, Ask, Feed, Poller};
 use crate::ingest::post;
+use crate::ingest::remote_write::{self, LeftOutCounters};
 use crate::ingest::self_metrics::{SelfMetrics, Totals};
 use crate::line::{Input, Sender};
 use crate::links::backlog_sender::BacklogSender;
@@ -125,6 +126,11 @@ impl AgentFront {
             ("post+tls", listen.post_tls),
             front.stomp_acceptor.current(),
         )?;
+        let writes = HttpListeners::bind(
+            ("remote_write", listen.remote_write),
+            ("remote_write+tls", listen.remote_write_tls),
+            front.stomp_acceptor.current(),
+        )?;
         let pages =
             HttpListeners::bind(("http", listen.http), ("https", listen.https), front.acceptor.current())?;
 
@@ -136,10 +142,13 @@ impl AgentFront {
         }
         let service = post::service(front.posts.current(), clients(), front.clock.clone());
         // Beyond the limit of the topology, a request still gets an answer.
-        let (clients, spare) = (clients(), files::for_pages());
-        posts.start("post listener", &mut producers, service.into(), move || {
-            clients.connections_max(Input::Post) + spare
-        });
+        let most = |input| {
+            let (clients, spare) = (clients(), files::for_pages());
+            move || clients.connections_max(input) + spare
+        };
+        posts.start("post listener", &mut producers, service.into(), most(Input::Post));
+        let service = remote_write::service(front.posts.current(), clients());
+        writes.start("remote write listener", &mut producers, service.into(), most(Input::RemoteWrite));
         pages.start("http", &mut http, front.pages.current(), files::for_pages);
         Ok((front, [producers, http]))
     }
@@ -162,7 +171,14 @@ impl AgentFront {
         let (settings, intake) = (Arc::new(parts.stomp_settings()), parts.intake.clone());
         let queues = settings.destinations.clone();
         let (users, is_draining) = (parts.users.clone(), settings.is_draining);
-        self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone(), is_draining });
+        let left_out = parts.left_out.clone();
+        self.posts.offer(post::Backend {
+            users: users.clone(),
+            queues,
+            intake: intake.clone(),
+            is_draining,
+            left_out,
+        });
         self.stomp.offer(stomp::Backend { settings, users, intake, subscribers });
         self.graphite.offer(parts.intake.clone());
         let surveyor = self.sightings.surveyor(parts.mesh, &agent.name, &agent.client_tls, &self.clock);
@@ -280,6 +296,7 @@ impl Reloadable for AgentFront {
             clock,
             memory,
             metrics: Arc::clone(&metrics),
+            left_out: LeftOutCounters::new(&metrics)?,
             spool,
             intake,
             neighbours,
@@ -364,6 +381,7 @@ struct Parts<'a> {
     clock: Clock,
     memory: Arc<Memory>,
     metrics: Arc<Metrics>,
+    left_out: LeftOutCounters,
     spool: SpoolHandle,
     intake: Intake,
     neighbours: Neighbours,

@@ -21,11 +21,13 @@ pub(super) fn rewrite(text: &mut Vec<u8>, from: usize) {
     }
 }
 
-/// Writes `name value timestamp`, ended by LF.
+/// Writes `name value timestamp`, ended by LF. Graphite has no value for NaN, infinity or a stale marker, so their lines
+/// are left out.
 fn write_line(line: &[u8], into: &mut Vec<u8>) {
     let mut fields = line.splitn(2, |&byte| byte == b' ');
     let name = fields.next().unwrap_or_default();
     match std::str::from_utf8(name) {
+        Ok(name) if exporter_label::sample::split_value(name).is_some() => return,
         Ok(name) => exporter_label::write_for_graphite(name, into),
         Err(_) => into.extend_from_slice(name),
     }
@@ -77,6 +79,12 @@ mod tests {
     #[test]
     fn the_labels_of_exporters_are_left_out() {
         assert_eq!(rewritten("a;b=|l=x%20y;b=x_y 1 1\n"), "a;b=x_y 1 1\n");
+    }
+
+    #[test]
+    fn samples_without_a_number_are_left_out() {
+        let lines = "a;packetboat%bits=|7ff0000000000002 0 1\na.b;packetboat%verbatim=|1;c=d 1 1\n";
+        assert_eq!(rewritten(lines), "a.b;c=d 1 1\n");
     }
 
     #[test]

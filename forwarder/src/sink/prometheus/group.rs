@@ -135,9 +135,8 @@ impl Group {
         if let Some(earlier) = earlier {
             let text = &self.text;
             let before = &mut self.samples[earlier];
-            let has_same_name =
-                text[before.line.clone()].strip_prefix(name).is_some_and(|it| it.starts_with(' '));
-            if has_same_name && (before.time_ms, before.lease) == (time_ms, lease) {
+            let has_same_name = || line::read(&text[before.line.clone()]).is_some_and(|it| it.name == name);
+            if (before.time_ms, before.lease) == (time_ms, lease) && has_same_name() {
                 // Of two values for one time, the last one counts, as in Graphite.
                 before.line = line;
                 before.replaced.push(std::mem::replace(&mut before.hash, line_hash));

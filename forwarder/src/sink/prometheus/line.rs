@@ -1,5 +1,7 @@
 //! Reads a stored line, `name value timestamp`, as a sample.
 
+use crate::exporter_label::sample::split_value;
+
 /// A value of a series at a time.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Sample<'a> {
@@ -14,7 +16,8 @@ pub(super) struct Sample<'a> {
 pub(super) fn read(line: &str) -> Option<Sample<'_>> {
     let (rest, time) = line.rsplit_once(' ')?;
     let (name, value) = rest.rsplit_once(' ')?;
-    Some(Sample { name, value: value.parse().ok()?, time_ms: milliseconds(time)? })
+    let (name, value) = split_value(name).or_else(|| Some((name, value.parse().ok()?)))?;
+    Some(Sample { name, value, time_ms: milliseconds(time)? })
 }
 
 /// The milliseconds of a number of seconds, which may have a fraction.

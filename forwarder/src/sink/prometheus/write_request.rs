@@ -53,7 +53,8 @@ pub(super) struct Label {
 
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(super) struct WrittenSample {
-    #[prost(double, tag = "1")]
+    /// Always written, because -0 would count as the default and arrive as 0.
+    #[prost(double, required, tag = "1")]
     pub(super) value: f64,
     /// In ms since the Unix epoch.
     #[prost(int64, tag = "2")]
@@ -87,14 +88,24 @@ fn compress(timeseries: Vec<TimeSeries>) -> Bytes {
 
 /// The labels of a series, in the order of their names. Graphite's tags (`name;tag=value`) become labels. A tag with the
 /// name of a label from the path gets a prefix, as in Prometheus.
+///
+/// Names that came by remote write stay as they were sent, unless the database takes only plain names.
 fn labels(name: &str, templates: &[LabelTemplate]) -> Vec<Label> {
-    let mut parts = name.split(';');
+    let mut parts = name.split(';').peekable();
     let path = parts.next().unwrap_or_default();
-    let mapped = templates.iter().find_map(|template| template.read(path));
+    let is_verbatim = parts.next_if(|tag| exporter_label::is_verbatim(tag)).is_some();
+    let decoded = |name| if is_verbatim { exporter_label::decoded(name) } else { Cow::Borrowed(name) };
+    let plain = templates.last().filter(|last| is_verbatim && **last == LabelTemplate::whole_name());
+    let templates = if is_verbatim { plain.map(std::slice::from_ref).unwrap_or_default() } else { templates };
+    let path = decoded(path);
+    let mapped = templates.iter().find_map(|template| template.read(&path));
     let Series { name, labels: of_path } =
-        mapped.unwrap_or_else(|| Series { name: path.to_owned(), labels: Vec::new() });
+        mapped.unwrap_or_else(|| Series { name: path.to_string(), labels: Vec::new() });
     let tags = exporter_label::labels(parts).map(|(tag, value)| {
-        let name = label_name(tag);
+        let name = match decoded(tag) {
+            tag if !is_verbatim || plain.is_some() || tag.is_empty() || tag == NAME => label_name(tag),
+            tag => tag,
+        };
         let is_taken = of_path.iter().any(|(label, _)| *label == name);
         (if is_taken { format!("exported_{name}").into() } else { name }, value)
     });
@@ -115,12 +126,12 @@ fn labels(name: &str, templates: &[LabelTemplate]) -> Vec<Label> {
 }
 
 /// Prometheus takes only letters, digits and `_`, and no digit at the beginning.
-fn label_name(name: &str) -> Cow<'_, str> {
+fn label_name(name: Cow<'_, str>) -> Cow<'_, str> {
     let fits = |char: char| char.is_ascii_alphanumeric() || char == '_';
     let begins_well =
         !name.starts_with(|char: char| char.is_ascii_digit()) && !name.is_empty() && name != NAME;
     if begins_well && name.chars().all(fits) {
-        return name.into();
+        return name;
     }
     let replaced = name.replace(|char: char| !fits(char), "_");
     if begins_well { replaced.into() } else { format!("_{replaced}").into() }
@@ -164,6 +175,39 @@ mod tests {
             let is_complete = |label: &Label| !label.name.is_empty() && !label.value.is_empty();
             prop_assert!(labels.iter().all(|label| is_valid(label) && is_complete(label)), "{:?}", labels);
         }
+    }
+
+    /// The series that a database gets for a sample that came by remote write.
+    fn passed(name: &str, tags: &[(&str, &str)], value: f64, templates: &[LabelTemplate]) -> TimeSeries {
+        let mut line = String::new();
+        exporter_label::sample::write_series(name, tags, &mut line);
+        exporter_label::sample::write_sample(value, 1_700_000_000_007, &mut line);
+        let body = encode(super::super::line::read(line.trim_end()).into_iter(), templates);
+        let message = snap::raw::Decoder::new().decompress_vec(&body).unwrap();
+        WriteRequest::decode(&*message).unwrap().timeseries.remove(0)
+    }
+
+    proptest! {
+        #[test]
+        fn a_sample_of_remote_write_arrives_as_it_was_sent(
+            name in "(?s).{1,9}|[a.;=%| ]{1,5}|[a-z]{1,3}",
+            tags in prop::collection::btree_map("(?s).{1,5}|(exported_){0,2}name|[a;=%]{1,2}", "(?s).{1,5}|[|=~a; %]{1,5}", 0..5),
+            bits in prop_oneof![any::<u64>(), any::<u64>().prop_map(|it| it | 0x7ff << 52), Just(1 << 63), Just(0x7ff << 52)],
+        ) {
+            let tags: Vec<_> = tags.iter().map(|(name, value)| (&**name, &**value)).collect();
+            let series = passed(&name, &tags, f64::from_bits(bits), &[]);
+            let mut sent = [&tags[..], &[(NAME, &*name)]].concat();
+            sent.sort_unstable();
+            prop_assert_eq!(series.labels.iter().map(|it| (&*it.name, &*it.value)).collect::<Vec<_>>(), sent);
+            prop_assert_eq!((series.samples[0].value.to_bits(), series.samples[0].timestamp), (bits, 1_700_000_000_007));
+        }
+    }
+
+    #[test]
+    fn a_database_that_takes_only_plain_names_gets_them() {
+        let series = passed("a.b c", &[("d.e f", "g h")], 1.0, &[LabelTemplate::whole_name()]);
+        let labels: Vec<_> = series.labels.iter().map(|it| (&*it.name, &*it.value)).collect();
+        assert_eq!(labels, [(NAME, "a_b_c"), ("d_e_f", "g h")]);
     }
 
     #[test]

@@ -1,12 +1,8 @@
 //! Makes the Graphite name of a sample. Labels become tags, or parts of the path if the topology has a template. If
 //! Graphite cannot keep a label as it is, it travels beside its tag, see [`exporter_label`].
 
-use std::borrow::Cow;
-use std::fmt::Write as _;
-
-use forwarder::exporter_label;
+use forwarder::exporter_label::{self, write_tag};
 use topology::model::{Exporter, NameTemplate, write_path, write_word};
-use topology::text::is_invisible;
 
 use super::text::Labels;
 use crate::line::LINE_BYTES_MAX;
@@ -75,32 +71,8 @@ fn write_tagged(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &m
     }
 }
 
-/// Puts `exported_` in front of a label until no other one has that name, as Prometheus does.
 fn exported(label: &str, labels: &Labels<'_>) -> String {
-    let mut name = format!("exported_{label}");
-    while !labels.value(&name).is_empty() {
-        name.insert_str(0, "exported_");
-    }
-    name
-}
-
-/// Adds a tag for a label. With `keep`, the label travels beside it if they differ.
-fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
-    let tag_value = tag_value(value);
-    if keep && (tag != label || tag_value != value) {
-        exporter_label::write(tag, (label, value), line);
-    }
-    _ = write!(line, ";{tag}={tag_value}");
-}
-
-/// Graphite splits names at `;` and at blanks, and a value must not begin with `~`.
-fn tag_value(value: &str) -> Cow<'_, str> {
-    let is_unfit = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
-    if !value.contains(is_unfit) && !value.starts_with('~') {
-        return value.into();
-    }
-    let value = value.strip_prefix('~').map_or(Cow::Borrowed(value), |rest| format!("_{rest}").into());
-    value.replace(is_unfit, "_").into()
+    exporter_label::exported(label, |name| !labels.value(name).is_empty())
 }
 
 #[cfg(test)]

@@ -1,0 +1,105 @@
+//! The line for a sample of Prometheus: `name;label=value value seconds.ms`. Two tags carry what such a line cannot.
+//!
+//! - `;packetboat%verbatim=|1` follows a name if it, or the name of a label, has characters beyond the classic ones of
+//!   Prometheus. These names are then percent-encoded, and no template changes them.
+//! - `;packetboat%bits=|7ff0000000000002` is the last tag if the value is NaN, infinite or the stale marker. The line
+//!   has the value 0, so it passes the line rule of every node.
+//!
+//! No label can become one of these tags. A node that does not know them takes the line for one of another series, so
+//! the real series gets no wrong value.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use topology::text::is_invisible;
+
+use super::{escape, write_tag};
+
+pub(super) const VERBATIM: &str = "packetboat%verbatim=|1";
+const BITS: &str = ";packetboat%bits=|";
+/// The hexadecimal digits of a value.
+const BITS_DIGITS: usize = 16;
+
+/// Appends the tagged name of a series. `labels` are sorted, have different names, and lack `__name__`.
+pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
+    line.push_str(&encoded(name));
+    if !is_classic(name, b"_:") || !labels.iter().all(|(label, _)| is_classic(label, b"_")) {
+        line.push(';');
+        line.push_str(VERBATIM);
+    }
+    for &(label, value) in labels {
+        if label == "name" {
+            // Graphite has a tag `name` of its own.
+            let tag = super::exported(label, |tag| labels.iter().any(|(other, _)| *other == tag));
+            write_tag(&tag, (label, value), true, line);
+        } else {
+            let label = encoded(label);
+            write_tag(&label, (&label, value), true, line);
+        }
+    }
+}
+
+/// Appends value, time and line end to the name of a series.
+pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
+    // Writing into a String cannot fail. Both forms of a number have the fewest digits that give the same bits.
+    _ = if !value.is_finite() {
+        write!(line, "{BITS}{:0BITS_DIGITS$x} 0", value.to_bits())
+    } else if value == 0.0 || (1e-5..1e16).contains(&value.abs()) {
+        write!(line, " {value}")
+    } else {
+        write!(line, " {value:e}")
+    };
+    _ = writeln!(line, " {}.{:03}", time_ms.div_euclid(1000), time_ms.rem_euclid(1000));
+}
+
+/// If the tagged `name` carries a value that is no number, returns the name of its series and that value.
+pub(crate) fn split_value(name: &str) -> Option<(&str, f64)> {
+    let (rest, digits) = name.split_at_checked(name.len().checked_sub(BITS_DIGITS)?)?;
+    let series = rest.strip_suffix(BITS)?;
+    let value = f64::from_bits(u64::from_str_radix(digits, 16).ok()?);
+    (!value.is_finite()).then_some((series, value))
+}
+
+/// Whether `name` has only ASCII letters, digits and these `signs`, and no digit at the beginning.
+fn is_classic(name: &str, signs: &[u8]) -> bool {
+    !name.starts_with(|char: char| char.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte))
+}
+
+fn encoded(name: &str) -> Cow<'_, str> {
+    let is_unfit = |char: char| {
+        !matches!(char, '_' | ':' | '.' | '-') && (!char.is_alphanumeric() || is_invisible(char))
+    };
+    if !name.contains(is_unfit) {
+        return name.into();
+    }
+    let mut text = String::new();
+    escape(name, is_unfit, &mut text);
+    text.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_classic_series_is_a_tagged_name() {
+        let mut line = String::new();
+        write_series("job:up", &[("instance", "a:1"), ("job", "node")], &mut line);
+        write_sample(1.0, 1_700_000_000_050, &mut line);
+        assert_eq!(line, "job:up;instance=a:1;job=node 1 1700000000.050\n");
+    }
+
+    /// Spools keep these lines, so the form must stay.
+    #[test]
+    fn other_names_and_values_have_tags_of_their_own() {
+        let mut line = String::new();
+        write_series("größe.a b", &[("a=b", "1"), ("name", "n")], &mut line);
+        write_sample(f64::from_bits(0x7ff0_0000_0000_0002), 1_700_000_000_000, &mut line);
+        assert_eq!(
+            line,
+            "größe.a%20b;packetboat%verbatim=|1;a%3Db=1;exported_name=|name=n;exported_name=n;\
+             packetboat%bits=|7ff0000000000002 0 1700000000.000\n"
+        );
+    }
+}

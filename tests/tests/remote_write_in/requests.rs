@@ -1,0 +1,305 @@
+//! The answers to requests, and the samples that no scrape makes.
+
+use std::ffi::OsStr;
+use std::io::Write as _;
+use std::process::{Command, Output, Stdio};
+
+use prost::Message;
+use tests::certificates::Authority;
+use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
+use tests::packetboat::{Packetboat, binary, command};
+use tests::points::now_seconds;
+use tests::ports::Port;
+use tests::remote_write::{Database, Kind};
+use tests::scratch::Scratch;
+use tests::sink::Sink;
+use tests::wait::{until, when};
+
+use crate::{LIMIT, entry, query};
+
+const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
+const PATH: &str = "/api/v1/write";
+const VERSION_2: (&str, &str) =
+    ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
+
+#[derive(Message)]
+struct Request {
+    #[prost(message, repeated, tag = "1")]
+    series: Vec<Series>,
+}
+
+#[derive(Message)]
+struct Series {
+    #[prost(message, repeated, tag = "1")]
+    labels: Vec<Label>,
+    #[prost(message, repeated, tag = "2")]
+    samples: Vec<Sample>,
+}
+
+#[derive(Message)]
+struct Label {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    value: String,
+}
+
+#[derive(Message)]
+struct Sample {
+    #[prost(double, required, tag = "1")]
+    value: f64,
+    #[prost(int64, tag = "2")]
+    time_ms: i64,
+}
+
+#[derive(Message)]
+struct Request2 {
+    #[prost(string, repeated, tag = "4")]
+    symbols: Vec<String>,
+    #[prost(message, repeated, tag = "5")]
+    series: Vec<Series2>,
+}
+
+#[derive(Message)]
+struct Series2 {
+    #[prost(uint32, repeated, tag = "1")]
+    labels: Vec<u32>,
+    #[prost(message, repeated, tag = "2")]
+    samples: Vec<Sample>,
+    #[prost(bytes, repeated, tag = "3")]
+    histograms: Vec<Vec<u8>>,
+    #[prost(bytes, repeated, tag = "4")]
+    exemplars: Vec<Vec<u8>>,
+}
+
+/// A series with one sample a millisecond.
+fn series(name: &str, labels: &[(&str, &str)], first_ms: i64, values: &[f64]) -> Series {
+    let label = |(name, value): &(&str, &str)| Label { name: (*name).to_owned(), value: (*value).to_owned() };
+    Series {
+        labels: [("__name__", name)].iter().chain(labels).map(label).collect(),
+        samples: (first_ms..).zip(values).map(|(time_ms, &value)| Sample { value, time_ms }).collect(),
+    }
+}
+
+fn snappy(message: &impl Message) -> Vec<u8> {
+    snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).unwrap()
+}
+
+fn body(series: impl IntoIterator<Item = Series>) -> Vec<u8> {
+    snappy(&Request { series: series.into_iter().collect() })
+}
+
+/// An agent with a listener for remote write. Fields are dropped in order.
+struct Fixture {
+    edge: Packetboat,
+    port: Port,
+    _agent: MeshAgentFixture,
+    scratch: Scratch,
+}
+
+struct Answer(ureq::http::Response<String>);
+
+impl Answer {
+    fn status(&self) -> u16 {
+        self.0.status().as_u16()
+    }
+
+    fn header(&self, name: &str) -> &str {
+        self.0.headers().get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    /// The samples, histograms and exemplars that the agent says to have written.
+    fn written(&self) -> [&str; 3] {
+        ["Samples", "Histograms", "Exemplars"]
+            .map(|it| self.header(&format!("X-Prometheus-Remote-Write-{it}-Written")))
+    }
+}
+
+impl Fixture {
+    /// `rest` holds further keys of the agent.
+    fn start(rest: &[&str]) -> Self {
+        let (scratch, port, agent) =
+            (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
+        let entry = entry(&agent, &port, &scratch, rest);
+        let queues = "queues: { /queue/small: { max_size: 16MiB } }";
+        let text = format!("mesh: test\nself_metrics: off\n{queues}\nagents:\n{entry}");
+        Self {
+            edge: agent.start(&scratch.write("topology.yaml", &text), &scratch),
+            port,
+            _agent: agent,
+            scratch,
+        }
+    }
+
+    fn write(&self, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+        let request = ureq::post(format!("http://{}{path}", self.port.address()));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = request.config().http_status_as_error(false).timeout_global(Some(LIMIT)).build();
+        Answer(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
+    }
+
+    fn command(&self, words: &[&str]) -> Output {
+        let dir = self.scratch.path().join("edge").display().to_string();
+        command(&[words, &["--dir", &dir]].concat())
+    }
+}
+
+/// The answer is a receipt: the samples are there after a `kill -9`.
+#[test]
+fn names_values_and_times_arrive_as_they_were_sent() {
+    let kind = *Kind::all().iter().rfind(|it| matches!(it, Kind::Prometheus | Kind::Prometheus3)).unwrap();
+    let mut database = Database::start(kind);
+    database.stop();
+    let link =
+        format!("name: db, to: \"prometheus+http://{}\", labels: ['{{app}}.{{name}}']", database.address());
+    let mut fixture = Fixture::start(&[&format!("forward: {{ {link} }}")]);
+    let values = [-0.0, f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 0.1 + 0.2, f64::MAX, 5e-324, STALE];
+    let labels = [("k8s.pod name", "a;b\n\u{200b}c"), ("name", "~")];
+    let first_ms = now_seconds() * 1000 - 5003;
+    let answer = fixture.write(PATH, &[], &body([series("http.größe 1", &labels, first_ms, &values)]));
+    assert_eq!((answer.status(), answer.written()), (204, ["8", "0", "0"]));
+    fixture.edge.kill();
+    database.start_again();
+    fixture.edge.restart();
+    fixture.edge.ready();
+    drained(&fixture.edge, "db");
+
+    let at = |ms| query(database.address(), r#"{name="~"}"#, first_ms + ms);
+    let expected = serde_json::json!({ "__name__": "http.größe 1", labels[0].0: labels[0].1, "name": "~" });
+    for (ms, value) in (0..).zip(&values[..7]) {
+        let found = at(ms);
+        assert_eq!(found[0]["metric"], expected);
+        assert_eq!(found[0]["value"][1].as_str().unwrap().parse::<f64>().unwrap().to_bits(), value.to_bits());
+    }
+    assert!(
+        at(-1).is_empty() && at(7).is_empty(),
+        "the series begins in time, and ends with its stale marker"
+    );
+}
+
+#[test]
+fn graphite_gets_only_the_numbers() {
+    let sink = Sink::alone();
+    let fixture =
+        Fixture::start(&[&format!("forward: {{ name: g, to: \"graphite://{}\" }}", sink.address())]);
+    // The first batch has no line for Graphite at all.
+    for values in [&[STALE][..], &[f64::NAN, 7.0, f64::INFINITY]] {
+        let body = body([series("a.b", &[("c", "d e")], 1_700_000_000_000, values)]);
+        assert_eq!(fixture.write(PATH, &[], &body).status(), 204);
+        until(LIMIT, "a receipt of Graphite", || {
+            let sent = fixture.edge.metrics().sum("packetboat_forwarded_metrics_total");
+            when(sent >= Some(values.len() as f64), format!("{sent:?}"))
+        });
+    }
+    drained(&fixture.edge, "g");
+    // The ledger knows only whole seconds.
+    assert_eq!(sink.ledger().lines(), 1);
+    assert_eq!(sink.ledger().bad(), ["a.b;c=d_e 7 1700000000.001"]);
+}
+
+#[test]
+fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
+    let fixture = Fixture::start(&[]);
+    let (now_ms, long) = (now_seconds() * 1000, "x".repeat(5000));
+    let good = || series("good", &[], now_ms, &[1.0]);
+    let answer = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
+    assert_eq!((answer.status(), answer.written()), (400, ["1", "0", "0"]));
+    assert!(answer.0.body().contains("too_long: long;a=xxx"), "{}", answer.0.body());
+    let dead = fixture.command(&["spool", "dead-letters"]);
+    assert!(String::from_utf8_lossy(&dead.stdout).contains("long;a=xxx"), "{dead:?}");
+
+    let version_2 = |histograms, exemplars| {
+        let (histograms, exemplars) = (vec![Vec::new(); histograms], vec![Vec::new(); exemplars]);
+        let series = vec![Series2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
+        snappy(&Request2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
+    };
+    for (histograms, exemplars, status) in [(0, 0, 204), (2, 0, 400), (0, 3, 400)] {
+        let answer = fixture.write(PATH, &[VERSION_2], &version_2(histograms, exemplars));
+        assert_eq!((answer.status(), answer.written()), (status, ["1", "0", "0"]));
+    }
+    let left_out = |kind| {
+        fixture.edge.metrics().get(&format!("packetboat_remote_write_left_out_total{{kind=\"{kind}\"}}"))
+    };
+    assert_eq!(["histogram", "exemplar"].map(left_out), [Some(2.0), Some(3.0)]);
+
+    let status = |path, headers: &[_], body: &[u8]| fixture.write(path, headers, body).status();
+    assert_eq!(status(PATH, &[], &version_2(0, 0)), 400);
+    assert_eq!(status(PATH, &[], b"good 1 1700000000\n"), 400);
+    assert_eq!(status(PATH, &[], &[0xff, 0xff, 0xff, 0xff, 0x07]), 413, "it says to hold 2 GiB");
+    assert_eq!(status(PATH, &[], &vec![0; 17 << 20]), 413);
+    assert_eq!(status(PATH, &[("Content-Encoding", "zstd")], &body([good()])), 415);
+    assert_eq!(status(PATH, &[("Content-Type", "application/x-protobuf;proto=v3")], &body([good()])), 415);
+    assert_eq!(status("/api/v1/write/queue/none", &[], &body([good()])), 404);
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(4.0));
+}
+
+#[test]
+fn a_full_queue_and_a_drain_get_503() {
+    let fixture = Fixture::start(&[]);
+    let mut random = tests::seeded();
+    let mut write = |path| {
+        // Such labels fill a spool quickly, because they hardly compress.
+        let bulky = |_| {
+            let label: String = (0..120).map(|_| format!("{:032x}", random.u128(..))).collect();
+            series("a", &[("b", &label)], 1_700_000_000_000, &[1.0])
+        };
+        let answer = fixture.write(path, &[], &body((0..200).map(bulky)));
+        (answer.status(), answer.header("Retry-After").to_owned())
+    };
+    let later = (503, "10".to_owned());
+    let refusal = (0..1000).map(|_| write("/api/v1/write/queue/small")).find(|(status, _)| *status != 204);
+    assert_eq!(refusal.as_ref(), Some(&later));
+    assert_eq!(write(PATH).0, 204, "the other queue has room");
+    // The agent has no link, so the drain goes on.
+    let drain = fixture.command(&["drain", "--timeout", "1ms"]);
+    until(LIMIT, "a refusal", || when(write(PATH) == later, format!("{drain:?}")));
+}
+
+#[test]
+fn users_and_their_prefixes_guard_the_listener() {
+    let mut hash = Command::new(binary());
+    let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    hash.stdin.take().unwrap().write_all(b"correct horse").unwrap();
+    let hash = String::from_utf8(hash.wait_with_output().unwrap().stdout).unwrap();
+    let web = format!("passcode_hash: \"{}\", send: /queue/graphite, prefixes: web_", hash.trim());
+    let fixture = Fixture::start(&[&format!("users: {{ web: {{ {web} }} }}")]);
+    let status = |name, headers: &[_]| {
+        fixture.write(PATH, headers, &body([series(name, &[], 1_700_000_000_000, &[1.0])])).status()
+    };
+    // `web:correct horse`
+    let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
+    assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
+}
+
+#[test]
+fn the_listener_over_tls_asks_for_a_client_certificate() {
+    let (scratch, port, agent) =
+        (Scratch::new("remote-write-in"), Port::free(), MeshAgentFixture::new("edge"));
+    let authority = Authority::new(scratch.path(), "ca");
+    let (own, client) =
+        (authority.sign("edge", &["DNS:localhost"], 1), authority.sign("client", &["DNS:client"], 1));
+    let [cert, key, ca] = [own.cert, own.key, authority.pem()].map(|path| path.display().to_string());
+    let tls = format!("tls: {{ cert: {cert}, key: {key}, client_ca: {ca} }}");
+    let entry = entry(&agent, &port, &scratch, &[&tls]).replace("remote_write:", "remote_write+tls:");
+    let _edge =
+        agent.start(&scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{entry}")), &scratch);
+    let file = scratch.path().join("body");
+    std::fs::write(&file, body([series("a", &[], 1_700_000_000_000, &[1.0])])).unwrap();
+    let status = |more: &[&OsStr]| {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--ipv4", "--max-time", "60", "--write-out", "%{http_code}", "--cacert", &ca]);
+        curl.args([
+            "-H",
+            "Content-Type: application/x-protobuf",
+            "--data-binary",
+            &format!("@{}", file.display()),
+        ]);
+        let output = curl.args(more).arg(format!("https://localhost:{}{PATH}", port.number())).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    assert_eq!(
+        status(&["--cert".as_ref(), client.cert.as_ref(), "--key".as_ref(), client.key.as_ref()]),
+        "204"
+    );
+    assert_eq!(status(&[]), "000", "no answer");
+}

@@ -1,4 +1,6 @@
-//! A real Graphite: carbon-cache of Debian's `graphite-carbon`, with its own files and ports.
+//! A real Graphite: carbon-cache of Debian's `graphite-carbon`, with its own files and ports. [`relay`] has the relays in front of it.
+
+pub mod relay;
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -46,6 +48,17 @@ impl Carbon {
         Self::start_with(UNLIMITED)
     }
 
+    /// Starts several at once, for a cluster. Their retention is `1s:30m`, and they write no figures of their own.
+    pub fn start_cluster<const SIZE: usize>() -> [Self; SIZE] {
+        let mut caches = std::array::from_fn(|_| Self::stopped());
+        for cache in &mut caches {
+            cache.configure(&UNLIMITED.replace("INTERVAL = 10", "INTERVAL = 0"), "1s:30m");
+            cache.launch();
+        }
+        caches.iter_mut().for_each(Self::listens);
+        caches
+    }
+
     /// Starts one with a small cache. It pauses its clients while the cache holds `points` points, and writes
     /// one name a second. It closes a client from which it has read nothing for `idle_seconds`.
     pub fn start_with_small_cache(points: usize, idle_seconds: u32) -> Self {
@@ -77,7 +90,7 @@ impl Carbon {
 
     fn start_with(cache: &str) -> Self {
         let mut carbon = Self::stopped();
-        carbon.configure(cache);
+        carbon.configure(cache, "1s:1d");
         carbon.restart();
         carbon
     }
@@ -131,20 +144,23 @@ impl Carbon {
 
     /// Starts it again on the same port and files, and waits until it listens.
     pub fn restart(&mut self) {
+        self.launch();
+        self.listens();
+    }
+
+    fn launch(&mut self) {
         // After kill -9 the old pid file is still there. Another process may have that pid by now.
         std::fs::remove_file(self.pid_file()).ok();
         let mut command = Process::command(PYTHON);
         command.arg(CARBON_CACHE).arg("--config").arg(self.scratch.path().join("carbon.conf"));
         command.arg("--pidfile").arg(self.pid_file()).args(["--nodaemon", "start"]);
         let log = self.scratch.path().join("carbon.log");
-        let process = self.process.insert(Process::spawn("carbon-cache", &mut command, &log));
+        self.process = Some(Process::spawn("carbon-cache", &mut command, &log));
+    }
+
+    fn listens(&mut self) {
         let address = self.lines.address();
-        until(START_LIMIT, "carbon-cache to listen", || {
-            if let Some(status) = process.ended() {
-                panic!("carbon-cache ended with {status} while it was waited for");
-            }
-            TcpStream::connect(address)
-        });
+        listens(self.process(), address);
     }
 
     fn process(&mut self) -> &mut Process {
@@ -155,14 +171,15 @@ impl Carbon {
         self.scratch.path().join("carbon.pid")
     }
 
-    fn configure(&self, cache: &str) {
+    fn configure(&self, cache: &str, retention: &str) {
         let text = format!(
             "[cache]\n{}{cache}MAX_CREATES_PER_MINUTE = inf\nWHISPER_SPARSE_CREATE = True\n\
              LOG_UPDATES = False\nLOG_CREATES = False\nLOG_CACHE_HITS = False\n",
             self.places()
         );
         self.scratch.write("carbon.conf", &text);
-        self.scratch.write("storage-schemas.conf", "[all]\npattern = .*\nretentions = 1s:1d\n");
+        self.scratch
+            .write("storage-schemas.conf", &format!("[all]\npattern = .*\nretentions = {retention}\n"));
     }
 
     /// The settings that keep its files and ports apart from others. With tags, it would call a graphite-web.
@@ -188,6 +205,15 @@ impl Carbon {
             queries = self.queries.number(),
         )
     }
+}
+
+fn listens(process: &mut Process, address: SocketAddr) {
+    until(START_LIMIT, &format!("{} to listen", process.name()), || {
+        if let Some(status) = process.ended() {
+            panic!("{} ended with {status} while it was waited for", process.name());
+        }
+        TcpStream::connect(address)
+    });
 }
 
 /// The settings that the operators' manual has for carbon-cache.

@@ -4,6 +4,7 @@
 //! xFilesFactor, number of archives), one description per archive (offset, seconds per point, points),
 //! then the points (timestamp, value). An archive is a ring whose slot 0 holds its first timestamp.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -50,6 +51,21 @@ impl Whisper {
         numbers.filter(is_missing).collect()
     }
 
+    /// The times and values in the finest archive of every file, by its path in the folder. It leaves out a file that carbon is
+    /// still creating.
+    pub fn all(&self) -> BTreeMap<PathBuf, BTreeMap<u32, f64>> {
+        let (mut all, mut open) = (BTreeMap::new(), vec![PathBuf::new()]);
+        while let Some(path) = open.pop() {
+            let whole = self.folder.join(&path);
+            if let Ok(entries) = whole.read_dir() {
+                open.extend(entries.flatten().map(|entry| path.join(entry.file_name())));
+            } else if let Ok(points) = Archive::open(&whole).and_then(|archive| archive.all()) {
+                all.insert(path, points);
+            }
+        }
+        all
+    }
+
     /// Copies all files to `folder`.
     ///
     /// # Panics
@@ -93,6 +109,16 @@ impl Archive {
             points: points?.into(),
             file,
         })
+    }
+
+    fn all(&self) -> io::Result<BTreeMap<u32, f64>> {
+        let size = usize::try_from(self.points.unsigned_abs() * POINT_BYTES).map_err(io::Error::other)?;
+        let mut bytes = vec![0; size];
+        self.file.read_exact_at(&mut bytes, self.offset)?;
+        let point = |&[a, b, c, d, value @ ..]: &[u8; 12]| {
+            (u32::from_be_bytes([a, b, c, d]), f64::from_be_bytes(value))
+        };
+        Ok(bytes.as_chunks().0.iter().map(point).filter(|&(time, _)| time > 0).collect())
     }
 
     fn value(&self, timestamp: i64) -> io::Result<Option<f64>> {

@@ -1,6 +1,7 @@
-//! The hash rings of Graphite clusters: which carbon-caches keep a name. The answers are those of carbon-relay and of
-//! carbon-c-relay, so that graphite-web and the tools of a cluster find each file where they expect it.
+//! The hash rings of Graphite clusters: which carbon-caches keep a name. The answers are those of the relay that has filled the
+//! cluster so far, so that each metric goes on in its old file. The relays differ in details, even with the same hash function.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ pub struct Ring {
     stores: Vec<Store>,
     replicas: usize,
     hash: RingHash,
+    relay: Relay,
     /// By position on the circle: the stores of the names up to that position. Empty for the jump hash.
     points: Vec<(u32, Stores)>,
     /// The numbers of the stores, in the order of the jump hash.
@@ -47,6 +49,19 @@ pub enum RingHash {
     JumpFnv1a,
 }
 
+/// The program whose answers a ring gives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Relay {
+    /// carbon-relay. A point whose position is taken gets the next free one, so the order of the stores matters.
+    Carbon,
+    /// carbon-c-relay. The lowest host gets a position that several points want. Tags are not hashed.
+    C,
+    /// `consistentHashing` of carbon-relay-ng. The lowest host gets such a position.
+    Ng,
+    /// Its `consistentHashing-v2`. A point moves on as in carbon, but only from the points of earlier stores.
+    NgV2,
+}
+
 /// One store of a ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingPlace {
@@ -69,11 +84,17 @@ impl Ring {
 
     /// A ring that gives each name to `replicas` stores. With `is_diverse`, these are on different hosts. The caller has checked
     /// that there are enough of them.
-    pub(crate) fn new(stores: Vec<Store>, replicas: usize, hash: RingHash, is_diverse: bool) -> Self {
-        let mut buckets: Vec<usize> = (0..stores.len()).collect();
-        // Stores without an instance come last, and keep their order.
-        buckets.sort_by_key(|&store| (stores[store].instance.is_none(), &stores[store].instance));
-        let circle = if hash == RingHash::JumpFnv1a { Vec::new() } else { circle(&stores, hash) };
+    pub(crate) fn new(
+        stores: Vec<Store>,
+        replicas: usize,
+        hash: RingHash,
+        relay: Relay,
+        is_diverse: bool,
+    ) -> Self {
+        let (circle, buckets) = match hash {
+            RingHash::JumpFnv1a => (Vec::new(), buckets(&stores)),
+            _ => (circle(&stores, hash, relay), Vec::new()),
+        };
         let point = |at: usize| {
             let mut chosen: Vec<usize> = Vec::new();
             let is_same = |one: usize, other: usize| {
@@ -90,7 +111,7 @@ impl Ring {
             (circle[at].0, chosen.iter().map(|store| 1 << store).sum())
         };
         let points = (0..circle.len()).map(point).collect();
-        Self { stores, replicas, hash, points, buckets }
+        Self { stores, replicas, hash, relay, points, buckets }
     }
 
     /// The stores, in the order of the file.
@@ -100,10 +121,12 @@ impl Ring {
 
     /// The stores that keep the metric `name`, with its tags.
     pub fn stores_of(&self, name: &[u8]) -> Stores {
+        let tags = name.iter().position(|&byte| self.relay == Relay::C && byte == b';');
+        let name = &name[..tags.unwrap_or(name.len())];
         if self.hash == RingHash::JumpFnv1a {
             return self.jump(name);
         }
-        let position = self.hash.position(name);
+        let position = self.hash.position(name, self.relay);
         self.points[self.points.partition_point(|&(at, _)| at < position) % self.points.len()].1
     }
 
@@ -124,9 +147,11 @@ impl Ring {
         (0..self.replicas).try_fold(BTreeSet::from([0]), with_one_more)
     }
 
-    /// Each further replica goes to one of the remaining stores, by a hash of the hash.
+    /// Each further replica goes to one of the remaining stores, by a hash of the hash. Bytes have a sign, as in C on x86.
     fn jump(&self, name: &[u8]) -> Stores {
-        let fnv1a = |hash: u64, &byte: &u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let fnv1a = |hash: u64, &byte: &u8| {
+            (hash ^ i64::from(i8::from_ne_bytes([byte])).cast_unsigned()).wrapping_mul(0x100_0000_01b3)
+        };
         let mut hash = name.iter().fold(0xcbf2_9ce4_8422_2325, fnv1a);
         let (mut buckets, mut chosen) = (self.buckets.clone(), 0);
         for _ in 0..self.replicas {
@@ -140,20 +165,50 @@ impl Ring {
     }
 }
 
-/// The points of all stores, each with its position and the number of its store. A point whose position is taken gets the next
-/// free one, so the order of the stores matters.
-fn circle(stores: &[Store], hash: RingHash) -> Vec<(u32, usize)> {
+/// The points of all stores, each with its position and the number of its store.
+fn circle(stores: &[Store], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
+    let rank = |number: usize| {
+        let Store { endpoint, instance } = &stores[number];
+        let port = (hash == RingHash::Fnv1a).then_some(endpoint.port);
+        (&endpoint.host, port, relay == Relay::C && instance.is_none(), instance)
+    };
     let mut circle = BTreeMap::new();
     for (number, store) in stores.iter().enumerate() {
+        let moves_on_from =
+            |owner: &usize| relay == Relay::Carbon || (relay == Relay::NgV2 && *owner != number);
         for point in 0..POINTS_EACH {
-            let mut position = hash.position(store.key(hash, point).as_bytes());
-            while circle.contains_key(&position) {
+            let mut position = hash.position(store.key(hash, relay, point).as_bytes(), relay);
+            while circle.get(&position).is_some_and(moves_on_from) {
                 position += 1;
+                if relay == Relay::NgV2 {
+                    position &= 0xffff;
+                }
             }
-            circle.insert(position, number);
+            let owner = circle.entry(position).or_insert(number);
+            if rank(number) < rank(*owner) {
+                *owner = number;
+            }
         }
     }
     circle.into_iter().collect()
+}
+
+/// The numbers of the stores, sorted by their instances. Stores without an instance come last, and keep their order.
+fn buckets(stores: &[Store]) -> Vec<usize> {
+    let compare = |one: &Store, other: &Store| match (&one.instance, &other.instance) {
+        (Some(one), Some(other)) => match (one.parse::<i64>(), other.parse::<i64>()) {
+            (Ok(one), Ok(other)) => one.cmp(&other),
+            _ => one.cmp(other),
+        },
+        (one, other) => one.is_none().cmp(&other.is_none()),
+    };
+    // This is no total order, which `sort_by` needs: 9 < 10 < 1a < 9.
+    let mut buckets: Vec<usize> = Vec::new();
+    for (number, store) in stores.iter().enumerate() {
+        let later = buckets.iter().position(|&other| compare(store, &stores[other]) == Ordering::Less);
+        buckets.insert(later.unwrap_or(buckets.len()), number);
+    }
+    buckets
 }
 
 /// The jump consistent hash of Lamping and Veach.
@@ -171,27 +226,32 @@ fn jump_bucket(mut key: u64, buckets: usize) -> usize {
 
 impl RingHash {
     /// The position of a text on the circle, which has 16 bits.
-    fn position(self, text: &[u8]) -> u32 {
+    fn position(self, text: &[u8], relay: Relay) -> u32 {
         if self == Self::Carbon {
             let digest = Md5::digest(text);
             return u16::from_be_bytes([digest[0], digest[1]]).into();
         }
-        let hash = text
-            .iter()
-            .fold(0x811c_9dc5, |hash: u32, &byte| (hash ^ u32::from(byte)).wrapping_mul(0x100_0193));
+        // The bytes of carbon-c-relay have a sign.
+        let widen = |byte: u8| match relay {
+            Relay::C => i32::from(i8::from_ne_bytes([byte])).cast_unsigned(),
+            _ => byte.into(),
+        };
+        let hash =
+            text.iter().fold(0x811c_9dc5, |hash: u32, &byte| (hash ^ widen(byte)).wrapping_mul(0x100_0193));
         (hash >> 16) ^ (hash & 0xffff)
     }
 }
 
 impl Store {
     /// The text that gives one of its points a position. carbon hashes the way in which Python prints a tuple.
-    pub(crate) fn key(&self, hash: RingHash, point: usize) -> String {
+    pub(crate) fn key(&self, hash: RingHash, relay: Relay, point: usize) -> String {
         let Endpoint { host, port } = &self.endpoint;
         match (hash, &self.instance) {
             (RingHash::Carbon, Some(instance)) => format!("('{host}', '{instance}'):{point}"),
             (RingHash::Carbon, None) => format!("('{host}', None):{point}"),
             (_, Some(instance)) => format!("{point}-{instance}"),
-            (_, None) => format!("{point}-{host}:{port}"),
+            (_, None) if relay == Relay::C => format!("{point}-{host}:{port}"),
+            (_, None) => format!("{point}-None"),
         }
     }
 }
@@ -213,7 +273,7 @@ mod tests {
             endpoint: Endpoint { host: (*host).to_owned(), port: 2003 },
             instance: Some(number.to_string()),
         };
-        Ring::new(hosts.iter().enumerate().map(store).collect(), replicas, hash, true)
+        Ring::new(hosts.iter().enumerate().map(store).collect(), replicas, hash, Relay::Carbon, true)
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::fault_list::{Checked, FaultText, every};
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::value::Value;
-use crate::model::{Ring, RingHash, Store};
+use crate::model::{Relay, Ring, RingHash, Store};
 use crate::names::plain;
 
 const REPLICAS_MAX: usize = 8;
@@ -25,9 +25,14 @@ pub(crate) const KEYS: &[Key] = &[
         "The function that chooses the stores, by default carbon_ch.",
     ),
     Key::new(
+        "relay",
+        Shape::Choice(&["carbon-relay", "carbon-c-relay", "carbon-relay-ng", "carbon-relay-ng-v2"]),
+        "The relay that has filled the cluster so far, because their rings differ in details. By default carbon-relay.",
+    ),
+    Key::new(
         "diverse_replicas",
         Shape::Flag,
-        "Whether the replicas of a metric are on different hosts. By default on, as in carbon-relay; carbon-c-relay has it off.",
+        "Whether the replicas of a metric are on different hosts. By default on for carbon-relay, and off for the other relays.",
     ),
 ];
 const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
@@ -44,13 +49,15 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Arc<Ring>> {
     let hash = section.read("hash", |at| at.choice(&hashes)).map(|hash| hash.unwrap_or(RingHash::Carbon));
     let replicas = section.read("replicas", |at| at.count(REPLICAS_MAX));
     let is_diverse = section.read("diverse_replicas", Value::flag);
-    let stores = section.need("ring", RING_FIX, |at| stores(at, hash?));
-    let (stores, hash, replicas, is_diverse) = (stores?, hash?, replicas?.unwrap_or(1), is_diverse?);
+    let relay = relay(&section, hash);
+    let stores = section.need("ring", RING_FIX, |at| stores(at, hash?, relay?));
+    let (stores, hash, relay, replicas, is_diverse) =
+        (stores?, hash?, relay?, replicas?.unwrap_or(1), is_diverse?);
     let is_jump = hash == RingHash::JumpFnv1a;
     if is_jump && is_diverse == Some(true) {
         return Err(at.fault_at("diverse_replicas", "is not possible with jump_fnv1a_ch", "remove the key"));
     }
-    let is_diverse = is_diverse.unwrap_or(!is_jump);
+    let is_diverse = is_diverse.unwrap_or(relay == Relay::Carbon);
     let hosts: HashSet<_> = stores.iter().map(|store| &store.endpoint.host).collect();
     if replicas > stores.len() {
         return Err(at.fault_at("replicas", "is more than the ring has stores", "lower it, or add stores"));
@@ -59,7 +66,7 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Arc<Ring>> {
         let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
         return Err(at.fault_at("replicas", "is more than the ring has hosts", fix));
     }
-    let ring = Ring::new(stores, replicas, hash, is_diverse);
+    let ring = Ring::new(stores, replicas, hash, relay, is_diverse);
     if ring.choices(CHOICES_MAX).is_none() {
         let message =
             format!("gives more than {CHOICES_MAX} choices of stores, and each needs batches of its own");
@@ -68,7 +75,24 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Arc<Ring>> {
     Ok(Arc::new(ring))
 }
 
-fn stores(at: &Value<'_>, hash: RingHash) -> Checked<Vec<Store>> {
+/// Only carbon-c-relay has the jump hash, so that needs no `relay`.
+fn relay(section: &Section<'_>, hash: Checked<RingHash>) -> Checked<Relay> {
+    let relays = [
+        ("carbon-relay", Relay::Carbon),
+        ("carbon-c-relay", Relay::C),
+        ("carbon-relay-ng", Relay::Ng),
+        ("carbon-relay-ng-v2", Relay::NgV2),
+    ];
+    let relay = section.read("relay", |at| match (at.choice(&relays)?, hash?) {
+        (relay, RingHash::Carbon) | (relay @ Relay::Carbon, RingHash::Fnv1a) | (relay @ Relay::C, _) => {
+            Ok(relay)
+        }
+        _ => Err(at.fault("does not have this `hash`", "write carbon-c-relay, or remove `hash`")),
+    });
+    Ok(relay?.unwrap_or(if hash? == RingHash::JumpFnv1a { Relay::C } else { Relay::Carbon }))
+}
+
+fn stores(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Store>> {
     let items = at.items(RING_FIX)?;
     if items.len() > Ring::STORES_MAX {
         return Err(
@@ -84,9 +108,13 @@ fn stores(at: &Value<'_>, hash: RingHash) -> Checked<Vec<Store>> {
                 "give each cache its own line port",
             ));
         }
-        if let Some(other) = earlier().find(|other| other.key(hash, 0) == store.key(hash, 0)) {
+        if let Some(other) = earlier().find(|other| other.key(hash, relay, 0) == store.key(hash, relay, 0)) {
             let message = format!("has the same place on the ring as {other}");
-            return Err(item.fault(message, "give it an instance of its own, as in HOST:PORT:b"));
+            let mut fix = "give it an instance of its own, as in HOST:PORT:b".to_owned();
+            if (hash, relay, &store.instance) == (RingHash::Fnv1a, Relay::Carbon, &None) {
+                fix += ", or add `relay: carbon-c-relay`";
+            }
+            return Err(item.fault(message, fix));
         }
     }
     Ok(stores)
@@ -102,7 +130,9 @@ fn store(text: &str) -> Result<Store, FaultText> {
     let second_colon = text[host_end..].match_indices(':').nth(1).map(|(at, _)| host_end + at);
     let instance = second_colon.map(|at| &text[at + 1..]);
     let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    if instance.is_some_and(|instance| instance.is_empty() || !instance.bytes().all(is_fit)) {
+    // With carbon-c-relay, a store that has moved has its former HOST:PORT as its instance.
+    let mut parts = instance.iter().flat_map(|instance| instance.splitn(2, ':'));
+    if parts.any(|part| part.is_empty() || !part.bytes().all(is_fit)) {
         let fix = "write HOST:PORT:INSTANCE, with an IPv6 address in brackets, and letters or digits as the instance";
         return Err(FaultText::new(format!("`{}` is no carbon-cache", plain(text)), fix));
     }
@@ -148,6 +178,14 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
                 "ring[1]: has the same place on the ring as a:1; give it an instance of its own, as in HOST:PORT:b",
             ),
             ("ring: [a:1:x, a:1:y]", "ring[1]: a:1 is in the ring twice; give each cache its own line port"),
+            (
+                "ring: [a:1, b:1], hash: fnv1a_ch",
+                "ring[1]: has the same place on the ring as a:1; give it an instance of its own, as in HOST:PORT:b, or add `relay: carbon-c-relay`",
+            ),
+            (
+                "ring: [a], hash: jump_fnv1a_ch, relay: carbon-relay",
+                "relay: does not have this `hash`; write carbon-c-relay, or remove `hash`",
+            ),
             ("ring: [a:1=x]", "ring[0]: names its instance as carbon-c-relay does; write a:1:x"),
             ("ring: [a], replicas: 2", "replicas: is more than the ring has stores; lower it, or add stores"),
             (

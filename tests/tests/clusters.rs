@@ -89,7 +89,7 @@ impl Cluster {
         let link = format!(
             "forward: {{ graphite: {{ ring: [{list}], hash: {hash}, replicas: {replicas}, {keys} }} }}"
         );
-        let text = format!("mesh: m\nagents:\n{}", fixture.entry(&scratch, &[&link]));
+        let text = format!("mesh: m\nself_metrics: off\nagents:\n{}", fixture.entry(&scratch, &[&link]));
         let _agent = fixture.start(&scratch.write("topology.yaml", &text), &scratch);
         send(fixture.graphite(), &lines);
         let found = self.stores.take(names * self.replicas);
@@ -181,7 +181,7 @@ fn a_cache_that_was_away_gets_the_files_of_a_cluster_without_the_outage() {
         format!("graphite: {{ ring: [{}], replicas: 2, diverse_replicas: false }}", ring(caches).join(", "))
     });
     let text = format!(
-        "mesh: m\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  \
+        "mesh: m\nself_metrics: off\nqueue: {}\nbrokers:\n{}agents:\n{}consumers:\n  \
          writer: {{ from: mq, {of_consumer}, listen: {{ http: \"{}\" }}, spool: {{ dir: {} }} }}\n",
         fresh_queue("cluster"),
         topology_entry("mq", broker.address(), &passcode_file(&scratch)),

@@ -124,6 +124,7 @@ pub(crate) mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::timeout;
+    use topology::model::{Proxy, ProxyKind};
 
     use super::*;
 
@@ -187,6 +188,26 @@ pub(crate) mod tests {
         drop(second);
         connects_to(&mut failover, &first, first_port).await;
         assert_eq!(timeout(Duration::from_millis(50), failover.first_is_back()).await.ok(), None);
+    }
+
+    #[tokio::test]
+    async fn behind_a_proxy_a_link_fails_over_and_watches_only_the_name_of_the_proxy() {
+        let ((proxy, port), mut failover) = (listener().await, failover(&[1, 2], false));
+        let endpoint = Endpoint { host: "127.0.0.1".to_owned(), port };
+        failover.upstream.proxy =
+            Some(Proxy { kind: ProxyKind::Http, endpoint: endpoint.clone(), login: None });
+        let answer = async |answer: &[u8]| {
+            let (mut stream, _) = proxy.accept().await.unwrap();
+            assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+            stream.write_all(answer).await.unwrap();
+            stream
+        };
+        let (connection, _tunnel) = tokio::join!(failover.connect(), async {
+            answer(b"HTTP/1.1 503 No\r\n\r\n").await;
+            answer(b"HTTP/1.1 200 OK\r\n\r\nCONNECTED\nversion:1.2\n\n\0\n").await
+        });
+        assert_eq!(connection.unwrap().peer(), "127.0.0.1:2");
+        assert_eq!(failover.connected, Some((endpoint, proxy.local_addr().unwrap())));
     }
 
     #[tokio::test]

@@ -111,6 +111,8 @@ pub(crate) struct LinkShown {
     pub(crate) in_flight_batches: usize,
     /// When the oldest batch in flight was sent.
     pub(crate) oldest_in_flight_ms: Option<i64>,
+    /// The age of its batches, if all of them have been late for a while.
+    pub(crate) late_seconds: Option<u64>,
     pub(crate) last_error: Option<String>,
     pub(crate) reconnects: u64,
     pub(crate) confirmed_batches: u64,
@@ -182,6 +184,7 @@ impl LinkShown {
             next_hops: next_hops.to_vec(),
             in_flight_batches: status.in_flight_batches,
             oldest_in_flight_ms: status.oldest_in_flight.map(sent_ms),
+            late_seconds: status.late_by.map(|age| age.as_secs()),
             last_error: status.last_error,
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,

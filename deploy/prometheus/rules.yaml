@@ -111,11 +111,14 @@ groups:
 
       - alert: PacketboatAgentSilent
         expr: >-
-          time() - max by (node) (
-            packetboat_node_last_seen_timestamp_seconds
-            or last_over_time(packetboat_node_last_seen_timestamp_seconds[5m]) and on (job, instance) up == 0
+          time() - max by (mesh, node) (
+            (
+              packetboat_node_last_seen_timestamp_seconds
+              or last_over_time(packetboat_node_last_seen_timestamp_seconds[5m]) and on (job, instance) up == 0
+            )
+            * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
           ) > 180
-          unless on (node) (job_instance:packetboat_node:info and on (job, instance) last_over_time(packetboat_link_paused[5m]) == 1)
+          unless on (mesh, node) (job_instance:packetboat_node:info and on (job, instance) last_over_time(packetboat_link_paused[5m]) == 1)
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -130,11 +133,12 @@ groups:
           (abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) > 30)
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
           or (
-            max by (node) (
-              abs(last_over_time(packetboat_node_clock_ahead_seconds[5m])) > 120
+            max by (mesh, node) (
+              (abs(last_over_time(packetboat_node_clock_ahead_seconds[5m])) > 120)
+              * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
               and on (job, instance) abs(last_over_time(job_instance:packetboat_clock:ahead_seconds[5m])) <= 30
             )
-            unless on (node) job_instance:packetboat_node:info
+            unless on (mesh, node) job_instance:packetboat_node:info
           )
         for: 5m
         labels: { severity: warning }
@@ -171,7 +175,8 @@ groups:
         annotations:
           summary: A next hop confirms nothing, or only a few batches on each connection.
           description: >-
-            The next hop {{ $labels.to }} of {{ $labels.node }} has a memory or disk alarm, or hangs, or the way to it swallows packets.
+            On the link {{ $labels.to }} of {{ $labels.node }}, a broker has a memory or disk alarm, an agent or Graphite hangs, or
+            the way swallows packets.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkstalled
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
@@ -213,18 +218,19 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnexthopslow
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=12&var-instance={{ $labels.instance }}
 
+      # Prometheus 3 stores the bucket 60 as 60.0.
       - alert: PacketboatArrivesLate
         expr: >-
           (
             rate(packetboat_delivery_age_seconds_count[5m]) > 0
-            unless ignoring (le) rate(packetboat_delivery_age_seconds_bucket{le="60"}[5m]) > 0
+            unless ignoring (le) rate(packetboat_delivery_age_seconds_bucket{le=~"60|60.0"}[5m]) > 0
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Only old metrics arrive, so graphs lag behind.
-          description: Every batch that {{ $labels.node }} delivers to {{ $labels.to }} is older than a minute.
+          description: Every batch on the link {{ $labels.to }} of {{ $labels.node }} is older than a minute.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatarriveslate
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=22&var-instance={{ $labels.instance }}
 

@@ -91,6 +91,9 @@ tests:
       - *info
       - series: packetboat_node_last_seen_timestamp_seconds{instance="a:9613", node="dmz"}
         values: 0+60x4 stale 360+60x3 540x19 stale 540x8 2400+60x29
+      # An agent of the same name lives in another mesh.
+      - { series: 'packetboat_node_info{instance="b:9613", mesh="staging", node="edge", kind="agent"}', values: 1x69 }
+      - { series: 'packetboat_node_last_seen_timestamp_seconds{instance="b:9613", node="dmz"}', values: 0+60x69 }
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
       - eval_time: 30m
@@ -173,6 +176,9 @@ tests:
         values: 0+60x4 stale 360+60x23 stale 1860+60x38
       - series: packetboat_delivery_age_seconds_bucket{instance="a:9613", to="eu", le="60"}
         values: 0+60x4 stale 360+60x3 540x19 stale 540x8 600+60x29
+      # A healthy link, as Prometheus 3 stores it.
+      - { series: 'packetboat_delivery_age_seconds_count{instance="a:9613", to="us"}', values: 0+60x69 }
+      - { series: 'packetboat_delivery_age_seconds_bucket{instance="a:9613", to="us", le="60.0"}', values: 0+60x69 }
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }
       - eval_time: 30m

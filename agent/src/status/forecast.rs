@@ -72,9 +72,10 @@ impl Forecast {
         self.full_since_ms = is_full.then(|| self.full_since_ms.unwrap_or(now_ms));
         // Held batches make room for others.
         let held_bytes: i64 = report.links.iter().map(|link| link.held.bytes).sum();
-        let used_bytes = report.used_bytes.saturating_sub(held_bytes.unsigned_abs()) + report.wal_bytes;
+        let used_bytes = report.used_bytes.saturating_sub(held_bytes.unsigned_abs());
+        // The write-ahead log takes room. But it stops growing by itself, so it has no part in the rate.
         self.used_bytes.take(used_bytes as f64, seconds);
-        let room_bytes = report.limit_bytes.saturating_sub(used_bytes);
+        let room_bytes = report.limit_bytes.saturating_sub(used_bytes + report.wal_bytes);
         self.room_bytes = report.disk_room_bytes.map_or(room_bytes, |disk| disk.min(room_bytes)) as f64;
         let accepted = report.accepted;
         self.accepted_bytes.take(accepted.bytes as f64 + accepted.batches as f64 * BATCH_BYTES, seconds);

@@ -38,7 +38,14 @@ const OF_THE_SPOOL: [SpoolGauge; 5] = [
     (
         "packetboat_spool_full_seconds",
         "Time until the spool is full at the present rate; +Inf if it does not fill.",
-        |it| Some(it.forecast.full_seconds()),
+        // A spool without links has only dead letters, and they make room for each other.
+        |it| {
+            Some(if it.spool.links.is_empty() && !it.spool.is_full {
+                f64::INFINITY
+            } else {
+                it.forecast.full_seconds()
+            })
+        },
     ),
 ];
 

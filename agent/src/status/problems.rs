@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::figures::grouped;
 use crate::status::Status;
 
+pub(crate) use node::wrong_clock;
+
 const MINUTE_MS: i64 = 60 * 1000;
 /// Several clients, users or nodes with the same fault are one problem. At most this many of them are named.
 const NAMED_MAX: usize = 3;

@@ -17,6 +17,8 @@ const TEXT_CHARS_MAX: usize = 1000;
 /// A node that has answered.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Digest {
+    /// The time on its clock.
+    pub(super) now_ms: i64,
     pub(super) figures: Figures,
     /// Worst first.
     pub(super) problems: Vec<Problem>,
@@ -97,6 +99,7 @@ impl Digest {
             metrics_per_second: producer.metrics_per_second,
         });
         Self {
+            now_ms: status.now_ms,
             figures,
             problems: problems.iter().take(PROBLEMS_MAX).map(problem).collect(),
             producers: producers.collect(),

@@ -1,5 +1,6 @@
 //! Judges the answers of a survey, and puts the worst first. Pure: everything follows from a [`Seen`].
 
+mod blame;
 mod brokers;
 mod members;
 #[cfg(test)]

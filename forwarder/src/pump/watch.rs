@@ -2,6 +2,7 @@
 //! [`LinkObserver`], and the log lines of a link are written here. This module does not know prometheus.
 
 mod headway;
+mod lateness;
 
 use std::error::Error;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use crate::duration::Rounded;
 use crate::log_throttle::LogThrottle;
 use crate::pump::flight::Flight;
 use headway::Headway;
+use lateness::Lateness;
 
 /// A link is stalled if its next hop has not answered for this long while a batch was in flight.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -64,6 +66,8 @@ pub struct LinkStatus {
     pub in_flight_batches: usize,
     /// How long the oldest of them has been in flight.
     pub oldest_in_flight: Option<Duration>,
+    /// The age of the batches that the next hop confirms, if all of them have been late for a while.
+    pub late_by: Option<Duration>,
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
     /// Sessions after the first one.
@@ -100,6 +104,7 @@ struct WatchData {
     /// When the next hop last confirmed a batch.
     confirmed_ms: Option<i64>,
     headway: Headway,
+    lateness: Lateness,
     outage: LogThrottle,
     stalls: LogThrottle,
     set_asides: LogThrottle,
@@ -119,6 +124,7 @@ impl LinkWatch {
             trickles: false,
             in_flight_batches: 0,
             oldest_in_flight: None,
+            late_by: None,
             last_error: None,
             reconnects: 0,
             confirmed_batches: 0,
@@ -136,6 +142,7 @@ impl LinkWatch {
                 stands: false,
                 confirmed_ms: None,
                 headway: Headway::default(),
+                lateness: Lateness::default(),
                 outage: LogThrottle::default(),
                 stalls: LogThrottle::default(),
                 set_asides: LogThrottle::default(),
@@ -205,6 +212,7 @@ impl LinkWatch {
         status.stalled_since_ms = data.headway.stalled_since_ms().map(|since_ms| since_ms + stepped_ms);
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
+        status.late_by = data.lateness.late_by(Instant::now());
         status
     }
 
@@ -319,6 +327,7 @@ impl LinkWatch {
         }
         let age_ms = now.wall_ms.saturating_sub(carried.accepted_ms);
         let age = Duration::from_millis(u64::try_from(age_ms).unwrap_or(0));
+        data.lateness.confirmed(age, Instant::now());
         self.inner.observer.confirmed(carried.lines, since_sent, age);
     }
 

@@ -69,7 +69,12 @@ fn row(node: &NodeShown) -> Vec<Cell> {
     };
     let figure = |figure: Option<u64>| figure.map_or("?".to_owned(), grouped);
     let queues = node.queues.iter().filter(|_| node.level > Level::Warning).map(|queue| {
-        format!("{}: messages {}, consumers {}", queue.name, figure(queue.messages), figure(queue.consumers))
+        format!(
+            "{}: messages {}, subscriptions {}",
+            queue.name,
+            figure(queue.messages),
+            figure(queue.consumers)
+        )
     });
     let what: Vec<_> =
         std::iter::once(node.what.clone()).filter(|what| !what.is_empty()).chain(queues).collect();

@@ -100,7 +100,7 @@ function ofSpool({ waiting_metrics, oldest_seconds, full_seconds }) {
 
 function queue({ name, messages, consumers }) {
   const known = (number) => (number == null ? "?" : count(number));
-  return figures({ [`messages in ${plain(name.replace(/^(\/amq)?\/queue\//, ""))}`]: known(messages), consumers: known(consumers) });
+  return figures({ [`messages in ${plain(name.replace(/^(\/amq)?\/queue\//, ""))}`]: known(messages), subscriptions: known(consumers) });
 }
 
 function figures(all) {

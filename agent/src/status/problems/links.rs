@@ -99,6 +99,13 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
         })
     };
     let Some(report) = report(status, &link.name) else {
+        // A clock that is behind makes metrics look late, and has a problem of its own.
+        let is_clock = status.clocks.iter().any(|clock| clock.ahead_ms < 0 && clock.differs());
+        if let Some(seconds) = link.late_seconds.filter(|_| !is_clock) {
+            let text = format!("is behind: its metrics arrive {} late", rounded_seconds(seconds));
+            let since_ms = status.now_ms.saturating_sub_unsigned(seconds.saturating_mul(1000));
+            return problem(Severity::Warning, text, since_ms, when_slow(next_hop, address));
+        }
         let sent_ms = link.oldest_in_flight_ms.filter(|sent_ms| status.now_ms - sent_ms >= SLOW_AFTER_MS)?;
         let text = format!("slow: a batch has waited {} for its receipt", age(status, sent_ms));
         return problem(Severity::Warning, text, sent_ms, when_slow(next_hop, address));

@@ -88,24 +88,29 @@ pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
 
 /// Clocks that differ from this node's. If all others agree with each other, this one is wrong.
 pub(super) fn wrong_clocks(status: &Status) -> Vec<Problem> {
-    let problem = |subject, text, remedy| {
-        let remedy = format!("metrics from a host with a wrong clock get wrong times. {remedy}");
-        Problem { severity: Severity::Warning, subject, text, since_ms: None, remedy, tense: Tense::Present }
-    };
     let (differing, agreeing): (Vec<_>, Vec<_>) = status.clocks.iter().partition(|clock| clock.differs());
     if let ([first, _, ..], []) = (&*differing, &*agreeing)
         && differing.iter().all(|clock| clock.ahead_ms.abs_diff(first.ahead_ms) < AGREE_MS)
     {
         let others = some_of(differing.iter().map(|clock| &*clock.node));
-        let text = format!("this host is {} {}", ahead(-first.ahead_ms), foreign(&others));
-        return vec![problem("clock".to_owned(), text, format!("Here, {SET_CLOCK}"))];
+        return vec![wrong_clock(-first.ahead_ms, &foreign(&others))];
     }
     let place = if agreeing.is_empty() { "One of the two is wrong: on both hosts" } else { "On its host" };
     let of_node = |clock: &ClockShown| {
         let text = format!("its clock is {} this host's", ahead(clock.ahead_ms));
-        problem(format!("node {}", foreign(&clock.node)), text, format!("{place}, {SET_CLOCK}"))
+        of_clock(format!("node {}", foreign(&clock.node)), text, place)
     };
     differing.into_iter().map(of_node).collect()
+}
+
+/// The clock of this host is so far ahead of those of `others`.
+pub(crate) fn wrong_clock(ahead_ms: i64, others: &str) -> Problem {
+    of_clock("clock".to_owned(), format!("this host is {} {others}", ahead(ahead_ms)), "Here")
+}
+
+fn of_clock(subject: String, text: String, place: &str) -> Problem {
+    let remedy = format!("metrics from a host with a wrong clock get wrong times. {place}, {SET_CLOCK}");
+    Problem { severity: Severity::Warning, subject, text, since_ms: None, remedy, tense: Tense::Present }
 }
 
 /// A difference between two clocks, in words.

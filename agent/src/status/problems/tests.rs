@@ -238,6 +238,15 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
     slow.spool.links.clear();
     slow.links[0].next_hops.push(broker());
     let mut cut = slow.clone();
+    let mut late = slow.clone();
+    late.links[0].late_seconds = Some(600);
+    check(
+        late,
+        &[
+            "Warning link eu: is behind: its metrics arrive 10m late | carbon is the limit, or the `max_rate` of the \
+           link: on carbon, look at `top` and `iostat -x 5`",
+        ],
+    );
     slow.links[0].oldest_in_flight_ms = Some(NOW_MS - 12_000);
     check(
         slow,

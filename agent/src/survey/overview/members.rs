@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use topology::model::Member;
 
+use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER_MS;
 use crate::figures::grouped;
@@ -17,7 +18,7 @@ const CRITICAL_AFTER_SECONDS: u64 = 120;
 
 /// All members in the order of the roster, and their problems.
 pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshProblem>) {
-    let (mut nodes, mut problems) = (Vec::new(), Vec::new());
+    let (mut nodes, mut problems, blame) = (Vec::new(), Vec::new(), Blame::of(seen, now_ms));
     for member in &seen.roster.members {
         let mut shown = NodeShown {
             region: member.region.clone(),
@@ -27,7 +28,7 @@ pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshPr
         };
         let node = &seen.nodes[&*member.name];
         match &node.answer {
-            Ok(digest) => problems.extend(answered(&mut shown, digest, seen)),
+            Ok(digest) => problems.extend(answered(&mut shown, digest, &blame)),
             Err(why) => problems.extend(unanswered(&mut shown, member, node, why, now_ms)),
         }
         nodes.push(shown);
@@ -35,15 +36,8 @@ pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshPr
     (nodes, problems)
 }
 
-fn answered(shown: &mut NodeShown, digest: &Digest, seen: &Seen<'_>) -> Vec<MeshProblem> {
-    // A neighbour that is gone has a problem of its own, and this node is well.
-    let is_own = |problem: &&Problem| {
-        let neighbour = problem.subject.strip_prefix("node ").and_then(|name| seen.nodes.get(name));
-        let is_gone =
-            |node: &SeenNode| node.answer.is_err() && node.heard.as_ref().is_some_and(|it| it.is_silent);
-        !(neighbour.is_some_and(is_gone) && problem.severity == Severity::Critical)
-    };
-    let own: Vec<_> = digest.problems.iter().filter(is_own).collect();
+fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<MeshProblem> {
+    let own = blame.problems(&shown.name, digest);
     let level = own.first().map_or(Level::Ok, |problem| problem.severity.into());
     let what = own.first().map(|Problem { subject, text, .. }| match own.len() {
         1 => format!("{subject}: {text}"),
@@ -56,7 +50,7 @@ fn answered(shown: &mut NodeShown, digest: &Digest, seen: &Seen<'_>) -> Vec<Mesh
     };
     shown.is(level, state, what.unwrap_or_default());
     (shown.answers, shown.figures) = (true, digest.figures.clone());
-    let urgent = own.into_iter().filter(|problem| problem.severity != Severity::Info).cloned();
+    let urgent = own.into_iter().filter(|problem| problem.severity != Severity::Info);
     urgent
         .map(|problem| MeshProblem { problem, nodes: vec![shown.name.clone()], reach: Reach::Part })
         .collect()

@@ -210,3 +210,32 @@ fn a_release_that_tells_no_problems_is_judged_here() {
     seen.note("us", Ok(&serde_json::from_value(status).unwrap()));
     assert_eq!(judged(seen)[0], "us, link mq: down for 1h");
 }
+
+#[test]
+fn a_wrong_clock_is_filed_under_its_node() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    let mut noticed = problem("warning", "present", "node dmz", 1);
+    noticed["text"] = "its clock is 2h behind this host's".into();
+    answers(&mut seen, "eu", json!({ "problems": [noticed] }));
+    let behind = json!({ "name": "dmz", "now_ms": NOW_MS - 120 * MINUTE_MS, "spool_dir": "/spool" });
+    seen.note("dmz", Ok(&serde_json::from_value(behind).unwrap()));
+    assert_eq!(judged(seen), ["dmz, clock: this host is 2h behind the mesh", "dmz warning, mq unknown"]);
+}
+
+#[test]
+fn a_pause_is_no_problem_of_the_other_end() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    let paused =
+        |to: &str| json!([{ "name": to, "state": "paused", "next_hops": [{ "name": to, "kind": "agent" }] }]);
+    answers(&mut seen, "us", json!({ "links": paused("eu"), "spool": { "links": [{ "name": "eu" }] } }));
+    let silent = [problem("critical", "present", "node us", 4)];
+    answers(&mut seen, "eu", json!({ "links": paused("dmz"), "problems": silent }));
+    answers(
+        &mut seen,
+        "dmz",
+        json!({ "problems": [problem("critical", "present", "queue /queue/graphite", 4)] }),
+    );
+    assert_eq!(judged(seen), ["mq unknown, us paused, eu paused"]);
+}

@@ -1,0 +1,69 @@
+//! Files each problem under the node that causes it. A node sees only that its neighbour is silent, or that two clocks
+//! differ. The survey has the answers of both ends.
+
+use std::collections::HashSet;
+
+use crate::status::problems::{self, Problem, Severity};
+use crate::survey::digest::Digest;
+use crate::survey::seen::{Seen, SeenNode};
+
+/// A clock that is further than this from the others is wrong. A survey takes less.
+const CLOCKS_APART_MS: u64 = 120_000;
+
+/// The facts of a survey that explain the problems of single nodes.
+pub(super) struct Blame<'s> {
+    seen: &'s Seen<'s>,
+    /// The median of all clocks, that of the survey included.
+    median_ms: i64,
+    /// The agents whose collector has paused its link.
+    uncollected: HashSet<&'s str>,
+}
+
+impl<'s> Blame<'s> {
+    pub(super) fn of(seen: &'s Seen<'s>, now_ms: i64) -> Self {
+        let digests = || seen.nodes.values().filter_map(|node| node.answer.as_ref().ok());
+        let mut clocks: Vec<_> = digests().map(|digest| digest.now_ms).chain([now_ms]).collect();
+        clocks.sort_unstable();
+        let median_ms = now_ms.clamp(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+        let links = digests().flat_map(|digest| &digest.figures.links);
+        let paused = links.filter(|link| link.fetches && link.state == "paused");
+        Self { seen, median_ms, uncollected: paused.map(|link| &*link.node).collect() }
+    }
+
+    /// The problems that belong to the node `name`, worst first.
+    pub(super) fn problems(&self, name: &str, digest: &Digest) -> Vec<Problem> {
+        let mut own: Vec<_> =
+            digest.problems.iter().filter(|it| !self.is_explained(name, it)).cloned().collect();
+        if self.has_wrong_clock(digest) && !own.iter().any(|problem| problem.subject == "clock") {
+            own.push(problems::wrong_clock(digest.now_ms.saturating_sub(self.median_ms), "the mesh"));
+            own.sort_by_key(Problem::rank);
+        }
+        own
+    }
+
+    fn has_wrong_clock(&self, digest: &Digest) -> bool {
+        digest.now_ms.abs_diff(self.median_ms) > CLOCKS_APART_MS
+    }
+
+    /// Whether the state of another node explains this problem of the node `name`.
+    fn is_explained(&self, name: &str, problem: &Problem) -> bool {
+        if problem.subject.starts_with("queue ") {
+            return self.uncollected.contains(name);
+        }
+        let neighbour = problem.subject.strip_prefix("node ").and_then(|name| self.seen.nodes.get(name));
+        // Its silence is critical, and its clock is a warning.
+        let is_silence = problem.severity == Severity::Critical;
+        match neighbour {
+            None => false,
+            Some(SeenNode { answer: Err(_), heard, .. }) => {
+                is_silence && heard.as_ref().is_some_and(|it| it.is_silent)
+            }
+            Some(SeenNode { answer: Ok(digest), .. }) if is_silence => {
+                digest.figures.links.iter().any(|link| link.node == name && link.state == "paused")
+            }
+            Some(SeenNode { answer: Ok(digest), .. }) => {
+                problem.text.starts_with("its clock") && self.has_wrong_clock(digest)
+            }
+        }
+    }
+}

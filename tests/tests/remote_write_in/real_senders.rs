@@ -155,7 +155,6 @@ fn scrape(sites: &[Site], more: usize) {
 /// Prometheus 2 and vmagent send version 1 of the protocol, and Prometheus 3 sends version 2. A current vmagent begins with
 /// zstd. The cut lasts ten minutes in the full form.
 #[test]
-#[expect(clippy::print_stdout, reason = "the numbers of a full run are its result")]
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     let (every_seconds, scrapes_in_cut) = short_or_full((1, 5), (5, 121));
     let (scratch, port) = (Scratch::new("remote-write-in"), Port::free());

@@ -122,23 +122,28 @@ impl std::fmt::Debug for Here<'_> {
     }
 }
 
-impl First {
-    /// The text of the file. [`crate::Topology::parse`] finds choices that do not fit together.
-    pub fn text(&self, here: Here<'_>) -> String {
-        let hops = std::iter::once(&self.to).chain(&self.consumer).map(|hop| &hop.endpoint);
-        let near = hops.filter(|hop| is_loopback(&hop.host) || (here.is_own)(&hop.host));
-        let mut ports = Ports(near.map(|hop| hop.port).collect());
-        let mesh = scalar(&self.mesh);
-        let head = format!(
-            "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
+/// The first lines of a file.
+pub(crate) fn head(mesh: &str) -> String {
+    let mesh = scalar(mesh);
+    format!(
+        "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
 # The topology of a Packetboat mesh. It describes the whole mesh, so every host can have the same file.
 # After a change, run `packetboat topology check`. Every key: /usr/share/doc/packetboat/docs/topology.md
 
 # The name of the mesh. Every batch carries it.
 mesh: {mesh}
 "
-        );
-        [head, self.broker(here), self.agent(here, &mut ports), self.consumer(&mut ports)].concat()
+    )
+}
+
+impl First {
+    /// The text of the file. [`crate::Topology::parse`] finds choices that do not fit together.
+    pub fn text(&self, here: Here<'_>) -> String {
+        let hops = std::iter::once(&self.to).chain(&self.consumer).map(|hop| &hop.endpoint);
+        let near = hops.filter(|hop| is_loopback(&hop.host) || (here.is_own)(&hop.host));
+        let mut ports = Ports(near.map(|hop| hop.port).collect());
+        [head(&self.mesh), self.broker(here), self.agent(here, &mut ports), self.consumer(&mut ports)]
+            .concat()
     }
 
     fn broker(&self, here: Here<'_>) -> String {
@@ -242,7 +247,7 @@ impl Ports {
 }
 
 /// Writes a text so that YAML reads it back as that text.
-fn scalar(text: &str) -> String {
+pub(crate) fn scalar(text: &str) -> String {
     let is_word = text.starts_with(|it: char| it.is_ascii_alphabetic() || it == '/')
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
         && !["true", "false", "null"].iter().any(|word| word.eq_ignore_ascii_case(text));

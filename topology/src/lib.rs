@@ -15,7 +15,7 @@
 //!   so no other code checks them again.
 //! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] answer questions about a mesh: where a metric goes, what a
 //!   change does, who must reach whom, what Prometheus scrapes, and what the mesh looks like.
-//! - [`first`] writes the topology of a new user.
+//! - [`first`] writes the topology of a new user. [`convert`] writes one from the configuration of a Graphite relay.
 //! - [`text`] knows how people save text. The other crates use it for their files and inputs, too.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
@@ -55,6 +55,7 @@
 //! ```
 
 mod check;
+pub mod convert;
 mod fault;
 pub mod first;
 pub mod flows;

@@ -1,5 +1,6 @@
 //! `packetboat topology`: writes a first topology, checks one, and answers questions about it.
 
+mod convert;
 mod file;
 mod flows;
 mod host;
@@ -19,6 +20,8 @@ use crate::cli::{Failure, TOPOLOGY, load};
 pub(super) enum TopologyCommand {
     /// Write a first topology, from a few questions or from flags
     Init(Box<init::InitArguments>),
+    /// Write a topology from the configuration of a Graphite relay; the exit code is 1 if a part has no translation
+    Convert(convert::ConvertArguments),
     /// Check a topology and print all its faults; the exit code is 78 if there are any
     Check(CheckArguments),
     /// Show where a metric goes, link by link
@@ -55,6 +58,7 @@ pub(super) struct GraphArguments {
 pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
     match command {
         TopologyCommand::Init(arguments) => Ok(init::run(arguments)?),
+        TopologyCommand::Convert(arguments) => Ok(convert::run(arguments)?),
         TopologyCommand::Check(arguments) => check(arguments),
         TopologyCommand::Route(arguments) => route::run(arguments),
         TopologyCommand::Plan(arguments) => plan::run(arguments),

@@ -16,15 +16,15 @@ use clap::Args;
 use rustix::process::geteuid;
 
 use self::next_steps::NextSteps;
-use self::questions::Questions;
+pub(super) use self::questions::Questions;
 use super::file;
 use crate::cli::TOPOLOGY;
 
 /// The file that the package installs. As long as nobody has changed it, it holds nobody's work.
 const SHIPPED: &str = include_str!("../../../../deploy/topology.yaml");
-const MESH: &str = "metrics";
+pub(super) const MESH: &str = "metrics";
 /// The package enables the unit of this agent.
-const AGENT: &str = "edge";
+pub(super) const AGENT: &str = "edge";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct InitArguments {
@@ -71,12 +71,8 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     let mut out = io::stdout().lock();
     let Some(output) = output else { return Ok(out.write_all(text.as_bytes())?) };
 
-    let cannot_write = || cannot_write(&output);
     let old = old.filter(|old| old != text.as_bytes());
-    let copy = old.as_deref().map(|old| keep_copy(&output, old)).transpose().with_context(cannot_write)?;
-    file::replace(&output, &text).with_context(cannot_write)?;
-    let kept = copy.map(|copy| format!(" The former file is {}.", copy.display()));
-    writeln!(out, "Wrote {}.{}", output.display(), kept.unwrap_or_default())?;
+    save(&output, &text, old.as_deref())?;
     let old = old.and_then(|old| Topology::parse(&String::from_utf8_lossy(&old)).ok());
     let changes =
         old.iter().flat_map(|old| plan(old, &mesh).into_iter().filter(|it| old.agent(&it.node).is_ok()));
@@ -87,13 +83,31 @@ pub(super) fn run(arguments: &InitArguments) -> Result<()> {
     Ok(write!(out, "{}", NextSteps { mesh: &mesh, old: old.as_ref(), file: &output, has_units })?)
 }
 
+/// Writes `text` into `file`, and keeps a copy if it had another content, which is `old`.
+pub(super) fn save(file: &Path, text: &str, old: Option<&[u8]>) -> Result<()> {
+    let cannot_write = || cannot_write(file);
+    let old = old.filter(|old| *old != text.as_bytes());
+    let copy = old.map(|old| keep_copy(file, old)).transpose().with_context(cannot_write)?;
+    file::replace(file, text).with_context(cannot_write)?;
+    let kept = copy.map(|copy| format!(" The former file is {}.", copy.display()));
+    Ok(writeln!(io::stdout(), "Wrote {}.{}", file.display(), kept.unwrap_or_default())?)
+}
+
+/// The spool of `agent`, for a topology in the file `output`. Only root and the units can make a directory under /var/lib.
+pub(super) fn spool_dir(output: Option<&Path>, agent: &str) -> PathBuf {
+    match output.filter(|output| *output != Path::new(TOPOLOGY) && !geteuid().is_root()) {
+        None => Path::new("/var/lib/packetboat").join(agent),
+        Some(output) => output.with_file_name("spool").join(agent),
+    }
+}
+
 fn cannot_write(file: &Path) -> String {
     let who = if geteuid().is_root() { "" } else { "use sudo, or " };
     format!("cannot write {} ({who}name another file with -o)", file.display())
 }
 
 /// Makes sure that `file` may be written, before anybody answers questions in vain. Returns its content.
-fn replaceable(
+pub(super) fn replaceable(
     file: &Path,
     force: bool,
     questions: Option<&mut Questions<impl io::BufRead, impl Write>>,
@@ -138,11 +152,7 @@ fn write(first: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
     let no_broker = "a consumer drains a broker; remove --consumer, or send --to stomp://HOST:PORT";
     ensure!(first.consumer.is_none() || protocol == Protocol::Stomp, no_broker);
     let output = output.unwrap_or(Path::new(TOPOLOGY));
-    // Only root and the units can make a directory under /var/lib.
-    let spool_dir = match output == Path::new(TOPOLOGY) || geteuid().is_root() {
-        true => Path::new("/var/lib/packetboat").join(&first.agent),
-        false => output.with_file_name("spool").join(&first.agent),
-    };
+    let spool_dir = spool_dir(Some(output), &first.agent);
     let passcode_file = output.with_file_name(format!("{}.passcode", first.to.name()));
     let text = first.text(Here { spool_dir: &spool_dir, passcode_file: &passcode_file, is_own: &is_own });
     let mesh = Topology::parse(&text).map_err(|faults| {

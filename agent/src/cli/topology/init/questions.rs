@@ -13,7 +13,7 @@ const NEXT_HOPS: &str = "Where do the metrics go?
   Prometheus remote write   prometheus+https://metrics.example.net/api/v1/write
 Address";
 
-pub(super) struct Questions<R, W> {
+pub(in crate::cli::topology) struct Questions<R, W> {
     answers: R,
     screen: W,
 }

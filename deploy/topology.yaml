@@ -66,6 +66,7 @@ agents:
       stomp: 127.0.0.1:61613
       graphite: 127.0.0.1:2003 # plaintext, TCP and UDP
       #post: 127.0.0.1:2005 # lines by HTTP POST
+      #pickle: 127.0.0.1:2014 # carbon's pickles
       #unix: /run/packetboat/edge.sock # plaintext on a Unix socket, for everybody on this host
       http: 127.0.0.1:9613 # a page for browsers, /metrics /status.json /numbers.json /healthz /readyz
       # The same with TLS.
@@ -116,6 +117,11 @@ agents:
     # `queue`.
     forward: { to: eu }
 
+    # Rules work on each metric that comes in, in this order. `$1` stands for what the first star has caught.
+    #rules:
+      #- { drop: app.debug.** }
+      #- { rename: "servers.*.cpu.**", to: "cpu.$1.$2" }
+
     # Ask munin-nodes and exporters for Prometheus for their metrics. Each munin-node has to allow the address of this host.
     #poll:
       #- { munin: [web1.example.net, web2.example.net], every: 1m }
@@ -141,6 +147,7 @@ agents:
       #login: branch
       #passcode_file: /etc/packetboat/branch.passcode
       #tls: { ca: /etc/packetboat/ca.pem }
+      #proxy: http://proxy.example.net:3128 # or socks5://
       #encoding: zstd # the default to agents. To a broker: only if all its consumers are Packetboat's
       # After an outage, a link sends fresh metrics first, and the backlog beside them. `fresh_first: false` keeps strict
       # order. `max_rate` limits both together. `max_age` drops metrics that have waited longer. Every `forward` may have these.

@@ -84,12 +84,12 @@ pub(crate) fn labels<'a>(
     iter::from_fn(next).flatten()
 }
 
-/// A name as Graphite gets it.
+/// The name of a series as Graphite gets it. A sample without a number has the same one as the others of its series.
 pub fn for_graphite(name: &[u8]) -> Cow<'_, [u8]> {
     let tagged = memchr::memchr(b';', name).and_then(|_| std::str::from_utf8(name).ok());
     tagged.map_or(name.into(), |name| {
         let mut written = Vec::with_capacity(name.len());
-        write_for_graphite(name, &mut written);
+        write_for_graphite(sample::split_value(name).map_or(name, |(series, _)| series), &mut written);
         written.into()
     })
 }
@@ -173,5 +173,10 @@ mod tests {
             prop_assert_eq!(shown(&name), [("l", value.into())]);
             prop_assert_eq!(graphites(&name), "a;b=1");
         }
+    }
+
+    #[test]
+    fn a_stale_marker_has_the_name_of_its_series() {
+        assert_eq!(&*for_graphite(b"up;job=a;packetboat%bits=|7ff0000000000002"), b"up;job=a");
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tests::carbon::Carbon;
 use tests::mesh_agent_fixture::MeshAgentFixture;
-use tests::packetboat::Packetboat;
+use tests::packetboat::{Packetboat, command};
 use tests::points::now_seconds;
 use tests::ports::Port;
 use tests::scratch::Scratch;
@@ -124,7 +124,7 @@ fn each_protocol_of_python_is_read() {
 }
 
 #[test]
-fn a_bad_metric_is_a_dead_letter_and_a_bad_pickle_ends_the_connection() {
+fn a_bad_metric_or_pickle_is_a_dead_letter_and_a_bad_stream_ends_the_connection() {
     let (fixture, now) = (Fixture::start("pickle-bad"), now_seconds());
     let (port, good) = (fixture.pickle.address(), |name: &str| format!("('{name}', ({now}, 1))"));
     let odd = format!("('a b', ({now}, 1)), ('', ({now}, 1)), ('none', ({now}, None))");
@@ -133,9 +133,14 @@ fn a_bad_metric_is_a_dead_letter_and_a_bad_pickle_ends_the_connection() {
     assert_eq!(fixture.edge.metrics().sum("packetboat_rejected_metrics_total"), Some(3.0));
 
     let object = format!("message([('object', ({now}, decimal.Decimal(1)))])");
-    assert_eq!(send(port, &format!("[message([{}]), {object}]", good("before"))), "reset");
-    fixture.arrives("before", now, 1.0);
-    fixture.logs("it sent a pickle with the instruction 0x63");
+    assert_eq!(send(port, &format!("[{object}, message([{}])]", good("after"))), "receipt");
+    fixture.arrives("after", now, 1.0);
+    let spool = fixture.scratch.path().join("edge");
+    let letters = command(&["spool", "dead-letters", "--dir", spool.to_str().unwrap()]);
+    assert!(
+        String::from_utf8_lossy(&letters.stdout).contains("a pickle with the instruction 0x63"),
+        "{letters:?}"
+    );
 
     for bad in [format!("message([{}])[:-1]", good("cut")), "b'line 1\\n'".into(), "b'\\0\\x10\\0\\1'".into()]
     {

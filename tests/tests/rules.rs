@@ -19,7 +19,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 fn each_node_applies_its_rules_and_counts_no_loss() {
     let (edge, hub) = (MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
     let (scratch, sink, http) = (Scratch::new("rules"), Sink::alone(), Port::free());
-    let at_edge = "rules: [{ keep: debug.alive }, { drop: debug.** }, { rename: 'old.*.**', to: 'new.$2.$1' }]";
+    let at_edge =
+        "rules: [{ keep: debug.alive }, { drop: debug.** }, { rename: 'old.*.**', to: 'new.$2.$1' }]";
     let at_hub = "rules: [{ drop: new.secret.* }, { rename: 'new.**', to: 'eu.$1' }]";
     let text = format!(
         "mesh: test\nself_metrics: off\nagents:\n{}{}consumers:\n  drain:\n    from: hub\n    graphite: ['{}']\n    \

@@ -135,7 +135,9 @@ mod tests {
         let all = agent("stomp: 127.0.0.1:1, graphite: 127.0.0.1:2, post: 127.0.0.1:3, unix: /run/a");
         let (spared, _) = InputFiles::out_of(files, &all, 100);
         assert!(
-            [Input::Post, Input::Stomp].iter().all(|input| spared.left_for(*input, |_| 60_000) >= 60_000)
+            [Input::Post, Input::Stomp].iter().all(|input| spared
+                .left_for(*input, |other| if other == Input::Pickle { 0 } else { 60_000 })
+                >= 60_000)
         );
     }
 }

@@ -200,7 +200,7 @@ impl Intake {
     pub async fn take(&self, from: &Sender, queue: usize, checked: &mut Checked) -> PendingCommit {
         self.0.producers.sent(from, checked.line_count(), &checked.lines);
         if from.input != Input::Own {
-            self.0.router.rules().apply(checked);
+            self.apply_rules(checked);
         }
         let mut commits = Vec::new();
         for piece in self.0.router.pieces(queue, &checked.lines) {
@@ -231,6 +231,15 @@ impl Intake {
         PendingCommit::on(commits)
     }
 
+    /// Applies the rules. A line that gets an unfit name is a loss, because its sender has done nothing wrong.
+    fn apply_rules(&self, checked: &mut Checked) {
+        let before = checked.refused_count();
+        self.0.router.rules().apply(checked);
+        if let Ok(lines @ 1..) = u32::try_from(checked.refused_count() - before) {
+            self.lose(DropReason::Refused, lines);
+        }
+    }
+
     /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
     /// together or not at all. Lines that wait in the open batches of the same links are sealed first, so
     /// that the transaction does not overtake them. Does not wait for room, like [`Intake::take`].
@@ -238,7 +247,7 @@ impl Intake {
         let mut entry = Entry::default();
         for (queue, checked) in lines.iter_mut().enumerate() {
             self.0.producers.sent(from, checked.line_count(), &checked.lines);
-            self.0.router.rules().apply(checked);
+            self.apply_rules(checked);
             for piece in self.0.router.pieces(queue, &checked.lines) {
                 let shared_batch = &self.0.shared_batches[piece.link_set];
                 if let Some((_, before)) = shared_batch.waiting() {

@@ -77,12 +77,14 @@ impl<'m> Paths<'m> {
 
     /// The agents whose every batch reaches `agent` whole and over other agents only, sorted by name. If a
     /// batch of theirs does not arrive, it is missing. A path with a choice does not count: a failover list,
-    /// a `match`, several nodes that drain the same queue, or a broker.
+    /// a `match`, several nodes that drain the same queue, or a broker. Nor does one through rules or a ring.
     pub fn complete_origins(&self, agent: &str) -> Vec<String> {
         let (mut complete_origins, mut to_see) = (BTreeSet::new(), vec![agent]);
         while let Some(to) = to_see.pop() {
             for from in self.before(to).iter().filter_map(|name| self.agent(name)) {
-                if from.name != agent && self.hands_on_all(from, to) && complete_origins.insert(&from.name) {
+                let is_complete = from.name != agent && self.hands_on_all(from, to);
+                // The batches of others get new numbers where rules or a ring change them.
+                if is_complete && complete_origins.insert(&from.name) && keeps_numbers(from) {
                     to_see.push(&from.name);
                 }
             }
@@ -131,6 +133,10 @@ impl<'m> Paths<'m> {
         links_to(from, to).any(|link| link.queues.iter().any(|carried| carried.queue == queue))
             || matches!(self.drains(&from.name, queue), [(only, _)] if *only == to)
     }
+}
+
+fn keeps_numbers(agent: &Agent) -> bool {
+    agent.rules.is_empty() && agent.forward.iter().all(|link| link.ring.is_none())
 }
 
 /// The links without a `match` that lead from an agent to the node `to`, and to no other one.

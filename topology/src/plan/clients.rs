@@ -92,7 +92,11 @@ impl Changes {
         let name = &now.name;
         match (before.users.is_empty(), now.users.is_empty()) {
             (true, false) => {
-                return self.add(Effect::Refuse, name, "refuses STOMP and POST clients without a login");
+                return self.add(
+                    Effect::Refuse,
+                    name,
+                    "refuses clients of STOMP, POST and remote write without a login",
+                );
             }
             (false, true) => {
                 return self.add(

@@ -122,7 +122,7 @@ agents.a.tls.client_ca | /x | Refuse a: takes only client certificates of /x
 agents.a.limits.{connections,connections_per_client} | 100 | Refuse a: takes at most 100 connections
 agents.a.limits.lines_per_second | 100 | Refuse a: lets a client wait that sends more than 100 lines
 agents.a.users | ~ | Note a: has no `users` any more
-agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses STOMP and POST clients without a login
+agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses clients of STOMP, POST and remote write without a login
 agents.a.users.u | ~ | Refuse a: the user `u` is gone
 agents.a.users.u.passcode_hash_file | /x | Refuse a: the user `u` may no longer get in with its old passcode
 agents.a.users.v.passcode_hash | '$argon2id$v=19$m=19456,t=3,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY' | Refuse a: the user `v`

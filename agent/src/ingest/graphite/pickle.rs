@@ -3,7 +3,7 @@
 
 mod decode;
 
-use std::io;
+use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -147,7 +147,11 @@ impl Wire for PickleWire {
             Some(true) => {
                 self.length.clear();
                 if let Some((message, _share)) = self.message.take() {
-                    decode::to_lines(&message, into)?;
+                    match decode::to_lines(&message, into) {
+                        // The next message is still in its place, so only this one is refused. This line is its dead letter.
+                        Err(why @ (Refusal::Instruction(_) | Refusal::Form)) => writeln!(into, "({why})")?,
+                        other => other?,
+                    }
                 }
                 Ok(false)
             }

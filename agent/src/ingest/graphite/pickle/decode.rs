@@ -10,7 +10,7 @@ use std::io::{self, Write};
 /// The most bytes that the lines of one message may have. A pickle can repeat a long name with two bytes.
 const LINES_BYTES_MAX: usize = 4 << 20;
 
-/// Why a client's message is refused. The connection ends with it.
+/// Why a client's message is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("it does not send pickles: send lines to the port of listen.graphite, and send without TLS")]
@@ -68,9 +68,9 @@ fn write_field(text: &[u8], line: &mut Vec<u8>) {
 #[derive(Debug, Clone, Copy)]
 enum Value {
     /// A range of [`Machine::texts`]. A number is its digits.
-    Text(u32, u32),
+    Text(usize, usize),
     /// An index of [`Machine::sequences`]: a list or a tuple.
-    Sequence(u32),
+    Sequence(usize),
 }
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ struct Machine<'p> {
     rest: &'p [u8],
     stack: Vec<Value>,
     /// The heights of the stack at which open sequences begin.
-    marks: Vec<u32>,
+    marks: Vec<usize>,
     memo: HashMap<usize, Value>,
     texts: Vec<u8>,
     sequences: Vec<Vec<Value>>,
@@ -94,7 +94,7 @@ impl<'p> Machine<'p> {
                 // PROTO and FRAME
                 0x80 => drop(self.bytes(1)?),
                 0x95 => drop(self.bytes(8)?),
-                b'(' => self.marks.push(self.stack.len() as u32),
+                b'(' => self.marks.push(self.stack.len()),
                 b']' | b')' => self.collect(0)?,
                 tuple @ 0x85..=0x87 => self.collect(usize::from(tuple - 0x84))?,
                 b'l' | b't' => self.since_mark().and_then(|count| self.collect(count))?,
@@ -110,9 +110,9 @@ impl<'p> Machine<'p> {
                     self.stack.push(*self.memo.get(&key).ok_or(Refusal::Damaged)?);
                 }
                 scalar => {
-                    let start = self.texts.len() as u32;
+                    let start = self.texts.len();
                     self.write_scalar(scalar)?;
-                    self.stack.push(Value::Text(start, self.texts.len() as u32));
+                    self.stack.push(Value::Text(start, self.texts.len()));
                 }
             }
         }
@@ -194,7 +194,7 @@ impl<'p> Machine<'p> {
 
     /// Removes the last mark, and counts the values above it.
     fn since_mark(&mut self) -> Result<usize, Refusal> {
-        self.marks.pop().and_then(|mark| self.stack.len().checked_sub(mark as usize)).ok_or(Refusal::Damaged)
+        self.marks.pop().and_then(|mark| self.stack.len().checked_sub(mark)).ok_or(Refusal::Damaged)
     }
 
     fn pop(&mut self, count: usize) -> Result<Vec<Value>, Refusal> {
@@ -205,7 +205,7 @@ impl<'p> Machine<'p> {
     /// Makes a sequence of the top `count` values.
     fn collect(&mut self, count: usize) -> Result<(), Refusal> {
         let items = self.pop(count)?;
-        self.stack.push(Value::Sequence(self.sequences.len() as u32));
+        self.stack.push(Value::Sequence(self.sequences.len()));
         self.sequences.push(items);
         Ok(())
     }
@@ -214,13 +214,13 @@ impl<'p> Machine<'p> {
     fn append(&mut self, count: usize) -> Result<(), Refusal> {
         let items = self.pop(count)?;
         let Value::Sequence(index) = self.top()? else { return Err(Refusal::Damaged) };
-        self.sequences[index as usize].extend(items);
+        self.sequences[index].extend(items);
         Ok(())
     }
 
     fn items(&self, value: Value) -> Result<&[Value], Refusal> {
         let Value::Sequence(index) = value else { return Err(Refusal::Form) };
-        Ok(&self.sequences[index as usize])
+        Ok(&self.sequences[index])
     }
 
     fn pair(&self, value: Value) -> Result<[Value; 2], Refusal> {
@@ -229,7 +229,7 @@ impl<'p> Machine<'p> {
 
     fn text(&self, value: Value) -> Result<&[u8], Refusal> {
         let Value::Text(start, end) = value else { return Err(Refusal::Form) };
-        Ok(&self.texts[start as usize..end as usize])
+        Ok(&self.texts[start..end])
     }
 }
 
@@ -255,7 +255,7 @@ fn unescape(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> {
             (b'\\', Some((&escape @ (b'x' | b'n' | b'r' | b't' | b'\\' | b'\'' | b'"'), rest))) => {
                 text = rest;
                 into.push(match escape {
-                    b'x' => hex(&mut text, 2)? as u8,
+                    b'x' => hex(&mut text, 2)?.to_le_bytes()[0],
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',

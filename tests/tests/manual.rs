@@ -291,7 +291,7 @@ fn every_key_of_a_topology_is_explained() {
     let mut missing = BTreeSet::new();
     keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
     assert!(missing.len() > 50, "{missing:?}");
-    for page in ["topology.md", "senders.md", "security.md"] {
+    for page in ["topology.md", "senders.md", "security.md", "rules.md", "clusters.md"] {
         let page = Page::read(Path::new(ROOT).join("docs").join(page));
         let words = page.inline().join(" ");
         let words: BTreeSet<&str> = words.split([' ', ':', ',']).collect();

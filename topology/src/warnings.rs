@@ -17,6 +17,8 @@ const DROPPING: [&str; 8] = [
     "x-max-length",
     "x-max-length-bytes",
 ];
+/// The ports on which the programs of carbon.conf take pickles.
+const PICKLE_PORTS: [u16; 5] = [2004, 2014, 2024, 2104, 2204];
 
 impl Mesh {
     /// The warnings of `packetboat topology check`.
@@ -25,8 +27,32 @@ impl Mesh {
             .iter()
             .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
             .chain(overtaking(self))
+            .chain(pickle_ports(self))
             .collect()
     }
+}
+
+/// At its pickle port, carbon reads lines as a pickle that is too long, and closes. That close can pass for a receipt.
+fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
+    let of_agents = mesh.agents.iter().flat_map(|agent| {
+        agent.forward.iter().filter_map(|link| match &link.upstream {
+            Upstream::Database(database) => Some((format!("agents.{}.forward", agent.name), database)),
+            Upstream::Stomp(_) => None,
+        })
+    });
+    let of_consumers = mesh.consumers.iter().map(|it| (format!("consumers.{}", it.name), &it.database));
+    of_agents.chain(of_consumers).filter_map(|(path, database)| {
+        let Database::Graphite(graphite) = database else { return None };
+        let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
+        Some(Fault {
+            path,
+            line: None,
+            message: format!(
+                "{endpoint} is usually carbon's port for pickles, where it may confirm lines and store none"
+            ),
+            fix: format!("write its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1),
+        })
+    })
 }
 
 /// A step of the metrics from one node to another.
@@ -195,5 +221,16 @@ mod tests {
         for (name, path) in examples() {
             assert_eq!(Topology::load(&path).unwrap().warnings(), [], "{name}");
         }
+    }
+
+    #[test]
+    fn a_pickle_port_is_warned_of() {
+        let text = "mesh: m\nagents: { a: { forward: { graphite: { ring: [c1:2003:a, c2:2004:a] } } } }";
+        let warned: Vec<_> =
+            Topology::parse(text).unwrap().warnings().iter().map(ToString::to_string).collect();
+        assert!(
+            matches!(&*warned, [only] if only.starts_with("agents.a.forward: c2:2004 is usually")),
+            "{warned:?}"
+        );
     }
 }

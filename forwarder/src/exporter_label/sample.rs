@@ -20,22 +20,23 @@ const BITS: &str = ";packetboat%bits=|";
 /// The hexadecimal digits of a value.
 const BITS_DIGITS: usize = 16;
 
-/// Appends the tagged name of a series. `labels` are sorted, have different names, and lack `__name__`.
+/// Appends the tagged name of a series. `labels` have different names, and lack `__name__`.
 pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
     line.push_str(&encoded(name));
     if !is_classic(name, b"_:") || !labels.iter().all(|(label, _)| is_classic(label, b"_")) {
         line.push(';');
         line.push_str(VERBATIM);
     }
-    for &(label, value) in labels {
-        if label == "name" {
-            // Graphite has a tag `name` of its own.
-            let tag = super::exported(label, |tag| labels.iter().any(|(other, _)| *other == tag));
-            write_tag(&tag, (label, value), true, line);
-        } else {
-            let label = encoded(label);
-            write_tag(&label, (&label, value), true, line);
-        }
+    let tag = |label| match label {
+        // Graphite has a tag `name` of its own.
+        "name" => super::exported(label, |tag| labels.iter().any(|(other, _)| *other == tag)).into(),
+        _ => encoded(label),
+    };
+    let mut tags: Vec<_> = labels.iter().map(|&(label, value)| (tag(label), label, value)).collect();
+    // This is carbon's order, which has `id2=` before `id=`. graphite-web hashes a name in that order to find its cache.
+    tags.sort_by(|(one, ..), (other, ..)| one.bytes().chain(*b"=").cmp(other.bytes().chain(*b"=")));
+    for (tag, label, value) in &tags {
+        write_tag(tag, (if *label == "name" { label } else { tag }, value), true, line);
     }
 }
 
@@ -101,5 +102,12 @@ mod tests {
             "größe.a%20b;packetboat%verbatim=|1;a%3Db=1;exported_name=|name=n;exported_name=n;\
              packetboat%bits=|7ff0000000000002 0 1700000000.000\n"
         );
+    }
+
+    #[test]
+    fn the_tags_have_the_order_of_carbon() {
+        let mut line = String::new();
+        write_series("m", &[("id", "1"), ("id2", "2"), ("name", "n")], &mut line);
+        assert_eq!(&*super::super::for_graphite(line.as_bytes()), b"m;exported_name=n;id2=2;id=1");
     }
 }

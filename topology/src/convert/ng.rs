@@ -73,7 +73,9 @@ pub(super) fn read(draft: &mut Draft, file: &Path, text: &str) -> Result<(), Str
     items(&top, "aggregation").for_each(|value| draft.missing(&at(value), NO_AGGREGATION));
 
     let (mut blocks, mut rewriters, mut routes) = (Vec::new(), Vec::new(), Vec::new());
-    for command in get(&top, "init").into_iter().flat_map(|init| items(init, "cmds")) {
+    // Early versions have the list of commands in place of the table.
+    let commands = get(&top, "init").into_iter().flat_map(|init| items(init, "cmds"));
+    for command in commands.chain(items(&top, "init")) {
         // Two blanks come before each destination.
         let mut parts = string(command).trim().split("  ").map(str::trim).filter(|part| !part.is_empty());
         match parts.next().unwrap_or_default().split(' ').collect::<Vec<_>>()[..] {

@@ -82,6 +82,7 @@ agents.r.rules.1.drop | x | Drop r: has the new rule `drop x`
 agents.r.rules.2.rename | x | Note r: has the new rule `rename x to d`
 agents.r.rules.2.to | x | Note r: has the new rule `rename c to x`
 agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: has another ring
+agents.r.forward.graphite.relay | carbon-c-relay | Note r: has another ring
 agents.r.forward.graphite.replicas | 1 | Note r: has another ring
 agents.r.forward.graphite.hash | fnv1a_ch | Note r: has another ring
 agents.r.forward.graphite.diverse_replicas | false | Note r: has another ring
@@ -90,6 +91,7 @@ consumers.q.rules.1.drop | x | Drop q: has the new rule `drop x`
 consumers.q.rules.2.rename | x | Note q: has the new rule `rename x to d`
 consumers.q.rules.2.to | x | Note q: has the new rule `rename c to x`
 consumers.q.graphite.ring | [a:1:a, b:1:c] | Note q: has another ring
+consumers.q.graphite.relay | carbon-c-relay | Note q: has another ring
 consumers.q.graphite.replicas | 1 | Note q: has another ring
 consumers.q.graphite.hash | fnv1a_ch | Note q: has another ring
 consumers.q.graphite.diverse_replicas | false | Note q: has another ring

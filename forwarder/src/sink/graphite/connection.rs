@@ -41,7 +41,7 @@ const LOOK_AFTER: [Duration; 2] = [Duration::from_millis(1), Duration::from_mill
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LossReason {
     /// The process has ended, or it closes connections on lines that it dislikes.
-    #[error("closed by Graphite before our half-close")]
+    #[error("closed by Graphite before our half-close; a port for pickles always does that")]
     ClosedEarly,
     /// Graphite sent a FIN before our last bytes had arrived, so the FIN is not an answer to them.
     #[error("closed by Graphite with {0} bytes on their way")]

@@ -50,7 +50,9 @@ fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let section = Section::open(at.clone(), KEYS)?;
     let mut given = ["drop", "keep", "rename"].into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let (key, patterns) = match (given.next(), given.next()) {
-        (Some((key, names)), None) => (key, patterns(names)?),
+        (Some((key, names)), None) => {
+            (key, patterns(names).and_then(|patterns| no_expression(names, patterns))?)
+        }
         (None, _) => return Err(at.fault("does nothing", FIX)),
         (Some(_), Some((_, other))) => {
             return Err(other.fault("is a second action in one rule", "begin a new item with `-`"));
@@ -67,6 +69,19 @@ fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
         (_, None) => Action::Keep,
     };
     Ok(patterns.into_iter().map(|pattern| Rule { pattern, action: action.clone() }).collect())
+}
+
+/// Refuses `node_.*`, as Prometheus has it. As a pattern it would match none of the names that it means.
+fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>> {
+    let start = |pattern: &Pattern| {
+        Some(plain(pattern.as_str().strip_suffix("_.*").filter(|it| !it.contains('.'))?).to_string())
+    };
+    match patterns.iter().find_map(start) {
+        Some(start) => {
+            Err(at.fault(format!("`{start}_.*` is a regular expression"), format!("write `{start}_*`")))
+        }
+        None => Ok(patterns),
+    }
 }
 
 fn new_name(text: &str, patterns: &[Pattern]) -> Result<String, FaultText> {
@@ -117,6 +132,7 @@ mod tests {
         for (rules, fault) in [
             ("[{ drop: a, keep: b }]", "[0].keep: is a second action in one rule; begin a new item with `-`"),
             ("[{ drop: a, to: b }]", "[0].to: has no effect beside `drop`; remove it, or write `rename`"),
+            ("[{ keep: [up, node_.*] }]", "[0].keep: `node_.*` is a regular expression; write `node_*`"),
             ("[{ rename: a }]", "[0].to: is missing; write the new name, such as web.$1"),
             (
                 "[{ rename: a.*, to: b.$2 }]",

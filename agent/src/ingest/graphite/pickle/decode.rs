@@ -45,23 +45,25 @@ pub(super) fn to_lines(pickle: &[u8], lines: &mut Vec<u8>) -> Result<(), Refusal
     let (mut machine, before) = (Machine { rest: pickle, ..Machine::default() }, lines.len());
     let metrics = machine.run()?;
     let written = machine.items(metrics)?.iter().try_for_each(|metric| {
-        let [name, point] = machine.pair(*metric)?;
-        let [timestamp, value] = machine.pair(point)?;
-        for (field, end) in [(name, b' '), (value, b' '), (timestamp, b'\n')] {
-            write_field(machine.text(field)?, lines);
-            lines.push(end);
+        match machine.fields(*metric) {
+            Ok(fields) => write_line(fields, lines),
+            // This line is its dead letter.
+            Err(why) => writeln!(lines, "({why})").unwrap_or_default(),
         }
         if lines.len() - before > LINES_BYTES_MAX { Err(Refusal::TooLong) } else { Ok(()) }
     });
     written.inspect_err(|_| lines.truncate(before))
 }
 
-/// Writes one field. If it is empty or holds a blank or a line end, its line gets too many fields and becomes a dead
-/// letter. So one field can never pass for another.
-fn write_field(text: &[u8], line: &mut Vec<u8>) {
-    match text.trim_ascii() {
-        [] => line.extend_from_slice(b"(empty text)"),
-        text => line.extend(text.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte })),
+/// If a field is empty or holds a blank or a line end, the line gets too many fields and becomes a dead letter. So one
+/// field can never pass for another.
+fn write_line(fields: [&[u8]; 3], line: &mut Vec<u8>) {
+    for (field, end) in fields.into_iter().zip(*b"  \n") {
+        match field.trim_ascii() {
+            [] => line.extend_from_slice(b"(empty text)"),
+            text => line.extend(text.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte })),
+        }
+        line.push(end);
     }
 }
 
@@ -123,7 +125,8 @@ impl<'p> Machine<'p> {
         let text = match instruction {
             b'U' | b'C' | 0x8c => self.counted(1)?,
             b'T' | b'B' | b'X' => self.counted(4)?,
-            b'I' | b'F' => self.line()?,
+            b'I' => self.line()?,
+            b'F' => self.line().map(|digits| digits.strip_suffix(b".0").unwrap_or(digits))?,
             b'L' => self.line().map(|digits| digits.strip_suffix(b"L").unwrap_or(digits))?,
             b'N' => b"None",
             0x88 => b"1",
@@ -137,8 +140,8 @@ impl<'p> Machine<'p> {
             b'V' => return self.line().and_then(|text| unescape_unicode(text, &mut self.texts)),
             b'K' => return self.unsigned(1).map(|number| self.write(number)),
             b'M' => return self.unsigned(2).map(|number| self.write(number)),
-            b'J' => return self.bytes(4).and_then(signed).map(|number| self.write(number)),
-            0x8a => return self.counted(1).and_then(signed).map(|number| self.write(number)),
+            b'J' => return self.bytes(4).map(|bytes| self.write_whole(bytes)),
+            0x8a => return self.counted(1).map(|bytes| self.write_whole(bytes)),
             b'G' => return self.float(),
             other => return Err(Refusal::Instruction(other)),
         };
@@ -155,6 +158,18 @@ impl<'p> Machine<'p> {
             self.write(format_args!("{number:e}"));
         }
         Ok(())
+    }
+
+    /// Adds a whole number in two's complement, lowest byte first.
+    fn write_whole(&mut self, bytes: &[u8]) {
+        let (low, high) = bytes.split_at(bytes.len().saturating_sub(size_of::<i128>()));
+        let sign = if high.last().is_some_and(|highest| *highest >= 0x80) { -1 } else { 0 };
+        let number = high.iter().rfold(sign, |number, &byte| number << 8 | i128::from(byte));
+        match low {
+            [] => self.write(number),
+            // A float has no room for the low bytes.
+            _ => self.write(low.iter().fold(number as f64, |number, _| number * 256.0)),
+        }
     }
 
     fn write(&mut self, number: impl std::fmt::Display) {
@@ -218,6 +233,13 @@ impl<'p> Machine<'p> {
         Ok(())
     }
 
+    /// The name, value and timestamp of a metric.
+    fn fields(&self, metric: Value) -> Result<[&[u8]; 3], Refusal> {
+        let [name, point] = self.pair(metric)?;
+        let [timestamp, value] = self.pair(point)?;
+        Ok([self.text(name)?, self.text(value)?, self.text(timestamp)?])
+    }
+
     fn items(&self, value: Value) -> Result<&[Value], Refusal> {
         let Value::Sequence(index) = value else { return Err(Refusal::Form) };
         Ok(&self.sequences[index])
@@ -231,15 +253,6 @@ impl<'p> Machine<'p> {
         let Value::Text(start, end) = value else { return Err(Refusal::Form) };
         Ok(&self.texts[start..end])
     }
-}
-
-/// Reads a whole number in two's complement, lowest byte first. Beyond 128 bits it is no metric.
-fn signed(bytes: &[u8]) -> Result<i128, Refusal> {
-    if bytes.len() > size_of::<i128>() {
-        return Err(Refusal::Form);
-    }
-    let sign = if bytes.last().is_some_and(|highest| *highest >= 0x80) { -1 } else { 0 };
-    Ok(bytes.iter().rfold(sign, |number, &byte| number << 8 | i128::from(byte)))
 }
 
 /// Takes `count` hexadecimal digits from `text`.
@@ -323,6 +336,16 @@ mod tests {
     }
 
     #[test]
+    fn an_item_of_another_form_is_refused_alone() {
+        let refused = format!("({})\n", Refusal::Form);
+        assert_eq!(
+            lines(b"]U\x01bK\x02K\x01\x87aU\x01aK\x02K\x01\x86\x86a."),
+            Ok(format!("{refused}a 1 2\n"))
+        );
+        assert_eq!(lines(b"]q\0h\0a."), Ok(refused));
+    }
+
+    #[test]
     fn everything_else_is_refused() {
         let repeated =
             [&b"](X\0\x10\0\0"[..], &[b'a'; 4096], b"K\x02K\x01\x86\x86q\0", &b"h\0".repeat(1024), b"e."];
@@ -330,8 +353,6 @@ mod tests {
             (&b"cos\nsystem\n(S'true'\ntR."[..], Refusal::Instruction(b'c')),
             (b"\x80\x04\x8c\x02os\x8c\x06system\x93.", Refusal::Instruction(0x93)),
             (b"}.", Refusal::Instruction(b'}')),
-            (b"]U\x01aK\x02K\x01\x86\x86aU\x01bK\x02K\x01\x87a.", Refusal::Form),
-            (b"]q\0h\0a.", Refusal::Form),
             (b"K\x01.", Refusal::Form),
             (b"", Refusal::Damaged),
             (b"X\xff\xff\xff\xff.", Refusal::Damaged),
@@ -344,7 +365,10 @@ mod tests {
 
     #[test]
     fn deep_nesting_needs_no_stack() {
-        assert_eq!(lines(&[&b")"[..], &[0x85; 1 << 20], b"."].concat()), Err(Refusal::Form));
+        assert_eq!(
+            lines(&[&b")"[..], &[0x85; 1 << 20], b"."].concat()),
+            Ok(format!("({})\n", Refusal::Form))
+        );
     }
 
     proptest! {

@@ -1,7 +1,5 @@
 //! Rules at each node of a chain: an agent, the agent that it forwards to, and a consumer.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 use std::time::Duration;
 
 use tests::mesh_agent_fixture::MeshAgentFixture;

@@ -3,7 +3,8 @@
 
     cargo build --profile dist && tests/rule_cost.py target/dist/packetboat [OTHER_BINARY]
 
-An agent takes plaintext and writes it to a Graphite. The cases take turns, and each row is the median of its runs. A second
+An agent takes 5 million lines of 10,000 series, and writes them to a Graphite with `confirm: kernel`.
+The cases take turns, and each row is the median of its runs. A second
 binary adds a row without rules, to compare two versions.
 """
 
@@ -21,7 +22,7 @@ import urllib.request
 from pathlib import Path
 
 HOST = "127.0.0.1"
-RUNS, SERIES, STEPS, REPEATS = 9, 10_000, 100, 10
+RUNS, SERIES, STEPS, REPEATS = 7, 10_000, 100, 5
 IDLE = [{"drop": f"collectd.*.debug{number}.**"} for number in range(25)]
 IDLE += [{"rename": f"servers{number}.*.cpu.**", "to": "cpu.$1.$2"} for number in range(25)]
 CASES = {
@@ -68,7 +69,7 @@ def run(binary, rules, load, sink):
         agent = {
             "listen": {"graphite": f"{HOST}:{port}", "http": f"{HOST}:{http}"},
             "spool": {"dir": folder},
-            "forward": {"name": "graphite", "to": f"graphite://{HOST}:{sink}"},
+            "forward": {"name": "graphite", "to": f"graphite://{HOST}:{sink}", "confirm": "kernel"},
         } | ({"rules": rules} if rules else {})
         topology = Path(folder, "topology.yaml")
         topology.write_text(json.dumps({"mesh": "bench", "agents": {"edge": agent}}))

@@ -132,12 +132,13 @@ mod tests {
     fn the_unit_has_files_for_the_most_connections_on_each_input() {
         let unit = include_str!("../../../deploy/systemd/packetboat@.service");
         let files = unit.lines().find_map(|line| line.strip_prefix("LimitNOFILE=")).unwrap().parse().unwrap();
-        let all = agent("stomp: 127.0.0.1:1, graphite: 127.0.0.1:2, post: 127.0.0.1:3, unix: /run/a");
-        let (spared, _) = InputFiles::out_of(files, &all, 100);
-        assert!(
-            [Input::Post, Input::Stomp].iter().all(|input| spared
-                .left_for(*input, |other| if other == Input::Pickle { 0 } else { 60_000 })
-                >= 60_000)
+        let all = agent(
+            "stomp: 127.0.0.1:1, graphite: 127.0.0.1:2, post: 127.0.0.1:3, pickle: 127.0.0.1:4, \
+             remote_write: 127.0.0.1:5, unix: /run/a",
         );
+        let (spared, _) = InputFiles::out_of(files, &all, 100);
+        for input in [Input::Post, Input::RemoteWrite, Input::Stomp, Input::Pickle] {
+            assert!(spared.left_for(input, |_| 60_000) >= 60_000, "{input:?}");
+        }
     }
 }

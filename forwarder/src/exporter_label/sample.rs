@@ -9,7 +9,7 @@
 //! the real series gets no wrong value.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
 use topology::text::is_invisible;
 
@@ -40,15 +40,28 @@ pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
     }
 }
 
+/// Shows a number with the fewest digits that give the same bits. A whole number gets no fraction.
+#[derive(Debug, Clone, Copy)]
+pub struct Shortest(pub f64);
+
+impl fmt::Display for Shortest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(number) = *self;
+        if number == 0.0 || (1e-5..1e16).contains(&number.abs()) {
+            write!(f, "{number}")
+        } else {
+            write!(f, "{number:e}")
+        }
+    }
+}
+
 /// Appends value, time and line end to the name of a series.
 pub fn write_sample(value: f64, time_ms: i64, line: &mut String) {
-    // Writing into a String cannot fail. Both forms of a number have the fewest digits that give the same bits.
-    _ = if !value.is_finite() {
-        write!(line, "{BITS}{:0BITS_DIGITS$x} 0", value.to_bits())
-    } else if value == 0.0 || (1e-5..1e16).contains(&value.abs()) {
-        write!(line, " {value}")
+    // Writing into a String cannot fail.
+    _ = if value.is_finite() {
+        write!(line, " {}", Shortest(value))
     } else {
-        write!(line, " {value:e}")
+        write!(line, "{BITS}{:0BITS_DIGITS$x} 0", value.to_bits())
     };
     _ = writeln!(line, " {}.{:03}", time_ms.div_euclid(1000), time_ms.rem_euclid(1000));
 }

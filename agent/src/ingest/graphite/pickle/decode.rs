@@ -7,6 +7,8 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 
+use forwarder::exporter_label::sample::Shortest;
+
 /// The most bytes that the lines of one message may have. A pickle can repeat a long name with two bytes.
 const LINES_BYTES_MAX: usize = 4 << 20;
 
@@ -149,14 +151,10 @@ impl<'p> Machine<'p> {
         Ok(())
     }
 
-    /// Reads a float, and adds the shortest digits that give the same number. A whole one gets no fraction.
+    /// Reads a float, and adds its digits.
     fn float(&mut self) -> Result<(), Refusal> {
         let number = f64::from_be_bytes(self.bytes(8)?.try_into().map_err(|_| Refusal::Damaged)?);
-        if number == 0.0 || (1e-5..1e16).contains(&number.abs()) {
-            self.write(number);
-        } else {
-            self.write(format_args!("{number:e}"));
-        }
+        self.write(Shortest(number));
         Ok(())
     }
 

@@ -320,6 +320,12 @@ impl<'de> Visitor<'de> for Key<'_> {
     }
 }
 
+/// Reads YAML into a tree that a test can change.
+#[cfg(test)]
+pub(crate) fn to_json(text: &str) -> serde_json::Value {
+    serde_yaml::from_str(text).unwrap()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

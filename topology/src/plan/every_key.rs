@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::plan;
 use crate::check::KEYS;
 use crate::check::shape::Shape;
-use crate::{Mesh, Topology};
+use crate::{Mesh, Topology, yaml};
 
 const BASE: &str = "mesh: m
 queues: { /queue/b: { max_size: 1GiB }, /queue/c: {} }
@@ -213,17 +213,17 @@ fn base() -> Mesh {
 }
 
 fn changed(path: &str, value: &str) -> String {
-    let mut root: Value = serde_yaml::from_str(BASE).unwrap();
+    let mut root = yaml::to_json(BASE);
     let (parents, last) = path.rsplit_once('.').unwrap_or(("", path));
     fn child<'v>(at: &'v mut Value, key: &str) -> &'v mut Value {
         if let Ok(index) = key.parse::<usize>() { &mut at[index] } else { &mut at[key] }
     }
     let parent = parents.split_terminator('.').fold(&mut root, child);
-    match serde_yaml::from_str(value).unwrap() {
+    match yaml::to_json(value) {
         Value::Null => drop(parent.as_object_mut().unwrap().remove(last).unwrap()),
         value => *child(parent, last) = value,
     }
-    serde_yaml::to_string(&root).unwrap()
+    root.to_string()
 }
 
 #[test]

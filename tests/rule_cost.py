@@ -4,8 +4,8 @@
     cargo build --profile dist && tests/rule_cost.py target/dist/packetboat [OTHER_BINARY]
 
 An agent takes 5 million lines of 10,000 series, and writes them to a Graphite with `confirm: kernel`.
-The cases take turns, and each row is the median of its runs. A second
-binary adds a row without rules, to compare two versions.
+The cases take turns, and each row is the median of its runs.
+A second binary adds a row without rules, to compare two versions.
 """
 
 import contextlib

@@ -22,7 +22,7 @@ use crate::names::plain;
 /// Reads a file. A `*` in its name stands for any text, so there may be none or many. Each comes with its path.
 pub type Files<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<(PathBuf, String)>>;
 
-/// What the configuration of a relay does not say.
+/// The settings that a topology needs and the configuration of a relay lacks.
 #[derive(Debug, Clone, Copy)]
 pub struct Choices<'a> {
     /// The name of the mesh.

@@ -17,13 +17,13 @@ const HTTP_PORTS: [u16; 4] = [addresses::HTTP_PORT, 9614, 9615, 9616];
 /// A broker or a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextHop {
-    /// What it speaks.
+    /// The protocol of the next hop.
     pub protocol: Protocol,
     url: String,
     endpoint: Endpoint,
 }
 
-/// What a next hop speaks.
+/// The protocol of a next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     /// Graphite's plaintext.

@@ -16,7 +16,7 @@ const FILES_PER_NODE: usize = 2;
 /// During its handshake, a connection with TLS has a second handle of its socket.
 const FILES_PER_NODE_WITH_TLS: usize = 2 * FILES_PER_NODE;
 
-/// Who asks.
+/// The place from which a survey asks the nodes.
 #[derive(Debug, Clone)]
 pub(crate) enum Place {
     /// A command, on a machine that the topology may not know.

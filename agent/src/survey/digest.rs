@@ -34,7 +34,7 @@ pub(crate) struct Figures {
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
     pub(crate) draining_since_ms: Option<i64>,
-    /// Those that are not up come first.
+    /// Links that are not up come first.
     pub(crate) links: Vec<LinkFigures>,
 }
 

@@ -111,7 +111,7 @@ impl Overview {
                 places.entry(&**name).or_insert((place, order));
             }
         }
-        // Of the nodes that are well, those come first that tell something, such as a pause.
+        // A healthy node with a remark, such as a pause, comes before the other healthy ones.
         nodes.sort_by_cached_key(|node| {
             let place = places.get(&*node.name).copied().unwrap_or((usize::MAX, 0));
             (node.level, place, !node.answers || node.what.is_empty())

@@ -35,7 +35,7 @@ pub enum ProxyError {
     ToProxy {
         /// The address of the proxy.
         proxy: String,
-        /// What happened, and what to do.
+        /// The cause and the remedy.
         reason: String,
     },
     /// The second half failed: the proxy does not connect to the far end.
@@ -45,7 +45,7 @@ pub enum ProxyError {
         proxy: String,
         /// The far end.
         far: Endpoint,
-        /// What happened, and what to do.
+        /// The cause and the remedy.
         reason: String,
     },
 }
@@ -57,7 +57,7 @@ impl ProxyError {
     }
 }
 
-/// The half of the way that failed, with what happened and what to do.
+/// The half of the way that failed, with the cause and the remedy.
 #[derive(Debug, PartialEq, Eq)]
 enum Failed {
     ToProxy(String),

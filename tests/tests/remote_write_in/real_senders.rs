@@ -19,7 +19,7 @@ use tests::wait::{until, when};
 
 use crate::{LIMIT, entry, query};
 
-/// Of these series, a quarter is missing in each scrape. Each then gets a stale marker.
+/// Each scrape lacks a quarter of these series. Each then gets a stale marker.
 const FLAPPING: usize = 40;
 
 fn series() -> usize {

@@ -120,8 +120,8 @@ pub(crate) async fn dial_watched(
 async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let stream = within(limit, TcpStream::connect(address)).await?;
     // A dial to a free port in the local ephemeral range may connect to itself,
-    // and would then confirm itself.
-    if stream.local_addr()? == stream.peer_addr()? {
+    // and would then confirm itself. A connection that is already reset has no peer, and its first use tells why.
+    if stream.peer_addr().ok() == Some(stream.local_addr()?) {
         return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "nobody listens there"));
     }
     stream.set_nodelay(true)?;

@@ -3,9 +3,9 @@
 
     cargo build --profile dist && tests/rule_cost.py target/dist/packetboat [OTHER_BINARY]
 
-An agent takes 5 million lines of 10,000 series, and writes them to a Graphite with `confirm: kernel`.
-The cases take turns, and each row is the median of its runs.
-A second binary adds a row without rules, to compare two versions.
+Each case has an agent that writes to a Graphite with `confirm: kernel`. The agents take turns with a million lines each, because
+the speed of a shared machine changes within seconds. A row has the medians of the rounds, and of the ratios within each round.
+The second case shows the error of the method. A second binary adds a row without rules, to compare two versions.
 """
 
 import contextlib
@@ -22,22 +22,24 @@ import urllib.request
 from pathlib import Path
 
 HOST = "127.0.0.1"
-RUNS, SERIES, STEPS, REPEATS = 7, 10_000, 100, 5
+ROUNDS, LINES, SERIES = 60, 1_000_000, (10_000, 100_000, 1_000_000)
 IDLE = [{"drop": f"collectd.*.debug{number}.**"} for number in range(25)]
 IDLE += [{"rename": f"servers{number}.*.cpu.**", "to": "cpu.$1.$2"} for number in range(25)]
 CASES = {
     "no rules": [],
+    "no rules again": [],
     "50 rules that change no name": IDLE,
     "the last of 50 drops 1 % of the metrics": [*IDLE[1:], {"drop": "collectd.*.plugin7.**"}],
+    "the last of 50 drops all": [*IDLE[1:], {"drop": "collectd.**"}],
     "the last of 50 renames 1 %": [*IDLE[1:], {"rename": "collectd.*.plugin7.**", "to": "seven.$1.$2"}],
     "the last of 50 renames all": [*IDLE[1:], {"rename": "collectd.**", "to": "hosts.$1"}],
 }
 
 
-def lines():
+def lines(series):
     chance, now = random.Random(1), int(time.time())
-    names = [f"collectd.web{series // 100:03}.plugin{series % 100}.gauge-used" for series in range(SERIES)]
-    return "".join(f"{name} {chance.uniform(0, 1000):.2f} {now - STEPS + step}\n" for step in range(STEPS) for name in names).encode()
+    names = [f"collectd.web{number // 100:03}.plugin{number % 100}.gauge-used" for number in range(series)]
+    return "".join(f"{name} {chance.uniform(0, 1000):.2f} {at}\n" for at in range(now - LINES // series, now) for name in names).encode()
 
 
 def free_port():
@@ -62,44 +64,54 @@ def waiting(http):
     return None
 
 
-def run(binary, rules, load, sink):
-    """The CPU seconds for a million lines, and the peak memory in MiB."""
-    port, http = free_port(), free_port()
-    with tempfile.TemporaryDirectory() as folder:
+class Agent:
+    def __init__(self, stack, binary, rules, sink):
+        self.port, self.http, folder = free_port(), free_port(), stack.enter_context(tempfile.TemporaryDirectory())
         agent = {
-            "listen": {"graphite": f"{HOST}:{port}", "http": f"{HOST}:{http}"},
+            "listen": {"graphite": f"{HOST}:{self.port}", "http": f"{HOST}:{self.http}"},
             "spool": {"dir": folder},
             "forward": {"name": "graphite", "to": f"graphite://{HOST}:{sink}", "confirm": "kernel"},
         } | ({"rules": rules} if rules else {})
         topology = Path(folder, "topology.yaml")
         topology.write_text(json.dumps({"mesh": "bench", "agents": {"edge": agent}}))
-        with subprocess.Popen([binary, "agent", "edge", "-t", topology], stderr=subprocess.DEVNULL) as process:
-            while waiting(http) is None:
-                assert process.poll() is None, "the agent has ended"
-                time.sleep(0.05)
-            with socket.create_connection((HOST, port)) as producer:
-                for _ in range(REPEATS):
-                    producer.sendall(load)
-                producer.shutdown(socket.SHUT_WR)
-                producer.recv(1)
-            while waiting(http) != 0:
-                time.sleep(0.1)
-            own = Path(f"/proc/{process.pid}")
-            ticks = sum(map(int, (own / "stat").read_text().split()[13:15]))
-            peak = int((own / "status").read_text().split("VmHWM:")[1].split()[0])
-            process.terminate()
-    return ticks / 100 / (SERIES * STEPS * REPEATS / 1e6), peak / 1024
+        self.process = stack.enter_context(subprocess.Popen([binary, "agent", "edge", "-t", topology], stderr=subprocess.DEVNULL))
+        stack.callback(self.process.terminate)
+        while waiting(self.http) is None:
+            assert self.process.poll() is None, "the agent has ended"
+            time.sleep(0.05)
+
+    def cpu_seconds(self):
+        """Reads the clock that `clock_getcpuclockid` names. `/proc` counts only in steps of 10 ms."""
+        return time.clock_gettime(~self.process.pid << 3 | 2)
+
+    def peak_mib(self):
+        return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+
+    def cost(self, load):
+        """The CPU seconds that it takes to carry `load`."""
+        before = self.cpu_seconds()
+        with socket.create_connection((HOST, self.port)) as producer:
+            producer.sendall(load)
+            producer.shutdown(socket.SHUT_WR)
+            producer.recv(1)
+        while waiting(self.http) != 0:
+            time.sleep(0.02)
+        return self.cpu_seconds() - before
 
 
 def main(binary, *others):
     cases = {name: (binary, rules) for name, rules in CASES.items()} | {f"no rules, {other}": (other, []) for other in others}
-    server, load = socket.create_server((HOST, 0)), lines()
+    server = socket.create_server((HOST, 0))
     threading.Thread(target=graphite, args=(server,), daemon=True).start()
-    rounds = [{name: run(*case, load, server.getsockname()[1]) for name, case in cases.items()} for _ in range(RUNS)]
-    for name in cases:
-        seconds, memory = (statistics.median(figures[name][part] for figures in rounds) for part in (0, 1))
-        ratio = statistics.median(figures[name][0] / figures["no rules"][0] for figures in rounds)
-        print(f"| {name} | {seconds:.3f} | {ratio:.2f} | {memory:.0f} |")
+    for series in SERIES:
+        print(f"{series:,} series")
+        with contextlib.ExitStack() as stack:
+            agents, load = {name: Agent(stack, *case, server.getsockname()[1]) for name, case in cases.items()}, lines(series)
+            rounds = [{name: agents[name].cost(load) for name in random.sample(list(cases), len(cases))} for _ in range(ROUNDS)]
+            for name, agent in agents.items():
+                seconds = statistics.median(costs[name] for costs in rounds)
+                ratio = statistics.median(costs[name] / costs["no rules"] for costs in rounds)
+                print(f"| {name} | {seconds:.3f} | {ratio:.3f} | {agent.peak_mib():.0f} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@
 //!
 //! This module knows no sockets and no spool.
 
+mod checked;
 pub(crate) mod datagrams;
 mod hint;
 mod scan;
@@ -35,6 +36,8 @@ use std::io::Write;
 
 use memchr::memchr;
 
+pub(crate) use checked::Revision;
+pub use checked::{Checked, REFUSED_KEPT_MAX, Refused};
 pub(crate) use hint::hint;
 pub(crate) use secrets::hide as hide_secret;
 pub use sender::{Input, Sender};
@@ -50,39 +53,10 @@ pub const TIMESTAMP_MIN: i64 = 946_684_800;
 pub const TIMESTAMP_MAX: i64 = u32::MAX as i64;
 /// How many digits every timestamp from 2001 to 2286 has.
 const TIMESTAMP_DIGITS: usize = 10;
-/// How many refused lines a [`Checked`] keeps. Further ones are only counted, so
-/// that garbage costs no memory.
-pub const REFUSED_KEPT_MAX: usize = 100;
 
 /// A value without exponent that is no longer than this cannot overflow. Longer ones
 /// are converted to find out.
 const PLAIN_VALUE_BYTES_MAX: usize = 300;
-
-/// The lines that passed, in the form in which they are stored, and the lines that did not pass. Callers
-/// reuse it from read to read.
-#[derive(Debug, Default)]
-pub struct Checked {
-    /// `name value timestamp`, each ended by LF.
-    pub lines: Vec<u8>,
-    /// How many lines passed.
-    pub count: u32,
-    /// Smallest and largest timestamp of the lines that passed, in whole seconds since the Unix epoch.
-    pub timestamps: Option<(i64, i64)>,
-    /// The first [`REFUSED_KEPT_MAX`] lines that did not pass.
-    pub refused: Vec<Refused>,
-    /// How many more lines did not pass, by reason, in the order of [`Reason::ALL`]. `nan`
-    /// lines are counted only here.
-    pub refused_only_counted: [u32; Reason::ALL.len()],
-}
-
-/// A line that did not pass.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refused {
-    /// Why it did not pass.
-    pub reason: Reason,
-    /// The line without its line end, cut at [`LINE_BYTES_MAX`].
-    pub line: Vec<u8>,
-}
 
 /// The sender of the lines that are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,71 +143,6 @@ impl Reason {
     }
 }
 
-impl Checked {
-    /// Empties it and keeps its memory.
-    pub fn clear(&mut self) {
-        self.lines.clear();
-        self.count = 0;
-        self.timestamps = None;
-        self.refused.clear();
-        self.refused_only_counted = Default::default();
-    }
-
-    /// Whether there was no line at all.
-    pub fn is_empty(&self) -> bool {
-        self.line_count() == 0
-    }
-
-    /// How many lines there were: passed, refused and `nan`.
-    pub fn line_count(&self) -> u64 {
-        u64::from(self.count) + self.refused_count() + self.nan_count()
-    }
-
-    /// How many lines were refused, kept or only counted.
-    pub fn refused_count(&self) -> u64 {
-        let only_counted: u64 = self.refused_only_counted.iter().copied().map(u64::from).sum();
-        self.refused.len() as u64 + only_counted - self.nan_count()
-    }
-
-    /// How many lines had the value `nan`.
-    pub fn nan_count(&self) -> u64 {
-        u64::from(self.refused_only_counted[Reason::Nan as usize])
-    }
-
-    /// Adds a line that did not pass.
-    pub fn refuse(&mut self, reason: Reason, line: &[u8]) {
-        if self.refused.len() < REFUSED_KEPT_MAX && reason != Reason::Nan {
-            let line = line[..line.len().min(LINE_BYTES_MAX)].to_vec();
-            self.refused.push(Refused { reason, line });
-        } else {
-            self.refused_only_counted[reason as usize] += 1;
-        }
-    }
-
-    /// Adds a line that is no metric. It may be any text, so a secret in it is hidden.
-    fn refuse_text(&mut self, reason: Reason, line: &[u8]) {
-        let kept = self.refused.len();
-        self.refuse(reason, line);
-        if let Some(refused) = self.refused.get_mut(kept) {
-            secrets::hide(&mut refused.line);
-        }
-    }
-
-    /// Keeps the first `kept` of the refused lines and only counts the others.
-    pub fn keep_refused(&mut self, kept: usize) {
-        for refused in self.refused.drain(kept.min(self.refused.len())..) {
-            self.refused_only_counted[refused.reason as usize] += 1;
-        }
-    }
-
-    /// Counts a line that passed.
-    fn note(&mut self, timestamp: i64) {
-        self.count += 1;
-        let (earliest, latest) = self.timestamps.unwrap_or((timestamp, timestamp));
-        self.timestamps = Some((earliest.min(timestamp), latest.max(timestamp)));
-    }
-}
-
 /// Checks every line of a producer's `body`, and adds the results to `into`. The last line needs no LF.
 /// Lines without a timestamp get `now_seconds` (since the Unix epoch).
 pub fn check(body: &[u8], now_seconds: i64, into: &mut Checked) {
@@ -252,8 +161,8 @@ fn check_lines(body: &[u8], author: Author, now_seconds: i64, into: &mut Checked
     let mut copied = 0;
     while at < body.len() {
         let rest = &body[at..];
-        if let Some((bytes, timestamp)) = canonical_line(rest) {
-            into.note(timestamp);
+        if let Some((name_bytes, bytes, timestamp)) = canonical_line(rest) {
+            into.note(name_bytes, bytes, timestamp);
             at += bytes;
             continue;
         }
@@ -289,8 +198,8 @@ pub(crate) fn field_count(line: &[u8]) -> usize {
 }
 
 /// Recognizes a line at the start of `bytes` that already has the stored form, as most producers write it.
-/// Returns its length with LF, and its timestamp. `None` means only that the line needs a closer look.
-fn canonical_line(bytes: &[u8]) -> Option<(usize, i64)> {
+/// Returns the bytes of its name, its bytes with LF, and its timestamp. `None` means only that the line needs a closer look.
+fn canonical_line(bytes: &[u8]) -> Option<(usize, usize, i64)> {
     let name = graphic_ascii(bytes);
     if bytes.get(name) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
         return None;
@@ -307,7 +216,7 @@ fn canonical_line(bytes: &[u8]) -> Option<(usize, i64)> {
     let good = (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&timestamp)
         && lf <= LINE_BYTES_MAX
         && bytes.get(lf) == Some(&b'\n');
-    good.then_some((lf + 1, timestamp))
+    good.then_some((name, lf + 1, timestamp))
 }
 
 /// Checks one line in any form that the rule allows. It stays out of the loop over usual lines, which is faster that way.
@@ -442,7 +351,7 @@ fn store(good: &LineFields<'_>, content: &[u8], into: &mut Checked) {
         return into.refuse(Reason::TooLong, content);
     }
     into.lines.push(b'\n');
-    into.note(good.seconds);
+    into.note(good.name.len(), into.lines.len() - start, good.seconds);
 }
 
 #[cfg(test)]

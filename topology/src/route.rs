@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use crate::check::machines::{self, ListenerIndex};
-use crate::model::{Database, Endpoint, Link, Mesh, Rule, Ruling, Upstream, User, apply_rules};
+use crate::model::{Database, Endpoint, Link, Mesh, Rule, Ruling, Upstream, User, try_rules};
 
 /// The beginning of the names under which nodes report themselves. An agent takes these from every node.
 const SELF_METRICS: &str = "carbon.packetboat.";
@@ -221,8 +221,8 @@ impl<'m> Hops<'m> {
     /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
     fn ruled(&self, stop: &Stop<'m>, name: &str) -> Option<Ruled<'m>> {
         let (Stop::Queue { node, .. } | Stop::Consumer(node)) = *stop else { return None };
-        let (all, mut rules) = (*self.rules.get(node)?, Vec::new());
-        let name = match apply_rules(all, name.as_bytes(), |number| rules.push(&all[number])) {
+        let (ruling, rules) = try_rules(self.rules.get(node)?, name.as_bytes());
+        let name = match ruling {
             Ruling::Passed(name) => Some(String::from_utf8_lossy(&name).into_owned()),
             Ruling::Dropped => None,
         };

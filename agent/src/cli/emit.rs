@@ -168,7 +168,7 @@ fn metric_line(name: &str, value: &str, now_seconds: i64) -> Result<Vec<u8>, Emi
     let mut checked = Checked::default();
     line::check(format!("{name} {value} {now_seconds}").as_bytes(), now_seconds, &mut checked);
     match checked.refused.first().map(|refused| refused.reason) {
-        None if checked.count == 1 => Ok(checked.lines),
+        None if checked.count() == 1 => Ok(checked.lines),
         None | Some(Reason::Value) => Err(EmitError::Value(value.to_owned())),
         Some(Reason::Timestamp) => Err(EmitError::Clock),
         Some(_) => Err(EmitError::Name(name.to_owned())),

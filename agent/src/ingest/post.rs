@@ -482,7 +482,7 @@ impl Default for Posted {
 
 impl Posted {
     fn note(&mut self, checked: &Checked) {
-        self.accepted += u64::from(checked.count);
+        self.accepted += u64::from(checked.count());
         self.refused += checked.refused_count();
         let room = REFUSED_QUOTED - self.quoted.len();
         self.quoted.extend(checked.refused.iter().take(room).cloned());

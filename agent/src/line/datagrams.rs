@@ -160,7 +160,7 @@ mod tests {
             datagrams.check(datagram.as_bytes(), ([192, 0, 2, 1], 4000).into(), 1_700_000_000, &mut checked);
             datagrams.check_oldest(&mut checked);
         }
-        assert_eq!((checked.count, checked.refused_count()), (1, 2));
+        assert_eq!((checked.count(), checked.refused_count()), (1, 2));
     }
 
     proptest! {

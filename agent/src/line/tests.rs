@@ -75,7 +75,7 @@ fn check_now(body: &[u8]) -> Checked {
 fn verdict(line: &[u8]) -> Result<String, Reason> {
     let checked = check_now(line);
     let reference = reference(line.strip_suffix(b"\n").unwrap_or(line)).expect("not blank");
-    match (checked.count, &checked.refused[..]) {
+    match (checked.count(), &checked.refused[..]) {
         (1, []) => {
             let (mut stored, seconds) = reference.expect("the reference refuses it");
             stored.push(b'\n');
@@ -190,7 +190,7 @@ fn an_unterminated_last_line_passes_only_if_it_is_surely_complete() {
         let mut checked = Checked::default();
         check_last(line.as_bytes(), NOW, &mut checked);
         let reasons: Vec<Reason> = checked.refused.iter().map(|refused| refused.reason).collect();
-        (checked.count, reasons)
+        (checked.count(), reasons)
     };
     let line = "web.requests 12345 1700000000";
     for end in 1..line.len() {
@@ -250,7 +250,7 @@ fn the_range_of_timestamps_covers_all_checked_lines() {
     let mut checked = Checked::default();
     check_accepted(b"a 1 50.9\na 1 40\nbad\n", NOW, &mut checked);
     check_accepted(b"a 1 60\n", NOW, &mut checked);
-    assert_eq!((checked.count, checked.timestamps), (3, Some((40, 60))));
+    assert_eq!((checked.count(), checked.timestamps), (3, Some((40, 60))));
     checked.clear();
     assert!(checked.is_empty() && checked.lines.is_empty() && checked.timestamps.is_none());
 }
@@ -329,7 +329,7 @@ fn reference_of(body: &[u8]) -> (Vec<u8>, Vec<Reason>, Option<(i64, i64)>) {
 fn agrees_with_the_reference(body: &[u8]) {
     let checked = check_now(body);
     let (lines, reasons, timestamps) = reference_of(body);
-    assert_eq!(checked.count as usize, lines.iter().filter(|byte| **byte == b'\n').count());
+    assert_eq!(checked.count() as usize, lines.iter().filter(|byte| **byte == b'\n').count());
     assert_eq!(checked.lines, lines);
     assert_eq!(checked.timestamps, timestamps);
     let nan_count = reasons.iter().filter(|reason| **reason == Reason::Nan).count();
@@ -357,7 +357,7 @@ proptest! {
         let mut twice = Checked::default();
         check_accepted(&once.lines, NOW + 1000, &mut twice);
         prop_assert_eq!(&twice.lines, &once.lines);
-        prop_assert_eq!((twice.count, twice.timestamps, twice.refused_count()), (once.count, once.timestamps, 0));
+        prop_assert_eq!((twice.count(), twice.timestamps, twice.refused_count()), (once.count(), once.timestamps, 0));
     }
 
     /// Otherwise a metric would have a receipt, and be refused by the next node.
@@ -388,8 +388,8 @@ proptest! {
             }
         }
         check_accepted(&body[from..], NOW, &mut pieces);
-        prop_assert_eq!(pieces.lines, whole.lines);
-        prop_assert_eq!((pieces.count, pieces.timestamps), (whole.count, whole.timestamps));
+        prop_assert_eq!(&pieces.lines, &whole.lines);
+        prop_assert_eq!((pieces.count(), pieces.timestamps), (whole.count(), whole.timestamps));
         prop_assert_eq!(pieces.refused, whole.refused);
     }
 

@@ -76,7 +76,7 @@ mod tests {
         line::check(stream, NOW, &mut whole);
         let pieces = read_in_pieces(stream, cuts);
         assert_eq!(pieces.lines, whole.lines);
-        assert_eq!((pieces.count, pieces.timestamps), (whole.count, whole.timestamps));
+        assert_eq!((pieces.count(), pieces.timestamps), (whole.count(), whole.timestamps));
         assert_eq!(pieces.refused, whole.refused);
     }
 

@@ -64,7 +64,7 @@ impl Inspector {
 
     /// Counts the refused lines, and keeps as many of them as the limits allow.
     fn keep_refused(&self, sender: &str, checked: &mut Checked) -> Option<BadLines> {
-        if checked.line_count() == u64::from(checked.count) {
+        if checked.line_count() == u64::from(checked.count()) {
             return None;
         }
         let waiting = Arc::clone(&self.waiting).try_acquire_owned().ok();
@@ -90,7 +90,7 @@ impl Inspect for Inspector {
     fn inspect(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected {
         // Most bodies pass unchanged and only get a last LF. The exact size matters, because a consumer holds
         // thousands.
-        let mut checked = Checked { lines: Vec::with_capacity(body.len() + 1), ..Checked::default() };
+        let mut checked = Checked::with_capacity(body.len() + 1);
         let check = if of_node { line::check_accepted } else { line::check };
         check(body, self.clock.now_seconds(), &mut checked);
         // The lines of a consumer pass no intake.

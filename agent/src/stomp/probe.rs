@@ -55,7 +55,7 @@ impl Probe {
             }
         }
         let gathered = &mut self.session.gathered;
-        let lines = gathered.checked.iter().map(|checked| checked.count).sum();
+        let lines = gathered.checked.iter().map(|checked| checked.count()).sum();
         gathered.checked.iter_mut().for_each(|checked| checked.clear());
         (lines, std::mem::take(&mut gathered.receipts).frames.len())
     }

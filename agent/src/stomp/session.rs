@@ -575,9 +575,9 @@ type Rule = fn(&[u8], i64, &mut Checked);
 
 /// Checks the lines of a body, and their names against the sender's rights. Returns how many are refused.
 fn check(body: &[u8], rule: Rule, context: FrameContext<'_>, rights: &Rights, checked: &mut Checked) -> u64 {
-    let (refused, bytes) = (checked.refused_count(), checked.lines.len());
+    let (refused, passed) = (checked.refused_count(), checked.count());
     rule(body, context.now_seconds, checked);
-    rights.refuse_names(checked, bytes);
+    rights.refuse_names(checked, passed);
     checked.refused_count() - refused
 }
 

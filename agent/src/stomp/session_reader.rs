@@ -410,7 +410,7 @@ impl<R: Reader> SessionReader<R> {
         let mut pending_commits: Option<PendingCommit> = None;
         for (queue, checked) in checked.iter_mut().enumerate().filter(|(_, checked)| !checked.is_empty()) {
             let pending = self.backend.intake.take(&self.from, queue, checked).await;
-            checked.lines.shrink_to(2 * GATHERED_BYTES);
+            checked.shrink_to(2 * GATHERED_BYTES);
             pending_commits = Some(match pending_commits {
                 Some(before) => before.and(pending),
                 None => pending,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use topology::model::User;
 
-use crate::line::{Checked, Reason};
+use crate::line::{Checked, Reason, Revision};
 
 /// The rights of a session, from its CONNECT to its end. Cheap to clone. They hold no secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,21 +102,18 @@ impl Rights {
         names.peek().is_some() && !names.any(|name| has_prefix(name, prefixes))
     }
 
-    /// Refuses the lines of `checked` from byte `from` on whose names are not allowed.
-    pub fn refuse_names(&self, checked: &mut Checked, from: usize) {
-        if self.allows_lines(&checked.lines[from..]).is_ok() {
+    /// Refuses the lines of `checked` from the number `from` on whose names are not allowed.
+    pub fn refuse_names(&self, checked: &mut Checked, from: u32) {
+        if self.prefixes().is_none() {
             return;
         }
-        let lines = checked.lines.split_off(from);
-        for line in lines.split_inclusive(|&byte| byte == b'\n') {
-            let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();
+        checked.revise(from as usize..checked.count() as usize, |_, name| {
             if self.allows_name(name) {
-                checked.lines.extend_from_slice(line);
+                Revision::Named(name.into())
             } else {
-                checked.count -= 1;
-                checked.refuse(Reason::NotAllowed, line.strip_suffix(b"\n").unwrap_or(line));
+                Revision::Refused(Reason::NotAllowed)
             }
-        }
+        });
     }
 
     /// The allowed prefixes, or `None` if any name is allowed.

@@ -2,31 +2,21 @@
 
 use std::error::Error;
 use std::fmt;
-use std::sync::OnceLock;
+use std::ops::Range;
 
-use regex::bytes::{Regex, RegexBuilder};
+use smallvec::{SmallVec, smallvec};
 
-/// A pattern of up to so many ASCII characters always compiles.
-const SHORT_BYTES_MAX: usize = 1024;
+/// The parts of a name that the stars of a pattern stand for.
+pub(super) type Caught = SmallVec<[Range<usize>; 4]>;
 
 /// A metric name pattern in the style of Graphite. `*` matches within a segment, and `**` also matches dots.
 /// Both may match nothing. A pattern must match the whole name up to its first tag (`;`).
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pattern {
     text: String,
-    /// The bytes before the first star, and after the last one. Most names differ there, which saves the expression.
-    ends: (usize, usize),
-    /// It is compiled at its first use, because it takes 14 kB, and a node uses only its own patterns.
-    expression: OnceLock<Option<Regex>>,
+    /// The place of each `*` and each `**` in the text.
+    stars: Box<[Range<usize>]>,
 }
-
-impl PartialEq for Pattern {
-    fn eq(&self, other: &Self) -> bool {
-        self.text == other.text
-    }
-}
-
-impl Eq for Pattern {}
 
 impl Pattern {
     /// Checks and keeps a pattern.
@@ -50,15 +40,9 @@ impl Pattern {
         } else if text.contains(|char: char| char.is_whitespace() || char.is_control()) {
             error("has blanks, and no metric name has", "write one pattern to an item of the list")
         } else {
-            let ends =
-                (text.find('*').unwrap_or(text.len()), text.rsplit('*').next().unwrap_or_default().len());
-            let pattern = Pattern { text: text.to_owned(), ends, expression: OnceLock::new() };
-            let is_short = text.len() <= SHORT_BYTES_MAX && text.is_ascii();
-            if is_short || pattern.expression().is_some() {
-                Ok(pattern)
-            } else {
-                error("is too long", "write `*` or `**` for a part of it")
-            }
+            let firsts = text.match_indices('*').map(|(at, _)| at).filter(|&at| !text[..at].ends_with('*'));
+            let stars = firsts.map(|at| at..at + if text[at..].starts_with("**") { 2 } else { 1 }).collect();
+            Ok(Pattern { text: text.to_owned(), stars })
         }
     }
 
@@ -75,33 +59,54 @@ impl Pattern {
     /// Whether a metric name matches. The time grows with the length of the name.
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
         let name = name.as_ref();
-        self.matches_path(name.split(|&byte| byte == b';').next().unwrap_or(name))
+        self.catch(without_tags(name)).is_some()
     }
 
-    /// The same for a name without tags.
-    pub(super) fn matches_path(&self, path: &[u8]) -> bool {
-        let (text, (head, tail)) = (self.text.as_bytes(), self.ends);
-        path.starts_with(&text[..head])
-            && path.ends_with(&text[text.len() - tail..])
-            && self.expression().is_some_and(|expression| expression.is_match(path))
-    }
-
-    /// The parts of a matching `path` that the stars stand for. An earlier star takes as much as it can.
-    pub(super) fn catch<'p>(&self, path: &'p [u8]) -> Vec<&'p [u8]> {
-        let Some(caught) = self.expression().and_then(|expression| expression.captures(path)) else {
-            return Vec::new();
+    /// The parts of `path` that the stars stand for, if it matches. An earlier star takes as much as it can.
+    pub(super) fn catch(&self, path: &[u8]) -> Option<Caught> {
+        let text = self.text.as_bytes();
+        let (Some(first), Some(last)) = (self.stars.first(), self.stars.last()) else {
+            return (path == text).then(Caught::new);
         };
-        caught.iter().skip(1).flatten().map(|part| &path[part.range()]).collect()
+        let inner = path.strip_prefix(&text[..first.start])?.strip_suffix(&text[last.end..])?;
+        let mut caught: Caught = smallvec![first.start..first.start + inner.len(); self.stars.len()];
+        // From the last star to the first, each text between two stars takes the rightmost place that is left. If a `*` then has a
+        // dot, it must end there, and the text behind it needs a new place. Texts only move left, so no place is tried twice.
+        let mut star = self.stars.len() - 1;
+        loop {
+            if let Some(before) = star.checked_sub(1) {
+                let between = &text[self.stars[before].end..self.stars[star].start];
+                let end = caught[star].end.min(caught[before].end + between.len());
+                let place = first.start + rightmost(between, &path[first.start..end])?;
+                (caught[before].end, caught[star].start) = (place, place + between.len());
+            }
+            let within_segment = if self.stars[star].len() == 1 { &path[caught[star].clone()] } else { &[] };
+            match within_segment.iter().position(|&byte| byte == b'.') {
+                None if star == 0 => return Some(caught),
+                None => star -= 1,
+                Some(_) if star == self.stars.len() - 1 => return None,
+                Some(dot) => {
+                    caught[star].end = caught[star].start + dot;
+                    star += 1;
+                }
+            }
+        }
     }
 
     /// How many times it has `*` or `**`.
     pub(crate) fn stars(&self) -> usize {
-        self.text.replace("**", "*").matches('*').count()
+        self.stars.len()
     }
+}
 
-    fn expression(&self) -> Option<&Regex> {
-        self.expression.get_or_init(|| compile(&self.text).ok()).as_ref()
-    }
+/// A name up to its first tag.
+pub(super) fn without_tags(name: &[u8]) -> &[u8] {
+    &name[..memchr::memchr(b';', name).unwrap_or(name.len())]
+}
+
+/// The last place of `text`, which is not empty, in `path`.
+fn rightmost(text: &[u8], path: &[u8]) -> Option<usize> {
+    path.windows(text.len()).rposition(|window| window[0] == text[0] && window == text)
 }
 
 /// Whether a link would get the metrics of a link that is gone, so that it may take over the backlog. `links` has the
@@ -125,23 +130,16 @@ const REGULAR_EXPRESSION_FIX: &str =
 /// `web.*` could be either, and counts as a pattern.
 fn is_regular_expression(text: &str) -> bool {
     let is_anchored = text.starts_with('^') || text.ends_with('$');
-    is_anchored || text.starts_with(".*") || text.contains(".+") || text.contains(['\\', '|'])
+    is_anchored
+        || (text.starts_with(".*") && !text.starts_with(".**"))
+        || text.contains(".+")
+        || text.contains(['\\', '|'])
 }
 
 impl fmt::Display for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
-}
-
-/// Translates a pattern into a regular expression over bytes.
-fn compile(pattern: &str) -> Result<Regex, regex::Error> {
-    let across = pattern.split("**").map(|part| {
-        let within = part.split('*').map(regex::escape);
-        within.collect::<Vec<_>>().join("([^.]*)")
-    });
-    let expression = format!("^{}$", across.collect::<Vec<_>>().join("(.*)"));
-    RegexBuilder::new(&expression).unicode(false).dot_matches_new_line(true).build()
 }
 
 /// A text that is not a [`Pattern`].
@@ -228,39 +226,42 @@ mod tests {
             assert_eq!(error.reason, "is a regular expression, and would match nothing", "{text}");
         }
         check("web.*", "web.cpu", true);
+        check(".**", ".web.cpu", true);
         check("disk.(C)*", "disk.(C)used", true);
     }
 
-    /// The definition of a match, written as simply as possible. It is slow.
-    fn defined(pattern: &[u8], name: &[u8]) -> bool {
-        if let Some(rest) = pattern.strip_prefix(b"**") {
-            (0..=name.len()).any(|taken| defined(rest, &name[taken..]))
-        } else if let Some(rest) = pattern.strip_prefix(b"*") {
-            let segment = name.iter().take_while(|&&byte| byte != b'.').count();
-            (0..=segment).any(|taken| defined(rest, &name[taken..]))
-        } else {
-            match (pattern.split_first(), name.split_first()) {
-                (None, None) => true,
-                (Some((a, pattern)), Some((b, name))) => a == b && defined(pattern, name),
-                _ => false,
-            }
-        }
+    /// The definition of a match and of what the stars catch, written as simply as possible. It is slow.
+    fn defined<'n>(pattern: &str, name: &'n str) -> Option<Vec<&'n str>> {
+        let (rest, most) = match (pattern.strip_prefix("**"), pattern.strip_prefix('*')) {
+            (Some(rest), _) => (rest, name.len()),
+            (_, Some(rest)) => (rest, name.find('.').unwrap_or(name.len())),
+            _ if pattern.is_empty() => return name.is_empty().then(Vec::new),
+            _ => return defined(&pattern[1..], name.strip_prefix(&pattern[..1])?),
+        };
+        (0..=most)
+            .rev()
+            .find_map(|taken| Some([vec![&name[..taken]], defined(rest, &name[taken..])?].concat()))
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4000))]
+        #![proptest_config(ProptestConfig::with_cases(20_000))]
         #[test]
-        fn matching_agrees_with_its_definition(pattern in "(\\*{0,2}[ab.]){0,6}\\*{0,2}", name in "[ab.]{0,10}") {
-            let matches = compile(&pattern).unwrap().is_match(name.as_bytes());
-            prop_assert_eq!(matches, defined(pattern.as_bytes(), name.as_bytes()));
+        fn matching_agrees_with_its_definition(pattern in "a?(\\*{1,2}[a.]{1,2}){0,4}\\*{0,2}", name in "[aab.]{0,14}") {
+            let Ok(parsed) = Pattern::parse(&pattern) else { return Ok(()) };
+            let caught = parsed.catch(name.as_bytes()).map(|caught| caught.into_iter().map(|part| &name[part]).collect());
+            prop_assert_eq!(caught, defined(&pattern, &name));
         }
     }
 
+    /// A matcher that backtracks would not end.
     #[test]
-    fn the_longest_patterns_that_are_not_compiled_at_once_match() {
-        for piece in ["a", "a*", "a**.", "a.*(", "+"] {
-            let text = piece.repeat(SHORT_BYTES_MAX / piece.len());
-            assert!(Pattern::parse(&text).unwrap().matches(&text), "{piece}");
+    fn many_stars_take_no_long_time() {
+        for piece in ["a*", "a**", "a*.**", "a**a*"] {
+            for name in ["a", "a.", "aaaaaaa."] {
+                check(&format!("*b{}", piece.repeat(100)), &name.repeat(4000 / name.len()), false);
+            }
+            let text = piece.repeat(300);
+            check(&text, &text, true);
         }
     }
 }

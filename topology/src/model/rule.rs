@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use super::Pattern;
+use super::pattern::{Caught, without_tags};
 
 /// One rule of an agent or a consumer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,37 +36,54 @@ pub enum Ruling<'n> {
     Passed(Cow<'n, [u8]>),
 }
 
-/// Applies `rules` to a name with its tags. `applied` gets the number of each rule that matches.
-pub fn apply_rules<'n>(rules: &[Rule], name: &'n [u8], mut applied: impl FnMut(usize)) -> Ruling<'n> {
-    let (path, tags) = name.split_at(name.iter().position(|&byte| byte == b';').unwrap_or(name.len()));
-    let mut path = Cow::Borrowed(path);
-    for (number, Rule { pattern, action }) in rules.iter().enumerate() {
-        if !pattern.matches_path(&path) {
-            continue;
-        }
-        applied(number);
+/// Applies `rules` to a name with its tags. `first` finds the first rule that matches a name without tags, from a number on.
+/// Each rule that it finds is applied.
+pub fn apply_rules<'n>(
+    rules: &[Rule],
+    name: &'n [u8],
+    mut first: impl FnMut(usize, &[u8]) -> Option<usize>,
+) -> Ruling<'n> {
+    let tags = &name[without_tags(name).len()..];
+    let (mut name, mut from) = (Cow::Borrowed(name), 0);
+    while from < rules.len()
+        && let path = &name[..name.len() - tags.len()]
+        && let Some(number) = first(from, path)
+    {
+        let Rule { pattern, action } = &rules[number];
         match action {
             Action::Drop => return Ruling::Dropped,
             Action::Keep => break,
-            Action::Rename(to) => path = filled(to, &pattern.catch(&path)).into(),
+            Action::Rename(to) => {
+                name = filled(to, &name, &pattern.catch(path).unwrap_or_default(), tags).into()
+            }
         }
+        from = number + 1;
     }
-    Ruling::Passed(match path {
-        Cow::Borrowed(_) => name.into(),
-        Cow::Owned(path) => [&path, tags].concat().into(),
-    })
+    Ruling::Passed(name)
 }
 
-/// The new name `to`, with the `caught` texts in their places.
-fn filled(to: &str, caught: &[&[u8]]) -> Vec<u8> {
+/// Applies `rules` one by one, and also returns those that matched. For a few names, that is faster than to compile them.
+pub fn try_rules<'r, 'n>(rules: &'r [Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<&'r Rule>) {
+    let mut matched = Vec::new();
+    let ruling = apply_rules(rules, name, |from, path| {
+        let number = (from..rules.len()).find(|&number| rules[number].pattern.matches(path))?;
+        matched.push(&rules[number]);
+        Some(number)
+    });
+    (ruling, matched)
+}
+
+/// The new name `to`, with the `caught` parts of the `old` name in their places, and with the `tags`.
+fn filled(to: &str, old: &[u8], caught: &Caught, tags: &[u8]) -> Vec<u8> {
+    let mut name = Vec::with_capacity(to.len() + old.len());
     let mut parts = to.as_bytes().split(|&byte| byte == b'$');
-    let mut name = parts.next().unwrap_or_default().to_vec();
+    name.extend_from_slice(parts.next().unwrap_or_default());
     for (digit, text) in parts.filter_map(<[u8]>::split_first) {
-        name.extend_from_slice(
-            caught.get(usize::from(digit.wrapping_sub(b'1'))).copied().unwrap_or_default(),
-        );
+        let part = caught.get(usize::from(digit.wrapping_sub(b'1'))).cloned().unwrap_or_default();
+        name.extend_from_slice(&old[part]);
         name.extend_from_slice(text);
     }
+    name.extend_from_slice(tags);
     name
 }
 
@@ -89,14 +107,14 @@ mod tests {
             pattern: Pattern::parse(pattern).unwrap(),
             action: action.clone(),
         };
-        let (rules, mut applied): (Vec<_>, _) = (rules.iter().map(rule).collect(), Vec::new());
-        let ruling = apply_rules(&rules, name.as_bytes(), |number| applied.push(number));
+        let rules: Vec<_> = rules.iter().map(rule).collect();
+        let (ruling, applied) = try_rules(&rules, name.as_bytes());
         assert_eq!(
             ruling,
             expected.map_or(Ruling::Dropped, |name| Ruling::Passed(name.as_bytes().into())),
             "{name}"
         );
-        assert_eq!(applied, expected_rules, "{name}");
+        assert!(applied.into_iter().eq(expected_rules.iter().map(|&number| &rules[number])), "{name}");
     }
 
     fn rename(to: &str) -> Action {

@@ -150,7 +150,7 @@ impl LineSender<'_> {
             checked = prefixed(prefix, &checked.lines, now_seconds);
             self.counts.add_refused(&checked);
         }
-        producer.send(&checked.lines, u64::from(checked.count));
+        producer.send(&checked.lines, u64::from(checked.count()));
     }
 }
 

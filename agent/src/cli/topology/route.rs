@@ -77,7 +77,7 @@ fn queue<'m>(mesh: &'m Mesh, asked: Option<&str>) -> anyhow::Result<&'m str> {
 fn is_metric_name(name: &str) -> bool {
     let mut checked = Checked::default();
     line::check(format!("{name} 0 {TIMESTAMP_MIN}\n").as_bytes(), TIMESTAMP_MIN, &mut checked);
-    checked.count == 1 && !name.contains(char::is_whitespace)
+    checked.count() == 1 && !name.contains(char::is_whitespace)
 }
 
 /// The answer for scripts. There is no route if every agent refuses the name.

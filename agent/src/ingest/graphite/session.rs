@@ -165,7 +165,7 @@ impl<W: Wire> Session<W> {
             if is_end {
                 line::check_last(&self.unfinished.finish(), now_seconds, &mut checked);
             }
-            self.intake.get().await.lose(DropReason::SpoolFull, checked.count);
+            self.intake.get().await.lose(DropReason::SpoolFull, checked.count());
             bytes.clear();
             checked.clear();
             if is_end {

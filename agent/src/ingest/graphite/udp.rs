@@ -105,7 +105,7 @@ impl DatagramReader {
     async fn hand_over(&mut self, peer: SocketAddr) {
         let intake = self.intake.get().await;
         if intake.full()[DEFAULT_QUEUE] {
-            intake.lose(DropReason::SpoolFull, self.checked.count);
+            intake.lose(DropReason::SpoolFull, self.checked.count());
             self.checked.clear();
         } else if !self.checked.is_empty() {
             if self.from.0 != peer.ip() {

@@ -22,7 +22,7 @@ impl Content {
         let mut checked = Checked::default();
         line::check_accepted(&raw, 0, &mut checked);
         let timestamps = checked.timestamps.filter(|_| checked.lines == raw)?;
-        Some(Self { encoding, lines: checked.count, raw_bytes: raw.len().try_into().ok()?, timestamps })
+        Some(Self { encoding, lines: checked.count(), raw_bytes: raw.len().try_into().ok()?, timestamps })
     }
 }
 

@@ -11,6 +11,7 @@
 //! batch to batch (compressors, prepared statements, free pages) has been used before.
 //!
 //! - **check**: checks 1000 lines, either in the form in which they are stored or in other forms.
+//! - **rules**: applies 50 rules to 1000 checked lines, whose names have come before.
 //! - **stomp-decode**: decodes frames. **stomp-session**: also interprets each SEND, checks its lines and
 //!   writes its RECEIPT. Both get 1000 lines, with 500 or 1 in a SEND.
 //! - **intake**: adds 900 checked lines to an open batch. The batch does not become full, so none is sealed.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use agent::ingest::intake::{DEFAULT_QUEUE, Intake};
 use agent::ingest::route::Router;
+use agent::ingest::rules::Rules;
 use agent::line::{Checked, check};
 use agent::line::{Input, Sender};
 use agent::metrics::Metrics;
@@ -14,6 +15,7 @@ use agent::stomp::Settings;
 use agent::stomp::probe::Probe;
 use forwarder::{Clock, Epoch, wire};
 use futures_util::FutureExt as _;
+use topology::Topology;
 use topology::model::Encoding;
 
 use crate::lines::{self, BATCH_LINES, QUEUE};
@@ -34,9 +36,12 @@ const STORED_LINES: usize = BATCHES * BATCH_LINES;
 /// Less than a full batch.
 const INTAKE_LINES: usize = 900;
 
-pub(crate) const ALL: [Workload; 15] = [
+pub(crate) const ALL: [Workload; 18] = [
     workload("check-usual", BATCH_LINES, || checking(lines::usual(BATCH_LINES))),
     workload("check-odd", BATCH_LINES, || checking(lines::odd(BATCH_LINES))),
+    workload("rules-idle", BATCH_LINES, || ruling("{ drop: none.** }")),
+    workload("rules-drop-all", BATCH_LINES, || ruling("{ drop: bench.** }")),
+    workload("rules-rename-all", BATCH_LINES, || ruling("{ rename: bench.*.**, to: $2.$1 }")),
     workload("stomp-decode-500", BATCH_LINES, || decoding(500)),
     workload("stomp-decode-1", BATCH_LINES, || decoding(1)),
     workload("stomp-session-500", BATCH_LINES, || session(500)),
@@ -73,7 +78,23 @@ fn checking(body: Vec<u8>) -> Work {
     again(move || {
         checked.clear();
         check(&body, 1_700_000_000, &mut checked);
-        checked.count as usize + checked.refused.len()
+        checked.count() as usize + checked.refused.len()
+    })
+}
+
+/// 49 rules that change no name, and the `last` one.
+fn ruling(last: &str) -> Work {
+    let idle: Vec<_> = (0..49).map(|number| format!("{{ drop: bench.*.debug{number}.** }}")).collect();
+    let text = format!("mesh: m\nagents: {{ a: {{ rules: [{}, {last}] }} }}", idle.join(", "));
+    let rules = Rules::new(&Topology::parse(&text).expect("a topology").agents[0].rules);
+    let mut batches = [Checked::default(), Checked::default()];
+    batches.iter_mut().for_each(|checked| check(&lines::usual(BATCH_LINES), 0, checked));
+    let mut batches = batches.into_iter();
+    again(move || {
+        let mut checked = batches.next().expect("it is done twice");
+        let lines = checked.count() as usize;
+        rules.apply(&mut checked);
+        lines
     })
 }
 
@@ -112,7 +133,7 @@ fn intake() -> Work {
         checked
     };
     let take = move |checked: &mut Checked| {
-        let lines = checked.count as usize;
+        let lines = checked.count() as usize;
         let pending = intake.take(&from, DEFAULT_QUEUE, checked).now_or_never();
         black_box(pending.expect("it does not wait while no batch is full"));
         lines

@@ -57,7 +57,7 @@ fn both_versions_give_the_same_lines() {
 fn a_sample_that_no_line_can_carry_is_refused() {
     let reason = |labels: &[(&[u8], &[u8])], time_ms| {
         let (lines, _) = checked(&series(labels, &sample_field(1.0, time_ms)), Version::One).unwrap();
-        assert_eq!((lines.count, lines.refused.len()), (0, 1));
+        assert_eq!((lines.count(), lines.refused.len()), (0, 1));
         lines.refused[0].reason
     };
     assert_eq!(reason(&[(b"a", b"b")], TIME_MS), Reason::Name);
@@ -99,7 +99,7 @@ proptest! {
     ) {
         let labels = [(NAME, name.as_bytes()), (label.as_bytes(), value.as_bytes())];
         let (lines, _) = checked(&series(&labels, &sample_field(f64::from_bits(bits), TIME_MS)), Version::One).unwrap();
-        prop_assert_eq!((lines.count, lines.line_count()), (1, 1), "{:?}", lines.refused);
+        prop_assert_eq!((lines.count(), lines.line_count()), (1, 1), "{:?}", lines.refused);
     }
 
     /// So a message with a fault leaves no part of itself in the spool.

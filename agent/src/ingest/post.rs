@@ -348,11 +348,6 @@ impl PostRequest {
         &self.posted
     }
 
-    /// Lets `packetboat status` show that the agent refuses something of this client.
-    pub(super) fn note_refusal(&self, reason: &str) {
-        self.backend.intake.troubled_clients().session_refused(self.client.address, reason);
-    }
-
     /// Takes the lines of one piece of the body, and empties `checked`. After the last piece, all lines are on disk.
     pub(super) async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
         if !checked.is_empty() {

@@ -7,6 +7,7 @@
 mod message;
 mod protobuf;
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -74,14 +75,17 @@ struct Shared {
 enum WriteError {
     #[error("this port takes Prometheus remote write: POST to {PATH}")]
     Method,
+    #[error("the path must be {PATH}, which the name of a queue may follow")]
+    Path,
+    #[error("a login is required: give the sender `basic_auth`")]
+    Anonymous,
     #[error(
         "the Content-Type must be application/x-protobuf, with the proto prometheus.WriteRequest or \
          io.prometheus.write.v2.Request"
     )]
     ContentType,
-    /// vmagent begins with zstd. After this answer it sends the same samples with snappy.
     #[error("the Content-Encoding must be snappy")]
-    Encoding,
+    Encoding { is_zstd: bool },
     #[error("the body is not in snappy's block format; metric lines belong to the listener `post`")]
     Snappy,
     #[error("the request has more than {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
@@ -93,14 +97,38 @@ enum WriteError {
     #[error(transparent)]
     Message(#[from] MessageError),
     #[error(transparent)]
-    Post(#[from] PostError),
+    Post(PostError),
+}
+
+impl From<PostError> for WriteError {
+    fn from(error: PostError) -> Self {
+        match error {
+            PostError::NoQueue(..) => Self::Path,
+            PostError::Anonymous => Self::Anonymous,
+            error => Self::Post(error),
+        }
+    }
 }
 
 impl WriteError {
+    /// Whether the status should name the sender for it. Senders drop refused samples, and only their own logs tell.
+    fn is_trouble(&self) -> bool {
+        match self {
+            // A browser sends no samples, and a wrong login is noted where it is checked.
+            Self::Method | Self::Post(PostError::Denied(_)) => false,
+            // vmagent begins with zstd. After the refusal it sends the same samples with snappy.
+            Self::Encoding { is_zstd } => !is_zstd,
+            Self::Post(_) => self.status().is_client_error(),
+            _ => true,
+        }
+    }
+
     fn status(&self) -> StatusCode {
         match self {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
-            Self::ContentType | Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::Path => StatusCode::NOT_FOUND,
+            Self::Anonymous => StatusCode::UNAUTHORIZED,
+            Self::ContentType | Self::Encoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::TooLarge | Self::Message(MessageError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Snappy | Self::Message(_) => StatusCode::BAD_REQUEST,
             Self::NoMemory | Self::Slow | Self::Post(PostError::Body(_) | PostError::Silent) => {
@@ -132,8 +160,12 @@ async fn answer(
     request: Request,
 ) -> Result<Response, WriteError> {
     let (head, mut body) = post::head_and_body(request);
+    let address = client.address;
     let taken = take(&shared, client, &head, &mut body).await;
-    if taken.is_err() {
+    if let Err(error) = &taken {
+        if error.is_trouble() {
+            note_trouble(&*shared.backend.get().await, address, error);
+        }
         post::read_on(&head, &mut body).await;
     }
     taken
@@ -152,21 +184,17 @@ async fn take(
     let queue = head.uri.path().strip_prefix(PATH).map(|rest| if rest.is_empty() { "/" } else { rest });
     let (address, way) = (client.address, (Input::RemoteWrite, queue.unwrap_or(head.uri.path())));
     let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
-    match take_body(shared, &mut post, address, version, body).await {
-        Ok(left_out) => {
-            post.backend().left_out.add(left_out);
-            if left_out.histograms > 0 {
-                post.note_refusal("remote write: native histograms are not taken");
-            }
-            Ok(receipt(post.posted(), left_out, version))
-        }
-        Err(error) => {
-            if !matches!(error, WriteError::Post(_)) {
-                post.note_refusal(&format!("remote write: {error}"));
-            }
-            Err(error)
-        }
+    let left_out = take_body(shared, &mut post, address, version, body).await?;
+    post.backend().left_out.add(left_out);
+    if left_out.histograms > 0 {
+        note_trouble(post.backend(), address, &"native histograms are not taken");
     }
+    Ok(receipt(post.posted(), left_out, version))
+}
+
+/// Lets `packetboat status` show that the agent refuses something of this client.
+fn note_trouble(backend: &Backend, client: IpAddr, why: &impl Display) {
+    backend.intake.troubled_clients().session_refused(client, &format!("remote write: {why}"));
 }
 
 /// Returns once all good samples are on disk.
@@ -237,9 +265,10 @@ async fn read_whole(
 
 /// The version that the headers name. Senders of version 1 may leave both headers out.
 fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
-    if headers.get(header::CONTENT_ENCODING).is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"snappy"))
+    if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
+        && !encoding.as_bytes().eq_ignore_ascii_case(b"snappy")
     {
-        return Err(WriteError::Encoding);
+        return Err(WriteError::Encoding { is_zstd: encoding == "zstd" });
     }
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(Version::One) };
     let mut parts = content_type.to_str().unwrap_or_default().split(';').map(str::trim);
@@ -272,6 +301,8 @@ fn receipt(posted: &Posted, left_out: LeftOut, version: Version) -> Response {
     if faults.is_empty() {
         return (StatusCode::NO_CONTENT, written).into_response();
     }
-    (StatusCode::BAD_REQUEST, written, format!("{} samples accepted\n{faults}", posted.accepted))
+    // Senders log only the beginning of the first line.
+    let faults = faults.replace(":\n", ": ").replace('\n', "; ");
+    (StatusCode::BAD_REQUEST, written, format!("{faults}{} samples accepted\n", posted.accepted))
         .into_response()
 }

@@ -138,6 +138,17 @@ impl Fixture {
         Answer(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
     }
 
+    /// The reasons for which the status names a client.
+    fn trouble(&self) -> String {
+        let status = self.edge.status();
+        status["troubled_clients"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it["reason"].as_str())
+            .collect()
+    }
+
     fn command(&self, words: &[&str]) -> Output {
         let dir = self.scratch.path().join("edge").display().to_string();
         command(&[words, &["--dir", &dir]].concat())
@@ -204,7 +215,11 @@ fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
     let good = || series("good", &[], now_ms, &[1.0]);
     let answer = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
     assert_eq!((answer.status(), answer.written()), (400, ["1", "0", "0"]));
-    assert!(answer.0.body().contains("too_long: long;a=xxx"), "{}", answer.0.body());
+    assert!(
+        answer.0.body().starts_with("1 lines refused, such as: too_long: long;a=xxx"),
+        "{}",
+        answer.0.body()
+    );
     let dead = fixture.command(&["spool", "dead-letters"]);
     assert!(String::from_utf8_lossy(&dead.stdout).contains("long;a=xxx"), "{dead:?}");
 
@@ -231,6 +246,19 @@ fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
     assert_eq!(status(PATH, &[("Content-Type", "application/x-protobuf;proto=v3")], &body([good()])), 415);
     assert_eq!(status("/api/v1/write/queue/none", &[], &body([good()])), 404);
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(4.0));
+}
+
+#[test]
+fn the_status_names_a_sender_that_drops_its_samples() {
+    let fixture = Fixture::start(&[]);
+    let trouble = |path, headers: &[_]| {
+        fixture.write(path, headers, &body([series("a", &[], 1_700_000_000_000, &[1.0])]));
+        fixture.trouble()
+    };
+    assert_eq!(trouble(PATH, &[("Content-Encoding", "zstd")]), "", "vmagent tries again with snappy");
+    assert!(trouble("/api/v1/push", &[]).contains("the path must be /api/v1/write"));
+    assert!(trouble(PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
+    assert!(trouble(PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));
 }
 
 #[test]
@@ -269,6 +297,7 @@ fn users_and_their_prefixes_guard_the_listener() {
     // `web:correct horse`
     let login = [("Authorization", "Basic d2ViOmNvcnJlY3QgaG9yc2U=")];
     assert_eq!([status("web_a", &login), status("other", &login), status("web_a", &[])], [204, 400, 401]);
+    assert!(fixture.trouble().contains("give the sender `basic_auth`"), "{}", fixture.trouble());
 }
 
 #[test]

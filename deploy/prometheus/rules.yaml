@@ -263,7 +263,7 @@ groups:
       - alert: PacketboatInputSilent
         expr: >-
           (
-            increase(packetboat_accepted_metrics_total{input=~"stomp|graphite|udp|unix|post"}[10m]) == 0
+            increase(packetboat_accepted_metrics_total{input!~"queue|node|collect|munin|prometheus|self|link"}[10m]) == 0
             and count_over_time((increase(packetboat_accepted_metrics_total[3m]) > 0)[1h:3m]) >= 3
             unless on (job, instance) max_over_time(packetboat_draining[10m]) == 1
           )

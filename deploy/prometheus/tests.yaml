@@ -219,7 +219,7 @@ tests:
     input_series:
       - *up
       - *info
-      - series: packetboat_accepted_metrics_total{instance="a:9613", input="stomp"}
+      - series: packetboat_accepted_metrics_total{instance="a:9613", input="remote_write"}
         values: 0+60x4 stale 360+60x3 540x19 stale 540x8 600+60x29
     promql_expr_test:
       - { eval_time: 9m, expr: *firing }

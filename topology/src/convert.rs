@@ -109,6 +109,8 @@ struct Draft {
     /// The keys of `listen`, with their values.
     listeners: Vec<(&'static str, String)>,
     is_open: bool,
+    /// Each `HOST:PORT` that takes pickles, with the one that stands for it.
+    line_ports: Vec<(String, String)>,
     steps: Vec<(Place, Step)>,
     notes: Vec<Note>,
 }
@@ -137,12 +139,17 @@ pub fn convert(file: &Path, text: &str, files: Files<'_>, choices: Choices<'_>) 
         c_relay::read(&mut draft, file, text, files).map(|()| "carbon-c-relay")?
     } else if has(&["[[route]]", "[init]", "listen_addr"]) {
         ng::read(&mut draft, file, text).map(|()| "carbon-relay-ng")?
-    } else if has(&["[relay]", "destinations"]) {
+    } else if has(&["[relay]", "[relay:", "destinations"]) {
         carbon::read(&mut draft, file, text, files).map(|()| "carbon-relay")?
     } else {
         let fix = "name a carbon.conf with [relay], a relay-rules.conf, or the configuration of carbon-c-relay or carbon-relay-ng";
         return Err(format!("{} configures no relay; {fix}", file.display()));
     };
+    if relay != "carbon-relay" && draft.listeners.iter().any(|(_, address)| address.starts_with("0.0.0.0:")) {
+        let text =
+            "the relay may also take senders over IPv6; if you have some, write [::] for 0.0.0.0 in `listen`";
+        draft.check(&Place::new(file, 1), text);
+    }
     let routes = routing::write(&mut draft);
     draft.notes.sort();
     draft.notes.dedup();
@@ -253,6 +260,11 @@ impl Draft {
         };
         let (old, new) = (plain(&format!("{host}:{pickle}")).to_string(), plain(&line).to_string());
         self.check(at, format!("{old} takes pickles, and Packetboat writes lines; make sure that {new} is the LINE_RECEIVER_PORT there"));
+        let (pickles, lines) = (format!("{host}:{pickle}"), format!("{host}:{line}"));
+        if self.line_ports.iter().any(|other| other.0 == lines || other.1 == pickles) {
+            self.missing(at, format!("the ports for pickles of {} follow each other, so its line ports are others; write them into the links", plain(host)));
+        }
+        self.line_ports.push((pickles, lines));
         format!("{host}:{line}{instance}")
     }
 

@@ -98,7 +98,12 @@ impl Reader<'_> {
                 }
                 ["match", ref rest @ ..] => self.route(&at, rest)?,
                 ["rewrite", expression, "into", new] => {
-                    self.draft.rename(&at, expression, replacement(new).as_deref(), false)
+                    if !expression.contains('(')
+                        && expression.replace("\\.", "").contains(['[', '.', '?', '|'])
+                    {
+                        self.draft.check(&at, "before version 3.9, the relay puts the new text in front of a name if the expression has no group; compare the names in Graphite");
+                    }
+                    self.draft.rename(&at, expression, replacement(new).as_deref(), false);
                 }
                 ["aggregate", ..] => self.draft.missing(&at, NO_AGGREGATION),
                 ["send", "statistics", ..] | ["statistics", ..] => {

@@ -7,7 +7,7 @@ use super::{ALL, Draft, Files, Place, STOP, Step, Target, split_destination};
 use crate::first::scalar;
 use crate::names::plain;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Section {
     name: String,
     at: Place,
@@ -62,6 +62,18 @@ fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> {
     Ok(all)
 }
 
+/// The settings of the relay: `[relay]`, overridden by carbon's default instance `a`. Without both, the first instance.
+fn relay(settings: &[Section]) -> Option<Section> {
+    let named = |name: &str| settings.iter().find(|section| section.name == name);
+    let first_instance = || settings.iter().find(|section| section.name.starts_with("relay:"));
+    let mut relay = named("relay:a").or(named("relay")).or_else(first_instance)?.clone();
+    let is_inherited = |(key, ..): &&(String, String, Place)| relay.get(key).is_none();
+    let inherited: Vec<_> =
+        named("relay").iter().flat_map(|common| &common.keys).filter(is_inherited).cloned().collect();
+    relay.keys.extend(inherited);
+    Some(relay)
+}
+
 struct Reader<'a> {
     draft: &'a mut Draft,
     /// All sections of carbon.conf. There are none if it is missing.
@@ -78,14 +90,15 @@ pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, files: Files<'_>)
     let parsed = |name: &str| beside(name)?.map(|(file, text)| sections(&file, &text)).transpose();
     let given = sections(file, text)?;
     let is_settings = given.iter().any(|section| {
-        section.name == "relay" && section.get("PATTERN").or(section.get("DEFAULT")).is_none()
+        section.name.split(':').next() == Some("relay")
+            && section.get("PATTERN").or(section.get("DEFAULT")).is_none()
     });
     let (settings, rules) =
         if is_settings { (given, None) } else { (parsed("carbon.conf")?.unwrap_or_default(), Some(given)) };
     let unknown = Section { name: String::new(), at: Place::new(file, 1), keys: Vec::new() };
-    let relay = settings.iter().find(|section| section.name == "relay");
-    let mut reader = Reader { draft, settings: &settings, relay: relay.unwrap_or(&unknown) };
-    match relay {
+    let relay = relay(&settings);
+    let mut reader = Reader { draft, settings: &settings, relay: relay.as_ref().unwrap_or(&unknown) };
+    match &relay {
         Some(_) => reader.settings(),
         None => {
             reader.draft.listen(&unknown.at, "graphite", "", "2013");
@@ -99,9 +112,16 @@ pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, files: Files<'_>)
     }
     match reader.relay.or("RELAY_METHOD", "rules") {
         ("rules", at) => {
+            let (name, name_at) = reader.relay.or("RELAY_RULES", "relay-rules.conf");
+            if rules.is_some() && reader.relay.get("RELAY_RULES").is_some() && !file.ends_with(name) {
+                reader.draft.check(
+                    name_at,
+                    format!("the relay reads {}, and not this file of rules; compare them", plain(name)),
+                );
+            }
             let missing =
-                || format!("{at}: the relay routes by rules; put its relay-rules.conf beside this file");
-            reader.rules(&rules.map_or_else(|| parsed("relay-rules.conf")?.ok_or_else(missing), Ok)?)?;
+                || format!("{at}: the relay routes by rules; put its {} beside this file", plain(name));
+            reader.rules(&rules.map_or_else(|| parsed(name)?.ok_or_else(missing), Ok)?)?;
         }
         ("consistent-hashing", _) => reader.ring(),
         (other, at) => reader.draft.missing(
@@ -139,11 +159,22 @@ impl Reader<'_> {
             };
             draft.missing(at, format!("Packetboat has nothing like this {key}; {fix}"));
         }
-        for other in self.settings.iter().filter(|section| section.name.starts_with("relay:")) {
-            draft.missing(
-                &other.at,
-                "only [relay] is read; copy the keys of this instance there, and convert that copy",
-            );
+        for other in self.settings.iter().filter(|section| section.name != relay.name) {
+            let (udp_port, at) = other.or("UDP_RECEIVER_PORT", "2003");
+            if other.name.starts_with("relay:") {
+                draft.missing(
+                    &other.at,
+                    format!(
+                        "only [{}] is read; convert a copy that has this instance as [relay:a]",
+                        plain(&relay.name)
+                    ),
+                );
+            } else if other.name != "relay"
+                && other.flag("ENABLE_UDP_LISTENER") == Some(true)
+                && udp_port == relay.or("LINE_RECEIVER_PORT", "2003").0
+            {
+                draft.missing(at, "the agent takes UDP on the line port of the relay, so it cannot start; turn ENABLE_UDP_LISTENER off here");
+            }
         }
     }
 

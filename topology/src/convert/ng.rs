@@ -159,7 +159,26 @@ fn names(draft: &mut Draft, at: &Place, options: &[(String, &str)]) -> Option<Ve
             return None;
         }
     };
-    draft.patterns(at, &expression, true)
+    let names = draft.patterns(at, &expression, true)?;
+    let start = demanded_start(&expression);
+    if !names.iter().all(|pattern| pattern.starts_with(&start)) {
+        draft.missing(at, format!("the relay applies `{}` only to names that begin with `{start}`; remove the other patterns, unless you want them", plain(&expression)));
+    }
+    Some(names)
+}
+
+/// The relay demands the letters behind a leading `^` of every name, even if a `?` or a `|` follows them.
+fn demanded_start(expression: &str) -> String {
+    let is_letter = |char: char| char.is_ascii_alphanumeric() || "_-".contains(char);
+    let mut start = Vec::new();
+    for segment in expression.strip_prefix('^').unwrap_or_default().split("\\.") {
+        let letters = segment.split(|char| !is_letter(char)).next().unwrap_or_default();
+        start.push(letters);
+        if letters != segment {
+            break;
+        }
+    }
+    start.join(".")
 }
 
 /// Every route gets the metrics that meet its conditions.
@@ -218,17 +237,15 @@ fn route(draft: &mut Draft, route: &Route<'_>) {
     }
 }
 
-/// Reads `${1}`, and `$1` where no letter follows.
+/// Reads `$1` and `${1}` where no letter follows. The relay removes the braces when it reads its file, and then takes
+/// `${1}x` for an unknown group.
 fn replacement(text: &str) -> Option<Vec<Piece>> {
     let mut parts = text.split('$');
     let mut pieces: Vec<Piece> = parts.next()?.chars().map(Piece::Letter).collect();
     for part in parts {
-        let (number, letters) = match part.strip_prefix('{') {
-            Some(rest) => rest.split_once('}')?,
-            None => part.split_at(
-                part.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(part.len()),
-            ),
-        };
+        let part = part.strip_prefix('{').map_or(part.to_owned(), |rest| rest.replacen('}', "", 1));
+        let (number, letters) = part
+            .split_at(part.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(part.len()));
         pieces.push(Piece::Group(number.parse().ok().filter(|number| *number > 0)?));
         pieces.extend(letters.chars().map(Piece::Letter));
     }

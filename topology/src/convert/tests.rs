@@ -42,6 +42,7 @@ fn only_exact_expressions_become_patterns() {
         (r"^db[1-3]s?$", "db1s db1 db2s db2 db3s db3"),
         (r"^a\..+", "a.**"),
         (".*", "**"),
+        (r"^\.", ".**"),
     ] {
         assert_eq!(patterns(expression).unwrap().join(" "), wanted);
     }
@@ -179,6 +180,46 @@ max = -1"#;
     let links = "match: [web.**] graphite: { ring: [a:2003:x, b:2003], relay: carbon-relay-ng-v2 } - name: envs-p-2003 match: [prod.db.**] \
                  to: graphite://p:2003 - name: envs-s-2003 to: graphite://s:2003";
     check(&[("f", text)], &[rules, links], &[2, 9]);
+}
+
+#[test]
+fn carbon_reads_its_default_instance_and_its_own_file_of_rules() {
+    let rules = |host| format!("[default]\ndefault = true\ndestinations = {host}:2004");
+    for settings in [
+        "[relay]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 2013",
+        "[relay]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 1\n[relay:a]\nLINE_RECEIVER_PORT = 2013",
+        "[relay:b]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 2013",
+    ] {
+        check(
+            &[("carbon.conf", settings), ("relay-rules.conf", &rules("old")), ("own.conf", &rules("own"))],
+            &["graphite: 0.0.0.0:2013", "graphite://own:2003"],
+            &[],
+        );
+    }
+}
+
+#[test]
+fn ports_that_cannot_work_are_not_translated() {
+    let settings = "[cache]\nENABLE_UDP_LISTENER = True\nUDP_RECEIVER_PORT = 2003\n[relay]\nRELAY_METHOD = consistent-hashing\n\
+        DESTINATIONS = h:2104:a, h:2105:b";
+    check(&[("carbon.conf", settings)], &[], &[3, 6]);
+}
+
+/// The files in Graphite follow what a relay does, and not what its expression means.
+#[test]
+fn the_slips_of_a_relay_get_a_note() {
+    let ng = r"blocklist = ['regex ^test\.|^tmp\.',
+'regex ^hosts?\.',
+'regex ^web\.(a|b)', 'prefix a-b.c']
+[[rewriter]]
+old = '/^servers\.([^.]+)\./'
+new = 'hosts.${1}_prod.'
+[[route]]
+type = 'sendAllMatch'
+destinations = ['p:2003']";
+    check(&[("f", &format!("listen_addr = ':2003'\n{ng}"))], &["over IPv6"], &[2, 3, 5]);
+    let c_relay = r"cluster c forward g; rewrite ^db[12]\. into x.; match * send to c;";
+    check(&[("f", c_relay)], &["before version 3.9"], &[]);
 }
 
 #[test]

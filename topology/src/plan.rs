@@ -59,20 +59,31 @@ pub enum Effect {
 /// Everything that changes between two versions of a topology, with the worst first.
 pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     let mut changes = Changes(Vec::new());
-    changes.reroutes(old, new);
+    let (gets_ring, loses_ring) = (consumers_with_ring_in(new, old), consumers_with_ring_in(old, new));
+    let of_other_kind = &gets_ring | &loses_ring;
+    changes.reroutes(old, new, &of_other_kind);
     let (old_paths, new_paths) = (Paths::of(old), Paths::of(new));
     let is_common_same = old.common_view() == new.common_view();
     let spools: HashMap<_, _> = new.agents.iter().map(|agent| (spool_place(agent), agent)).collect();
     for agent in &old.agents {
         match new_paths.agent(&agent.name) {
             Some(now) => changes.agent((&old_paths, agent), (&new_paths, now), is_common_same),
+            None if loses_ring.contains(&*agent.name) => changes.ring_is_gone(agent),
             None => changes.agent_is_gone((old, agent), new, spools.get(&spool_place(agent)).copied()),
         }
     }
     for agent in new.agents.iter().filter(|agent| old_paths.agent(&agent.name).is_none()) {
-        changes.add(Effect::Start, &agent.name, format!("is new: systemctl enable --now {}", agent.unit()));
+        if gets_ring.contains(&*agent.name) {
+            changes.ring_is_new(agent);
+        } else {
+            changes.add(
+                Effect::Start,
+                &agent.name,
+                format!("is new: systemctl enable --now {}", agent.unit()),
+            );
+        }
     }
-    changes.consumers(old, new, is_common_same);
+    changes.consumers(old, new, is_common_same, &of_other_kind);
     changes.queues(old, new);
     changes.brokers(old, new);
     changes.firewall(old, new);
@@ -208,11 +219,29 @@ impl Changes {
         }
     }
 
-    fn consumers(&mut self, old: &Mesh, new: &Mesh, is_common_same: bool) {
+    fn ring_is_new(&mut self, consumer: &Agent) {
+        let (name, dir) = (&consumer.name, consumer.spool.dir.display());
+        self.add(Effect::Reroute, name, format!("metrics: now to a ring, with backlogs in {dir}"));
+        self.add(Effect::Restart, name, format!("a ring: systemctl restart {}", consumer.unit()));
+    }
+
+    fn ring_is_gone(&mut self, consumer: &Agent) {
+        let (name, dir) = (&consumer.name, consumer.spool.dir.display());
+        self.add(
+            Effect::Orphan,
+            name,
+            format!("the backlogs of its ring stay in {dir}; let them drain first"),
+        );
+        self.add(Effect::Restart, name, format!("no ring: systemctl restart {}", consumer.unit()));
+    }
+
+    /// Compares the consumers without a ring. Those `of_other_kind` have a ring in one version.
+    fn consumers(&mut self, old: &Mesh, new: &Mesh, is_common_same: bool, of_other_kind: &HashSet<&str>) {
+        let is_same_kind = |consumer: &&Consumer| !of_other_kind.contains(&*consumer.name);
         let unit = |consumer: &Consumer| format!("packetboat-consumer@{}", consumer.name);
         let [old_consumers, new_consumers]: [HashMap<_, _>; 2] =
             [old, new].map(|mesh| mesh.consumers.iter().map(|consumer| (&consumer.name, consumer)).collect());
-        for consumer in &old.consumers {
+        for consumer in old.consumers.iter().filter(is_same_kind) {
             let name = &consumer.name;
             if let Some(now) = new_consumers.get(name) {
                 self.host(name, [consumer.host.as_deref(), now.host.as_deref()], &unit(now), None);
@@ -238,7 +267,9 @@ impl Changes {
                 Some(_) => {}
             }
         }
-        for consumer in new.consumers.iter().filter(|now| !old_consumers.contains_key(&now.name)) {
+        for consumer in
+            new.consumers.iter().filter(is_same_kind).filter(|now| !old_consumers.contains_key(&now.name))
+        {
             self.add(
                 Effect::Start,
                 &consumer.name,
@@ -248,7 +279,7 @@ impl Changes {
     }
 
     /// Compares the next hops of each place that both versions have.
-    fn reroutes(&mut self, old: &Mesh, new: &Mesh) {
+    fn reroutes(&mut self, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
         let (old_hops, new_hops) = (Hops::of(old), Hops::of(new));
         let (old_nodes, new_nodes) = (nodes(old), nodes(new));
         let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
@@ -257,7 +288,7 @@ impl Changes {
         for stop in stops.filter(|stop| !old_hops.is_same_from(stop, &new_hops) && seen.insert(stop.clone()))
         {
             let (node, stop) = (stop.to_string(), &stop);
-            if !old_nodes.contains(&*node) || !new_nodes.contains(&*node) {
+            if !old_nodes.contains(&*node) || !new_nodes.contains(&*node) || of_other_kind.contains(&*node) {
                 continue;
             }
             let queue = match stop {
@@ -312,6 +343,12 @@ fn targets(hops: &[Hop<'_>]) -> String {
     let hop = |hop: &Hop<'_>| hop.to.iter().map(place).collect::<Vec<_>>().join(" or ");
     let all: Vec<_> = hops.iter().map(hop).collect();
     if all.is_empty() { NOWHERE.to_owned() } else { format!("to {}", all.join(" and ")) }
+}
+
+/// The consumers that have a ring in `one` version, where they count as agents, and none in the `other`.
+fn consumers_with_ring_in<'m>(one: &'m Mesh, other: &Mesh) -> HashSet<&'m str> {
+    let with_ring = one.agents.iter().filter(|agent| agent.is_consumer).map(|agent| &*agent.name);
+    with_ring.filter(|name| other.consumers.iter().any(|consumer| consumer.name == *name)).collect()
 }
 
 /// The names of all nodes.
@@ -567,5 +604,20 @@ mod tests {
         let (old, new) = (mesh(""), mesh(", b: { host: b, forward: { to: mq } }"));
         let reloads = plan(&old, &new).into_iter().filter(|change| change.effect == Effect::Reload);
         assert_eq!(reloads.map(|change| change.node).collect::<Vec<_>>(), ["hub", ALL]);
+    }
+
+    #[test]
+    fn a_consumer_that_gets_or_loses_a_ring_is_restarted() {
+        let [one, ring] = ["g:2003", "{ ring: [g:2003] }"].map(|graphite| {
+            let consumer = format!("consumers: {{ c: {{ from: mq, graphite: {graphite} }} }}");
+            Topology::parse(&format!("mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\n{consumer}"))
+                .unwrap()
+        });
+        let effects = |old, new| plan(old, new).into_iter().map(|change| change.effect).collect::<Vec<_>>();
+        assert_eq!(effects(&one, &ring), [Effect::Reroute, Effect::Restart]);
+        assert_eq!(effects(&ring, &one), [Effect::Orphan, Effect::Restart]);
+        assert!(
+            ring.consumer("c").unwrap_err().to_string().ends_with("systemctl restart packetboat-consumer@c")
+        );
     }
 }

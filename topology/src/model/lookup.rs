@@ -30,11 +30,14 @@ impl Mesh {
     /// The same as for [`Mesh::agent`].
     pub fn consumer(&self, name: &str) -> Result<&Consumer, NoSuchNode> {
         let found = self.consumers.iter().find(|consumer| consumer.name == name);
-        found.ok_or_else(|| {
-            if self.agents.iter().any(|agent| agent.name == name) {
-                return NoSuchNode::of_other_kind(name, "an", "agent");
+        found.ok_or_else(|| match self.agents.iter().find(|agent| agent.name == name) {
+            Some(agent) if agent.is_consumer => NoSuchNode {
+                text: format!("the consumer `{name}` has a ring now: systemctl restart {}", agent.unit()),
+            },
+            Some(_) => NoSuchNode::of_other_kind(name, "an", "agent"),
+            None => {
+                NoSuchNode::new("consumer", name, self.consumers.iter().map(|node| &*node.name).collect())
             }
-            NoSuchNode::new("consumer", name, self.consumers.iter().map(|node| &*node.name).collect())
         })
     }
 }

@@ -199,9 +199,7 @@ impl Intake {
     /// would then wait until there is room again.
     pub async fn take(&self, from: &Sender, queue: usize, checked: &mut Checked) -> PendingCommit {
         self.0.producers.sent(from, checked.line_count(), &checked.lines);
-        if from.input != Input::Own {
-            self.apply_rules(checked);
-        }
+        let broken = if from.input == Input::Own { 0 } else { self.rules().apply(checked) };
         let mut commits = Vec::new();
         for piece in self.0.router.pieces(queue, &checked.lines) {
             let shared_batch = &self.0.shared_batches[piece.link_set];
@@ -224,20 +222,12 @@ impl Intake {
             }
         }
         let dead_letters = self.dead_letters(from, checked);
+        self.lose_broken(broken, checked);
         if !dead_letters.is_empty() {
             commits.push(self.0.shared_batches[0].refuse(dead_letters, Instant::now()));
         }
         checked.clear();
         PendingCommit::on(commits)
-    }
-
-    /// Applies the rules. A line that gets an unfit name is a loss, because its sender has done nothing wrong.
-    fn apply_rules(&self, checked: &mut Checked) {
-        let before = checked.refused_count();
-        self.0.router.rules().apply(checked);
-        if let Ok(lines @ 1..) = u32::try_from(checked.refused_count() - before) {
-            self.lose(DropReason::Refused, lines);
-        }
     }
 
     /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
@@ -247,7 +237,7 @@ impl Intake {
         let mut entry = Entry::default();
         for (queue, checked) in lines.iter_mut().enumerate() {
             self.0.producers.sent(from, checked.line_count(), &checked.lines);
-            self.apply_rules(checked);
+            let broken = self.rules().apply(checked);
             for piece in self.0.router.pieces(queue, &checked.lines) {
                 let shared_batch = &self.0.shared_batches[piece.link_set];
                 if let Some((_, before)) = shared_batch.waiting() {
@@ -262,6 +252,7 @@ impl Intake {
                 }
             }
             let dead_letters = self.dead_letters(from, checked);
+            self.lose_broken(broken, checked);
             if !dead_letters.is_empty() {
                 entry.sealed.push(self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
             }
@@ -399,8 +390,13 @@ impl Intake {
     /// Notes refused lines whose senders have a receipt. Those that are too many for the dead letters are losses.
     pub(crate) fn refuse_accepted(&self, from: &Sender, checked: &mut Checked) {
         self.keep_soon(self.dead_letters(from, checked));
-        let lost = checked.refused_count();
-        if lost > 0 {
+        self.lose_broken(checked.refused_count(), checked);
+    }
+
+    /// Counts the losses among the last `broken` refused lines, which their sender had sent correctly. These are the lines that
+    /// [`Intake::dead_letters`] has left in `checked`.
+    pub(crate) fn lose_broken(&self, broken: u64, checked: &Checked) {
+        if let lost @ 1.. = broken.min(checked.refused_count()) {
             self.lose(DropReason::Refused, u32::try_from(lost).unwrap_or(u32::MAX));
         }
     }

@@ -1,7 +1,7 @@
 //! Applies the `rules` of a node to checked lines, and counts what each rule takes.
 //!
-//! The same names come again and again, and most of them match no rule. Those cost one look into a table. One automaton reads all
-//! other names. So the number of rules hardly matters.
+//! The same names come again and again, and most of them match no rule. Those cost one look into a table. Only the other names
+//! are compared with the patterns.
 
 mod untouched;
 
@@ -50,9 +50,11 @@ impl Rules {
         Self { rules: rules.to_vec(), state: (!rules.is_empty()).then(state).map(Mutex::new) }
     }
 
-    /// Drops and renames the lines of `checked`. A line that is no metric with its new name is refused.
-    pub fn apply(&self, checked: &mut Checked) {
-        let Some(state) = &self.state else { return };
+    /// Drops and renames the lines of `checked`. A line that is no metric with its new name is broken, and gets refused. Returns how
+    /// many lines broke.
+    pub fn apply(&self, checked: &mut Checked) -> u64 {
+        let Some(state) = &self.state else { return 0 };
+        let refused_before = checked.refused_count();
         let State { patterns, untouched, taken } = &mut *state.lock();
         // In a loop of their own, many looks into a large table wait for the memory at once.
         let fingerprints: Vec<_> = checked.names().map(|name| untouched.fingerprint(name)).collect();
@@ -74,6 +76,7 @@ impl Rules {
                 Ruling::Dropped => Revision::Dropped,
             }
         });
+        checked.refused_count() - refused_before
     }
 
     /// The rules that drop or rename, with their counts.

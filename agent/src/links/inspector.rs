@@ -94,12 +94,12 @@ impl Inspect for Inspector {
         let check = if of_node { line::check_accepted } else { line::check };
         check(body, self.clock.now_seconds(), &mut checked);
         // The lines of a consumer pass no intake.
-        if !self.sink_checks_batches() {
-            self.intake.rules().apply(&mut checked);
-        }
+        let broken = if self.sink_checks_batches() { 0 } else { self.intake.rules().apply(&mut checked) };
         let mut lines = std::mem::take(&mut checked.lines);
         lines.shrink_to_fit();
-        Inspected { lines: Bytes::from(lines), bad_lines: self.keep_refused(sender, &mut checked) }
+        let bad_lines = self.keep_refused(sender, &mut checked);
+        self.intake.lose_broken(broken, &checked);
+        Inspected { lines: Bytes::from(lines), bad_lines }
     }
 
     fn sink_checks_batches(&self) -> bool {

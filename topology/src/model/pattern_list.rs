@@ -1,4 +1,4 @@
-//! Many patterns as one automaton. It reads a name once, however many patterns there are.
+//! Finds the first of many patterns that matches a name. One automaton reads the name once for a whole group of patterns.
 
 use regex_automata::hybrid::dfa::{Cache, DFA, OverlappingState};
 use regex_automata::nfa::thompson;
@@ -7,50 +7,68 @@ use regex_automata::{Anchored, Input, MatchKind};
 
 use super::Pattern;
 
-/// The automaton builds its states as names need them. It starts anew when they take this much, plus a share for each pattern.
-const STATES_BYTES: usize = 2 << 20;
-const STATES_BYTES_PER_PATTERN: usize = 1 << 10;
+/// Each state of an automaton names all patterns that may still match, so its memory grows with the square of their number.
+const GROUP_PATTERNS_MAX: usize = 64;
+/// An automaton builds its states as names need them. It starts anew when they take this much.
+const STATES_BYTES_MAX: usize = 1 << 20;
 
 /// Patterns in order.
 #[derive(Debug)]
-pub struct PatternList {
-    automaton: DFA,
-    states: Cache,
-}
+pub struct PatternList(Vec<Group>);
 
 impl PatternList {
     /// Compiles `patterns`. That takes about 15 µs for each.
-    #[expect(
-        clippy::missing_panics_doc,
-        clippy::expect_used,
-        reason = "the syntax is always right, and no limit is set"
-    )]
     pub fn new<'p>(patterns: impl Iterator<Item = &'p Pattern>) -> Self {
         let expressions: Vec<String> = patterns.map(expression).collect();
-        let bytes = STATES_BYTES + expressions.len() * STATES_BYTES_PER_PATTERN;
-        let automaton = DFA::builder()
-            .configure(
-                DFA::config()
-                    .match_kind(MatchKind::All)
-                    .cache_capacity(bytes)
-                    .skip_cache_capacity_check(true),
-            )
-            .syntax(syntax::Config::new().unicode(false).utf8(false).dot_matches_new_line(true))
-            .thompson(thompson::Config::new().utf8(false))
-            .build_many(&expressions)
-            .expect("patterns compile");
-        Self { states: automaton.create_cache(), automaton }
+        Self(
+            expressions
+                .chunks(GROUP_PATTERNS_MAX)
+                .zip((0..).step_by(GROUP_PATTERNS_MAX))
+                .map(Group::new)
+                .collect(),
+        )
     }
 
     /// The number of the first pattern that matches `path`, a name without tags. Patterns before `from` do not count.
     pub fn first(&mut self, from: usize, path: &[u8]) -> Option<usize> {
+        let mut groups = self.0.iter_mut().skip(from / GROUP_PATTERNS_MAX);
+        groups.find_map(|group| group.matches(path).filter(|&number| number >= from).min())
+    }
+}
+
+#[derive(Debug)]
+struct Group {
+    /// The number of its first pattern in the list.
+    offset: usize,
+    automaton: DFA,
+    states: Cache,
+}
+
+impl Group {
+    #[expect(clippy::expect_used, reason = "the syntax is always right, and no limit is set")]
+    fn new((expressions, offset): (&[String], usize)) -> Self {
+        let automaton = DFA::builder()
+            .configure(
+                DFA::config()
+                    .match_kind(MatchKind::All)
+                    .cache_capacity(STATES_BYTES_MAX)
+                    .skip_cache_capacity_check(true),
+            )
+            .syntax(syntax::Config::new().unicode(false).utf8(false).dot_matches_new_line(true))
+            .thompson(thompson::Config::new().utf8(false))
+            .build_many(expressions)
+            .expect("patterns compile");
+        Self { offset, states: automaton.create_cache(), automaton }
+    }
+
+    /// The numbers of the patterns that match `path`, in any order.
+    fn matches(&mut self, path: &[u8]) -> impl Iterator<Item = usize> {
         let (input, mut search) = (Input::new(path).anchored(Anchored::Yes), OverlappingState::start());
-        let matches = std::iter::from_fn(|| {
+        std::iter::from_fn(move || {
             // Only an automaton that is told to give up has errors.
             self.automaton.try_search_overlapping_fwd(&mut self.states, &input, &mut search).ok()?;
-            Some(search.get_match()?.pattern().as_usize())
-        });
-        matches.filter(|&number| number >= from).min()
+            Some(self.offset + search.get_match()?.pattern().as_usize())
+        })
     }
 }
 
@@ -75,9 +93,12 @@ mod tests {
         fn the_list_agrees_with_its_patterns(
             texts in vec("(\\*{0,2}[aé(.]){0,4}\\*{0,2}", 0..12),
             names in vec("[aé(.]{0,8}", 20),
-            from in 0..4usize,
+            from in 0..8usize,
         ) {
-            let patterns: Vec<_> = texts.iter().flat_map(|text| Pattern::parse(text)).collect();
+            // These patterns straddle the end of a group.
+            let idle = vec!["x".to_owned(); GROUP_PATTERNS_MAX - 4];
+            let patterns: Vec<_> = idle.iter().chain(&texts).flat_map(|text| Pattern::parse(text)).collect();
+            let from = from + idle.len();
             let mut list = PatternList::new(patterns.iter());
             for name in names {
                 let first = (from..patterns.len()).find(|&number| patterns[number].matches(&name));
@@ -91,5 +112,19 @@ mod tests {
         let texts = (0..10_000).map(|number| format!("**.n{number}.*")).chain(["a*".repeat(20_000)]);
         let patterns: Vec<_> = texts.map(|text| Pattern::parse(&text).unwrap()).collect();
         assert_eq!(PatternList::new(patterns.iter()).first(0, b"web.n9999.load"), Some(9999));
+    }
+
+    #[test]
+    fn a_long_blocklist_keeps_its_states() {
+        let words: Vec<_> = (0..1000u64)
+            .map(|number| format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+            .collect();
+        let patterns: Vec<_> =
+            words.iter().map(|word| Pattern::parse(&format!("**.{word}.**")).unwrap()).collect();
+        let mut list = PatternList::new(patterns.iter());
+        for (number, word) in words.iter().enumerate() {
+            assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()), Some(number));
+        }
+        assert!(list.0.iter().all(|group| group.states.clear_count() == 0));
     }
 }

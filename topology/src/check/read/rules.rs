@@ -20,7 +20,7 @@ const KEYS: &[Key] = &[
 pub(crate) const RULES: Key =
     Key::new("rules", Shape::List(&Shape::Map(KEYS)), "Rules that drop, keep and rename metrics, in order.");
 const FIX: &str = "write { drop: PATTERN }, { keep: PATTERN } or { rename: PATTERN, to: NAME }";
-/// The automaton of so many patterns takes about 100 MiB.
+/// `docs/limits.md` has the memory that so many patterns take.
 const RULES_MAX: usize = 10_000;
 
 /// Reads the rules of `node`. An entry with several patterns gives one rule for each.

@@ -153,6 +153,8 @@ impl Wire for PickleWire {
                         other => other?,
                     }
                 }
+                // An empty line shows the session that a message came, also one without metrics.
+                into.push(b'\n');
                 Ok(false)
             }
         }

@@ -12,6 +12,8 @@ use crate::line::Checked;
 const SCRATCHES: usize = 16;
 /// The most bytes that one read takes.
 pub(super) const READ_BYTES: usize = 64 * 1024;
+/// A free buffer keeps at most this much memory. The lines of one pickle may take megabytes.
+const KEPT_BYTES_MAX: usize = 4 * READ_BYTES;
 
 /// The buffers for one read.
 #[derive(Debug, Default)]
@@ -70,6 +72,8 @@ impl Drop for ScratchGuard<'_> {
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.read.clear();
         scratch.checked.clear();
+        scratch.read.shrink_to(KEPT_BYTES_MAX);
+        scratch.checked.shrink_to(KEPT_BYTES_MAX);
         self.owner.free.lock().push(scratch);
     }
 }

@@ -154,12 +154,15 @@ impl<W: Wire> Session<W> {
     /// Counts the unread lines of a connection that ends while the spool is full.
     async fn lose_unread(&mut self) {
         let (mut bytes, mut checked) = (Vec::new(), Checked::default());
+        let until = Instant::now() + STOP_READING;
         loop {
+            // A task that has used up its turn finds every socket empty.
+            tokio::task::yield_now().await;
             self.unfinished.continue_in(&mut bytes);
             let before = bytes.len();
             bytes.reserve(READ_BYTES);
             let read = self.wire.read_some(&mut bytes);
-            let is_end = bytes.len() == before || read.is_err();
+            let is_end = bytes.len() == before || read.is_err() || Instant::now() >= until;
             let now_seconds = self.clock.now_seconds();
             self.unfinished.check(&bytes, now_seconds, &mut checked);
             if is_end {

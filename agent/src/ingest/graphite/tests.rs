@@ -501,6 +501,28 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
 }
 
 #[tokio::test]
+async fn unread_pickles_are_counted_when_a_full_agent_stops() {
+    let mut agent = Agent::with(Limits::default(), Some(1));
+    agent.commit_until_full().await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (empty, one) = (b"\0\0\0\x02].", b"\0\0\0\x0f]U\x01aJ\0\xf1SeK\x01\x86\x86a.");
+    client.write_all(&[&empty[..], one].concat().repeat(400)).await.unwrap();
+    let clients = Clients::new(Limits::default());
+    agent.tasks.spawn(serve_pickle(listener, clients.clone(), agent.shared()));
+    while clients.connections(Input::Pickle) == 0 {
+        agent.spool.tick().await.unwrap();
+    }
+    agent.stop.cancel();
+    while clients.connections(Input::Pickle) > 0 {
+        agent.spool.tick().await.unwrap();
+    }
+    agent.spool.tick().await.unwrap();
+    let losses = agent.spool.look(|spool| spool.losses(0).unwrap()).await.unwrap();
+    assert_eq!(losses.iter().map(|loss| loss.lines).sum::<i64>(), 400);
+}
+
+#[tokio::test]
 async fn datagrams_that_come_while_the_spool_is_full_are_counted() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;

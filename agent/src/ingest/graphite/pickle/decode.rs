@@ -4,13 +4,16 @@
 //! tuples, texts and numbers. Python's `pickletools` describes them. Any other instruction refuses the message, so
 //! nothing is ever imported or called. Nothing here recurses.
 
-use std::collections::HashMap;
 use std::io::{self, Write};
 
 use forwarder::exporter_label::sample::Shortest;
 
+use super::MESSAGE_BYTES_MAX;
+
 /// The most bytes that the lines of one message may have. A pickle can repeat a long name with two bytes.
 const LINES_BYTES_MAX: usize = 4 << 20;
+/// The most lists and tuples of one message. A metric has two, and takes at least eight bytes.
+const SEQUENCES_MAX: usize = MESSAGE_BYTES_MAX / 4;
 
 /// Why a client's message is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,23 +61,30 @@ pub(super) fn to_lines(pickle: &[u8], lines: &mut Vec<u8>) -> Result<(), Refusal
 }
 
 /// If a field is empty or holds a blank or a line end, the line gets too many fields and becomes a dead letter. So one
-/// field can never pass for another.
-fn write_line(fields: [&[u8]; 3], line: &mut Vec<u8>) {
+/// field can never pass for another. Only a number may have blanks around it. Each field is written whole, so the limit
+/// on the lines also limits the work.
+fn write_line(fields @ [name, ..]: [&[u8]; 3], line: &mut Vec<u8>) {
+    if name.trim_ascii() != name {
+        line.extend_from_slice(b"(blank in name) ");
+    }
     for (field, end) in fields.into_iter().zip(*b"  \n") {
-        match field.trim_ascii() {
-            [] => line.extend_from_slice(b"(empty text)"),
-            text => line.extend(text.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte })),
+        if field.trim_ascii().is_empty() {
+            line.extend_from_slice(b"(empty text)");
         }
+        line.extend(field.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte }));
         line.push(end);
     }
 }
 
+/// It is small, because a pickle can make one with each byte.
 #[derive(Debug, Clone, Copy)]
 enum Value {
-    /// A range of [`Machine::texts`]. A number is its digits.
-    Text(usize, usize),
+    /// A range of [`Machine::texts`].
+    Text(u32, u32),
+    /// The range of a number's digits, or of the word `None`.
+    Number(u32, u32),
     /// An index of [`Machine::sequences`]: a list or a tuple.
-    Sequence(usize),
+    Sequence(u32),
 }
 
 #[derive(Default)]
@@ -84,7 +94,8 @@ struct Machine<'p> {
     stack: Vec<Value>,
     /// The heights of the stack at which open sequences begin.
     marks: Vec<usize>,
-    memo: HashMap<usize, Value>,
+    /// By key. Picklers count their keys up.
+    memo: Vec<Option<Value>>,
     texts: Vec<u8>,
     sequences: Vec<Vec<Value>>,
 }
@@ -104,19 +115,17 @@ impl<'p> Machine<'p> {
                 b'l' | b't' => self.since_mark().and_then(|count| self.collect(count))?,
                 b'a' => self.append(1)?,
                 b'e' => self.since_mark().and_then(|count| self.append(count))?,
-                0x94 => drop(self.memo.insert(self.memo.len(), self.top()?)),
-                put @ (b'p' | b'q' | b'r') => {
-                    let key = self.memo_key(put)?;
-                    self.memo.insert(key, self.top()?);
-                }
+                0x94 => self.remember(self.memo.len())?,
+                put @ (b'p' | b'q' | b'r') => self.memo_key(put).and_then(|key| self.remember(key))?,
                 get @ (b'g' | b'h' | b'j') => {
                     let key = self.memo_key(get)?;
-                    self.stack.push(*self.memo.get(&key).ok_or(Refusal::Damaged)?);
+                    self.stack.push(self.memo.get(key).copied().flatten().ok_or(Refusal::Damaged)?);
                 }
                 scalar => {
-                    let start = self.texts.len();
+                    let start = small(self.texts.len())?;
                     self.write_scalar(scalar)?;
-                    self.stack.push(Value::Text(start, self.texts.len()));
+                    let kind = if b"UC\x8cTBXSV".contains(&scalar) { Value::Text } else { Value::Number };
+                    self.stack.push(kind(start, small(self.texts.len())?));
                 }
             }
         }
@@ -201,6 +210,16 @@ impl<'p> Machine<'p> {
         }
     }
 
+    /// Puts the top value into the memo.
+    fn remember(&mut self, key: usize) -> Result<(), Refusal> {
+        if key > MESSAGE_BYTES_MAX {
+            return Err(Refusal::Damaged);
+        }
+        self.memo.resize(self.memo.len().max(key + 1), None);
+        self.memo[key] = Some(self.top()?);
+        Ok(())
+    }
+
     fn top(&self) -> Result<Value, Refusal> {
         self.stack.last().copied().ok_or(Refusal::Damaged)
     }
@@ -217,8 +236,11 @@ impl<'p> Machine<'p> {
 
     /// Makes a sequence of the top `count` values.
     fn collect(&mut self, count: usize) -> Result<(), Refusal> {
+        if self.sequences.len() == SEQUENCES_MAX {
+            return Err(Refusal::Form);
+        }
         let items = self.pop(count)?;
-        self.stack.push(Value::Sequence(self.sequences.len()));
+        self.stack.push(Value::Sequence(small(self.sequences.len())?));
         self.sequences.push(items);
         Ok(())
     }
@@ -227,20 +249,20 @@ impl<'p> Machine<'p> {
     fn append(&mut self, count: usize) -> Result<(), Refusal> {
         let items = self.pop(count)?;
         let Value::Sequence(index) = self.top()? else { return Err(Refusal::Damaged) };
-        self.sequences[index].extend(items);
+        self.sequences[index as usize].extend(items);
         Ok(())
     }
 
     /// The name, value and timestamp of a metric.
     fn fields(&self, metric: Value) -> Result<[&[u8]; 3], Refusal> {
-        let [name, point] = self.pair(metric)?;
+        let [name @ Value::Text(..), point] = self.pair(metric)? else { return Err(Refusal::Form) };
         let [timestamp, value] = self.pair(point)?;
         Ok([self.text(name)?, self.text(value)?, self.text(timestamp)?])
     }
 
     fn items(&self, value: Value) -> Result<&[Value], Refusal> {
         let Value::Sequence(index) = value else { return Err(Refusal::Form) };
-        Ok(&self.sequences[index])
+        Ok(&self.sequences[index as usize])
     }
 
     fn pair(&self, value: Value) -> Result<[Value; 2], Refusal> {
@@ -248,9 +270,13 @@ impl<'p> Machine<'p> {
     }
 
     fn text(&self, value: Value) -> Result<&[u8], Refusal> {
-        let Value::Text(start, end) = value else { return Err(Refusal::Form) };
-        Ok(&self.texts[start..end])
+        let (Value::Text(start, end) | Value::Number(start, end)) = value else { return Err(Refusal::Form) };
+        Ok(&self.texts[start as usize..end as usize])
     }
+}
+
+fn small(index: usize) -> Result<u32, Refusal> {
+    index.try_into().map_err(|_| Refusal::TooLong)
 }
 
 /// Takes `count` hexadecimal digits from `text`.
@@ -331,6 +357,7 @@ mod tests {
     fn a_field_cannot_pass_for_another() {
         assert_eq!(lines(b"]U\x00K\x02K\x01\x86\x86a.").unwrap(), "(empty text) 1 2\n");
         assert_eq!(lines(b"]U\x07a 1 2\nbK\x02K\x01\x86\x86a.").unwrap(), "a 1 2 b 1 2\n");
+        assert_eq!(lines(b"]U\x02a K\x02K\x01\x86\x86a.").unwrap(), "(blank in name) a  1 2\n");
     }
 
     #[test]
@@ -340,13 +367,16 @@ mod tests {
             lines(b"]U\x01bK\x02K\x01\x87aU\x01aK\x02K\x01\x86\x86a."),
             Ok(format!("{refused}a 1 2\n"))
         );
+        assert_eq!(lines(b"]NK\x02K\x01\x86\x86a.").as_ref(), Ok(&refused));
         assert_eq!(lines(b"]q\0h\0a."), Ok(refused));
     }
 
     #[test]
     fn everything_else_is_refused() {
-        let repeated =
-            [&b"](X\0\x10\0\0"[..], &[b'a'; 4096], b"K\x02K\x01\x86\x86q\0", &b"h\0".repeat(1024), b"e."];
+        let repeated = |byte| {
+            [&b"](X\0\x10\0\0"[..], &[byte; 4096], b"K\x02K\x01\x86\x86q\0", &b"h\0".repeat(1024), b"e."]
+                .concat()
+        };
         for (pickle, refusal) in [
             (&b"cos\nsystem\n(S'true'\ntR."[..], Refusal::Instruction(b'c')),
             (b"\x80\x04\x8c\x02os\x8c\x06system\x93.", Refusal::Instruction(0x93)),
@@ -355,7 +385,10 @@ mod tests {
             (b"", Refusal::Damaged),
             (b"X\xff\xff\xff\xff.", Refusal::Damaged),
             (b"h\x01.", Refusal::Damaged),
-            (&repeated.concat(), Refusal::TooLong),
+            (b"]r\xff\xff\xff\xff.", Refusal::Damaged),
+            (&[b')'; SEQUENCES_MAX + 1], Refusal::Form),
+            (&repeated(b'a'), Refusal::TooLong),
+            (&repeated(b' '), Refusal::TooLong),
         ] {
             assert_eq!(lines(pickle), Err(refusal));
         }
@@ -364,7 +397,7 @@ mod tests {
     #[test]
     fn deep_nesting_needs_no_stack() {
         assert_eq!(
-            lines(&[&b")"[..], &[0x85; 1 << 20], b"."].concat()),
+            lines(&[&b")"[..], &[0x85; SEQUENCES_MAX - 1], b"."].concat()),
             Ok(format!("({})\n", Refusal::Form))
         );
     }

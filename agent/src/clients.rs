@@ -206,6 +206,12 @@ impl ConnectionPermit {
         let due = of_all.min(pay(&mut self.paid_up, cost.saturating_mul(connections))).checked_sub(SAVED)?;
         (due > now).then_some(due)
     }
+
+    /// When all connections of the client together are within its rate again.
+    pub(crate) fn client_due(&self) -> Option<Instant> {
+        self.clients.limits().lines_per_second?;
+        self.clients.present().get(&self.client)?.paid_up?.checked_sub(SAVED)
+    }
 }
 
 impl Drop for ConnectionPermit {

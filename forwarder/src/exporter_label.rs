@@ -121,8 +121,12 @@ pub(crate) fn decoded(value: &str) -> Cow<'_, str> {
     }
     let mut bytes = start.as_bytes().to_vec();
     for part in escaped.split('%').skip(1) {
-        let (digits, rest) = part.split_at_checked(2).unwrap_or_default();
-        bytes.extend(u8::from_str_radix(digits, 16).ok());
+        let escape = part
+            .split_at_checked(2)
+            .and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest)));
+        // A `rename` may have put a `%` into a name.
+        let (byte, rest) = escape.unwrap_or((b'%', part));
+        bytes.push(byte);
         bytes.extend_from_slice(rest.as_bytes());
     }
     String::from_utf8_lossy(&bytes).into_owned().into()
@@ -142,6 +146,11 @@ mod tests {
 
     fn shown(name: &str) -> Vec<(&str, Cow<'_, str>)> {
         labels(name.split(';').skip(1)).collect()
+    }
+
+    #[test]
+    fn a_percent_sign_that_encodes_nothing_stays() {
+        assert_eq!(decoded("a%2Fb_%used%"), "a/b_%used%");
     }
 
     #[test]

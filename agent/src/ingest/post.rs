@@ -230,6 +230,10 @@ async fn take(
             // The body is complete, so its last line is, too.
             line::check(&unfinished.finish(), now_seconds, &mut checked);
         }
+        // Only further lines wait. The receipt for earlier ones does not.
+        if let Some(until) = post.slowed_until.filter(|_| !checked.is_empty()) {
+            post.wait(sleep_until(until)).await?;
+        }
         post.take(&mut checked, is_end).await?;
         if is_end {
             return Ok(post.posted.answer());
@@ -348,13 +352,14 @@ impl PostRequest {
         &self.posted
     }
 
+    /// See [`ConnectionPermit::client_due`].
+    pub(super) fn client_due(&self) -> Option<Instant> {
+        self.permit.client_due()
+    }
+
     /// Takes the lines of one piece of the body, and empties `checked`. After the last piece, all lines are on disk.
     pub(super) async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
         if !checked.is_empty() {
-            // Only further lines wait. The receipt for earlier ones does not.
-            if let Some(until) = self.slowed_until {
-                self.wait(sleep_until(until)).await?;
-            }
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
             self.hand_over(checked).await?;
         }

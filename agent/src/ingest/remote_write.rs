@@ -17,7 +17,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tokio::io::AsyncRead;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use self::message::{LeftOut, Message, MessageError, Version};
 use super::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
@@ -37,6 +37,8 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 const MEMORY_BYTES: usize = 128 << 20;
 /// How long a request waits for the memory of its message.
 const MEMORY_WAIT: Duration = Duration::from_secs(10);
+/// How long a request of a client that is too fast waits for its turn. Prometheus gives up after 30 s.
+const RATE_WAIT: Duration = Duration::from_secs(10);
 /// How long a whole body may take. It holds memory in the meantime.
 const BODY_TIME: Duration = Duration::from_secs(120);
 /// A larger message is decompressed and checked on another thread, because that takes more than a millisecond.
@@ -92,6 +94,8 @@ enum WriteError {
     TooLarge,
     #[error("too many large requests come at the same time; try again later")]
     NoMemory,
+    #[error("the sender exceeds `limits.lines_per_second` of the agent; try again later")]
+    TooFast,
     #[error("the body took more than {} s; send it again", BODY_TIME.as_secs())]
     Slow,
     #[error(transparent)]
@@ -131,9 +135,10 @@ impl WriteError {
             Self::ContentType | Self::Encoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::TooLarge | Self::Message(MessageError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Snappy | Self::Message(_) => StatusCode::BAD_REQUEST,
-            Self::NoMemory | Self::Slow | Self::Post(PostError::Body(_) | PostError::Silent) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Self::NoMemory
+            | Self::TooFast
+            | Self::Slow
+            | Self::Post(PostError::Body(_) | PostError::Silent) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Post(error) => match error.status() {
                 StatusCode::TOO_MANY_REQUESTS => StatusCode::SERVICE_UNAVAILABLE,
                 status => status,
@@ -184,6 +189,12 @@ async fn take(
     let queue = head.uri.path().strip_prefix(PATH).map(|rest| if rest.is_empty() { "/" } else { rest });
     let (address, way) = (client.address, (Input::RemoteWrite, queue.unwrap_or(head.uri.path())));
     let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
+    // A request waits only before its first sample. If its sender gave up in the middle, it would send those samples again.
+    match post.client_due() {
+        Some(due) if due > Instant::now() + RATE_WAIT => return Err(WriteError::TooFast),
+        Some(due) => post.wait(sleep_until(due)).await?,
+        None => {}
+    }
     let left_out = take_body(shared, &mut post, address, version, body).await?;
     post.backend().left_out.add(left_out);
     if left_out.histograms > 0 {

@@ -284,6 +284,15 @@ fn a_full_queue_and_a_drain_get_503() {
 }
 
 #[test]
+fn a_sender_beyond_its_rate_gets_whole_requests_taken_or_refused() {
+    let fixture = Fixture::start(&["limits: { lines_per_second: 1 }"]);
+    let request = body([series("a", &[], 1_700_000_000_000, &[1.0; 5000])]);
+    assert_eq!([(); 2].map(|()| fixture.write(PATH, &[], &request).status()), [204, 503]);
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(5000.0));
+    assert!(fixture.trouble().contains("lines_per_second"));
+}
+
+#[test]
 fn users_and_their_prefixes_guard_the_listener() {
     let mut hash = Command::new(binary());
     let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

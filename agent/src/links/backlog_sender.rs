@@ -37,7 +37,7 @@ impl BacklogSender {
     pub(crate) async fn forward(self, stop: CancellationToken) -> Result<()> {
         if !self.link.pacing.fresh_first {
             let source = self.source(Lane::Backlog);
-            return self.send(source, None, SendWindow::new(), &self.watch, &stop).await;
+            return self.send(source, None, SendWindow::in_order(), &self.watch, &stop).await;
         }
         let needed = BacklogNeeds::new(self.spool.clone(), self.backlog, self.watch.clone());
         let [fresh, backlog] = Lane::ALL.map(|lane| self.source(lane));

@@ -31,6 +31,8 @@ const FRUITLESS_MAX: u32 = 3;
 pub struct SendWindow {
     /// The sink finds out by itself which batch may be at fault, as the Graphite pool does.
     is_sinks_own: bool,
+    /// Whether a batch rests after the next hop has fallen silent about it.
+    blames_silence: bool,
     /// Keeps the way free for fresh batches.
     gentle: Option<GentleWindow>,
     width: usize,
@@ -57,6 +59,7 @@ impl SendWindow {
     pub fn new() -> Self {
         Self {
             is_sinks_own: false,
+            blames_silence: true,
             gentle: None,
             width: usize::MAX,
             alone: 0,
@@ -66,6 +69,12 @@ impl SendWindow {
             fruitless: 0,
             took_no_more: false,
         }
+    }
+
+    /// The window for a link in strict order. The others would overtake a batch that rests. A full next hop is silent about every
+    /// batch, so silence lets none rest.
+    pub fn in_order() -> Self {
+        Self { blames_silence: false, ..Self::new() }
     }
 
     /// The window for a lane of a link that sends fresh batches first.
@@ -143,7 +152,7 @@ impl SendWindow {
                 self.alone = self.alone.max(in_flight).min(ALONE_MAX);
             }
         }
-        was_alone
+        was_alone && (self.blames_silence || !is_silent)
     }
 
     /// Batches confirmed in this session, or in the last one if it has ended.
@@ -201,6 +210,15 @@ mod tests {
         assert_eq!(window.size(), usize::MAX);
         assert!(!window.session_ended(&closed(), 0));
         assert_eq!(window.size(), usize::MAX);
+    }
+
+    #[test]
+    fn in_strict_order_only_an_error_or_a_close_lets_a_batch_rest() {
+        let mut window = SendWindow::in_order();
+        for (end, rests) in [(SILENT, false), (SILENT, false), (error(), true), (closed(), true)] {
+            window.session_began();
+            assert_eq!(window.session_ended(&end, 1), rests, "{end:?}");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod pattern_list;
 mod ring;
 mod roster;
 mod rule;
+mod store_link;
 mod upstream;
 mod view;
 
@@ -34,6 +35,7 @@ pub(crate) use ring::Relay;
 pub use ring::{Ring, RingHash, RingPlace, Store, Stores};
 pub use roster::{ListedBroker, Member, Roster};
 pub use rule::{Action, Rule, Ruling, apply_rules, try_rules};
+pub use store_link::{StoreLink, heirs_of_stores};
 pub use upstream::*;
 pub use view::MeshView;
 

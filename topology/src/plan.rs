@@ -12,7 +12,10 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Consumer, Link, Mesh, MeshView, Paths, Pattern, Queue, takes_metrics_of};
+use crate::model::{
+    Agent, Consumer, Link, Mesh, MeshView, Paths, Pattern, Queue, StoreLink, heirs_of_stores,
+    takes_metrics_of,
+};
 use crate::route::{Hop, Hops, Stop, Way};
 
 pub use limits::{Bound, Limit};
@@ -152,7 +155,7 @@ impl Changes {
     }
 
     /// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
-    /// there is only one such backlog, and the link would get its metrics.
+    /// there is only one such backlog, and the link would get its metrics. The stores of rings have [rules of their own](heirs_of_stores).
     fn backlogs(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
         let [links_before, links_now] =
             [before, now].map(|(mesh, agent)| (&agent.forward, agent.serve, &mesh.queues));
@@ -177,20 +180,29 @@ impl Changes {
         for (old, new) in old.iter().zip(&keys_now).filter_map(|(old, key)| Some((old, staying.get(key)?))) {
             self.backlog_limits((before.0, before.1, old), (now.0, now.1, new));
         }
-        let gone =
-            old.iter().zip(&keys_now).filter(|(_, key)| !staying.contains_key(key)).map(|(old, _)| old);
-        let mut rivals: HashMap<&str, usize> = HashMap::new();
-        gone.clone().for_each(|backlog| *rivals.entry(backlog.queue).or_default() += 1);
+        let gone: Vec<_> = old
+            .iter()
+            .zip(&keys_now)
+            .filter(|(_, key)| !staying.contains_key(key))
+            .map(|(old, _)| old)
+            .collect();
+        let mut rivals: HashMap<&str, Vec<_>> = HashMap::new();
+        gone.iter().for_each(|&backlog| rivals.entry(backlog.queue).or_default().push(backlog));
+        let of_queue = |(queue, gone): (&str, Vec<_>)| {
+            Backlog::heirs(gone, added.remove(queue).unwrap_or_default(), &new)
+        };
+        let heirs: HashMap<_, _> =
+            rivals.into_iter().flat_map(of_queue).map(|(old, heir)| ((old.link, old.queue), heir)).collect();
         let name = &now.1.name;
         for backlog in gone {
             let old_name = backlog.name(before.0);
-            match added.get(backlog.queue).map(Vec::as_slice) {
-                Some([heir]) if rivals[backlog.queue] == 1 && heir.takes_metrics_of(backlog, &new) => {
+            match heirs.get(&(backlog.link, backlog.queue)) {
+                Some(heir) => {
                     let text = format!("the backlog of `{old_name}` goes over to `{}`", heir.name(now.0));
                     self.add(Effect::Reroute, name, text);
                     self.backlog_limits((before.0, before.1, backlog), (now.0, now.1, heir));
                 }
-                _ => {
+                None => {
                     let dir = now.1.spool.dir.display();
                     let text = format!(
                         "nothing sends the backlog of `{old_name}` any more; let it drain first, or move it afterwards: packetboat \
@@ -319,8 +331,7 @@ fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<(String,
     let patterns: Vec<_> = links.flat_map(|link| &link.patterns).collect();
     let mut seen = HashSet::new();
     for pattern in patterns.iter().filter(|pattern| seen.insert(pattern.as_str())) {
-        let sample = pattern.as_str().replace("**", "any.metric").replace('*', "any");
-        kinds.push((format!("`{pattern}`"), sample));
+        kinds.push((format!("`{pattern}`"), pattern.sample()));
     }
     let others = if kinds.is_empty() { "metrics" } else { "other metrics" };
     // A pattern fixes some segments, or their number.
@@ -394,8 +405,27 @@ impl<'m> Backlog<'m> {
         of_links.chain(of_subscribers).map(backlog).collect()
     }
 
+    /// Pairs the backlogs of one queue that are `gone` with the `added` ones that take them over. These are among `all`.
+    fn heirs<'b>(gone: Vec<&'b Self>, added: Vec<&'b Self>, all: &[Self]) -> Vec<(&'b Self, &'b Self)> {
+        let named = |&backlog: &&'b Self| Some((backlog, backlog.link?));
+        let mut pairs = heirs_of_stores(gone.iter().filter_map(named), added.iter().filter_map(named));
+        let is_unpaired =
+            |it: &&Self| pairs.iter().all(|(old, heir)| old.link != it.link && heir.link != it.link);
+        let [gone, added]: [Vec<_>; 2] =
+            [gone, added].map(|list| list.into_iter().filter(is_unpaired).collect());
+        if let (&[old], &[heir]) = (&*gone, &*added)
+            && heir.takes_metrics_of(old, all)
+        {
+            pairs.push((old, heir));
+        }
+        pairs
+    }
+
     /// Whether this one of `all` backlogs would get the metrics of `gone`.
     fn takes_metrics_of(&self, gone: &Self, all: &[Self]) -> bool {
+        if [self, gone].iter().any(|backlog| backlog.link.and_then(StoreLink::parse).is_some()) {
+            return false;
+        }
         let of_queue = || all.iter().filter(|other| other.queue == self.queue);
         let links: Vec<_> = of_queue().map(|other| other.patterns).collect();
         let gone: Vec<_> = gone.patterns.iter().map(Pattern::as_str).collect();
@@ -477,6 +507,20 @@ mod tests {
                 "Reload a: systemctl reload packetboat@a",
             ],
         );
+    }
+
+    #[test]
+    fn a_change_of_rules_that_lets_a_drop_take_more_is_a_drop() {
+        let with = |rules| agent(&format!("forward: {{ to: eu }}, rules: [{rules}]"));
+        let (old, reload) =
+            (with("{ keep: db.a.* }, { drop: db.** }"), "Reload a: systemctl reload packetboat@a");
+        check(&old, &with("{ drop: db.** }"), &["Drop a: no longer has the rule `keep db.a.*`", reload]);
+        check(
+            &old,
+            &with("{ drop: db.** }, { keep: db.a.* }"),
+            &["Drop a: has its rules in another order", reload],
+        );
+        check(&old, &with("{ keep: db.a.* }"), &[reload]);
     }
 
     #[test]

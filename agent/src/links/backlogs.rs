@@ -55,6 +55,7 @@ impl Backlogs {
                         name: name(&link.name, queue, &declared.name),
                         leads_to: link.to.join(","),
                         patterns: link.patterns.clone(),
+                        ring: link.ring.clone(),
                         max_size_bytes: least(link.max_size_bytes, of_queue),
                         fresh_first: link.pacing.fresh_first,
                         refuses_repeats: refuses_repeats(link),

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
-use topology::model::PatternError;
+use topology::model::{PatternError, StoreLink};
 
 use crate::figures::grouped;
 use crate::spool::tables::schema::{self, ASIDE, HELD, Names, WAITING};
@@ -139,6 +139,17 @@ pub enum ChangeError {
         /// The queue of `to`.
         other: String,
     },
+    /// One store would get the metrics of a whole ring.
+    #[error(
+        "`{to}` is one store of a ring, and `{from}` has names of other stores too: export its metrics and send them to the agent \
+         again; see Change the ring in docs/clusters.md"
+    )]
+    IntoRing {
+        /// The link that has them.
+        from: String,
+        /// The store.
+        to: String,
+    },
     /// Source and target are the same.
     #[error("`--from` and `--to` both name the link `{0}`: name two different links")]
     SameLink(String),
@@ -216,6 +227,9 @@ impl ChangeProgress {
             // If the topology no longer has the link, its batches may move to any other link.
             if is_declared && queue != other {
                 return Err(ChangeError::OtherQueue { from: from.clone(), queue, to: to.clone(), other });
+            }
+            if let [None, Some(_)] = [from, to].map(|name| StoreLink::parse(name)) {
+                return Err(ChangeError::IntoRing { from: from.clone(), to: to.clone() });
             }
         }
         let replay = Replay::of(&action)?;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use topology::model::{Hold, Pattern, WhenFull};
+use topology::model::{Hold, Pattern, RingPlace, WhenFull};
 
 /// The configuration of a spool. Its names come from a checked topology.
 #[derive(Debug, Clone)]
@@ -68,6 +68,8 @@ pub struct LinkConfig {
     pub leads_to: String,
     /// Its `match`; empty if it has none.
     pub patterns: Vec<Pattern>,
+    /// Its store, if it belongs to a ring.
+    pub ring: Option<RingPlace>,
     /// Once the backlog exceeds this many stored bytes, the link drops its own oldest batches.
     pub max_size_bytes: Option<u64>,
     /// Whether fresh batches go ahead of the backlog. Otherwise all go in strict order.

@@ -39,6 +39,7 @@ use crate::spool::tables::tally::Tallies;
 use batch::{Damaged, FoundBatch, Row, is_only_held, read};
 pub(super) use beginning::{begin, has_tables, replaced_by};
 use body::NewNumbers;
+use deliveries::KnownLink;
 use ids::Ids;
 
 /// The origin of batches whose real origin cannot be read.
@@ -150,7 +151,7 @@ impl Salvage {
     pub(super) fn copy_slice(
         &self,
         tx: &Connection,
-        links: &[i64],
+        links: &[KnownLink<'_>],
         now_ms: i64,
     ) -> Result<Slice, rusqlite::Error> {
         let mut slice =

@@ -113,7 +113,8 @@ impl Spool {
 
     fn copy_slice(&mut self, now_ms: i64) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
-        let links: Vec<i64> = self.links.iter().map(|link| link.row).collect();
+        let rings = self.config.links.iter().map(|link| link.ring.as_ref());
+        let links: Vec<_> = self.links.iter().map(|link| link.row).zip(rings).collect();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let slice = salvage.copy_slice(&tx, &links, now_ms)?;
         tx.commit()?;

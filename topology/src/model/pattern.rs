@@ -93,6 +93,11 @@ impl Pattern {
         }
     }
 
+    /// A name that it matches.
+    pub(crate) fn sample(&self) -> String {
+        self.text.replace("**", "any.metric").replace('*', "any")
+    }
+
     /// How many times it has `*` or `**`.
     pub(crate) fn stars(&self) -> usize {
         self.stars.len()

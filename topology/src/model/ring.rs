@@ -119,6 +119,16 @@ impl Ring {
         &self.stores
     }
 
+    /// Whether each name has the same caches as in the `other` ring. Their ports may differ.
+    pub(crate) fn places_names_as(&self, other: &Self) -> bool {
+        let without_ports = |ring: &Self| {
+            let mut ring = ring.clone();
+            ring.stores.iter_mut().for_each(|store| store.endpoint.port = 0);
+            ring
+        };
+        without_ports(self) == without_ports(other)
+    }
+
     /// The stores that keep the metric `name`, with its tags.
     pub fn stores_of(&self, name: &[u8]) -> Stores {
         let tags = name.iter().position(|&byte| self.relay == Relay::C && byte == b';');

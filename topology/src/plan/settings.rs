@@ -5,8 +5,8 @@ use std::collections::{HashMap, HashSet};
 use super::limits::tighter;
 use super::{Changes, Effect};
 use crate::model::{
-    Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, Rule, StompUpstream,
-    Upstream,
+    Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, Rule, Ruling,
+    StompUpstream, Upstream, try_rules,
 };
 
 impl Changes {
@@ -39,7 +39,7 @@ impl Changes {
                 .filter_map(|link| Some(link.ring.clone().filter(|it| it.store == 0)?.ring))
                 .collect()
         };
-        if rings(before).iter().any(|ring| !rings(now).contains(ring)) {
+        if rings(before).iter().any(|ring| !rings(now).iter().any(|new| new.places_names_as(ring))) {
             let text = "has another ring, so names move to other stores; let its backlog drain first, and move their files";
             self.add(Effect::Note, &now.name, text);
         }
@@ -48,15 +48,24 @@ impl Changes {
     fn rules(&mut self, node: &str, before: &[Rule], now: &[Rule]) {
         let (old, new): (HashSet<_>, HashSet<_>) =
             (before.iter().map(Rule::to_string).collect(), now.iter().map(Rule::to_string).collect());
+        // A `keep` that goes, for example, lets a later `drop` take its metrics.
+        let is_now_dropped = |rule: &Rule| {
+            let name = rule.pattern.sample();
+            matches!(
+                [before, now].map(|rules| try_rules(rules, name.as_bytes()).0),
+                [Ruling::Passed(_), Ruling::Dropped]
+            )
+        };
+        let effect = |drops| if drops { Effect::Drop } else { Effect::Note };
         for rule in now.iter().filter(|rule| !old.contains(&rule.to_string())) {
-            let effect = if rule.action == Action::Drop { Effect::Drop } else { Effect::Note };
+            let effect = effect(rule.action == Action::Drop || is_now_dropped(rule));
             self.add(effect, node, format!("has the new rule `{rule}`"));
         }
         for rule in before.iter().filter(|rule| !new.contains(&rule.to_string())) {
-            self.add(Effect::Note, node, format!("no longer has the rule `{rule}`"));
+            self.add(effect(is_now_dropped(rule)), node, format!("no longer has the rule `{rule}`"));
         }
         if old == new && before != now {
-            self.add(Effect::Note, node, "has its rules in another order");
+            self.add(effect(now.iter().any(is_now_dropped)), node, "has its rules in another order");
         }
     }
 

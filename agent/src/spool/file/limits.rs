@@ -50,10 +50,9 @@ impl SpoolLimits {
             let usual = SPOOL_BYTES_DEFAULT.min(disk_free_bytes / 2);
             usual.max(held_bytes + MARGIN_BYTES.min(held_bytes / 6) + 2 * log_bytes(held_bytes))
         });
-        let margin_bytes = MARGIN_BYTES.min(max_size_bytes / 8) + log_bytes(max_size_bytes);
         Self {
             max_size_bytes,
-            close_at_bytes: max_size_bytes.saturating_sub(margin_bytes),
+            close_at_bytes: close_at_bytes(max_size_bytes),
             reserve_bytes: RESERVE_BYTES.min(max_size_bytes / 4),
             when_full,
         }
@@ -117,6 +116,11 @@ impl SpoolLimits {
         let is_over = self.when_full == WhenFull::Refuse && self.excess_bytes(usage) > 0;
         is_over || self.is_full_of_log(usage)
     }
+}
+
+/// The part of `max_size_bytes` that is left beside the write-ahead log and the batches on their way.
+pub(crate) fn close_at_bytes(max_size_bytes: u64) -> u64 {
+    max_size_bytes.saturating_sub(MARGIN_BYTES.min(max_size_bytes / 8) + log_bytes(max_size_bytes))
 }
 
 /// The usual length of the write-ahead log: 4 MiB, less for a small spool.

@@ -8,7 +8,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::body::{Content, NewNumbers};
-use super::{UNKNOWN_ORIGIN, deliveries};
+use super::{KnownLink, UNKNOWN_ORIGIN, deliveries};
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::tally::{Account, Tallies};
@@ -152,7 +152,7 @@ impl Row {
         from: &Connection,
         epoch: Epoch,
         tx: &Connection,
-        links: &[i64],
+        links: &[KnownLink<'_>],
         tallies: &mut Tallies,
     ) -> Result<Copied, rusqlite::Error> {
         let (origin, epoch) = self.identity(from, epoch, tx)?;
@@ -191,7 +191,7 @@ impl Row {
         from: &Connection,
         epoch: Epoch,
         tx: &Connection,
-        links: &[i64],
+        links: &[KnownLink<'_>],
         tallies: &mut Tallies,
         at_ms: i64,
     ) -> Result<i64, rusqlite::Error> {

@@ -2,15 +2,20 @@
 //! decide, by the rule of `ingest/route.rs`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
+use forwarder::exporter_label;
 use rusqlite::{Connection, OptionalExtension, params};
-use topology::model::Pattern;
+use topology::model::{Pattern, RingPlace};
 
 use super::body;
 use crate::spool::tables::schema::{self, ASIDE, WAITING};
 
 /// The link, the state and the reason of a delivery.
 type DeliveryRow = (i64, i64, Option<String>);
+
+/// A link of the topology: its row, and its store if it belongs to a ring.
+pub(super) type KnownLink<'c> = (i64, Option<&'c RingPlace>);
 
 /// The links of a queue. A removed link counts while the tallies miss batches of it, or if the queue has no other.
 const LINKS_OF_QUEUE: &str = "
@@ -21,18 +26,27 @@ const LINKS_OF_QUEUE: &str = "
         OR NOT EXISTS (SELECT 1 FROM link AS other WHERE other.queue = link.queue AND other.declared))";
 
 /// A link that may have had the batch.
-struct Candidate {
+struct Candidate<'c> {
     row: i64,
     is_declared: bool,
     takes_everything: bool,
     patterns: Vec<Pattern>,
+    ring: Option<&'c RingPlace>,
 }
 
-/// The deliveries of batch `id` in `from`. `links` has the rows of the topology's links, in its order.
+impl Candidate<'_> {
+    /// Whether both are the same link, or stores of the same ring.
+    fn shares_match_with(&self, other: &Self) -> bool {
+        self.row == other.row
+            || self.ring.zip(other.ring).is_some_and(|(one, other)| Arc::ptr_eq(&one.ring, &other.ring))
+    }
+}
+
+/// The deliveries of batch `id` in `from`. `links` are in the order of the topology.
 pub(super) fn find(
     from: &Connection,
     tx: &Connection,
-    links: &[i64],
+    links: &[KnownLink<'_>],
     id: i64,
     queue: Option<i64>,
     body: Option<&[u8]>,
@@ -48,7 +62,7 @@ pub(super) fn find(
     if is_damaged || found.is_empty() {
         let mut routed = route(&candidates(tx, links, queue)?, body);
         if routed.is_empty() {
-            routed.extend(links);
+            routed.extend(links.iter().map(|(row, _)| row));
         }
         routed.retain(|link| found.iter().all(|(known, ..)| known != link));
         found.extend(routed.into_iter().map(|link| (link, WAITING, None)));
@@ -68,33 +82,49 @@ fn read(from: &Connection, link: i64, id: i64) -> Result<Option<DeliveryRow>, ru
 }
 
 /// The links of `queue`, in the order of `links`. Removed ones come last.
-fn candidates(tx: &Connection, links: &[i64], queue: Option<i64>) -> Result<Vec<Candidate>, rusqlite::Error> {
+fn candidates<'c>(
+    tx: &Connection,
+    links: &[KnownLink<'c>],
+    queue: Option<i64>,
+) -> Result<Vec<Candidate<'c>>, rusqlite::Error> {
+    let place = |row: i64| links.iter().position(|link| link.0 == row);
     let mut rows = tx.prepare_cached(LINKS_OF_QUEUE)?;
     let rows = rows.query_map([queue], |row| {
         let patterns = row.get_ref(3)?.as_str()?.split_whitespace().flat_map(Pattern::parse).collect();
-        Ok(Candidate { row: row.get(0)?, is_declared: row.get(1)?, takes_everything: row.get(2)?, patterns })
+        let ring = place(row.get(0)?).and_then(|place| links[place].1);
+        Ok(Candidate {
+            row: row.get(0)?,
+            is_declared: row.get(1)?,
+            takes_everything: row.get(2)?,
+            patterns,
+            ring,
+        })
     })?;
     let mut all = rows.collect::<Result<Vec<_>, _>>()?;
-    all.sort_by_key(|link| links.iter().position(|row| *row == link.row).unwrap_or(usize::MAX));
+    all.sort_by_key(|link| place(link.row).unwrap_or(usize::MAX));
     Ok(all)
 }
 
 /// The links that take a line of `body`. Without its lines, these are all of them.
-fn route(links: &[Candidate], body: Option<&[u8]>) -> BTreeSet<i64> {
+fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let has_declared = links.iter().any(|link| link.is_declared);
     let present = || links.iter().filter(|link| link.is_declared || !has_declared);
-    let has_patterns = links.iter().any(|link| !link.patterns.is_empty());
-    let Some(lines) = body.filter(|_| has_patterns).and_then(body::lines) else {
+    let names_matter = links.iter().any(|link| !link.patterns.is_empty() || link.ring.is_some());
+    let Some(lines) = body.filter(|_| names_matter).and_then(body::lines) else {
         return present().map(|link| link.row).collect();
     };
     let mut rows: BTreeSet<i64> =
         present().filter(|link| link.takes_everything).map(|link| link.row).collect();
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();
-        match links.iter().find(|link| link.patterns.iter().any(|pattern| pattern.matches(name))) {
-            Some(link) => rows.extend([link.row]),
-            None => rows.extend(present().filter(|link| link.patterns.is_empty()).map(|link| link.row)),
-        }
+        let chosen: Vec<_> =
+            match links.iter().find(|link| link.patterns.iter().any(|pattern| pattern.matches(name))) {
+                Some(first) => links.iter().filter(|link| link.shares_match_with(first)).collect(),
+                None => present().filter(|link| link.patterns.is_empty()).collect(),
+            };
+        let name = exporter_label::for_graphite(name);
+        let keeps = |link: &&Candidate<'_>| link.ring.is_none_or(|store| store.keeps(&name));
+        rows.extend(chosen.into_iter().filter(keeps).map(|link| link.row));
     }
     rows
 }

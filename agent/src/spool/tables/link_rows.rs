@@ -6,11 +6,13 @@
 //! that were left behind at an earlier start count only if there is no newer one. If there is no such backlog, the
 //! same rule applies to the held batches of a removed link.
 //!
+//! The stores of rings have [rules of their own](heirs_of_stores).
+//!
 //! A link of the last start never takes over a backlog. Otherwise the removal of an
 //! archive link would send days of metrics twice.
 
 use rusqlite::{Connection, params};
-use topology::model::{Pattern, takes_metrics_of};
+use topology::model::{Pattern, StoreLink, heirs_of_stores, takes_metrics_of};
 
 use crate::spool::report::move_command;
 use crate::spool::{LinkConfig, SpoolConfig};
@@ -155,6 +157,7 @@ impl LinkRows {
         let is_declared = |queue: &str| config.queues.iter().any(|declared| declared.name == queue);
         self.claim(&declared, |row, link| row.name == link.name && !is_declared(&row.queue));
         for queue in &config.queues {
+            self.pair_stores(&declared, &queue.name);
             self.adopt(&declared, &queue.name, |row| row.has_backlog);
             self.adopt(&declared, &queue.name, |row| row.holds_confirmed && !row.has_backlog);
         }
@@ -177,32 +180,50 @@ impl LinkRows {
     /// Gives the new link of a queue the row of a link that is gone, if there is exactly one new link and one row
     /// that `has_batches`.
     fn adopt(&mut self, declared: &[Declared<'_>], queue: &str, has_batches: impl Fn(&LinkRow) -> bool) {
-        let new: Vec<usize> = (0..declared.len())
-            .filter(|&link| declared[link].queue == queue && !self.has_row(link))
-            .collect();
-        let gone = |row: &&mut LinkRow| row.link.is_none() && row.queue == queue;
+        let new: Vec<usize> = self.new_links(declared, queue).collect();
         // If links are gone since the last start, the new link replaces one of them, and no older one.
-        let is_replaced = self.0.iter_mut().filter(gone).any(|row| row.is_declared);
-        let mut orphans: Vec<&mut LinkRow> = self
-            .0
-            .iter_mut()
-            .filter(gone)
-            .filter(|row| has_batches(row) && (row.is_declared || !is_replaced))
-            .collect();
-        if let ([link], [orphan]) = (&*new, &mut *orphans)
-            && orphan.fits(declared, *link)
+        let is_replaced = self.gone_rows(queue).any(|(_, row)| row.is_declared);
+        let is_orphan = |(_, row): &(usize, &LinkRow)| has_batches(row) && (row.is_declared || !is_replaced);
+        let orphans: Vec<_> = self.gone_rows(queue).filter(is_orphan).collect();
+        if let (&[link], &[(place, orphan)]) = (&*new, &*orphans)
+            && orphan.fits(declared, link)
         {
-            let (name, from, id) = (declared[*link].name, orphan.name.clone(), orphan.id);
-            orphan.adopted_from = Some(from.clone());
-            orphan.link = Some(*link);
-            // An empty row that had the name of the link before gets the other one.
-            let former = |row: &&mut LinkRow| {
-                row.id != id && row.link.is_none() && row.queue == queue && row.name == name
-            };
-            if let Some(former) = self.0.iter_mut().find(former) {
-                former.name = from;
-            }
+            self.hand_over(place, declared, link);
         }
+    }
+
+    /// Gives the new stores of a queue the rows of the stores that the last start had in their place.
+    fn pair_stores(&mut self, declared: &[Declared<'_>], queue: &str) {
+        let gone =
+            self.gone_rows(queue).filter(|(_, row)| row.is_declared).map(|(place, row)| (place, &*row.name));
+        let new = self.new_links(declared, queue).map(|link| (link, declared[link].name));
+        for (place, link) in heirs_of_stores(gone, new) {
+            self.hand_over(place, declared, link);
+        }
+    }
+
+    /// Gives the row at `place` to a new link.
+    fn hand_over(&mut self, place: usize, declared: &[Declared<'_>], link: usize) {
+        let row = &mut self.0[place];
+        let from = row.name.clone();
+        row.adopted_from = row.has_batches().then(|| from.clone());
+        row.link = Some(link);
+        // An empty row that had the name of the link before gets the other one.
+        let Declared { name, queue, .. } = declared[link];
+        let former = |row: &&mut LinkRow| row.link.is_none() && row.queue == queue && row.name == name;
+        if let Some(former) = self.0.iter_mut().find(former) {
+            former.name = from;
+        }
+    }
+
+    /// The numbers of the links of a queue that have no row yet.
+    fn new_links(&self, declared: &[Declared<'_>], queue: &str) -> impl Iterator<Item = usize> {
+        (0..declared.len()).filter(move |&link| declared[link].queue == queue && !self.has_row(link))
+    }
+
+    /// The rows of a queue that have no link yet, with their places.
+    fn gone_rows(&self, queue: &str) -> impl Iterator<Item = (usize, &LinkRow)> {
+        self.0.iter().enumerate().filter(move |(_, row)| row.link.is_none() && row.queue == queue)
     }
 
     /// Gives each row the present name and queue of its link. Adds a row for each link that has none.
@@ -254,6 +275,9 @@ impl LinkRow {
 
     /// Whether link number `heir` would get the metrics of this row's link.
     fn fits(&self, declared: &[Declared<'_>], heir: usize) -> bool {
+        if [&self.name, declared[heir].name].into_iter().any(|name| StoreLink::parse(name).is_some()) {
+            return false;
+        }
         let links = declared.iter().map(|link| if link.queue == self.queue { link.patterns } else { &[] });
         let gone: Vec<&str> = self.patterns.iter().flat_map(|all| all.split_whitespace()).collect();
         takes_metrics_of(&links.collect::<Vec<_>>(), heir, &gone)

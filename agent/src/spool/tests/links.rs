@@ -124,6 +124,74 @@ fn a_new_link_takes_over_only_metrics_that_it_would_get() {
 }
 
 #[test]
+fn a_store_takes_over_only_the_backlog_of_a_store_in_its_place() {
+    let ring = |stores: &str, more: &str| format!("{{ graphite: {{ ring: [{stores}] }}, {more} }}");
+    let (two, matching) = (ring("x:1, y:1", "name: g"), "name: g, match: web.**");
+    for (old, new, expected) in [
+        (two.clone(), ring("x:1, y:1", "name: h"), &["h:x:1 1", "h:y:1 1"][..]),
+        (two.clone(), ring("x:2, y:2", "name: g"), &["g:x:2 1", "g:y:2 1"]),
+        (two.clone(), ring("x:2, z:1", "name: g"), &["g:x:2 1", "g:z:1 1"]),
+        (two.clone(), ring("x:1, v:1, w:1", "name: g"), &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to LINK"]),
+        (
+            two.clone(),
+            ring("x:1", "name: g") + ", { to: a }",
+            &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to LINK"],
+        ),
+        (ring("x:1", "name: g") + ", { to: a }", two, &["g:x:1 1", "a 1, move --from a --to LINK"]),
+        (
+            ring("x:1, y:1", matching) + ", { to: a }",
+            ring("x:1, z:1", matching) + ", { to: a }",
+            &["g:x:1 1", "g:z:1 1", "a 1"],
+        ),
+    ] {
+        let [old, new] = [old, new].map(|links| format!("forward: [{links}]"));
+        check_one_queue(&[&old, &new], expected);
+        let [old, new] = [old, new].map(|edge| mesh_of(Path::new("/spool"), ONE_QUEUE, &edge));
+        let orphans = plan(&old, &new).iter().filter(|change| change.effect == Effect::Orphan).count();
+        assert_eq!(
+            orphans,
+            expected.iter().filter(|backlog| backlog.contains("move")).count(),
+            "{expected:?}"
+        );
+    }
+}
+
+#[test]
+fn only_the_backlog_of_a_store_can_move_to_a_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let topology = || {
+        spool_of(dir.path(), ONE_QUEUE, "forward: [{ to: a }, { name: g, graphite: { ring: [x:1, y:1] } }]")
+    };
+    let spool = Spool::open(topology(), 0).unwrap();
+    let moved = |from| spool.begin_change(change::all_of(from, ChangeAction::MoveTo("g:x:1".to_owned())));
+    assert!(matches!(moved("a"), Err(ChangeError::IntoRing { .. })));
+    assert!(moved("g:y:1").is_ok());
+}
+
+#[test]
+fn a_salvage_gives_each_store_its_own_metrics() {
+    for more in ["", "match: web.**"] {
+        let dir = tempfile::tempdir().unwrap();
+        let edge =
+            format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {more} }}, {{ to: a }}]");
+        let mesh = mesh_of(dir.path(), ONE_QUEUE, &edge);
+        let router = Backlogs::of(&mesh.view("edge"), mesh.agent("edge").unwrap()).router;
+        let mut spool = Spool::open(spool_of(dir.path(), ONE_QUEUE, &edge), 0).unwrap();
+        let lines: String = (0..100).map(|number| format!("web.m{number} 1 1\n")).collect();
+        for piece in router.pieces(0, lines.as_bytes()) {
+            let sealed =
+                CompressorPool::default().seal(raw(str::from_utf8(&piece.lines).unwrap()), piece.link_set);
+            spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+        }
+        let before = backlogs(&spool);
+        faults::damage_table(&spool, dir.path(), "delivery");
+        begin_to_replace(&mut spool);
+        finish_salvage(&mut spool);
+        assert_eq!((backlogs(&spool), spool.losses(0).unwrap().len()), (before, 0));
+    }
+}
+
+#[test]
 fn an_older_orphaned_backlog_does_not_stop_a_takeover() {
     check_one_queue(
         &["forward: [{ to: a }, { to: b }]", "forward: { to: b }", "forward: { to: c }"],

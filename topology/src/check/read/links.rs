@@ -66,6 +66,7 @@ pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Sh
 /// The name of a ring that has none.
 pub(crate) const RING: &str = "graphite";
 const TO_FIX: &str = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
+const RING_FIX: &str = "write `to: graphite://HOST:PORT` for one Graphite, or `graphite: { ring: [a:2003, b:2003] }` for a cluster";
 /// Keys that do not fit a STOMP upstream, a Graphite, and Prometheus remote write.
 const NOT_FOR_STOMP: &[&str] = &["connections", "confirm", "headers", "labels"];
 const NOT_FOR_GRAPHITE: &[&str] =
@@ -112,7 +113,8 @@ impl<'c> LinkDraft<'c> {
     pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<LinkDraft<'c>> {
         let section = Section::open(at.clone(), KEYS)?;
         let target = match (section.get("graphite"), section.get("to")) {
-            (Some(at), None) => rings::read(at).map(Target::Ring),
+            (Some(at), None) if matches!(at.node(), Node::Map(_)) => rings::read(at).map(Target::Ring),
+            (Some(at), None) => Err(at.fault("is no map with a `ring`", RING_FIX)),
             (Some(at), Some(_)) => {
                 Err(at.fault("is a second next hop beside `to`", "write one link for each"))
             }

@@ -199,6 +199,11 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
             );
         }
         check(
+            &text("{ graphite: 'a:2003' }"),
+            "line 3: agents.a.forward.graphite: is no map with a `ring`; write `to: graphite://HOST:PORT` for one Graphite, or \
+             `graphite: { ring: [a:2003, b:2003] }` for a cluster",
+        );
+        check(
             &text("[{ graphite: { ring: [a, b] } }, { name: two, graphite: { ring: [c, d] } }]"),
             "line 3: agents.a.forward[1]: is a second ring for the same metrics; let another agent write to it, or give one a `match`",
         );

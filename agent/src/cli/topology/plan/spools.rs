@@ -10,9 +10,9 @@ use ::topology::plan::{Bound, Effect, Limit};
 use anyhow::Result;
 
 use crate::figures::{grouped, size};
-use crate::spool::{Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection};
-
-const MIB: u64 = 1 << 20;
+use crate::spool::{
+    Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, close_at_bytes, file_bytes_of,
+};
 
 /// Says what `limit` does to its spool as that is now. `None` if that spool is not on this host.
 pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> Result<Option<String>> {
@@ -44,7 +44,7 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         Bound::Size(bytes) => {
             let (room, taken) = match limit.backlog {
                 Some(_) => (bytes, on_disk(waiting)),
-                None => (room_of_spool(bytes), in_pages(waiting, &agent.spool.dir)?),
+                None => (close_at_bytes(bytes), in_pages(waiting, &agent.spool.dir)?),
             };
             let state = format!("waiting metrics ({})", size(taken));
             match beyond(waiting, taken, room) {
@@ -69,7 +69,7 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         }
         // Held metrics get the room that the waiting ones leave.
         Bound::HeldSize(bytes) if limit.backlog.is_none() => {
-            let room = room_of_spool(bytes).saturating_sub(on_disk(waiting));
+            let room = close_at_bytes(bytes).saturating_sub(on_disk(waiting));
             told("about ", beyond(held, in_pages(held, &agent.spool.dir)?, room), held, "held metrics")
         }
         Bound::HeldSize(bytes) => {
@@ -96,9 +96,9 @@ fn beyond(amount: Amount, taken: u64, room: u64) -> u64 {
     u64::try_from(share / u128::from(taken.max(1))).unwrap_or(u64::MAX)
 }
 
-/// The bytes of the file that the limit of a backlog reckons for these batches. A test compares this with what an agent drops.
+/// The bytes of the file that the limit of a backlog reckons for these batches.
 fn on_disk(amount: Amount) -> u64 {
-    amount.batches.unsigned_abs() * 150 + amount.bytes.unsigned_abs() * 13 / 10
+    file_bytes_of(amount.batches.unsigned_abs(), amount.bytes.unsigned_abs())
 }
 
 /// The limit of a whole spool counts the pages in use. The length of the file tells them, unless it has many free pages
@@ -108,13 +108,8 @@ fn in_pages(waiting: Amount, dir: &Path) -> io::Result<u64> {
     Ok(file_bytes.clamp(waiting.bytes.unsigned_abs(), on_disk(waiting)))
 }
 
-/// The part of `max_size` that is left beside the write-ahead log and the batches on their way.
-fn room_of_spool(max_size_bytes: u64) -> u64 {
-    max_size_bytes - (max_size_bytes / 8).min(8 * MIB) - (max_size_bytes / 16).min(4 * MIB)
-}
-
 /// The waiting or the held metrics of a spool, as `of` chooses. It stores a metric only once: the links without `match` share their batches, and
-/// subscribers share those of all links. A link that is gone may have had a `match`.
+/// subscribers share those of all links. A link that is gone may have had a `match`. A batch for several stores of a ring counts for each.
 fn stored_once(
     agent: &Agent,
     default_queue: &str,

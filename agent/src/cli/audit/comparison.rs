@@ -116,8 +116,14 @@ impl<'a> Comparison<'a> {
         let missing = confirmed.without(&taken);
         let too_old = too_old(&missing, account, &receivers);
         let missing = missing.without(&too_old);
+        // A consumer keeps records only while it has a ring.
+        let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|it| it.is_consumer));
+        let before_ring = if has_ring { missing.before(&taken) } else { NumberSet::default() };
         let (why, forgotten) = match are_all {
-            true => ("not provable any more", missing.found_in(receivers.iter().map(|it| &it.forgotten))),
+            true => (
+                "not provable any more",
+                missing.found_in(receivers.iter().map(|it| &it.forgotten)).and(&before_ring),
+            ),
             false => ("not provable, because a node cannot be reached", missing.clone()),
         };
         (finding.not_provable, finding.unexplained) =

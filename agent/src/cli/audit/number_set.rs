@@ -69,6 +69,14 @@ impl NumberSet {
         Self(spans.collect()).without(self)
     }
 
+    /// The numbers that are lower than all those of their epoch in `other`.
+    pub(super) fn before(&self, other: &Self) -> Self {
+        let from_first = |(epoch, ranges): (&String, &Vec<(u64, u64)>)| {
+            Some((epoch.clone(), vec![(ranges.first()?.0, u64::MAX - 1)]))
+        };
+        self.without(&Self(other.0.iter().filter_map(from_first).collect()))
+    }
+
     /// The number of batches.
     pub(super) fn count(&self) -> u64 {
         self.epochs().map(|(_, ranges)| ranges.count()).sum()

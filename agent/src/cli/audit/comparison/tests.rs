@@ -72,6 +72,16 @@ fn every_batch_is_explained() {
 }
 
 #[test]
+fn a_consumer_cannot_prove_what_it_took_before_it_had_a_ring() {
+    let mesh = "mesh: m\nagents: { us: {} }\nconsumers: { c: { from: us, graphite: { ring: [a, b] } } }";
+    let us = account(numbers("us", []), [("confirmed by c", numbers("us", 1..=9))]);
+    let consumer = account(numbers("us", []), [("us", numbers("us", [5, 6, 8, 9]))]);
+    let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
+    let findings = Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
+    assert_eq!(findings[1].summary, "9 batches confirmed: 4 taken, 4 not provable any more, 1 UNEXPLAINED");
+}
+
+#[test]
 fn a_batch_that_is_gone_from_a_spool_is_named() {
     let mut accounts = healthy();
     accounts.get_mut("us").unwrap().kept = [numbers("us", [10, 12])].into();

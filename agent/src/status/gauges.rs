@@ -1,5 +1,6 @@
 //! The gauges that are set when somebody reads the page: the spool, the clients and the neighbours of a node.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::clients::Clients;
@@ -221,7 +222,10 @@ impl Gauges {
     }
 
     pub(super) fn show_rules(&self, rules: &[RuleShown]) {
-        rules.iter().for_each(|it| raise(&self.ruled.with_label_values(&[&it.action, &it.rule]), it.metrics));
+        // A list may have the same rule twice.
+        let mut sums = HashMap::new();
+        rules.iter().for_each(|it| *sums.entry([&it.action, &it.rule]).or_default() += it.metrics);
+        sums.into_iter().for_each(|(labels, metrics)| raise(&self.ruled.with_label_values(&labels), metrics));
     }
 
     pub(super) fn show_node(&self, is_draining: bool, is_topology_stale: bool) {

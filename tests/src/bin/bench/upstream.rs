@@ -2,14 +2,15 @@
 //! the agent. It understands only the frames that an agent sends.
 
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ::tests::ports::Port;
 use ::tests::wait::{until, when};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use memchr::{memchr, memchr_iter, memmem};
 
 /// The minimum free space in the buffer before a read.
@@ -54,19 +55,15 @@ struct Counts {
 }
 
 impl Upstream {
-    /// Listens on `address`.
-    pub(crate) fn start(address: SocketAddr) -> Result<Self> {
-        Self::watched(address, |_| ())
+    /// Listens on `port`.
+    pub(crate) fn start(port: &Port) -> Self {
+        Self::watched(port, |_| ())
     }
 
     /// As [`Upstream::start`], and calls `watch` with the body of each SEND before its receipt leaves.
-    pub(crate) fn watched(
-        address: SocketAddr,
-        watch: impl Fn(&[u8]) + Send + Sync + 'static,
-    ) -> Result<Self> {
+    pub(crate) fn watched(port: &Port, watch: impl Fn(&[u8]) + Send + Sync + 'static) -> Self {
         let watch: Arc<Watcher> = Arc::new(watch);
-        let listener =
-            TcpListener::bind(address).with_context(|| format!("the stub cannot listen on {address}"))?;
+        let (listener, address) = (port.listen(), port.address());
         let upstream = Self { address, counts: Arc::default(), stopped: Arc::default() };
         let (counts, stopped) = (Arc::clone(&upstream.counts), Arc::clone(&upstream.stopped));
         thread::spawn(move || {
@@ -75,7 +72,7 @@ impl Upstream {
                 thread::spawn(move || serve(connection, &counts, &*watch));
             }
         });
-        Ok(upstream)
+        upstream
     }
 
     /// The counts so far.

@@ -73,7 +73,7 @@ fn fill_and_drain(group: &str, millions: usize, bench: &Bench, report: &mut Repo
     let folder = subject.folder_bytes()? / sent.lines_f64();
     report.add(group, "B/line of all its files", folder);
     subject.stop()?;
-    let stub = Upstream::start(upstream.address())?;
+    let stub = Upstream::start(&upstream);
     let start = Instant::now();
     subject.restart();
     subject.ready();

@@ -35,7 +35,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
 /// Returns the CPU seconds for a million lines.
 fn link_up(group: &str, connections: usize, bench: &Bench, report: &mut Report) -> Result<f64> {
     let upstream = Port::free();
-    let stub = Upstream::start(upstream.address())?;
+    let stub = Upstream::start(&upstream);
     let subject = Subject::before(upstream.address());
     subject.linked();
     let sent = subject.measured(|| {

@@ -18,7 +18,7 @@ const IDLE: &str = "idle";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();
-    let _stub = Upstream::start(upstream.address())?;
+    let _stub = Upstream::start(&upstream);
     let subject = Subject::before(upstream.address());
     subject.linked();
     let process = subject.process();

@@ -62,7 +62,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
 fn to_agent(bench: &Bench, outage: Duration) -> Result<Figures> {
     let (lines, port) = (TimedLines::lasting(bench.time(TIME))?, Port::free());
     let watch = lines.clone();
-    let _stub = Upstream::watched(port.address(), move |body| watch.arrived(body))?;
+    let _stub = Upstream::watched(&port, move |body| watch.arrived(body));
     let hub = Subject::hub_before(port.address());
     let way = Proxy::before(hub.stomp());
     let edge = Subject::before_hub(way.address());

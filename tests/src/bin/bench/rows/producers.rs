@@ -34,7 +34,7 @@ const METRIC: &str = "SEND\ndestination:/queue/graphite\nreceipt:1\n\na 1 170000
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();
-    let stub = Upstream::start(upstream.address())?;
+    let stub = Upstream::start(&upstream);
     let subject = Subject::before(upstream.address());
     subject.linked();
     let sent = subject.measured(|| {

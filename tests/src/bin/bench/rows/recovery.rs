@@ -43,7 +43,7 @@ impl Recovery {
     fn begin(bench: &Bench, lines: &TimedLines, backlog: usize, bytes_per_second: u64) -> Result<Self> {
         let port = Port::free();
         let watch = lines.clone();
-        let stub = Upstream::watched(port.address(), move |body| watch.arrived(body))?;
+        let stub = Upstream::watched(&port, move |body| watch.arrived(body));
         let hub = Subject::hub_before(port.address());
         let way = Proxy::before(hub.stomp());
         way.cut();

@@ -29,6 +29,7 @@ CASES = {
     "no rules": [],
     "no rules again": [],
     "50 rules that change no name": IDLE,
+    "the same, but the last one begins with `**`": [*IDLE[1:], {"drop": "**.request_id.*"}],
     "the last of 50 drops 1 % of the metrics": [*IDLE[1:], {"drop": "collectd.*.plugin7.**"}],
     "the last of 50 drops all": [*IDLE[1:], {"drop": "collectd.**"}],
     "the last of 50 renames 1 %": [*IDLE[1:], {"rename": "collectd.*.plugin7.**", "to": "seven.$1.$2"}],

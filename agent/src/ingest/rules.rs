@@ -1,13 +1,16 @@
 //! Applies the `rules` of a node to checked lines, and counts what each rule takes.
 //!
-//! The same names come again and again, and most of them match no rule. Those cost one look into a table. Only the other names
-//! are compared with the patterns.
+//! The same names come again and again, and no rule changes most of them. A name passes the quickest of three ways:
+//!
+//! 1. It begins like the name before it, up to where the patterns had decided. Senders keep the metrics of a host together.
+//! 2. A table knows it.
+//! 3. The patterns read it.
 
 mod untouched;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
+use topology::model::{Action, Found, PatternList, Rule, Ruling, apply_rules};
 
 use crate::line::{Checked, Revision};
 use untouched::Untouched;
@@ -55,22 +58,14 @@ impl Rules {
     pub fn apply(&self, checked: &mut Checked) -> u64 {
         let Some(state) = &self.state else { return 0 };
         let refused_before = checked.refused_count();
-        let State { patterns, untouched, taken } = &mut *state.lock();
-        // In a loop of their own, many looks into a large table wait for the memory at once.
-        let fingerprints: Vec<_> = checked.names().map(|name| untouched.fingerprint(name)).collect();
-        let unknown: Vec<_> =
-            (0..fingerprints.len()).filter(|&line| !untouched.contains(fingerprints[line])).collect();
-        checked.revise(unknown, |line, name| {
-            let mut is_touched = false;
+        let state = &mut *state.lock();
+        let touched = state.touched(&self.rules, checked.names());
+        checked.revise(touched, |first, name| {
             let ruling = apply_rules(&self.rules, name, |from, path| {
-                let number = patterns.first(from, path)?;
-                taken[number] += 1;
-                is_touched |= self.rules[number].action != Action::Keep;
+                let number = if from == 0 { first } else { state.patterns.first(from, path).pattern? };
+                state.taken[number] += 1;
                 Some(number)
             });
-            if !is_touched {
-                untouched.insert(fingerprints[line]);
-            }
             match ruling {
                 Ruling::Passed(name) => Revision::Named(name),
                 Ruling::Dropped => Revision::Dropped,
@@ -91,6 +86,32 @@ impl Rules {
         };
         let taken = self.state.as_ref().map(|state| state.lock().taken.clone()).unwrap_or_default();
         self.rules.iter().zip(taken).filter_map(shown).collect()
+    }
+}
+
+impl State {
+    /// The numbers of the `names` that a rule drops or renames, each with the number of the first such rule.
+    fn touched<'n>(&mut self, rules: &[Rule], names: impl Iterator<Item = &'n [u8]>) -> Vec<(usize, usize)> {
+        let (mut touched, mut untouched_prefix) = (Vec::new(), None);
+        for (line, name) in names.enumerate() {
+            if untouched_prefix.is_some_and(|prefix| name.starts_with(prefix)) {
+                continue;
+            }
+            let fingerprint = self.untouched.fingerprint(name);
+            if let Some(known) = self.untouched.get(fingerprint) {
+                untouched_prefix = known.prefix_of(name);
+                continue;
+            }
+            match self.patterns.first(0, name) {
+                Found { pattern: Some(rule), .. } if rules[rule].action != Action::Keep => {
+                    touched.push((line, rule))
+                }
+                Found { prefix_bytes, .. } => {
+                    untouched_prefix = self.untouched.insert(fingerprint, prefix_bytes).prefix_of(name)
+                }
+            }
+        }
+        touched
     }
 }
 
@@ -141,8 +162,11 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn the_table_changes_no_result(names in prop::collection::vec("[ab][abé.]{0,20}", 0..300)) {
-            let rules = rules("[{ drop: '**.a' }, { rename: 'b*.**', to: $2x }]");
+        fn no_shortcut_changes_a_result(
+            names in prop::collection::vec("[ab][abé.]{0,20}(;t=a)?", 0..300),
+            first in prop::sample::select(&["{ drop: '**.a' }", "{ drop: a.a* }", "{ keep: [ba**, b] }"][..]),
+        ) {
+            let rules = rules(&format!("[{first}, {{ rename: 'b*.**', to: $2x }}, {{ drop: ax }}]"));
             let line = |name: &[u8]| [name, b" 1 1700000000\n"].concat();
             let ruled = |name: &String| match try_rules(&rules.rules, name.as_bytes()).0 {
                 Ruling::Passed(name) => line(&name),

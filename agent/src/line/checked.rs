@@ -81,21 +81,22 @@ impl Checked {
         })
     }
 
-    /// Asks `decide` about the lines with these rising `numbers`, by number and name. The lines between them are copied in one piece.
-    pub(crate) fn revise(
+    /// Asks `decide` about the lines with these rising `numbers`. It gets the note beside the number, and the name. The lines between
+    /// them are copied in one piece.
+    pub(crate) fn revise<Note>(
         &mut self,
-        numbers: impl IntoIterator<Item = usize>,
-        mut decide: impl FnMut(usize, &[u8]) -> Revision<'_>,
+        numbers: impl IntoIterator<Item = (usize, Note)>,
+        mut decide: impl FnMut(Note, &[u8]) -> Revision<'_>,
     ) {
         let old = std::mem::take(&mut self.lines);
         // The line `next` begins at `end`. The bytes before `copied` are done.
         let (mut next, mut end, mut copied) = (0, 0, 0);
         let mut has_gaps = false;
-        for number in numbers {
+        for (number, note) in numbers {
             let start = end + self.lengths[next..number].iter().map(|it| usize::from(it.line)).sum::<usize>();
             (next, end) = (number + 1, start + usize::from(self.lengths[number].line));
             let (name, rest) = old[start..end].split_at(self.lengths[number].name.into());
-            let revision = decide(number, name);
+            let revision = decide(note, name);
             if matches!(&revision, Revision::Named(new) if **new == *name) {
                 continue;
             }

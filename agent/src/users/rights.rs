@@ -107,7 +107,7 @@ impl Rights {
         if self.prefixes().is_none() {
             return;
         }
-        checked.revise(from as usize..checked.count() as usize, |_, name| {
+        checked.revise((from as usize..checked.count() as usize).map(|line| (line, ())), |(), name| {
             if self.allows_name(name) {
                 Revision::Named(name.into())
             } else {

@@ -1,11 +1,12 @@
 //! Finds the first of many patterns that matches a name. One automaton reads the name once for a whole group of patterns.
 
-use regex_automata::hybrid::dfa::{Cache, DFA, OverlappingState};
+use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson;
-use regex_automata::util::syntax;
-use regex_automata::{Anchored, Input, MatchKind};
+use regex_automata::util::{start, syntax};
+use regex_automata::{Anchored, MatchKind};
 
 use super::Pattern;
+use super::pattern::without_tags;
 
 /// Each state of an automaton names all patterns that may still match, so its memory grows with the square of their number.
 const GROUP_PATTERNS_MAX: usize = 64;
@@ -15,6 +16,15 @@ const STATES_BYTES_MAX: usize = 1 << 20;
 /// Patterns in order.
 #[derive(Debug)]
 pub struct PatternList(Vec<Group>);
+
+/// The answer of a [`PatternList`] for one name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Found {
+    /// The number of the first pattern that matches.
+    pub pattern: Option<usize>,
+    /// Every name that begins with the same so many bytes has the same answer. `None` if the whole name was needed.
+    pub prefix_bytes: Option<usize>,
+}
 
 impl PatternList {
     /// Compiles `patterns`. That takes about 15 µs for each.
@@ -29,10 +39,15 @@ impl PatternList {
         )
     }
 
-    /// The number of the first pattern that matches `path`, a name without tags. Patterns before `from` do not count.
-    pub fn first(&mut self, from: usize, path: &[u8]) -> Option<usize> {
-        let mut groups = self.0.iter_mut().skip(from / GROUP_PATTERNS_MAX);
-        groups.find_map(|group| group.matches(path).filter(|&number| number >= from).min())
+    /// Finds the first pattern that matches `name`. Patterns before `from` do not count.
+    pub fn first(&mut self, from: usize, name: &[u8]) -> Found {
+        let (path, mut prefix_bytes) = (without_tags(name), Some(0));
+        let pattern = self.0.iter_mut().skip(from / GROUP_PATTERNS_MAX).find_map(|group| {
+            let found = group.first(from, path);
+            prefix_bytes = prefix_bytes.zip(found.prefix_bytes).map(|(one, other)| one.max(other));
+            found.pattern
+        });
+        Found { pattern, prefix_bytes }
     }
 }
 
@@ -61,14 +76,34 @@ impl Group {
         Self { offset, states: automaton.create_cache(), automaton }
     }
 
-    /// The numbers of the patterns that match `path`, in any order.
-    fn matches(&mut self, path: &[u8]) -> impl Iterator<Item = usize> {
-        let (input, mut search) = (Input::new(path).anchored(Anchored::Yes), OverlappingState::start());
-        std::iter::from_fn(move || {
-            // Only an automaton that is told to give up has errors.
-            self.automaton.try_search_overlapping_fwd(&mut self.states, &input, &mut search).ok()?;
-            Some(self.offset + search.get_match()?.pattern().as_usize())
-        })
+    /// Reads `path` until no further pattern can match.
+    #[expect(clippy::expect_used, reason = "only an automaton that is told to give up has errors")]
+    fn first(&mut self, from: usize, path: &[u8]) -> Found {
+        const NO_ERROR: &str = "the automaton never gives up";
+        let Self { offset, automaton, states } = self;
+        let earliest = |so_far: Option<usize>, states: &Cache, state| {
+            let places = 0..automaton.match_len(states, state);
+            let numbers =
+                places.map(|place| *offset + automaton.match_pattern(states, state, place).as_usize());
+            numbers.filter(|&number| number >= from).chain(so_far).min()
+        };
+        let mut state =
+            automaton.start_state(states, &start::Config::new().anchored(Anchored::Yes)).expect(NO_ERROR);
+        let mut pattern = None;
+        for (at, &byte) in path.iter().enumerate() {
+            state = automaton.next_state(states, state, byte).expect(NO_ERROR);
+            if state.is_dead() {
+                return Found { pattern, prefix_bytes: Some(at + 1) };
+            }
+            if state.is_match() {
+                pattern = earliest(pattern, states, state);
+            }
+        }
+        state = automaton.next_eoi_state(states, state).expect(NO_ERROR);
+        if state.is_match() {
+            pattern = earliest(pattern, states, state);
+        }
+        Found { pattern, prefix_bytes: None }
     }
 }
 
@@ -100,9 +135,13 @@ mod tests {
             let patterns: Vec<_> = idle.iter().chain(&texts).flat_map(|text| Pattern::parse(text)).collect();
             let from = from + idle.len();
             let mut list = PatternList::new(patterns.iter());
-            for name in names {
-                let first = (from..patterns.len()).find(|&number| patterns[number].matches(&name));
-                prop_assert_eq!(list.first(from, name.as_bytes()), first, "{}", name);
+            let first = |name: &[u8]| (from..patterns.len()).find(|&number| patterns[number].matches(name));
+            for name in names.iter().map(String::as_bytes) {
+                let found = list.first(from, name);
+                prop_assert_eq!(found.pattern, first(name), "{:?}", name);
+                for (bytes, other) in found.prefix_bytes.into_iter().flat_map(|bytes| names.iter().map(move |other| (bytes, other))) {
+                    prop_assert_eq!(found.pattern, first(&[&name[..bytes], other.as_bytes()].concat()));
+                }
             }
         }
     }
@@ -111,7 +150,7 @@ mod tests {
     fn the_most_patterns_and_very_long_ones_compile() {
         let texts = (0..10_000).map(|number| format!("**.n{number}.*")).chain(["a*".repeat(20_000)]);
         let patterns: Vec<_> = texts.map(|text| Pattern::parse(&text).unwrap()).collect();
-        assert_eq!(PatternList::new(patterns.iter()).first(0, b"web.n9999.load"), Some(9999));
+        assert_eq!(PatternList::new(patterns.iter()).first(0, b"web.n9999.load").pattern, Some(9999));
     }
 
     #[test]
@@ -123,8 +162,17 @@ mod tests {
             words.iter().map(|word| Pattern::parse(&format!("**.{word}.**")).unwrap()).collect();
         let mut list = PatternList::new(patterns.iter());
         for (number, word) in words.iter().enumerate() {
-            assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()), Some(number));
+            assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()).pattern, Some(number));
         }
         assert!(list.0.iter().all(|group| group.states.clear_count() == 0));
+    }
+
+    #[test]
+    fn a_name_is_read_only_as_far_as_it_matters() {
+        let patterns = ["web.*.debug.**", "db.**.x"].map(|text| Pattern::parse(text).unwrap());
+        let mut list = PatternList::new(patterns.iter());
+        for (name, prefix_bytes) in [("app.load", Some(1)), ("web.a.load", Some(7)), ("db.a.load", None)] {
+            assert_eq!(list.first(0, name.as_bytes()), Found { pattern: None, prefix_bytes });
+        }
     }
 }

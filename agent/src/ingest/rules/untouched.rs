@@ -1,24 +1,35 @@
-//! Remembers the names that no rule changes, so that the rules need not read them again.
+//! Remembers the names that no rule changes, so that the patterns need not read them again.
 //!
-//! The table holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-44 at most. It then
-//! stays as it is, so such a mistake drops nothing.
+//! The table holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-44 at most. No rule
+//! then applies to it, so such a mistake drops nothing.
 
 use std::hash::{BuildHasher as _, Hasher as _};
+use std::num::NonZeroU8;
 
 use foldhash::fast::RandomState;
 use hashbrown::HashTable;
 
-/// So many names take 9 MiB. With one more, the table starts anew, and so forgets the names that no longer come.
+/// So many names take 10 MiB.
 const NAMES_MAX: usize = 900_000;
+/// A full table starts anew when it has turned so many names away. That is how it forgets the names that no longer come.
+const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX;
 
-/// Stands for a name.
+/// Stands for a name. As bytes, it needs no padding in an [`Entry`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Fingerprint([u8; 8]);
+
+/// A name that no rule changes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fingerprint(u64);
+pub(super) struct Entry {
+    name: Fingerprint,
+    prefix_bytes: Option<NonZeroU8>,
+}
 
 /// A set of names. It grows with them, so that the usual few stay in the CPU's cache.
 #[derive(Debug, Default)]
 pub(super) struct Untouched {
-    table: HashTable<u64>,
+    table: HashTable<Entry>,
+    turned_away: usize,
     /// Random, so that no sender can choose a name with the fingerprint of another one.
     key: RandomState,
 }
@@ -27,18 +38,40 @@ impl Untouched {
     pub(super) fn fingerprint(&self, name: &[u8]) -> Fingerprint {
         let mut hasher = self.key.build_hasher();
         hasher.write(name);
-        Fingerprint(hasher.finish())
+        Fingerprint(hasher.finish().to_ne_bytes())
     }
 
-    pub(super) fn contains(&self, Fingerprint(name): Fingerprint) -> bool {
-        self.table.find(name, |&known| known == name).is_some()
+    pub(super) fn get(&self, name: Fingerprint) -> Option<Entry> {
+        self.table.find(name.hash(), |known| known.name == name).copied()
     }
 
-    pub(super) fn insert(&mut self, Fingerprint(name): Fingerprint) {
-        if self.table.len() == NAMES_MAX {
-            self.table = HashTable::new();
+    /// Adds a new name if there is room. No rule changes any name with the same first `prefix_bytes` either.
+    pub(super) fn insert(&mut self, name: Fingerprint, prefix_bytes: Option<usize>) -> Entry {
+        let entry = Entry {
+            name,
+            prefix_bytes: prefix_bytes.and_then(|bytes| NonZeroU8::new(bytes.try_into().ok()?)),
+        };
+        if self.table.len() < NAMES_MAX {
+            self.table.insert_unique(name.hash(), entry, |known| known.name.hash());
+        } else if self.turned_away < TURNED_AWAY_MAX {
+            self.turned_away += 1;
+        } else {
+            (self.table, self.turned_away) = (HashTable::new(), 0);
         }
-        self.table.entry(name, |&known| known == name, |&known| known).or_insert(name);
+        entry
+    }
+}
+
+impl Fingerprint {
+    fn hash(self) -> u64 {
+        u64::from_ne_bytes(self.0)
+    }
+}
+
+impl Entry {
+    /// The beginning of its `name` that is enough to know that no rule changes a name.
+    pub(super) fn prefix_of(self, name: &[u8]) -> Option<&[u8]> {
+        name.get(..self.prefix_bytes?.get().into())
     }
 }
 
@@ -49,14 +82,16 @@ mod tests {
     #[test]
     fn it_tells_similar_names_apart_until_it_is_full() {
         let mut untouched = Untouched::default();
-        let name = |number| format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
-        let names: Vec<_> =
-            (0..=NAMES_MAX).map(|number| untouched.fingerprint(name(number).as_bytes())).collect();
-        for &name in &names {
-            assert!(!untouched.contains(name));
-            untouched.insert(name);
-            assert!(untouched.contains(name) && untouched.table.allocation_size() < 10 << 20);
+        for number in 0..=NAMES_MAX {
+            let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
+            let name = untouched.fingerprint(name.as_bytes());
+            assert!(untouched.get(name).is_none());
+            untouched.insert(name, None);
+            assert_eq!(untouched.get(name).is_some(), number < NAMES_MAX);
         }
-        assert_eq!(untouched.table.len(), 1);
+        assert!(untouched.table.allocation_size() < 11 << 20);
+        untouched.turned_away = TURNED_AWAY_MAX;
+        untouched.insert(untouched.fingerprint(b"one more"), None);
+        assert!(untouched.table.is_empty());
     }
 }

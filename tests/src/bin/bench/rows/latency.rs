@@ -40,7 +40,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
 fn pass(spool: &impl Spool, upstream: &Port, bench: &Bench, linked: impl FnOnce()) -> Result<Latency> {
     let lines = TimedLines::lasting(bench.time(TIME))?;
     let watch = lines.clone();
-    let stub = Upstream::watched(&upstream, move |body| watch.arrived(body));
+    let stub = Upstream::watched(upstream, move |body| watch.arrived(body));
     linked();
     let mut departures = Vec::new();
     let sent = spool.measured(|| {

@@ -29,7 +29,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
 }
 
 fn pass(spool: &impl Spool, upstream: &Port, bench: &Bench, linked: impl FnOnce()) -> Result<Sent> {
-    let stub = Upstream::start(&upstream);
+    let stub = Upstream::start(upstream);
     linked();
     spool.measured(|| {
         let sent = producer::plaintext(spool.graphite(), bench.plaintext(), bench.count(LINES))?;

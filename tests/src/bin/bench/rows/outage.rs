@@ -55,7 +55,7 @@ fn take(spool: &impl Spool, bench: &Bench, lines: usize) -> Result<Sent> {
 fn drain(spool: &impl Spool, upstream: &Port, lines: u64) -> Result<(Sent, f64)> {
     let mut lines_per_send = 0.0;
     let drained = spool.measured(|| {
-        let stub = Upstream::start(&upstream);
+        let stub = Upstream::start(upstream);
         stub.wait_for_lines(lines);
         let received = stub.received();
         lines_per_send = received.lines as f64 / received.sends_f64();

@@ -89,15 +89,16 @@ fn keeps_a_receipted_message_over_kill_and_stop(kind: Kind) {
     }
     let mut broker = Broker::start(kind);
     let queue = fresh_queue("instruments");
-    broker.connect().send(&queue, b"kept").unwrap();
-    broker.has_on_disk(&queue);
-    broker.kill();
-    assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after kill -9");
-    broker.restart();
-    broker.stop();
-    assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after its stop");
-    broker.restart();
-    assert_eq!(drain_one(&broker, &queue).text(), "kept");
+    // Each end has a message of its own. RabbitMQ 4 takes connections before it has recovered from a kill, and may lose a
+    // message if it is stopped at that time.
+    for (how, end) in [("kill -9", Broker::kill as fn(&mut Broker)), ("its stop", Broker::stop)] {
+        broker.connect().send(&queue, how.as_bytes()).unwrap();
+        broker.has_on_disk(&queue);
+        end(&mut broker);
+        assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after {how}");
+        broker.restart();
+        assert_eq!(drain_one(&broker, &queue).text(), how);
+    }
 }
 
 #[test]

@@ -207,7 +207,7 @@ impl ConnectionPermit {
         (due > now).then_some(due)
     }
 
-    /// When all connections of the client together are within its rate again.
+    /// Returns the time at which the client is within its rate again. All its connections count.
     pub(crate) fn client_due(&self) -> Option<Instant> {
         self.clients.limits().lines_per_second?;
         self.clients.present().get(&self.client)?.paid_up?.checked_sub(SAVED)

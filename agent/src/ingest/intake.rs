@@ -393,8 +393,8 @@ impl Intake {
         self.lose_broken(checked.refused_count(), checked);
     }
 
-    /// Counts the losses among the last `broken` refused lines, which their sender had sent correctly. These are the lines that
-    /// [`Intake::dead_letters`] has left in `checked`.
+    /// Counts up to `broken` lines as lost: their sender sent them correctly, and the dead letters had no room for them. Call this
+    /// after [`Intake::dead_letters`], which leaves such lines in `checked`.
     pub(crate) fn lose_broken(&self, broken: u64, checked: &Checked) {
         if let lost @ 1.. = broken.min(checked.refused_count()) {
             self.lose(DropReason::Refused, u32::try_from(lost).unwrap_or(u32::MAX));

@@ -2,7 +2,7 @@
 //!
 //! The same names come again and again, and no rule changes most of them. A name passes the quickest of three ways:
 //!
-//! 1. It begins like the name before it, up to where the patterns had decided. Senders keep the metrics of a host together.
+//! 1. It shares the deciding prefix with the name before it. Senders keep the metrics of a host together.
 //! 2. A table knows it.
 //! 3. The patterns read it.
 

@@ -22,7 +22,7 @@ pub struct PatternList(Vec<Group>);
 pub struct Found {
     /// The number of the first pattern that matches.
     pub pattern: Option<usize>,
-    /// Every name that begins with the same so many bytes has the same answer. `None` if the whole name was needed.
+    /// The length of the prefix that decides. Every name with this prefix has the same answer. `None` if the whole name was needed.
     pub prefix_bytes: Option<usize>,
 }
 

@@ -153,7 +153,7 @@ impl Wire for PickleWire {
                         other => other?,
                     }
                 }
-                // An empty line shows the session that a message came, also one without metrics.
+                // The session takes a read without bytes for an empty socket. So even a message without metrics adds a line.
                 into.push(b'\n');
                 Ok(false)
             }

@@ -156,7 +156,7 @@ impl<W: Wire> Session<W> {
         let (mut bytes, mut checked) = (Vec::new(), Checked::default());
         let until = Instant::now() + STOP_READING;
         loop {
-            // A task that has used up its turn finds every socket empty.
+            // The yield renews tokio's budget for this task. Without a budget, every socket seems empty.
             tokio::task::yield_now().await;
             self.unfinished.continue_in(&mut bytes);
             let before = bytes.len();

@@ -1,7 +1,7 @@
 //! Remembers the names that no rule changes, so that the patterns need not read them again.
 //!
-//! The table holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-44 at most. No rule
-//! then applies to it, so such a mistake drops nothing.
+//! The table holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-44 at most. It then
+//! skips the rules, and so may the names right behind it. Such a mistake drops nothing.
 
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::num::NonZeroU8;
@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 
 /// So many names take 10 MiB.
 const NAMES_MAX: usize = 900_000;
-/// A full table starts anew when it has turned so many names away. That is how it forgets the names that no longer come.
+/// A full table is emptied after it has turned this many names away. That frees the room of unused names.
 const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX;
 
 /// Stands for a name. As bytes, it needs no padding in an [`Entry`].
@@ -69,7 +69,7 @@ impl Fingerprint {
 }
 
 impl Entry {
-    /// The beginning of its `name` that is enough to know that no rule changes a name.
+    /// Returns a prefix of its `name`. No rule changes any name with this prefix.
     pub(super) fn prefix_of(self, name: &[u8]) -> Option<&[u8]> {
         name.get(..self.prefix_bytes?.get().into())
     }

@@ -76,7 +76,7 @@ fn write_line(fields @ [name, ..]: [&[u8]; 3], line: &mut Vec<u8>) {
     }
 }
 
-/// It is small, because a pickle can make one with each byte.
+/// A value of the stack machine. It is small, because each byte of a pickle can make one.
 #[derive(Debug, Clone, Copy)]
 enum Value {
     /// A range of [`Machine::texts`].
@@ -94,7 +94,7 @@ struct Machine<'p> {
     stack: Vec<Value>,
     /// The heights of the stack at which open sequences begin.
     marks: Vec<usize>,
-    /// By key. Picklers count their keys up.
+    /// The remembered values. A key is an index, because picklers number their keys in order.
     memo: Vec<Option<Value>>,
     texts: Vec<u8>,
     sequences: Vec<Vec<Value>>,

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Backlog, Change, Changes, Effect};
+use super::backlogs::Backlog;
+use super::{Change, Changes, Effect};
 use crate::check::measures::{write_duration, write_size};
 use crate::model::{Agent, Hold, Mesh, SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
 

@@ -22,7 +22,9 @@ import urllib.request
 from pathlib import Path
 
 HOST = "127.0.0.1"
-ROUNDS, LINES, SERIES = 60, 1_000_000, (10_000, 100_000, 1_000_000)
+ROUNDS, LINES = 60, 1_000_000
+# The number of series, and whether they come in another order each time.
+LOADS = ((10_000, False), (100_000, False), (1_000_000, False), (100_000, True))
 IDLE = [{"drop": f"collectd.*.debug{number}.**"} for number in range(25)]
 IDLE += [{"rename": f"servers{number}.*.cpu.**", "to": "cpu.$1.$2"} for number in range(25)]
 CASES = {
@@ -37,10 +39,11 @@ CASES = {
 }
 
 
-def lines(series):
+def lines(series, is_shuffled):
     chance, now = random.Random(1), int(time.time())
     names = [f"collectd.web{number // 100:03}.plugin{number % 100}.gauge-used" for number in range(series)]
-    return "".join(f"{name} {chance.uniform(0, 1000):.2f} {at}\n" for at in range(now - LINES // series, now) for name in names).encode()
+    orders = ((at, chance.sample(names, series) if is_shuffled else names) for at in range(now - LINES // series, now))
+    return "".join(f"{name} {chance.uniform(0, 1000):.2f} {at}\n" for at, order in orders for name in order).encode()
 
 
 def free_port():
@@ -104,10 +107,10 @@ def main(binary, *others):
     cases = {name: (binary, rules) for name, rules in CASES.items()} | {f"no rules, {other}": (other, []) for other in others}
     server = socket.create_server((HOST, 0))
     threading.Thread(target=graphite, args=(server,), daemon=True).start()
-    for series in SERIES:
-        print(f"{series:,} series")
+    for series, is_shuffled in LOADS:
+        print(f"{series:,} series{', shuffled' * is_shuffled}")
         with contextlib.ExitStack() as stack:
-            agents, load = {name: Agent(stack, *case, server.getsockname()[1]) for name, case in cases.items()}, lines(series)
+            agents, load = {name: Agent(stack, *case, server.getsockname()[1]) for name, case in cases.items()}, lines(series, is_shuffled)
             rounds = [{name: agents[name].cost(load) for name in random.sample(list(cases), len(cases))} for _ in range(ROUNDS)]
             for name, agent in agents.items():
                 seconds = statistics.median(costs[name] for costs in rounds)

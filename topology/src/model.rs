@@ -30,7 +30,7 @@ pub(crate) use name_template::NamePart;
 pub use name_template::{NameTemplate, write_path, write_word};
 pub use paths::Paths;
 pub use pattern::{Pattern, PatternError, takes_metrics_of};
-pub use pattern_list::{Found, PatternList};
+pub use pattern_list::PatternList;
 pub(crate) use ring::Relay;
 pub use ring::{Ring, RingHash, RingPlace, Store, Stores};
 pub use roster::{ListedBroker, Member, Roster};

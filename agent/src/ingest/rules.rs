@@ -1,16 +1,13 @@
 //! Applies the `rules` of a node to checked lines, and counts what each rule takes.
 //!
-//! The same names come again and again, and no rule changes most of them. A name passes the quickest of three ways:
-//!
-//! 1. It shares the deciding prefix with the name before it. Senders keep the metrics of a host together.
-//! 2. A table knows it.
-//! 3. The patterns read it.
+//! The same names come again and again, and no rule changes most of them. `Untouched` remembers those, so the patterns read only
+//! new names, and names that a rule drops or renames.
 
 mod untouched;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use topology::model::{Action, Found, PatternList, Rule, Ruling, apply_rules};
+use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 
 use crate::line::{Checked, Revision};
 use untouched::Untouched;
@@ -62,7 +59,7 @@ impl Rules {
         let touched = state.touched(&self.rules, checked.names());
         checked.revise(touched, |first, name| {
             let ruling = apply_rules(&self.rules, name, |from, path| {
-                let number = if from == 0 { first } else { state.patterns.first(from, path).pattern? };
+                let number = if from == 0 { first } else { state.patterns.first(from, path)? };
                 state.taken[number] += 1;
                 Some(number)
             });
@@ -92,23 +89,15 @@ impl Rules {
 impl State {
     /// The numbers of the `names` that a rule drops or renames, each with the number of the first such rule.
     fn touched<'n>(&mut self, rules: &[Rule], names: impl Iterator<Item = &'n [u8]>) -> Vec<(usize, usize)> {
-        let (mut touched, mut untouched_prefix) = (Vec::new(), None);
-        for (line, name) in names.enumerate() {
-            if untouched_prefix.is_some_and(|prefix| name.starts_with(prefix)) {
-                continue;
-            }
-            let fingerprint = self.untouched.fingerprint(name);
-            if let Some(known) = self.untouched.get(fingerprint) {
-                untouched_prefix = known.prefix_of(name);
-                continue;
-            }
+        // Each step has its own loop. In a short loop, the CPU waits for the memory of many names at once.
+        let mut names: Vec<_> =
+            names.enumerate().map(|(line, name)| (line, name, self.untouched.fingerprint(name))).collect();
+        names.retain(|&(.., fingerprint)| !self.untouched.contains(fingerprint));
+        let mut touched = Vec::new();
+        for (line, name, fingerprint) in names {
             match self.patterns.first(0, name) {
-                Found { pattern: Some(rule), .. } if rules[rule].action != Action::Keep => {
-                    touched.push((line, rule))
-                }
-                Found { prefix_bytes, .. } => {
-                    untouched_prefix = self.untouched.insert(fingerprint, prefix_bytes).prefix_of(name)
-                }
+                Some(rule) if rules[rule].action != Action::Keep => touched.push((line, rule)),
+                _ => self.untouched.insert(fingerprint),
             }
         }
         touched

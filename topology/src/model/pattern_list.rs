@@ -17,15 +17,6 @@ const STATES_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub struct PatternList(Vec<Group>);
 
-/// The answer of a [`PatternList`] for one name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Found {
-    /// The number of the first pattern that matches.
-    pub pattern: Option<usize>,
-    /// The length of the prefix that decides. Every name with this prefix has the same answer. `None` if the whole name was needed.
-    pub prefix_bytes: Option<usize>,
-}
-
 impl PatternList {
     /// Compiles `patterns`. That takes about 15 µs for each.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p Pattern>) -> Self {
@@ -39,15 +30,10 @@ impl PatternList {
         )
     }
 
-    /// Finds the first pattern that matches `name`. Patterns before `from` do not count.
-    pub fn first(&mut self, from: usize, name: &[u8]) -> Found {
-        let (path, mut prefix_bytes) = (without_tags(name), Some(0));
-        let pattern = self.0.iter_mut().skip(from / GROUP_PATTERNS_MAX).find_map(|group| {
-            let found = group.first(from, path);
-            prefix_bytes = prefix_bytes.zip(found.prefix_bytes).map(|(one, other)| one.max(other));
-            found.pattern
-        });
-        Found { pattern, prefix_bytes }
+    /// The number of the first pattern that matches `name`. Patterns before `from` do not count.
+    pub fn first(&mut self, from: usize, name: &[u8]) -> Option<usize> {
+        let path = without_tags(name);
+        self.0.iter_mut().skip(from / GROUP_PATTERNS_MAX).find_map(|group| group.first(from, path))
     }
 }
 
@@ -78,7 +64,7 @@ impl Group {
 
     /// Reads `path` until no further pattern can match.
     #[expect(clippy::expect_used, reason = "only an automaton that is told to give up has errors")]
-    fn first(&mut self, from: usize, path: &[u8]) -> Found {
+    fn first(&mut self, from: usize, path: &[u8]) -> Option<usize> {
         const NO_ERROR: &str = "the automaton never gives up";
         let Self { offset, automaton, states } = self;
         let earliest = |so_far: Option<usize>, states: &Cache, state| {
@@ -90,10 +76,10 @@ impl Group {
         let mut state =
             automaton.start_state(states, &start::Config::new().anchored(Anchored::Yes)).expect(NO_ERROR);
         let mut pattern = None;
-        for (at, &byte) in path.iter().enumerate() {
+        for &byte in path {
             state = automaton.next_state(states, state, byte).expect(NO_ERROR);
             if state.is_dead() {
-                return Found { pattern, prefix_bytes: Some(at + 1) };
+                return pattern;
             }
             if state.is_match() {
                 pattern = earliest(pattern, states, state);
@@ -103,7 +89,7 @@ impl Group {
         if state.is_match() {
             pattern = earliest(pattern, states, state);
         }
-        Found { pattern, prefix_bytes: None }
+        pattern
     }
 }
 
@@ -135,13 +121,9 @@ mod tests {
             let patterns: Vec<_> = idle.iter().chain(&texts).flat_map(|text| Pattern::parse(text)).collect();
             let from = from + idle.len();
             let mut list = PatternList::new(patterns.iter());
-            let first = |name: &[u8]| (from..patterns.len()).find(|&number| patterns[number].matches(name));
-            for name in names.iter().map(String::as_bytes) {
-                let found = list.first(from, name);
-                prop_assert_eq!(found.pattern, first(name), "{:?}", name);
-                for (bytes, other) in found.prefix_bytes.into_iter().flat_map(|bytes| names.iter().map(move |other| (bytes, other))) {
-                    prop_assert_eq!(found.pattern, first(&[&name[..bytes], other.as_bytes()].concat()));
-                }
+            for name in names {
+                let first = (from..patterns.len()).find(|&number| patterns[number].matches(&name));
+                prop_assert_eq!(list.first(from, name.as_bytes()), first, "{}", name);
             }
         }
     }
@@ -150,7 +132,7 @@ mod tests {
     fn the_most_patterns_and_very_long_ones_compile() {
         let texts = (0..10_000).map(|number| format!("**.n{number}.*")).chain(["a*".repeat(20_000)]);
         let patterns: Vec<_> = texts.map(|text| Pattern::parse(&text).unwrap()).collect();
-        assert_eq!(PatternList::new(patterns.iter()).first(0, b"web.n9999.load").pattern, Some(9999));
+        assert_eq!(PatternList::new(patterns.iter()).first(0, b"web.n9999.load"), Some(9999));
     }
 
     #[test]
@@ -162,17 +144,8 @@ mod tests {
             words.iter().map(|word| Pattern::parse(&format!("**.{word}.**")).unwrap()).collect();
         let mut list = PatternList::new(patterns.iter());
         for (number, word) in words.iter().enumerate() {
-            assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()).pattern, Some(number));
+            assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()), Some(number));
         }
         assert!(list.0.iter().all(|group| group.states.clear_count() == 0));
-    }
-
-    #[test]
-    fn a_name_is_read_only_as_far_as_it_matters() {
-        let patterns = ["web.*.debug.**", "db.**.x"].map(|text| Pattern::parse(text).unwrap());
-        let mut list = PatternList::new(patterns.iter());
-        for (name, prefix_bytes) in [("app.load", Some(1)), ("web.a.load", Some(7)), ("db.a.load", None)] {
-            assert_eq!(list.first(0, name.as_bytes()), Found { pattern: None, prefix_bytes });
-        }
     }
 }

@@ -1,35 +1,35 @@
 //! Remembers the names that no rule changes, so that the patterns need not read them again.
 //!
-//! The table holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-44 at most. It then
-//! skips the rules, and so may the names right behind it. Such a mistake drops nothing.
+//! Senders repeat their names in the same order. So the names stand in the order of their first arrival, and a search begins behind
+//! the last hit. That reads memory in sequence, where a hash table would miss the CPU's cache with each name. An index finds the others.
+//!
+//! The list holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-43 at most. It then skips
+//! the rules. Such a mistake drops nothing.
 
 use std::hash::{BuildHasher as _, Hasher as _};
-use std::num::NonZeroU8;
 
 use foldhash::fast::RandomState;
-use hashbrown::HashTable;
+use hashbrown::hash_table::{Entry, HashTable};
 
-/// So many names take 10 MiB.
-const NAMES_MAX: usize = 900_000;
-/// A full table is emptied after it has turned this many names away. That frees the room of unused names.
-const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX;
+/// So many names take 26 MiB.
+const NAMES_MAX: u32 = 1_800_000;
+/// A full list is emptied after it has turned this many names away. That frees the room of unused names.
+const TURNED_AWAY_MAX: u32 = 16 * NAMES_MAX;
 
-/// Stands for a name. As bytes, it needs no padding in an [`Entry`].
+/// Stands for a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Fingerprint([u8; 8]);
+pub(super) struct Fingerprint(u64);
 
-/// A name that no rule changes.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Entry {
-    name: Fingerprint,
-    prefix_bytes: Option<NonZeroU8>,
-}
-
-/// A set of names. It grows with them, so that the usual few stay in the CPU's cache.
+/// A set of names.
 #[derive(Debug, Default)]
 pub(super) struct Untouched {
-    table: HashTable<Entry>,
-    turned_away: usize,
+    /// In the order of their first arrival.
+    names: Vec<Fingerprint>,
+    /// The place of each name in `names`.
+    index: HashTable<u32>,
+    /// The place behind the last hit.
+    expected: usize,
+    turned_away: u32,
     /// Random, so that no sender can choose a name with the fingerprint of another one.
     key: RandomState,
 }
@@ -38,40 +38,35 @@ impl Untouched {
     pub(super) fn fingerprint(&self, name: &[u8]) -> Fingerprint {
         let mut hasher = self.key.build_hasher();
         hasher.write(name);
-        Fingerprint(hasher.finish().to_ne_bytes())
+        Fingerprint(hasher.finish())
     }
 
-    pub(super) fn get(&self, name: Fingerprint) -> Option<Entry> {
-        self.table.find(name.hash(), |known| known.name == name).copied()
+    pub(super) fn contains(&mut self, name: Fingerprint) -> bool {
+        if self.names.get(self.expected) != Some(&name) {
+            let Some(&place) = self.index.find(name.0, |&place| self.names[place as usize] == name) else {
+                return false;
+            };
+            self.expected = place as usize;
+        }
+        self.expected += 1;
+        true
     }
 
-    /// Adds a new name if there is room. No rule changes any name with the same first `prefix_bytes` either.
-    pub(super) fn insert(&mut self, name: Fingerprint, prefix_bytes: Option<usize>) -> Entry {
-        let entry = Entry {
-            name,
-            prefix_bytes: prefix_bytes.and_then(|bytes| NonZeroU8::new(bytes.try_into().ok()?)),
-        };
-        if self.table.len() < NAMES_MAX {
-            self.table.insert_unique(name.hash(), entry, |known| known.name.hash());
+    /// Adds a name if there is room.
+    pub(super) fn insert(&mut self, name: Fingerprint) {
+        if let Ok(place @ ..NAMES_MAX) = u32::try_from(self.names.len()) {
+            let at = |place: &u32| self.names[*place as usize];
+            if let Entry::Vacant(entry) =
+                self.index.entry(name.0, |place| at(place) == name, |place| at(place).0)
+            {
+                entry.insert(place);
+                self.names.push(name);
+            }
         } else if self.turned_away < TURNED_AWAY_MAX {
             self.turned_away += 1;
         } else {
-            (self.table, self.turned_away) = (HashTable::new(), 0);
+            (self.names, self.index, self.turned_away) = (Vec::new(), HashTable::new(), 0);
         }
-        entry
-    }
-}
-
-impl Fingerprint {
-    fn hash(self) -> u64 {
-        u64::from_ne_bytes(self.0)
-    }
-}
-
-impl Entry {
-    /// Returns a prefix of its `name`. No rule changes any name with this prefix.
-    pub(super) fn prefix_of(self, name: &[u8]) -> Option<&[u8]> {
-        name.get(..self.prefix_bytes?.get().into())
     }
 }
 
@@ -79,19 +74,33 @@ impl Entry {
 mod tests {
     use super::*;
 
+    fn name(untouched: &Untouched, number: u32) -> Fingerprint {
+        untouched
+            .fingerprint(format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100).as_bytes())
+    }
+
     #[test]
     fn it_tells_similar_names_apart_until_it_is_full() {
         let mut untouched = Untouched::default();
         for number in 0..=NAMES_MAX {
-            let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
-            let name = untouched.fingerprint(name.as_bytes());
-            assert!(untouched.get(name).is_none());
-            untouched.insert(name, None);
-            assert_eq!(untouched.get(name).is_some(), number < NAMES_MAX);
+            let name = name(&untouched, number);
+            assert!(!untouched.contains(name));
+            untouched.insert(name);
+            assert_eq!(untouched.contains(name), number < NAMES_MAX);
         }
-        assert!(untouched.table.allocation_size() < 11 << 20);
+        assert!(untouched.index.allocation_size() + 8 * untouched.names.capacity() < 27 << 20);
         untouched.turned_away = TURNED_AWAY_MAX;
-        untouched.insert(untouched.fingerprint(b"one more"), None);
-        assert!(untouched.table.is_empty());
+        untouched.insert(untouched.fingerprint(b"one more"));
+        assert!(!untouched.contains(name(&untouched, 0)));
+    }
+
+    #[test]
+    fn only_the_first_name_of_a_known_sequence_needs_the_index() {
+        let mut untouched = Untouched::default();
+        (0..200).for_each(|number| untouched.insert(name(&untouched, number / 2)));
+        assert!(untouched.contains(name(&untouched, 40)));
+        untouched.index.clear();
+        assert!(!untouched.contains(name(&untouched, 1000)), "an unknown name does not end the sequence");
+        assert!((41..100).all(|number| untouched.contains(name(&untouched, number))));
     }
 }

@@ -36,6 +36,21 @@ pub fn plaintext(to: SocketAddr, points: &Points, numbers: Range<usize>) -> io::
     }
 }
 
+/// Sends all points as [`plaintext`] does, while `fault` runs. The last quarter waits until `fault` has returned, so some points
+/// come after it on a machine of any speed.
+///
+/// # Errors
+/// If a part has no receipt.
+pub fn plaintext_across(to: SocketAddr, points: &Points, fault: impl FnOnce()) -> io::Result<()> {
+    let last_quarter = points.count() / 4 * 3;
+    std::thread::scope(|scope| {
+        let producer = scope.spawn(|| plaintext(to, points, 0..last_quarter));
+        fault();
+        producer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })?;
+    plaintext(to, points, last_quarter..points.count())
+}
+
 /// A STOMP producer that pipelines: many SENDs are in flight, each with its own receipt.
 #[derive(Debug, Clone)]
 pub struct StompLoad {

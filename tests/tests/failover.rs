@@ -4,12 +4,12 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tests::agent_fixture::AgentFixture;
 use tests::broker::{Broker, Kind, failover_entry, fresh_queue, passcode_file, topology_entry};
-use tests::load::{StompLoad, plaintext};
+use tests::load::{StompLoad, plaintext, plaintext_across};
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::Points;
@@ -90,26 +90,29 @@ fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
     let count = short_or_full(40_000, 400_000);
     let points: Vec<Points> =
         (0..PRODUCERS).map(|number| Points::new(&format!("pair.p{number}"), NAMES, count)).collect();
-    let progress = AtomicUsize::new(0);
-    let wait_for_receipts = |tenths: usize| {
-        until(LIMIT, "the producers to go on", || {
-            let receipted = progress.load(Ordering::SeqCst);
-            when(receipted >= tenths * PRODUCERS * count / 10, receipted)
+    let [a, b] = pair.stations.each_ref().map(MeshAgentFixture::stomp);
+    let mut losses = [0; PRODUCERS];
+    for (victim, addresses, first) in [(&mut pair.a, [a, b], 0), (&mut pair.b, [b, a], count / 2)] {
+        let (progress, is_killed) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let produce = |points: &Points, losses: &mut usize| {
+            let (last_part, end) = (first + count / 8 * 3, first + count / 2);
+            *losses += load.run_over(&addresses, points, first..last_part, &progress);
+            until(LIMIT, "the kill", || when(is_killed.load(Ordering::SeqCst), "not yet"));
+            *losses += load.run_over(&addresses, points, last_part..end, &progress);
+        };
+        std::thread::scope(|scope| {
+            for (points, losses) in points.iter().zip(&mut losses) {
+                scope.spawn(move || produce(points, losses));
+            }
+            until(LIMIT, "a load", || {
+                let receipted = progress.load(Ordering::SeqCst);
+                when(receipted >= PRODUCERS * count / 10, receipted)
+            });
+            victim.kill();
+            is_killed.store(true, Ordering::SeqCst);
         });
-    };
-    let addresses = pair.stations.each_ref().map(MeshAgentFixture::stomp);
-    let losses: Vec<usize> = std::thread::scope(|scope| {
-        let run = |points: &'_ Points| load.run_over(&addresses, points, points.all(), &progress);
-        let producers: Vec<_> = points.iter().map(|points| scope.spawn(move || run(points))).collect();
-        wait_for_receipts(2);
-        pair.a.kill();
-        wait_for_receipts(5);
-        restart(&mut pair.a);
-        pair.b.kill();
-        wait_for_receipts(8);
-        restart(&mut pair.b);
-        producers.into_iter().map(|producer| producer.join().unwrap()).collect()
-    });
+        restart(victim);
+    }
     pair.deliver();
     for (points, losses) in points.iter().zip(losses) {
         assert!(losses >= 2, "{losses}");
@@ -140,12 +143,11 @@ fn one_of_two_upstreams_is_lost(prefer_first: bool) {
     let mut pair = Pair::new(scratch, &entry);
     let mut us = station.start(&pair.topology, &pair.scratch);
     let points = Points::bulky("upstreams", NAMES, short_or_full(20_000, 100_000));
-    std::thread::scope(|scope| {
-        let producer = scope.spawn(|| plaintext(station.graphite(), &points, points.all()));
+    plaintext_across(station.graphite(), &points, || {
         wait_for_accepted(&pair.a, points.count() / 5);
         pair.a.kill();
-        producer.join().unwrap().unwrap();
-    });
+    })
+    .unwrap();
     drained(&us, "pair");
     assert!(accepted(&pair.b) > 0.0);
 
@@ -207,12 +209,11 @@ fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
     let mut us = us_station.start(&topology, &scratch);
     let mut eu = eu_station.start(&topology, &scratch);
     let points = Points::bulky("brokers", NAMES, short_or_full(20_000, 100_000));
-    std::thread::scope(|scope| {
-        let producer = scope.spawn(|| plaintext(us_station.graphite(), &points, points.all()));
+    plaintext_across(us_station.graphite(), &points, || {
         wait_for_accepted(&eu, points.count() / 5);
         brokers[0].kill();
-        producer.join().unwrap().unwrap();
-    });
+    })
+    .unwrap();
     drained(&us, "pair");
     assert!(
         us.metrics().sum("packetboat_link_reconnects_total") >= Some(1.0),

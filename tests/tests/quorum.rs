@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use tests::broker::{Cluster, failover_entry, fresh_queue, passcode_file};
-use tests::load::plaintext;
+use tests::load::plaintext_across;
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::Points;
@@ -46,15 +46,14 @@ fn a_link_over_a_quorum_queue_survives_the_loss_of_any_broker_node() {
         let points = Points::bulky(&format!("quorum.r{round}"), 200, POINTS);
         let lost = round % NODES;
         let before = accepted(&eu);
-        std::thread::scope(|scope| {
-            let producer = scope.spawn(|| plaintext(us_station.graphite(), &points, points.all()));
+        plaintext_across(us_station.graphite(), &points, || {
             until(LIMIT, "some lines on the other side", || {
                 let crossed = accepted(&eu) - before;
                 when(crossed >= f64::from(2_000), crossed)
             });
             cluster.kill(lost);
-            producer.join().unwrap().unwrap();
-        });
+        })
+        .unwrap();
         drained(&us, "hub");
         until(LIMIT, "all points at the sink", || {
             let missing = sink.ledger().compare(&points, points.all()).missing.len();

@@ -117,16 +117,14 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
         metrics.sum("packetboat_certificate_expiry_seconds").unwrap() / 86_400.0
     };
     let before = days();
-    let old_key = std::fs::read(format!("{dir}/eu.key")).unwrap();
-    let new = ours.sign("eu", &NAMES, 20);
-    let new_key = std::fs::read(&new.key).unwrap();
-    std::fs::write(&new.key, &old_key).unwrap();
+    let new = ours.sign("eu-new", &NAMES, 20);
+    std::fs::rename(&new.cert, format!("{dir}/eu.pem")).unwrap();
     until(LIMIT, "a stale certificate", || {
         let stale = eu.metrics().sum("packetboat_certificate_stale");
         when(stale == Some(1.0), format!("{stale:?}"))
     });
     assert!((days() - before).abs() < 1.0, "the metric shows the old certificate");
-    std::fs::write(&new.key, &new_key).unwrap();
+    std::fs::rename(&new.key, format!("{dir}/eu.key")).unwrap();
     until(LIMIT, "the new certificate", || {
         let stale = eu.metrics().sum("packetboat_certificate_stale");
         when(stale == Some(0.0) && days() > before + 5.0, format!("{stale:?}, {} days", days()))

@@ -86,7 +86,7 @@ fn an_agent_survives_a_disk_that_another_process_keeps_full() {
         load.start(scope, &fixture);
         until(LIMIT, "a backlog", || when(load.taken() >= 2_000, load.taken()));
         let _stop_filling = StopAtEnd(&mended);
-        scope.spawn(|| {
+        let filler = scope.spawn(|| {
             while !mended.load(Ordering::SeqCst) {
                 disk.fill();
             }
@@ -97,11 +97,8 @@ fn an_agent_survives_a_disk_that_another_process_keeps_full() {
         assert!(agent.is_running());
         assert_eq!(agent.get("/readyz").unwrap().0, 503);
         mended.store(true, Ordering::SeqCst);
-        until(LIMIT, "room", || {
-            // The other thread may have filled the disk once more.
-            disk.clear();
-            when(disk.free_bytes() > 2 * RESERVE_BYTES, disk.free_bytes())
-        });
+        filler.join().unwrap();
+        disk.clear();
         agent.ready();
     });
     check(&fixture, &mut agent, &load);

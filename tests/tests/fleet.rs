@@ -56,8 +56,15 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
         agent.restart();
     }
     fleet.iter_mut().for_each(Packetboat::ready);
-    let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
     way.mend();
+    // An agent may wait longer for its next dial than the consumer needs for the backlogs of all others.
+    for agent in &fleet {
+        until(LIMIT, "a link that is up", || {
+            let link = agent.status()["links"][0].clone();
+            when(link["state"] == "up", link)
+        });
+    }
+    let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
     until(LIMIT, "the first metrics at the sink", || {
         let lines = sink.ledger().distinct();
         when(lines > 0, lines)

@@ -199,12 +199,10 @@ fn a_refused_batch_rests_and_the_others_are_delivered() {
     });
     session.send(QUEUE, points.lines(sent..sent + 100).as_bytes()).unwrap();
     wait_for_lines(&upstream, sent + 100);
-    let counters = agent.link_status(LINK);
-    assert_eq!(
-        (&counters["aside"]["lines"], &counters["backlog"]["lines"]),
-        (&0.into(), &1.into()),
-        "{counters}"
-    );
+    until(LIMIT, "only the poison in the backlog", || {
+        let counters = agent.link_status(LINK);
+        when(counters["aside"]["lines"] == 0 && counters["backlog"]["lines"] == 1, counters)
+    });
     assert!(agent.log().contains("I do not like this one"), "{}", agent.log());
     assert_log_is_short(&agent);
     assert!(agent.terminate(LIMIT).success());

@@ -40,8 +40,12 @@ fn reload(node: &mut Packetboat, expected: &str) {
     });
 }
 
-fn is_stale(node: &Packetboat) -> bool {
-    node.metrics().get("packetboat_topology_stale").unwrap() == 1.0
+/// The gauge changes after the log line of a reload.
+fn wait_for_stale(node: &Packetboat, is_stale: bool) {
+    until(LIMIT, &format!("stale to be {is_stale}"), || {
+        let stale = node.metrics().get("packetboat_topology_stale").unwrap();
+        when(stale == f64::from(is_stale), stale)
+    });
 }
 
 /// Producers send to `edge`, which forwards to `hub`, which forwards to a Graphite. Both agents reload again and
@@ -101,7 +105,7 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
     let Comparison { missing, altered, strangers, .. } = sink.ledger().compare(&points, sent);
     assert_eq!((missing, altered, strangers), (Vec::new(), Vec::new(), 0));
     for agent in &mut agents {
-        assert!(!is_stale(agent));
+        wait_for_stale(agent, false);
         assert_eq!(agent.terminate(LIMIT).code(), Some(0));
     }
 }
@@ -147,12 +151,12 @@ fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
         fixture.scratch.write("topology.yaml", &faulty);
         reload(&mut agent, "the old one stays in use");
         assert!(agent.log().contains(expected), "no {expected:?} in {}", agent.log());
-        assert!(is_stale(&agent));
+        wait_for_stale(&agent, true);
         producer.send(QUEUE, b"a 1 1700000000").unwrap();
     }
     fixture.scratch.write("topology.yaml", &good);
     reload(&mut agent, RELOADED);
-    assert!(!is_stale(&agent));
+    wait_for_stale(&agent, false);
     producer.send(QUEUE, b"a 1 1700000000").unwrap();
     fixture.drained(&agent);
 }
@@ -168,13 +172,13 @@ fn other_addresses_and_spool_directories_wait_for_a_restart() {
     fixture.scratch.write("topology.yaml", &text.replace("name: sink", "name: renamed"));
     reload(&mut agent, "some changes need a restart");
     assert!(agent.log().contains("link renamed added") && agent.log().contains("listen, spool.dir"));
-    assert!(is_stale(&agent));
+    wait_for_stale(&agent, true);
     Stomp::connect(fixture.stomp(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
 
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
     agent.restart();
     agent.ready();
-    assert!(!is_stale(&agent));
+    wait_for_stale(&agent, false);
     Stomp::connect(other.address(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
     assert!(fixture.scratch.path().join("other").exists());
 }

@@ -243,7 +243,7 @@ fn hold_a_read(database: &Path, log: &Path) -> Process {
 fn check_counters(agent: &Packetboat) -> usize {
     let status = agent.status();
     let lines = |counters: &serde_json::Value| counters["lines"].as_u64().unwrap();
-    let link = agent.link_status(LINK);
+    let link = status["spool"]["links"].as_array().unwrap().iter().find(|link| link["name"] == LINK).unwrap();
     let (accepted, delivered) = (lines(&status["spool"]["accepted"]), lines(&link["delivered"]));
     let (dropped, aside) = (lines(&link["dropped_spool_limit"]), lines(&link["aside"]));
     let backlog = accepted.checked_sub(delivered + dropped + aside);

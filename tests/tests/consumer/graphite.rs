@@ -45,8 +45,7 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     let error = link["last_error"].as_str().unwrap();
     assert!(error.contains("no connection to Graphite"), "{error}");
     assert_eq!(down.delivered(), 0);
-    let log = down.process.log();
-    assert!(log.lines().count() < 10, "repeated failures share a log line: {log}");
+    check_each_cause_is_logged_once_a_minute(&down.process.log());
 
     down.sink.proxy().mend();
     down.subscribed();
@@ -58,6 +57,17 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     assert_eq!(other.sink.ledger().compare(&points, points.all()).duplicates, 0);
     assert_eq!(other.reconnects(), 0);
     drain.ends_empty();
+}
+
+/// The number of causes varies, because a reset may meet a dial, a read or a write. The start may add a line to a cause.
+fn check_each_cause_is_logged_once_a_minute(log: &str) {
+    let varies = |word: &&str| word.contains('=') && !word.starts_with("error=");
+    let causes: Vec<Vec<&str>> =
+        log.lines().map(|line| line.split(' ').skip(1).filter(|word| !varies(word)).collect()).collect();
+    for cause in &causes {
+        let lines = causes.iter().filter(|other| *other == cause).count() as u64;
+        assert!(lines <= 2 + LIMIT.as_secs() / 60, "{lines} times {cause:?}: {log}");
+    }
 }
 
 #[test]

@@ -61,8 +61,8 @@ fn every_query_finds_data_in_a_mesh_with_a_cut_link() {
     }
     mesh.kill_consumer();
     for prometheus in &all {
-        let down = alert(prometheus, "alertname", "PacketboatDown");
-        assert_eq!([&down["labels"]["mesh"], &down["labels"]["node"]], ["test", "graphite"]);
+        let down = alert(prometheus, &[("alertname", "PacketboatDown"), ("node", "graphite")]);
+        assert_eq!(down["labels"]["mesh"], "test");
     }
 }
 
@@ -80,7 +80,7 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
     });
     for_errors.iter().for_each(|query| drop(prometheus.query(query)));
 
-    let down = alert(prometheus, "to", CUT_LINK);
+    let down = alert(prometheus, &[("to", CUT_LINK)]);
     assert_eq!(down["labels"]["alertname"], "PacketboatLinkDown");
     let description = down["annotations"]["description"].as_str().unwrap();
     assert!(description.starts_with("The link archive of edge does not work."), "{description}");
@@ -102,10 +102,13 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
 }
 
 /// Waits for an alert whose `label` has `value`.
-fn alert(prometheus: &Prometheus, label: &str, value: &str) -> Value {
-    until(LIMIT, &format!("an alert with {label} {value}"), || {
+fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
+    until(LIMIT, &format!("an alert with {labels:?}"), || {
         let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();
-        let found = alerts.iter().find(|alert| alert["labels"][label] == value).cloned();
+        let found = alerts
+            .iter()
+            .find(|alert| labels.iter().all(|&(label, value)| alert["labels"][label] == value))
+            .cloned();
         found.ok_or_else(|| format!("{alerts:?}"))
     })
 }

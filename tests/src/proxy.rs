@@ -376,8 +376,8 @@ fn serve(client: TcpStream, upstream: SocketAddr, line: &Arc<Line>) -> io::Resul
         return Ok(());
     }
     let upstream = TcpStream::connect_timeout(&upstream, DIAL_LIMIT)?;
-    let relay = Relay::start(client, upstream, line)?;
     line.accepted.fetch_add(1, Ordering::SeqCst);
+    let relay = Relay::start(client, upstream, line)?;
     line.relays().push(relay);
     // A cut may have happened between the check above and the push.
     if line.refuses.load(Ordering::SeqCst) {

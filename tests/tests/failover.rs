@@ -98,7 +98,8 @@ fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
             let (last_part, end) = (first + count / 8 * 3, first + count / 2);
             *losses += load.run_over(&addresses, points, first..last_part, &progress);
             until(LIMIT, "the kill", || when(is_killed.load(Ordering::SeqCst), "not yet"));
-            *losses += load.run_over(&addresses, points, last_part..end, &progress);
+            let dials_in_vain = load.run_over(&addresses, points, last_part..end, &progress);
+            assert_eq!(dials_in_vain, 1, "the other agent takes the rest");
         };
         std::thread::scope(|scope| {
             for (points, losses) in points.iter().zip(&mut losses) {
@@ -115,7 +116,6 @@ fn producers_with_a_failover_list_survive_the_loss_of_either_agent() {
     }
     pair.deliver();
     for (points, losses) in points.iter().zip(losses) {
-        assert!(losses >= 2, "{losses}");
         check(&pair.sink, points, (losses * load.lines_per_send * load.window) as u64);
     }
 }

@@ -220,13 +220,13 @@ fn a_sink_whose_graphite_dies_with_unread_lines_confirms_nothing() {
     let graphite = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let sink = Sink::before(graphite.local_addr().unwrap());
     let points = Points::new("instruments.unread", 1, 100);
-    std::thread::scope(|scope| {
-        let receipt = scope.spawn(|| plaintext(sink.address(), &points, points.all()));
-        let (dying, _) = graphite.accept().unwrap();
-        until(LIMIT, "all lines in flight", || when(sink.ledger().lines() == 100, sink.ledger().lines()));
-        drop(dying);
-        assert_eq!(receipt.join().unwrap().unwrap_err().kind(), ErrorKind::ConnectionReset);
-    });
+    let mut client = TcpStream::connect(sink.address()).unwrap();
+    client.write_all(points.lines(points.all()).as_bytes()).unwrap();
+    client.shutdown(std::net::Shutdown::Write).unwrap();
+    let (dying, _) = graphite.accept().unwrap();
+    until(LIMIT, "all lines in flight", || when(sink.ledger().lines() == 100, sink.ledger().lines()));
+    drop(dying);
+    assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert!(sink.ledger().confirmed(&points, points.all()).is_empty());
 }
 
@@ -240,6 +240,11 @@ fn a_sink_whose_graphite_closes_early_gives_no_receipt() {
 }
 
 // The link.
+
+/// A reset may come before `connect` has returned.
+fn dial_and_read(link: &Proxy) -> std::io::Result<usize> {
+    TcpStream::connect(link.address())?.read(&mut [0; 1])
+}
 
 #[test]
 fn a_proxy_can_be_cut_in_the_middle_of_a_line_and_mended() {
@@ -258,8 +263,7 @@ fn a_proxy_can_be_cut_in_the_middle_of_a_line_and_mended() {
         )
     });
 
-    let mut refused = TcpStream::connect(link.address()).unwrap();
-    assert_ne!(refused.read(&mut [0; 1]).ok(), Some(1), "a cut link passes no bytes");
+    assert_ne!(dial_and_read(&link).ok(), Some(1), "a cut link passes no bytes");
     link.mend();
     plaintext(link.address(), &points, points.all()).unwrap();
     assert_eq!(sink.ledger().compare(&points, points.all()).duplicates, 500);
@@ -307,8 +311,7 @@ fn a_refusing_proxy_keeps_open_connections_until_close_all_sends_a_fin() {
     let mut standing = TcpStream::connect(link.address()).unwrap();
     until(LIMIT, "the connection", || when(link.standing() == 1, link.standing()));
     link.refuse();
-    let mut refused = TcpStream::connect(link.address()).unwrap();
-    assert_eq!(refused.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    assert_eq!(dial_and_read(&link).unwrap_err().kind(), ErrorKind::ConnectionReset);
     standing.write_all(b"a 1 1700000000\n").unwrap();
     until(LIMIT, "a line", || when(sink.ledger().lines() == 1, sink.ledger().lines()));
     link.close_all();

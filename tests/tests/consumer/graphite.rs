@@ -1,6 +1,6 @@
 //! Graphite is down, slow, or does not answer a half-close.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tests::broker::{Broker, Kind};
 use tests::points::Points;
@@ -38,6 +38,8 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     down.sink.proxy().hold_after(5_000);
     drain.fill(&points, 0..POINTS);
     until(LIMIT, "lines in flight", || when(down.sink.proxy().is_held(), "not yet"));
+    #[expect(clippy::disallowed_methods, reason = "the consumer logs by the real time")]
+    let since = Instant::now();
     ends(down.sink.proxy());
 
     until(LIMIT, "everything at the other one", || when(other.delivered() == POINTS, other.delivered()));
@@ -45,7 +47,7 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     let error = link["last_error"].as_str().unwrap();
     assert!(error.contains("no connection to Graphite"), "{error}");
     assert_eq!(down.delivered(), 0);
-    check_each_cause_is_logged_once_a_minute(&down.process.log());
+    check_each_cause_is_logged_once_a_minute(&down.process.log(), since);
 
     down.sink.proxy().mend();
     down.subscribed();
@@ -59,14 +61,15 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     drain.ends_empty();
 }
 
-/// The number of causes varies, because a reset may meet a dial, a read or a write. The start may add a line to a cause.
-fn check_each_cause_is_logged_once_a_minute(log: &str) {
+/// The number of causes varies, because a reset may meet a dial, a read or a write.
+/// "connected to Graphite" has one more line from before `since`.
+fn check_each_cause_is_logged_once_a_minute(log: &str, since: Instant) {
     let varies = |word: &&str| word.contains('=') && !word.starts_with("error=");
     let causes: Vec<Vec<&str>> =
         log.lines().map(|line| line.split(' ').skip(1).filter(|word| !varies(word)).collect()).collect();
     for cause in &causes {
         let lines = causes.iter().filter(|other| *other == cause).count() as u64;
-        assert!(lines <= 2 + LIMIT.as_secs() / 60, "{lines} times {cause:?}: {log}");
+        assert!(lines <= 2 + since.elapsed().as_secs() / 60, "{lines} times {cause:?}: {log}");
     }
 }
 

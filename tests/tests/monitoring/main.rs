@@ -101,7 +101,7 @@ fn every_query_finds_data(mesh: &MonitoredMesh, prometheus: &Prometheus) {
     }
 }
 
-/// Waits for an alert whose `label` has `value`.
+/// Waits for an alert that has these `labels`.
 fn alert(prometheus: &Prometheus, labels: &[(&str, &str)]) -> Value {
     until(LIMIT, &format!("an alert with {labels:?}"), || {
         let alerts: Vec<Value> = prometheus.rules().iter().flat_map(alerts_of).collect();

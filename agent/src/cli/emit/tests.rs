@@ -55,6 +55,8 @@ impl Peer {
     /// Serves one session to its end and returns its SENDs.
     async fn serve(&self) -> Vec<Frame> {
         let (mut stream, _) = self.listener.accept().await.unwrap();
+        // A hang-up would discard receipts that the kernel still holds back.
+        stream.set_nodelay(true).unwrap();
         let mut sends = Vec::new();
         let mut buffer = Vec::new();
         while let Some(frame) = read_frame(&mut stream, &mut buffer).await {

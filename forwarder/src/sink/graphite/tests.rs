@@ -77,6 +77,10 @@ fn limits() -> PoolLimits {
     }
 }
 
+fn ageless() -> PoolLimits {
+    PoolLimits { turnover_age: Duration::from_secs(3600), ..limits() }
+}
+
 fn upstream(endpoints: &[Endpoint], connections: usize) -> GraphiteUpstream {
     GraphiteUpstream { endpoints: endpoints.to_vec(), connections, confirm: GraphiteConfirm::HalfClose }
 }

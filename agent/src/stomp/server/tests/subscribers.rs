@@ -219,6 +219,8 @@ async fn a_subscriber_that_never_acks_holds_no_more_than_its_prefetch() {
 async fn missing_heart_beats_are_noticed_while_batches_are_sent() {
     let beats = Settings { beats_wished: Duration::from_millis(100), ..serving() };
     with_server(beats, async |rig: Rig| {
+        // An fsync may take longer than the session lasts.
+        rig.append("m").await;
         let mut client =
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
         client.say("CONNECT\naccept-version:1.2\nheart-beat:100,0\n\n\0").await;

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::super::receiver::{Gate, Peer, Receiver};
 use super::super::{Pool, PoolLimits};
-use super::{Rig, TIME_LIMIT, first, limits, reads_all, soon, upstream};
+use super::{Rig, TIME_LIMIT, ageless, first, limits, reads_all, soon, upstream};
 use crate::batch::{Encoding, Lease, LeaseKey};
 use crate::sink::{Event, Sink, SinkEnd};
 
@@ -50,7 +50,7 @@ async fn new_room_is_an_event() {
         drop(peer.line());
         peer.reset();
     }));
-    let mut rig = Rig::to(&receiver, 1, limits()).await;
+    let mut rig = Rig::to(&receiver, 1, ageless()).await;
     rig.send_lines([7]).await;
     let lost = rig.lost().await;
     assert!(!rig.pool.has_room(), "no connection is open");
@@ -58,6 +58,7 @@ async fn new_room_is_an_event() {
     assert!(matches!(event, Ok(Event::Room)), "{event:?}");
     assert!(rig.pool.has_room());
     rig.send(lost).await;
+    rig.pool.hurry();
     assert_eq!(rig.confirmed().await, 7);
 }
 

@@ -4,15 +4,11 @@ use std::time::Duration;
 
 use super::super::PoolLimits;
 use super::super::receiver::{Gate, Receiver};
-use super::{Rig, first, limits, reads_all};
+use super::{Rig, ageless, first, limits, reads_all};
 use crate::batch::LeaseKey;
 use crate::sink::{Event, Sink};
 
 /// With these limits the pool does not half-close by age. So a FIN is never an answer, however late it comes.
-fn ageless() -> PoolLimits {
-    PoolLimits { turnover_age: Duration::from_secs(3600), ..limits() }
-}
-
 #[tokio::test]
 async fn the_fin_that_answers_confirms_all_leases_in_order() {
     let receiver = Receiver::start(reads_all());

@@ -126,8 +126,10 @@ async fn a_graphite_that_hangs_is_left_for_another_one() {
     let quick = PoolLimits { answer_within: Duration::from_millis(200), ..limits() };
     let mut rig = Rig::open(&upstream(&[hung.endpoint(), alive.endpoint()], 1), quick).await;
     rig.send_lines([1]).await;
-    rig.persist(1).await;
-    assert_eq!((hung.lines().len(), alive.lines().len()), (0, 1));
+    // On a busy machine, the live Graphite may be late, too. It then gets the line again.
+    let lost = rig.persist(1).await;
+    assert!(hung.lines().is_empty());
+    assert!((1..=lost).contains(&alive.lines().len()), "{:?} after {lost} losses", alive.lines());
     gate.open();
 }
 

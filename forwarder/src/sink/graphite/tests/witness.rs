@@ -47,8 +47,8 @@ async fn a_graphite_that_closes_an_idle_connection_is_not_avoided() {
 /// Two processes share the address, and one of them ends. The successor of its connection leads to the other.
 #[tokio::test]
 async fn a_connection_to_another_process_of_the_address_is_no_witness() {
-    let gate = Gate::default();
-    let (wait, ending) = (gate.clone(), Mutex::new(Vec::new()));
+    let (gate, ended) = (Gate::default(), Gate::default());
+    let (wait, tell, ending) = (gate.clone(), ended.clone(), Mutex::new(Vec::new()));
     let receiver = Receiver::start(move |mut peer| {
         if peer.nth >= 2 {
             return peer.read_to_fin();
@@ -57,8 +57,8 @@ async fn a_connection_to_another_process_of_the_address_is_no_witness() {
         peers.push(peer);
         if peers.len() == 2 {
             wait.wait();
-            // One thread ends both. Otherwise a busy machine could end the second one much later.
             peers.drain(..).for_each(Peer::shut_down);
+            tell.open();
         }
     });
     let mut rig = Rig::to(&receiver, 2, limits()).await;
@@ -66,5 +66,7 @@ async fn a_connection_to_another_process_of_the_address_is_no_witness() {
     rig.send_lines([1]).await;
     rig.until(|rig| rig.pool.closing.iter().any(|(_, connection)| connection.is_half_closed())).await;
     gate.open();
+    // The pool rests until both have ended. A busy machine could end the second one much later.
+    ended.wait();
     assert_eq!(rig.lost().await.key(), LeaseKey(1));
 }

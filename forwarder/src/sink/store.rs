@@ -1,7 +1,7 @@
 //! A durable store as a sink. A batch is confirmed once it is stored.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -36,21 +36,25 @@ pub struct StoreSink<S> {
     in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), StoreError>)>>,
     /// Why the store accepts no more batches. The sink ends once the others in flight have their results, because some of
     /// them may be stored already.
-    closed: Option<String>,
+    closed: Arc<OnceLock<String>>,
 }
 
 impl<S: Store> StoreSink<S> {
     /// A sink that is open from now on.
     pub fn new(store: Arc<S>) -> Self {
-        Self { store, in_flight: FuturesUnordered::new(), closed: None }
+        Self { store, in_flight: FuturesUnordered::new(), closed: Arc::default() }
     }
 }
 
 impl<S: Store> Sink for StoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        let store = Arc::clone(&self.store);
+        let (store, closed) = (Arc::clone(&self.store), Arc::clone(&self.closed));
         self.in_flight.push(Box::pin(async move {
-            let stored = store.store(lease.batch()).await;
+            // The store may have room again. But this batch must not overtake the one that found none.
+            let stored = match closed.get() {
+                Some(reason) => Err(StoreError::Closed(reason.clone())),
+                None => store.store(lease.batch()).await,
+            };
             (lease, stored)
         }));
         Ok(())
@@ -64,17 +68,17 @@ impl<S: Store> Sink for StoreSink<S> {
                     return Ok(Event::Confirmed(lease, receipt));
                 }
                 Err(StoreError::Refused(reason)) => return Ok(Event::Refused(lease, reason)),
-                Err(StoreError::Closed(reason)) => self.closed = Some(reason),
+                Err(StoreError::Closed(reason)) => _ = self.closed.set(reason),
             }
         }
-        match &self.closed {
+        match self.closed.get() {
             Some(reason) => Err(SinkEnd::Closed(reason.clone())),
             None => std::future::pending().await,
         }
     }
 
     fn has_room(&self) -> bool {
-        self.closed.is_none() && self.in_flight.len() < IN_FLIGHT_MAX
+        self.closed.get().is_none() && self.in_flight.len() < IN_FLIGHT_MAX
     }
 }
 
@@ -160,6 +164,19 @@ mod tests {
         store.go.notify_one();
         assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(2)));
         assert!(matches!(sink.event().await, Err(SinkEnd::Closed(_))));
+    }
+
+    #[tokio::test]
+    async fn no_batch_overtakes_one_that_found_the_store_closed() {
+        let (source, store) = (Arc::<Source>::default(), Arc::new(OneLine { go: Notify::new() }));
+        let mut sink = StoreSink::new(Arc::clone(&store));
+        for (key, lines) in [(1, 3), (2, 1)] {
+            sink.send(lease(&source, key, lines)).await.unwrap();
+        }
+        store.go.notify_one();
+        let event = futures_util::FutureExt::now_or_never(sink.event());
+        assert!(matches!(event, Some(Err(SinkEnd::Closed(_)))), "the second went to the store: {event:?}");
+        assert_eq!(*source.0.lock(), [1, 2]);
     }
 
     #[tokio::test]

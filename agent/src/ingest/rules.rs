@@ -89,7 +89,7 @@ impl Rules {
 impl State {
     /// The numbers of the `names` that a rule drops or renames, each with the number of the first such rule.
     fn touched<'n>(&mut self, rules: &[Rule], names: impl Iterator<Item = &'n [u8]>) -> Vec<(usize, usize)> {
-        // Each step has its own loop. In a short loop, the CPU waits for the memory of many names at once.
+        // Each step has its own short loop, so that the cache misses of many names overlap.
         let mut names: Vec<_> =
             names.enumerate().map(|(line, name)| (line, name, self.untouched.fingerprint(name))).collect();
         names.retain(|&(.., fingerprint)| !self.untouched.contains(fingerprint));

@@ -50,7 +50,7 @@ impl<S: Store> Sink for StoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
         let (store, closed) = (Arc::clone(&self.store), Arc::clone(&self.closed));
         self.in_flight.push(Box::pin(async move {
-            // The store may have room again. But this batch must not overtake the one that found none.
+            // The store may have room again. But this batch must not overtake an earlier one that the store turned away.
             let stored = match closed.get() {
                 Some(reason) => Err(StoreError::Closed(reason.clone())),
                 None => store.store(lease.batch()).await,

@@ -1,7 +1,7 @@
 //! Remembers the names that no rule changes, so that the patterns need not read them again.
 //!
-//! Senders repeat their names in the same order. So the names stand in the order of their first arrival, and a search begins behind
-//! the last hit. That reads memory in sequence, where a hash table would miss the CPU's cache with each name. An index finds the others.
+//! Senders repeat their names in the same order. So a list keeps the names in the order of their first arrival, and a search first tries
+//! the name after the last hit. That reads memory in sequence, and avoids a cache miss for each name. A hash index finds all other names.
 //!
 //! The list holds fingerprints of 64 bits, not names. A new name passes for a known one with a chance of 2^-43 at most. It then skips
 //! the rules. Such a mistake drops nothing.
@@ -11,7 +11,7 @@ use std::hash::{BuildHasher as _, Hasher as _};
 use foldhash::fast::RandomState;
 use hashbrown::hash_table::{Entry, HashTable};
 
-/// So many names take 26 MiB.
+/// A full list takes 26 MiB with its index.
 const NAMES_MAX: u32 = 1_800_000;
 /// A full list is emptied after it has turned this many names away. That frees the room of unused names.
 const TURNED_AWAY_MAX: u32 = 16 * NAMES_MAX;
@@ -27,7 +27,7 @@ pub(super) struct Untouched {
     names: Vec<Fingerprint>,
     /// The place of each name in `names`.
     index: HashTable<u32>,
-    /// The place behind the last hit.
+    /// The place after the last hit.
     expected: usize,
     turned_away: u32,
     /// Random, so that no sender can choose a name with the fingerprint of another one.

@@ -9,9 +9,9 @@
 //! - It names a fault that stays, such as a time that is too old. Then the sample is lost, and [`Refusals`] learns of it.
 //! - It names a fault that may pass, such as a limit of series. Then the batch is put off, and the others go on.
 //! - It names nothing that the sink knows. Then the session ends, because most such answers concern every sample: a full
-//!   disk, for example. If they go on, the sink looks for a sample that causes them. It guesses only between two probes,
+//!   disk, for example. If they go on, the sink looks for a sample that causes them. It guesses only between probes,
 //!   which show that the database still takes others, and a guess only puts a batch off. The probe is the last sample that
-//!   the database has taken, so it changes nothing there.
+//!   the database has taken, so it changes nothing there. `search.rs` checks the guess.
 //!
 //! A Prometheus with a sample of the future refuses those of the present as too old. This ends the session, too.
 
@@ -23,6 +23,7 @@ mod line;
 mod meaning;
 mod memory;
 mod receipt;
+mod search;
 mod suspects;
 #[cfg(test)]
 mod tests;
@@ -42,6 +43,7 @@ use self::client::{Cause, Client};
 use self::group::{Done, Group};
 use self::meaning::Meaning;
 pub use self::memory::LinkMemory;
+use self::search::{Search, Step};
 use crate::batch::{Lease, Receipt};
 use crate::clock::Clock;
 use crate::dial::Progress;
@@ -108,14 +110,6 @@ pub struct PrometheusSink {
     last_taken: Option<String>,
     /// The last answer with each fault.
     said: HashMap<SampleFault, String>,
-}
-
-/// The search for a sample that causes refusals without a name.
-struct Search {
-    /// The last refusal. It ends the session if the database refuses the probe as well.
-    refusal: WriteError,
-    /// Whether the database took the probe at the beginning. If there is no probe yet, the search goes on without one.
-    is_proven: bool,
 }
 
 impl PrometheusSink {
@@ -213,8 +207,27 @@ impl PrometheusSink {
             let end = "it refuses samples of the present time as too old, because it has one of the future";
             return Err(SinkEnd::Error(end.to_owned()));
         }
+        self.check_guess();
         self.settle();
         Ok(())
+    }
+
+    /// Takes the next step of a search whose samples all have an answer.
+    fn check_guess(&mut self) {
+        let Some(search) = self.search.as_mut().filter(|_| self.group.is_over()) else { return };
+        if !self.group.has_put_off() {
+            self.search = None;
+            return;
+        }
+        match search.next_step(self.group.suspects().has_new()) {
+            // The probe follows a group that is over.
+            Some(Step::Probe) => {}
+            Some(Step::Again) => self.group.again(),
+            None => {
+                self.group.suspects().checked();
+                self.search = None;
+            }
+        }
     }
 
     fn taken(&mut self) {
@@ -253,7 +266,7 @@ impl PrometheusSink {
             Cause::Samples => true,
             // To split a request would make it worse.
             Cause::Load => {
-                self.search.is_some() || self.group.is_suspect() || self.memory.has_failed_for(OVERLOAD_MAX)
+                self.search.is_some() || self.group.is_trial() || self.memory.has_failed_for(OVERLOAD_MAX)
             }
             Cause::Other => false,
         };
@@ -265,7 +278,10 @@ impl PrometheusSink {
         if is_proven {
             self.group.put_off(&error.kind());
         }
-        self.search = Some(Search { refusal: error, is_proven });
+        match &mut self.search {
+            Some(search) => search.refusal = error,
+            None => self.search = Some(Search::new(error, is_proven)),
+        }
         Ok(())
     }
 
@@ -279,9 +295,9 @@ impl PrometheusSink {
             Ok(Answer::Refused { .. }) if is_first => self.last_taken = None,
             _ => return self.end_search(),
         }
-        if let Some(search) = self.search.take().filter(|_| is_first) {
+        if let Some(search) = self.search.as_mut().filter(|_| is_first) {
             self.group.put_off(&search.refusal.kind());
-            self.search = Some(Search { is_proven: true, ..search });
+            search.is_proven = true;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::SampleFault;
 use super::line::{self, Sample};
 use super::memory::{Known, hash};
-use super::suspects::Standing;
+use super::suspects::{Standing, Suspects};
 use crate::batch::{Batch, DecodeError, Lease};
 
 /// After so many samples in a row that were put off by themselves, the rest of the group waits, too. A new host may bring
@@ -180,10 +180,31 @@ impl Group {
         Some(&self.text[self.samples[newest].line.clone()])
     }
 
-    /// Whether the next request carries only one sample, of a series that was refused before.
-    pub(super) fn is_suspect(&self) -> bool {
+    /// Whether the next request carries only one sample, of a series that was put off before.
+    pub(super) fn is_trial(&self) -> bool {
         let Some(piece) = self.pieces.last().filter(|piece| piece.len() == 1) else { return false };
-        self.known.suspects.standing(self.samples[piece.start].series) != Standing::Clear
+        matches!(self.known.suspects.standing(self.samples[piece.start].series), Standing::PutOff(_))
+    }
+
+    pub(super) fn suspects(&mut self) -> &mut Suspects {
+        &mut self.known.suspects
+    }
+
+    /// Whether a lease of this group has samples that were put off.
+    pub(super) fn has_put_off(&self) -> bool {
+        self.leases.iter().any(|carried| !carried.put_off.is_empty())
+    }
+
+    /// Makes new requests of the samples that were put off. Call it only if the group [is over](Self::is_over).
+    pub(super) fn again(&mut self) {
+        self.samples.retain(|sample| self.leases[sample.lease].put_off.contains(&sample.hash));
+        for sample in &self.samples {
+            let carried = &mut self.leases[sample.lease];
+            carried.left += 1;
+            carried.put_off.remove(&sample.hash);
+            self.held.remove(&sample.series);
+        }
+        self.arrange();
     }
 
     /// The database has the samples of this request.

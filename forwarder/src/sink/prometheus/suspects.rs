@@ -26,6 +26,8 @@ pub(super) struct Suspects {
     series: HashMap<u64, Standing>,
     /// Counts the series that were put off.
     put_off: u64,
+    /// Whether a further series was put off since the last check of a guess.
+    has_new: bool,
 }
 
 impl Suspects {
@@ -44,6 +46,7 @@ impl Suspects {
 
     /// The database took a sample of this series neither now nor for good.
     pub(super) fn put_off(&mut self, series: u64) {
+        self.has_new |= !matches!(self.standing(series), Standing::PutOff(_));
         self.put_off += 1;
         self.set(series, Standing::PutOff(self.put_off));
     }
@@ -51,6 +54,16 @@ impl Suspects {
     /// The database took a sample of this series.
     pub(super) fn taken(&mut self, series: u64) {
         self.series.remove(&series);
+    }
+
+    /// Whether a series was put off that no check has seen fail.
+    pub(super) fn has_new(&self) -> bool {
+        self.has_new
+    }
+
+    /// A check has shown that the database does not take the series that were put off.
+    pub(super) fn checked(&mut self) {
+        self.has_new = false;
     }
 
     fn set(&mut self, series: u64, standing: Standing) {

@@ -16,6 +16,8 @@ use super::group::tests::lease;
 use super::write_request::WriteRequest;
 use super::*;
 
+mod chance;
+
 #[derive(Default)]
 struct Refused(Mutex<Vec<(String, SampleFault)>>);
 

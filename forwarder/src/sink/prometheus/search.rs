@@ -1,0 +1,45 @@
+//! The search for samples that cause refusals without a name. Pure.
+//!
+//! The sink splits a request that failed, and guesses that a sample is at fault if it fails alone. But a request also fails
+//! by chance: a connection breaks, or a balancer has a broken backend. A wrong guess loses the sample at Prometheus, because
+//! later ones overtake it. So a guess counts only after a check, in which the samples fail each time and the probe never does.
+
+use super::WriteError;
+
+/// A step of the check.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step {
+    /// Send the last sample that the database has taken.
+    Probe,
+    /// Send the samples again that were put off.
+    Again,
+}
+
+use Step::{Again, Probe};
+
+/// The distances between the probes differ, so that backends which take turns cannot pass it.
+const CHECK: [Step; 8] = [Probe, Again, Again, Probe, Again, Again, Again, Probe];
+/// The check for series that have passed the long one before.
+const SHORT_CHECK: [Step; 1] = [Probe];
+
+/// A search in one group.
+pub(super) struct Search {
+    /// The last refusal. It ends the session if the database refuses the probe as well.
+    pub(super) refusal: WriteError,
+    /// Whether the database took the probe at the beginning. If there is no probe yet, the search goes on without one.
+    pub(super) is_proven: bool,
+    steps_done: usize,
+}
+
+impl Search {
+    pub(super) fn new(refusal: WriteError, is_proven: bool) -> Self {
+        Self { refusal, is_proven, steps_done: 0 }
+    }
+
+    /// The next step of the check. `None` once the guess counts.
+    pub(super) fn next_step(&mut self, has_new_suspects: bool) -> Option<Step> {
+        let check: &[Step] = if has_new_suspects { &CHECK } else { &SHORT_CHECK };
+        self.steps_done += 1;
+        check.get(self.steps_done - 1).copied()
+    }
+}

@@ -323,7 +323,11 @@ impl Tutorial {
 
     /// Runs a command to its end. Returns what it prints, and what the page shows.
     fn run(&self, beginning: &str) -> (String, String) {
-        let (words, shown) = self.step(beginning);
+        let (mut words, shown) = self.step(beginning);
+        if words[1] == "emit" {
+            // On a busy machine, the 2 s of the default may pass.
+            words.push(format!("--timeout={}s", LIMIT.as_secs()));
+        }
         let (succeeded, said) = packetboat(&words, self.scratch.path());
         assert!(succeeded, "{beginning}: {said}");
         (said, shown)

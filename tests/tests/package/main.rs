@@ -157,7 +157,7 @@ fn start(place: &Place) -> Result<Child> {
                 "setpriv --reuid={user} --regid={group} --init-groups --no-new-privs --bounding-set=-all "
             )
         }
-        Place::Unpacked(_) => {
+        Place::Unpacked { .. } => {
             fs::create_dir_all(state)?;
             String::new()
         }

@@ -5,12 +5,12 @@
 //! package scripts, and gives free ports to the shipped topology.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
+use tests::ports::Port;
 
 /// Packs the binary that was built beside this test. A new build would replace that binary while other tests
 /// run it.
@@ -36,7 +36,7 @@ pub(crate) enum Place {
     /// Installed into this system by dpkg.
     Installed(Installed),
     /// Unpacked into a directory by dpkg-deb.
-    Unpacked(TempDir),
+    Unpacked { dir: TempDir, _ports: [Port; 3] },
 }
 
 impl Place {
@@ -49,15 +49,16 @@ impl Place {
         }
         let dir = tempfile::tempdir()?;
         output(Command::new("dpkg-deb").arg("-x").arg(package).arg(dir.path()))?;
-        relocate(dir.path())?;
-        Ok(Self::Unpacked(dir))
+        let ports = [Port::free(), Port::free(), Port::free()];
+        relocate(dir.path(), &ports)?;
+        Ok(Self::Unpacked { dir, _ports: ports })
     }
 
     /// The actual path of the packaged file `path`.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         match self {
             Self::Installed(_) => PathBuf::from(path),
-            Self::Unpacked(dir) => dir.path().join(path.trim_start_matches('/')),
+            Self::Unpacked { dir, .. } => dir.path().join(path.trim_start_matches('/')),
         }
     }
 
@@ -72,8 +73,8 @@ impl Place {
     }
 }
 
-/// Changes the unpacked units and topology, so that they use this directory and free ports.
-fn relocate(root: &Path) -> Result<()> {
+/// Changes the unpacked units and topology, so that they use this directory and these ports.
+fn relocate(root: &Path, ports: &[Port; 3]) -> Result<()> {
     let mut units: Vec<PathBuf> = fs::read_dir(root.join("usr/lib/systemd/system"))?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;
@@ -88,17 +89,12 @@ fn relocate(root: &Path) -> Result<()> {
     }
 
     let mut text = fs::read_to_string(&topology)?;
-    // All listeners stay open until all ports are found, so that no port is chosen twice.
-    let mut held = Vec::new();
-    for port in ["61613", "2003", "9613"] {
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let free = listener.local_addr()?.port();
+    for (port, free) in ["61613", "2003", "9613"].into_iter().zip(ports.iter().map(Port::number)) {
         ensure!(
             text.contains(&format!(": 127.0.0.1:{port}")),
             "the shipped topology does not listen on {port}"
         );
         text = text.replacen(&format!(": 127.0.0.1:{port}"), &format!(": 127.0.0.1:{free}"), 1);
-        held.push(listener);
     }
     Ok(fs::write(&topology, text)?)
 }

@@ -191,6 +191,9 @@ impl PrometheusSink {
     }
 
     fn answered(&mut self, client: &mut Client, answer: Result<Answer, WriteError>) -> Result<(), SinkEnd> {
+        if answer.is_ok() {
+            self.memory.narrow_gap();
+        }
         if self.is_probe {
             self.probed(answer)?;
         } else {

@@ -20,7 +20,7 @@ const LINES_MAX: usize = 1_000_000;
 const LOOKS_MAX: usize = 100;
 
 /// The time between two requests after the database has refused one as too many. It doubles with each such answer, and
-/// shrinks with each receipt.
+/// halves with each answer about samples.
 const GAP_MIN: Duration = Duration::from_millis(50);
 const GAP_MAX: Duration = Duration::from_secs(1);
 
@@ -102,6 +102,12 @@ impl LinkMemory {
         remembered.gap = (remembered.gap * 2).clamp(GAP_MIN, GAP_MAX);
     }
 
+    /// The database has taken or refused the samples of a request.
+    pub(super) fn narrow_gap(&self) {
+        let mut remembered = self.0.lock();
+        remembered.gap = if remembered.gap > GAP_MIN { remembered.gap / 2 } else { Duration::ZERO };
+    }
+
     /// Takes over the things of the last session: the known samples, and the last line that the database took.
     pub(super) fn take(&self) -> (Known, Option<String>) {
         let mut remembered = self.0.lock();
@@ -155,9 +161,7 @@ impl LinkMemory {
     }
 
     pub(super) fn worked(&self) {
-        let mut remembered = self.0.lock();
-        remembered.failed_at = None;
-        remembered.gap = if remembered.gap > GAP_MIN { remembered.gap / 2 } else { Duration::ZERO };
+        self.0.lock().failed_at = None;
     }
 }
 

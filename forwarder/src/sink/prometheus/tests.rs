@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -337,6 +338,16 @@ async fn a_limit_of_requests_slows_the_link_down_and_puts_nothing_off() {
         }
     }
     panic!("the server has taken nothing");
+}
+
+/// Prometheus answers 503 while it starts. After a crash of the agent, it then refuses each repeated sample by itself.
+#[tokio::test]
+async fn refused_samples_end_the_gap_between_requests() {
+    let server = Fixture::database(|_| answer(400, "", "out of order sample\n")).await;
+    let mut sink = server.open().await.unwrap();
+    server.memory.widen_gap();
+    assert_eq!(server.send(&mut sink, "a 1 1\nb 1 1\n").await, Ok(None));
+    assert_eq!(server.memory.end_of_gap().now_or_never(), Some(()));
 }
 
 /// Mimir stores the series that it has, and answers 429 for the new ones.

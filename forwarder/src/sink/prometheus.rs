@@ -11,7 +11,7 @@
 //! - It names nothing that the sink knows. Then the session ends, because most such answers concern every sample: a full
 //!   disk, for example. If they go on, the sink looks for a sample that causes them. It guesses only between probes,
 //!   which show that the database still takes others, and a guess only puts a batch off. The probe is the last sample that
-//!   the database has taken, so it changes nothing there. `search.rs` checks the guess.
+//!   the database has taken, so it adds no new value. `search.rs` checks the guess.
 //!
 //! A Prometheus with a sample of the future refuses those of the present as too old. This ends the session, too.
 
@@ -236,8 +236,9 @@ impl PrometheusSink {
     fn taken(&mut self) {
         self.last_taken = self.group.newest_line().map(str::to_owned);
         self.group.taken();
-        if self.search.is_none() {
-            self.memory.worked();
+        match &mut self.search {
+            Some(search) => search.taken(),
+            None => self.memory.worked(),
         }
     }
 

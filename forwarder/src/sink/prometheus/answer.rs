@@ -34,6 +34,13 @@ pub struct Rejection {
     pub(super) retry_after: Option<Duration>,
 }
 
+impl Rejection {
+    /// Whether a Prometheus could not write to its log.
+    pub(super) fn is_of_log(&self) -> bool {
+        self.text.starts_with("write to WAL")
+    }
+}
+
 /// A pause as a part of an error.
 struct Wish(Option<Duration>);
 
@@ -59,6 +66,13 @@ pub(super) fn read(response: &Response<Bytes>) -> Result<Answer, Rejection> {
         None if status.is_success() && !is_page => Ok(Answer::Taken),
         None => Err(Rejection { status, text, retry_after: retry_after(response) }),
     }
+}
+
+/// Whether the same request may succeed at once, at another backend. A Prometheus that could not write to its log must not
+/// get it: it would take the samples, and forget them at its next start.
+pub(super) fn is_worth_repeating(response: &Response<Bytes>) -> bool {
+    (response.status().is_server_error() || response.status() == StatusCode::NOT_FOUND)
+        && read(response).is_err_and(|rejection| rejection.retry_after.is_none() && !rejection.is_of_log())
 }
 
 fn retry_after(response: &Response<Bytes>) -> Option<Duration> {

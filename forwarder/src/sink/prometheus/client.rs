@@ -1,15 +1,16 @@
 //! Sends requests of Prometheus remote write over a kept connection.
 
+mod inspection;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use topology::model::{LabelTemplate, PrometheusUpstream};
 
+use super::LinkMemory;
 use super::answer::{self, Answer, Rejection};
 use super::receipt::Look;
-use super::{LinkMemory, about, write_request};
-use crate::clock::Clock;
 use crate::dial::CONNECT_TIMEOUT;
 use crate::dial::passcode::{self, PasscodeError};
 use crate::dial::path::{PathWatch, Progress};
@@ -22,12 +23,8 @@ use crate::tls::TlsOnce;
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// It may take a second more for each so many bytes. A tunnel or a proxy takes them at once, and hides a slow path.
 const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
-/// A page about the database may take this long. Not every database has one.
-const PAGE_WITHIN: Duration = Duration::from_secs(5);
 /// A connection that was idle for this long is not used again, because the server or a proxy may be about to close it.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// A link looks at the log of a Prometheus this often. Another writer may have met the full disk.
-const LOG_LOOKS_APART: Duration = Duration::from_secs(10);
 /// VictoriaMetrics answers remote write with success below this path, and stores nothing.
 const IMPORT_PATH: &str = "/api/v1/import";
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -82,7 +79,7 @@ impl WriteError {
     pub(super) fn cause(&self) -> Cause {
         match self {
             // The next connection looks after the log.
-            Self::Rejected(Rejection { text, .. }) if text.starts_with("write to WAL") => Cause::Other,
+            Self::Rejected(rejection) if rejection.is_of_log() => Cause::Other,
             Self::Rejected(Rejection { retry_after: None, status, .. })
                 if ![429, 502, 503, 504].contains(&status.as_u16()) =>
             {
@@ -255,75 +252,13 @@ impl Client {
         Ok((answer?, Look::of(&response)))
     }
 
-    /// If this is a Prometheus, looks for the faults with which it reports success and loses samples.
-    async fn look_at_prometheus(&mut self) -> Result<(), WriteError> {
-        let Some(pages) = about::Pages::beside(&self.upstream.url.path) else {
-            return self.try_dotted_names().await;
-        };
-        let page = self.page(pages.version).await?.unwrap_or_default();
-        let Some(version) = about::version(&page) else {
-            return if about::tells_version(&page) { Ok(()) } else { self.try_dotted_names().await };
-        };
-        if about::drops_dotted_names(version) {
-            self.memory.use_plain_names();
-        }
-        self.look_at_log(pages.metrics).await
-    }
-
-    async fn look_at_log(&mut self, path: String) -> Result<(), WriteError> {
-        let page = self.page(path.clone()).await?;
-        // A proxy that swallows the page must not cost much time.
-        self.log_page = Some((path, Instant::now() + LOG_LOOKS_APART * if page.is_some() { 1 } else { 6 }));
-        match page {
-            Some(metrics) if about::has_damaged_log(&metrics) => Err(WriteError::DamagedLog),
-            _ => Ok(()),
-        }
-    }
-
-    /// Finds out whether the database drops series with dotted names, where a proxy hides its version. Only then does it take
-    /// a broken series with such a name, and refuses it with another name.
-    async fn try_dotted_names(&mut self) -> Result<(), WriteError> {
-        if self.takes_broken("packetboat.probe").await? && !self.takes_broken("packetboat_probe").await? {
-            self.memory.use_plain_names();
-        }
-        Ok(())
-    }
-
-    async fn takes_broken(&mut self, name: &str) -> Result<bool, WriteError> {
-        match self.send(write_request::broken(name, Clock::system().now_ms())).await {
-            Ok((answer, _)) => Ok(answer == Answer::Taken),
-            Err(WriteError::Rejected(Rejection { status, .. }))
-                if refuses_data(status) || status == StatusCode::INTERNAL_SERVER_ERROR =>
-            {
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Gets a page. `None` if the server does not show it.
-    async fn page(&mut self, path: String) -> Result<Option<Bytes>, WriteError> {
-        match self.exchange(Request::get(path), Bytes::new(), PAGE_WITHIN).await {
-            Ok(response) => Ok(Some(response.into_body())),
-            // The rest of the answer may still come, and must not be taken for that to another request.
-            Err(WriteError::Silent | WriteError::Http(_)) => {
-                self.reopen().await?;
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
+    /// Sends a request. After some errors it sends it once more, because a balancer may also have a sound backend.
     async fn exchange(
         &mut self,
         mut request: hyper::http::request::Builder,
         body: Bytes,
         limit: Duration,
     ) -> Result<Response<Bytes>, WriteError> {
-        self.memory.end_of_gap().await;
-        if self.used_at.elapsed() > IDLE_MAX || !self.connection.is_open() {
-            self.reopen().await?;
-        }
         request = request.header(header::USER_AGENT, concat!("packetboat/", env!("CARGO_PKG_VERSION")));
         for (name, value) in &self.upstream.headers {
             request = request.header(name, value);
@@ -332,7 +267,25 @@ impl Client {
             request = request.header(header::AUTHORIZATION, authorization);
         }
         let limit = limit + Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
-        let exchange = self.connection.exchange(request.body(body)?, ANSWER_BYTES_MAX);
+        let request = request.body(body)?;
+        self.memory.end_of_gap().await;
+        let response = self.exchange_once(request.clone(), limit).await?;
+        if answer::is_worth_repeating(&response) {
+            self.exchange_once(request, limit).await
+        } else {
+            Ok(response)
+        }
+    }
+
+    async fn exchange_once(
+        &mut self,
+        request: Request<Bytes>,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, WriteError> {
+        if self.used_at.elapsed() > IDLE_MAX || !self.connection.is_open() {
+            self.reopen().await?;
+        }
+        let exchange = self.connection.exchange(request, ANSWER_BYTES_MAX);
         let response = self.path.wait_for(limit, exchange).await.ok_or(WriteError::Silent)??;
         self.used_at = Instant::now();
         Ok(response)

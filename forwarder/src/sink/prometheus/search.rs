@@ -36,6 +36,11 @@ impl Search {
         Self { refusal, is_proven, steps_done: 0 }
     }
 
+    /// Begins the check anew, because the database has taken samples. The next failure may be that of another sample.
+    pub(super) fn taken(&mut self) {
+        self.steps_done = 0;
+    }
+
     /// The next step of the check. `None` once the guess counts.
     pub(super) fn next_step(&mut self, has_new_suspects: bool) -> Option<Step> {
         let check: &[Step] = if has_new_suspects { &CHECK } else { &SHORT_CHECK };

@@ -1,5 +1,7 @@
 //! Requests that fail by chance put no sample off. Later samples would overtake it, and Prometheus would refuse it for good.
 
+use std::ops::Range;
+
 use super::*;
 
 /// A broken connection, an error of a balancer, and an error of the database.
@@ -19,18 +21,31 @@ async fn flaky(failure: String, fails: impl Fn(usize) -> bool + Send + 'static) 
     .await
 }
 
+/// A database behind a balancer that takes its backends in turn. Those in `broken` answer each request with `status`.
+async fn balanced(backends: usize, broken: Range<usize>, status: u16) -> Fixture {
+    let mut turns = (0..backends).cycle();
+    Fixture::new(move |samples| match samples {
+        _ if turns.next().is_some_and(|backend| broken.contains(&backend)) => answer(status, "", ""),
+        Some(_) => TAKEN.to_owned(),
+        None => answer(400, "", "snappy: corrupt input"),
+    })
+    .await
+}
+
 /// Sends each batch until it has an answer, over as many sessions as that takes. Returns those that were put off.
 async fn put_off(server: &Fixture, batches: &[String]) -> Vec<String> {
-    let (mut sink, mut put_off) = (server.open().await.unwrap(), Vec::new());
+    let (mut sink, mut put_off) = (None, Vec::new());
     for batch in batches {
         let mut sessions = 0..100;
         let reason = loop {
             assert!(sessions.next().is_some(), "no answer for {batch}");
-            match server.send(&mut sink, batch).await {
-                Ok(reason) => break reason,
-                Err(_) => drop(sink),
+            match &mut sink {
+                None => sink = server.open().await.ok(),
+                Some(open) => match server.send(open, batch).await {
+                    Ok(reason) => break reason,
+                    Err(_) => sink = None,
+                },
             }
-            sink = server.open().await.unwrap();
         };
         put_off.extend(reason.map(|_| batch.clone()));
     }
@@ -51,17 +66,54 @@ async fn no_short_outage_puts_a_sample_off() {
     }
 }
 
-/// A balancer takes its backends in turn, and one of them is broken.
+/// Some small batches, and one with many samples of each series.
+fn with_backlog() -> Vec<String> {
+    let second = |second| lines((0..=second % 5).map(|number| format!("m{number}")), second);
+    (1..10).map(second).chain([(10..70).map(second).collect()]).collect()
+}
+
 #[tokio::test]
-async fn a_broken_backend_puts_no_sample_off() {
-    let names = |count| (0..count).map(|number| format!("m{number}"));
-    let batches: Vec<String> = (1..20).map(|second| lines(names(second % 5 + 1), second)).collect();
-    for backends in 2..6 {
-        for broken in 0..backends {
-            let server = flaky(answer(500, "", ""), move |number| number % backends == broken).await;
-            assert_eq!(put_off(&server, &batches).await, [""; 0], "{broken} of {backends}");
+async fn a_broken_backend_stops_no_link_and_puts_no_sample_off() {
+    for status in [404, 500, 502] {
+        for (backends, broken) in (2..6).flat_map(|count| (0..count).map(move |it| (count, it))) {
+            let server = balanced(backends, broken..broken + 1, status).await;
+            assert_eq!(
+                put_off(&server, &with_backlog()).await,
+                [""; 0],
+                "{status} from {broken} of {backends}"
+            );
         }
     }
+}
+
+/// The client does not repeat a 403, so the search meets each of them.
+#[tokio::test]
+async fn failures_at_even_distances_put_no_sample_off() {
+    for (distance, first) in (2..6).flat_map(|distance| (0..distance).map(move |it| (distance, it))) {
+        let server = flaky(answer(403, "", ""), move |number| number % distance == first).await;
+        assert_eq!(put_off(&server, &with_backlog()).await, [""; 0], "{first} of {distance}");
+    }
+}
+
+/// A Prometheus that drops dotted names also takes the first probe, and answers the second one with 500.
+#[tokio::test]
+async fn broken_backends_change_no_name() {
+    for backends in 2..6 {
+        for broken in (0..backends).flat_map(|first| (first + 1..=backends).map(move |end| first..end)) {
+            let server = balanced(backends, broken.clone(), 500).await;
+            for _ in 0..backends {
+                drop(server.open().await);
+            }
+            assert!(!server.memory.needs_plain_names(), "{broken:?} of {backends}");
+        }
+    }
+}
+
+/// Prometheus may take the request now, and would forget it at its next start.
+#[tokio::test]
+async fn a_request_that_met_a_full_disk_is_not_repeated_at_once() {
+    let server = flaky(answer(500, "", "write to WAL: no space left on device"), |number| number == 0).await;
+    server.send(&mut server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
 }
 
 #[tokio::test]

@@ -188,6 +188,26 @@ fn scrapes_during_an_outage_reach_the_databases() {
     }
 }
 
+/// The collector gets more batches at once than its spool commits together.
+#[test]
+fn a_collected_backlog_keeps_its_order() {
+    let (scratch, database) = (Scratch::new("collected"), Database::start(Kind::Prometheus));
+    let (site, hub) = (MeshAgentFixture::new("site"), MeshAgentFixture::new("hub"));
+    let forward = links(&[(Kind::Prometheus, database.address())]);
+    let collects = hub.entry(&scratch, &["collect: { from: site, fresh_first: false }", &forward]);
+    let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{collects}", site.entry(&scratch, &[]));
+    let file = scratch.write("topology.yaml", &text);
+    let at_site = site.start(&file, &scratch);
+    let long_name = "long_name_".repeat(20);
+    let scrape = |time| (0..300).map(|number| format!("{long_name}{number} 1 {time}\n")).collect::<String>();
+    send(site.graphite(), &(now_seconds() - 1000..).take(200).map(scrape).collect::<String>());
+
+    let at_hub = hub.start(&file, &scratch);
+    drained(&at_site, "subscribers:/queue/graphite");
+    drained(&at_hub, "prometheus");
+    assert_eq!(database.samples().values().map(BTreeMap::len).sum::<usize>(), 300 * 200);
+}
+
 /// A consumer takes metrics from a broker, and makes labels from their names.
 #[test]
 fn a_consumer_writes_into_prometheus() {

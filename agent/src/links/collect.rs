@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use forwarder::sink::store::{Store, StoreError, StoreSink};
+use forwarder::sink::store::{Durable, Store, StoreError, StoreSink};
 use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, drain};
 use futures_util::future::join_all;
@@ -89,7 +89,7 @@ struct SpoolStore {
 }
 
 impl Store for SpoolStore {
-    async fn store(&self, batch: &Batch) -> Result<(), StoreError> {
+    async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
         if self.intake.full()[self.queue] {
             return Err(full());
         }
@@ -108,7 +108,9 @@ impl Store for SpoolStore {
                 self.intake.take(&self.from, self.queue, &mut checked).await
             }
         };
-        pending.committed().await.map_err(|error| StoreError::Closed(error.to_string()))
+        Ok(Box::pin(async move {
+            pending.committed().await.map_err(|error| StoreError::Closed(error.to_string()))
+        }))
     }
 }
 

@@ -1,11 +1,11 @@
 //! A durable store as a sink. A batch is confirmed once it is stored.
 
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 
 use crate::batch::{Batch, Lease, Receipt};
 use crate::sink::{Event, Sink, SinkEnd};
@@ -15,9 +15,12 @@ const IN_FLIGHT_MAX: usize = 64;
 
 /// Stores batches durably.
 pub trait Store: Send + Sync + 'static {
-    /// Stores `batch`. Once this returns `Ok`, the batch is durable. It may have been stored before.
-    fn store(&self, batch: &Batch) -> impl Future<Output = Result<(), StoreError>> + Send;
+    /// Puts `batch` behind the earlier ones. It may have been stored before.
+    fn append(&self, batch: &Batch) -> impl Future<Output = Result<Durable, StoreError>> + Send;
 }
+
+/// Completes with `Ok` once a batch is durable.
+pub type Durable = BoxFuture<'static, Result<(), StoreError>>;
 
 /// Why a batch is not stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,33 +33,33 @@ pub enum StoreError {
     Closed(String),
 }
 
-/// Puts batches into a [`Store`].
+/// Puts batches into a [`Store`], in order. It appends one at a time, and waits for their commits together.
 pub struct StoreSink<S> {
     store: Arc<S>,
     in_flight: FuturesUnordered<BoxFuture<'static, (Lease, Result<(), StoreError>)>>,
     /// Why the store accepts no more batches. The sink ends once the others in flight have their results, because some of
     /// them may be stored already.
-    closed: Arc<OnceLock<String>>,
+    closed: Option<String>,
 }
 
 impl<S: Store> StoreSink<S> {
     /// A sink that is open from now on.
     pub fn new(store: Arc<S>) -> Self {
-        Self { store, in_flight: FuturesUnordered::new(), closed: Arc::default() }
+        Self { store, in_flight: FuturesUnordered::new(), closed: None }
     }
 }
 
 impl<S: Store> Sink for StoreSink<S> {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        let (store, closed) = (Arc::clone(&self.store), Arc::clone(&self.closed));
-        self.in_flight.push(Box::pin(async move {
-            // The store may have room again. But this batch must not overtake an earlier one that the store turned away.
-            let stored = match closed.get() {
-                Some(reason) => Err(StoreError::Closed(reason.clone())),
-                None => store.store(lease.batch()).await,
-            };
-            (lease, stored)
-        }));
+        // The store may have room again. But this batch must not overtake an earlier one that the store turned away.
+        if self.closed.is_some() {
+            return Ok(());
+        }
+        match self.store.append(lease.batch()).await {
+            Ok(durable) => self.in_flight.push(durable.map(|stored| (lease, stored)).boxed()),
+            Err(StoreError::Closed(reason)) => self.closed = Some(reason),
+            Err(refused) => self.in_flight.push(std::future::ready((lease, Err(refused))).boxed()),
+        }
         Ok(())
     }
 
@@ -68,25 +71,23 @@ impl<S: Store> Sink for StoreSink<S> {
                     return Ok(Event::Confirmed(lease, receipt));
                 }
                 Err(StoreError::Refused(reason)) => return Ok(Event::Refused(lease, reason)),
-                Err(StoreError::Closed(reason)) => _ = self.closed.set(reason),
+                Err(StoreError::Closed(reason)) => _ = self.closed.get_or_insert(reason),
             }
         }
-        match self.closed.get() {
+        match &self.closed {
             Some(reason) => Err(SinkEnd::Closed(reason.clone())),
             None => std::future::pending().await,
         }
     }
 
     fn has_room(&self) -> bool {
-        self.closed.get().is_none() && self.in_flight.len() < IN_FLIGHT_MAX
+        self.closed.is_none() && self.in_flight.len() < IN_FLIGHT_MAX
     }
 }
 
 #[cfg(test)]
 mod tests {
-
     use parking_lot::Mutex;
-
     use tokio::sync::Notify;
 
     use super::*;
@@ -101,20 +102,39 @@ mod tests {
         }
     }
 
-    /// Accepts batches with one line, once `go` is notified.
+    /// Commits batches with one line, once `go` is notified. It refuses two lines, fails to commit three, and is full for more.
+    #[derive(Default)]
     struct OneLine {
-        go: Notify,
+        go: Arc<Notify>,
+        appended: Mutex<Vec<u64>>,
     }
 
     impl Store for OneLine {
-        async fn store(&self, batch: &Batch) -> Result<(), StoreError> {
-            self.go.notified().await;
-            match batch.lines() {
-                1 => Ok(()),
-                2 => Err(StoreError::Refused("two lines".to_owned())),
-                _ => Err(StoreError::Closed("the spool is full".to_owned())),
+        async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
+            let (go, seq) = (Arc::clone(&self.go), batch.parts[0].seq);
+            // Earlier batches wait longer for their place.
+            for _ in seq..4 {
+                tokio::task::yield_now().await;
             }
+            let stored = match batch.lines() {
+                1 => Ok(()),
+                2 => return Err(StoreError::Refused("two lines".to_owned())),
+                3 => Err(StoreError::Closed("the disk is full".to_owned())),
+                _ => return Err(StoreError::Closed("the spool is full".to_owned())),
+            };
+            self.appended.lock().push(seq);
+            Ok(go.notified_owned().map(|()| stored).boxed())
         }
+    }
+
+    /// A sink that has got batches with so many lines. Their keys count from 1.
+    async fn sink_with(lines: &[u32]) -> (StoreSink<OneLine>, Arc<OneLine>, Arc<Source>) {
+        let (source, store) = (Arc::default(), Arc::default());
+        let mut sink = StoreSink::new(Arc::clone(&store));
+        for (key, &lines) in (1..).zip(lines) {
+            sink.send(lease(&source, key, lines)).await.unwrap();
+        }
+        (sink, store, source)
     }
 
     fn lease(source: &Arc<Source>, key: u64, lines: u32) -> Lease {
@@ -132,34 +152,32 @@ mod tests {
 
     #[tokio::test]
     async fn only_stored_batches_are_confirmed() {
-        let (source, store) = (Arc::<Source>::default(), Arc::new(OneLine { go: Notify::new() }));
-        let mut sink = StoreSink::new(Arc::clone(&store));
-        sink.send(lease(&source, 1, 1)).await.unwrap();
-        assert!(futures_util::FutureExt::now_or_never(sink.event()).is_none(), "silence confirms nothing");
+        let (mut sink, store, source) = sink_with(&[1]).await;
+        assert!(sink.event().now_or_never().is_none(), "silence confirms nothing");
         store.go.notify_one();
         assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(1)));
 
         sink.send(lease(&source, 2, 2)).await.unwrap();
-        store.go.notify_one();
         assert!(matches!(sink.event().await, Ok(Event::Refused(_, reason)) if reason == "two lines"));
 
         sink.send(lease(&source, 3, 3)).await.unwrap();
         store.go.notify_one();
-        assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Closed("the spool is full".to_owned()));
-        drop(sink);
+        assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Closed("the disk is full".to_owned()));
         assert!(source.0.lock().contains(&3), "a batch that is not stored is released");
     }
 
     #[tokio::test]
+    async fn batches_are_appended_in_order() {
+        let (_sink, store, _) = sink_with(&[1; 4]).await;
+        assert_eq!(*store.appended.lock(), [1, 2, 3, 4]);
+    }
+
+    #[tokio::test]
     async fn batches_that_are_being_stored_have_their_result_before_the_sink_ends() {
-        let (source, store) = (Arc::<Source>::default(), Arc::new(OneLine { go: Notify::new() }));
-        let mut sink = StoreSink::new(Arc::clone(&store));
-        for (key, lines) in [(1, 3), (2, 1)] {
-            sink.send(lease(&source, key, lines)).await.unwrap();
-            assert!(futures_util::FutureExt::now_or_never(sink.event()).is_none());
-        }
+        let (mut sink, store, _) = sink_with(&[3, 1]).await;
+        assert!(sink.event().now_or_never().is_none());
         store.go.notify_one();
-        assert!(futures_util::FutureExt::now_or_never(sink.event()).is_none(), "the second is being stored");
+        assert!(sink.event().now_or_never().is_none(), "the second is being stored");
         assert!(!sink.has_room());
         store.go.notify_one();
         assert!(matches!(sink.event().await, Ok(Event::Confirmed(lease, _)) if lease.key() == LeaseKey(2)));
@@ -168,25 +186,14 @@ mod tests {
 
     #[tokio::test]
     async fn no_batch_overtakes_one_that_found_the_store_closed() {
-        let (source, store) = (Arc::<Source>::default(), Arc::new(OneLine { go: Notify::new() }));
-        let mut sink = StoreSink::new(Arc::clone(&store));
-        for (key, lines) in [(1, 3), (2, 1)] {
-            sink.send(lease(&source, key, lines)).await.unwrap();
-        }
-        store.go.notify_one();
-        let event = futures_util::FutureExt::now_or_never(sink.event());
-        assert!(matches!(event, Some(Err(SinkEnd::Closed(_)))), "the second went to the store: {event:?}");
-        assert_eq!(*source.0.lock(), [1, 2]);
+        let (mut sink, store, source) = sink_with(&[4, 1]).await;
+        assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Closed("the spool is full".to_owned()));
+        assert_eq!((store.appended.lock().len(), source.0.lock().clone()), (0, vec![1, 2]));
     }
 
     #[tokio::test]
     async fn the_number_of_batches_in_flight_is_bounded() {
-        let (source, store) = (Arc::<Source>::default(), Arc::new(OneLine { go: Notify::new() }));
-        let mut sink = StoreSink::new(store);
-        for key in 0..IN_FLIGHT_MAX {
-            assert!(sink.has_room());
-            sink.send(lease(&source, key as u64, 1)).await.unwrap();
-        }
-        assert!(!sink.has_room());
+        assert!(sink_with(&[1; IN_FLIGHT_MAX - 1]).await.0.has_room());
+        assert!(!sink_with(&[1; IN_FLIGHT_MAX]).await.0.has_room());
     }
 }

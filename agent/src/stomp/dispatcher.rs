@@ -50,6 +50,8 @@ enum State {
 struct DispatcherEnd {
     changes: mpsc::Sender<SubscriptionChange>,
     dispatched: mpsc::Receiver<Dispatched>,
+    /// By queue. The subscriptions that keep the order for a node share them, so that they do not wait for each other.
+    in_order: HashMap<usize, Subscribers>,
 }
 
 /// Waits for batches. It must run beside the session.
@@ -81,8 +83,13 @@ impl Dispatcher {
         matches!(self.0, State::Since(_))
     }
 
-    /// Starts to bring batches for `subscription`, whose queue is one of `queues`.
-    pub(super) async fn open(&mut self, subscription: &Subscription, queues: &[Subscribers]) {
+    /// Starts to bring batches for `subscription`, whose queue is one of `queues`. `node` is the name of the client.
+    pub(super) async fn open(
+        &mut self,
+        subscription: &Subscription,
+        node: Option<&[u8]>,
+        queues: &[Subscribers],
+    ) {
         let Some(subscribers) = queues.get(subscription.queue).cloned() else { return };
         if let State::Never(start) = &mut self.0 {
             let (dispatcher, task) = dispatcher(queues.len());
@@ -90,9 +97,15 @@ impl Dispatcher {
             drop(start.take().map(|start| start.send(task)));
             self.0 = State::Since(dispatcher);
         }
-        if let State::Since(dispatcher) = &self.0 {
-            let Subscription { number, queue, prefetch, lane, .. } = *subscription;
-            dispatcher.open(number, queue, subscribers.in_lane(lane), prefetch).await;
+        if let State::Since(dispatcher) = &mut self.0 {
+            let Subscription { number, queue, prefetch, lane, takes_frames, .. } = *subscription;
+            let subscribers = match node.filter(|_| takes_frames && lane.is_none()) {
+                Some(node) => {
+                    dispatcher.in_order.entry(queue).or_insert_with(|| subscribers.in_order_for(node)).clone()
+                }
+                None => subscribers.in_lane(lane),
+            };
+            dispatcher.open(number, queue, subscribers, prefetch).await;
         }
     }
 
@@ -119,7 +132,7 @@ fn dispatcher(queues: usize) -> (DispatcherEnd, DispatcherTask) {
     let turns = std::iter::repeat_with(|| Semaphore::new(1)).take(queues).collect();
     let task =
         DispatcherTask { changes, places, open: HashMap::new(), turns, waiting: FuturesUnordered::new() };
-    (DispatcherEnd { changes: change, dispatched }, task)
+    (DispatcherEnd { changes: change, dispatched, in_order: HashMap::new() }, task)
 }
 
 impl DispatcherEnd {

@@ -283,7 +283,7 @@ impl<R: Reader> SessionReader<R> {
             }
             Action::Subscribe(subscription) => {
                 self.flush(commands).await?;
-                self.dispatcher.open(&subscription, &self.backend.subscribers).await;
+                self.dispatcher.open(&subscription, self.session.node(), &self.backend.subscribers).await;
                 Ok(())
             }
             Action::Unsubscribe(subscription) => {

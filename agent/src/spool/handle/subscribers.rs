@@ -4,6 +4,7 @@
 //! A batch that subscribers take again and again without an acknowledgement rests for a while. So it causes no busy
 //! loop, and no batch is lost if a subscriber crashes. This module knows no protocol.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use forwarder::{
     SourceEnd,
 };
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OnceCell, OwnedMutexGuard, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
 use crate::spool::handle::SpoolClosed;
@@ -37,6 +38,13 @@ pub struct Subscribers {
     shared: Arc<Shared>,
     /// The lane that they take batches from. `None`: both, in order.
     lane: Option<Lane>,
+    seat: Option<Arc<Seat>>,
+}
+
+/// The right of one session of a node to lease. It ends once the session and all its deliveries are gone.
+struct Seat {
+    of_node: Arc<tokio::sync::Mutex<()>>,
+    taken: OnceCell<OwnedMutexGuard<()>>,
 }
 
 struct Shared {
@@ -46,6 +54,8 @@ struct Shared {
     leases: Arc<LinkLeases>,
     /// By lane. Subscribers that wait for a batch wait for these locks, in turn.
     sources: [tokio::sync::Mutex<SpoolSource>; Lane::ALL.len()],
+    /// By the name of a node.
+    seats: Mutex<HashMap<Vec<u8>, Arc<tokio::sync::Mutex<()>>>>,
     set_asides: Mutex<LogThrottle>,
     count: AtomicUsize,
     observer: Arc<dyn LinkObserver>,
@@ -90,17 +100,28 @@ impl Subscribers {
             sources: Lane::ALL.map(|lane| SpoolSource::new(handle.clone(), link, lane).into()),
             handle,
             link,
+            seats: Mutex::default(),
             set_asides: Mutex::default(),
             count: AtomicUsize::new(0),
             observer,
             clock,
         });
-        Self { shared, lane: None }
+        Self { shared, lane: None, seat: None }
     }
 
     /// The same subscribers, which take batches from one lane only.
     pub fn in_lane(self, lane: Option<Lane>) -> Self {
         Self { lane, ..self }
+    }
+
+    /// The same subscribers for one session of `node`, which needs the batches in order. They lease nothing until its earlier
+    /// sessions have given their batches back. After a cut, the node may be back before this agent has noticed the cut.
+    pub fn in_order_for(self, node: &[u8]) -> Self {
+        let mut seats = self.shared.seats.lock();
+        seats.retain(|_, seat| Arc::strong_count(seat) > 1);
+        let of_node = Arc::clone(seats.entry(node.to_vec()).or_default());
+        drop(seats);
+        Self { seat: Some(Arc::new(Seat { of_node, taken: OnceCell::new() })), ..self }
     }
 
     /// Counts one more subscriber until the guard is dropped. The link is up while there is any subscriber.
@@ -114,6 +135,9 @@ impl Subscribers {
     /// Waits for the next batch, in turn with the others that wait. From both lanes, the backlog goes first, so that
     /// the batches come in order. Cancel-safe.
     pub async fn lease(&self) -> Result<(Delivery, Batch), SourceEnd> {
+        if let Some(seat) = &self.seat {
+            seat.taken.get_or_init(|| Arc::clone(&seat.of_node).lock_owned()).await;
+        }
         let next = async |lane| self.shared.sources[lane as usize].lock().await.lease().await;
         let lease = match self.lane {
             Some(lane) => next(lane).await?,

@@ -22,6 +22,11 @@ pub(in crate::stomp) enum Outgoing {
 }
 
 impl Session {
+    /// The name that the client has given itself as a node.
+    pub(in crate::stomp) fn node(&self) -> Option<&[u8]> {
+        self.node.as_deref()
+    }
+
     pub(super) fn subscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
         let queue = self.queue(frame)?;
         let destination = &self.settings.destinations[queue];

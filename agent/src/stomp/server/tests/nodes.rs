@@ -46,7 +46,7 @@ impl Rig {
         self.node_called("dmz").await
     }
 
-    async fn node_called(&self, name: &str) -> Client {
+    pub(super) async fn node_called(&self, name: &str) -> Client {
         self.node_with(name, "packetboat-knows:refused-receipt\n").await
     }
 

@@ -492,3 +492,32 @@ async fn only_so_many_sessions_may_subscribe() {
     })
     .await;
 }
+
+/// After a cut, a node may be back before the agent has noticed the end of its last session.
+#[tokio::test]
+async fn a_node_gets_no_batch_ahead_of_those_of_its_last_session() {
+    with_server(serving(), async |rig: Rig| {
+        let subscribed = async |node: &str| {
+            let mut client = rig.node_called(node).await;
+            client.say(&subscribe("s", "ack:client-individual\npacketboat-wire:1\nprefetch-count:1\n")).await;
+            client.is_told("sub-s").await;
+            client
+        };
+        let next = async |client: &mut Client| {
+            client.hears("MESSAGE\n").await;
+            header(&client.hears("\n\n").await, "packetboat-seq").to_owned()
+        };
+        let mut cut = subscribed("hub").await;
+        rig.append("a").await;
+        let first = next(&mut cut).await;
+
+        let mut back = subscribed("hub").await;
+        rig.append("b").await;
+        let mut other = subscribed("other").await;
+        assert_ne!(next(&mut other).await, first, "other nodes do not wait");
+        drop(cut);
+        assert_eq!(next(&mut back).await, first);
+        rig.stop();
+    })
+    .await;
+}

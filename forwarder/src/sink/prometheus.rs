@@ -222,12 +222,12 @@ impl PrometheusSink {
             self.search = None;
             return;
         }
-        match search.next_step(self.group.suspects().has_new()) {
+        match search.next_step(self.group.has_unchecked()) {
             // The probe follows a group that is over.
             Some(Step::Probe) => {}
             Some(Step::Again) => self.group.again(),
             None => {
-                self.group.suspects().checked();
+                self.group.checked();
                 self.search = None;
             }
         }
@@ -270,7 +270,7 @@ impl PrometheusSink {
             Cause::Samples => true,
             // To split a request would make it worse.
             Cause::Load => {
-                self.search.is_some() || self.group.is_trial() || self.memory.has_failed_for(OVERLOAD_MAX)
+                self.search.is_some() || self.group.is_suspect() || self.memory.has_failed_for(OVERLOAD_MAX)
             }
             Cause::Other => false,
         };
@@ -280,7 +280,7 @@ impl PrometheusSink {
         }
         let is_proven = self.search.is_some() || self.last_taken.is_none();
         if is_proven {
-            self.group.put_off(&error.kind());
+            self.group.failed(&error.kind());
         }
         match &mut self.search {
             Some(search) => search.refusal = error,
@@ -300,7 +300,7 @@ impl PrometheusSink {
             _ => return self.end_search(),
         }
         if let Some(search) = self.search.as_mut().filter(|_| is_first) {
-            self.group.put_off(&search.refusal.kind());
+            self.group.failed(&search.refusal.kind());
             search.is_proven = true;
         }
         Ok(())

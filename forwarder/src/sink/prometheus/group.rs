@@ -5,6 +5,9 @@
 //! effects. Prometheus takes a round again that it has already, so a lost answer does no harm. And the samples of a
 //! round may go in any order, so a refused request can be split.
 //!
+//! Prometheus also refuses a sample that is an hour older than its latest one of any series. So each half hour has its own
+//! rounds. Otherwise a rare series would run ahead of a frequent one.
+//!
 //! A database may refuse a sample for good, or put it off. The later samples of that series are put off as well, because
 //! they would make it too old. Series that were refused before go after the others of their round; see `suspects.rs`.
 
@@ -22,6 +25,9 @@ use crate::batch::{Batch, DecodeError, Lease};
 /// thousands of series that the database has no room for.
 const PUT_OFF_IN_A_ROW: usize = 32;
 
+/// The length of the periods that have their own rounds.
+const PERIOD_MS: i64 = 30 * 60 * 1000;
+
 /// Batches whose samples are being sent.
 #[derive(Default)]
 pub(super) struct Group {
@@ -33,7 +39,7 @@ pub(super) struct Group {
     last: HashMap<u64, usize>,
     /// The later rounds, the next one last.
     rounds: Vec<Range<usize>>,
-    /// The samples of this round without an answer. The last piece is the next request.
+    /// The samples of this round without an answer. The last piece is the next request. Each piece is sorted by time.
     pieces: Vec<Range<usize>>,
     /// Samples of series that were put off before. They wait for the answer to the first piece, which is one of them.
     behind_trial: Option<Range<usize>>,
@@ -68,7 +74,14 @@ struct Place {
     series: u64,
     time_ms: i64,
     lease: usize,
-    round: usize,
+    round: Round,
+}
+
+/// The order is that of the requests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Round {
+    period: i64,
+    number: usize,
 }
 
 /// A lease whose samples all have an answer.
@@ -131,7 +144,7 @@ impl Group {
         let lease = self.leases.len() - 1;
         let series = hash(name);
         let earlier = self.last.insert(series, number);
-        let mut round = 0;
+        let mut round = Round { period: time_ms / PERIOD_MS, number: 0 };
         if let Some(earlier) = earlier {
             let text = &self.text;
             let before = &mut self.samples[earlier];
@@ -143,7 +156,7 @@ impl Group {
                 self.last.insert(series, earlier);
                 return;
             }
-            round = before.round + 1;
+            round = round.max(Round { number: before.round.number + 1, ..before.round });
         }
         let replaced = Vec::new();
         self.samples.push(Place { line, hash: line_hash, replaced, series, time_ms, lease, round });
@@ -180,14 +193,24 @@ impl Group {
         Some(&self.text[self.samples[newest].line.clone()])
     }
 
-    /// Whether the next request carries only one sample, of a series that was put off before.
-    pub(super) fn is_trial(&self) -> bool {
+    /// Whether the next request carries only one sample, of a series that was refused before.
+    pub(super) fn is_suspect(&self) -> bool {
         let Some(piece) = self.pieces.last().filter(|piece| piece.len() == 1) else { return false };
-        matches!(self.known.suspects.standing(self.samples[piece.start].series), Standing::PutOff(_))
+        self.known.suspects.standing(self.samples[piece.start].series) != Standing::Clear
     }
 
-    pub(super) fn suspects(&mut self) -> &mut Suspects {
-        &mut self.known.suspects
+    /// Whether a series was put off on a guess that no check has confirmed.
+    pub(super) fn has_unchecked(&self) -> bool {
+        self.held.iter().any(|&series| self.known.suspects.is_unchecked(series))
+    }
+
+    /// A check has confirmed that the database does not take the series that were put off.
+    pub(super) fn checked(&mut self) {
+        for &series in &self.held {
+            if self.known.suspects.is_unchecked(series) {
+                self.known.suspects.put_off(series);
+            }
+        }
     }
 
     /// Whether a lease of this group has samples that were put off.
@@ -204,6 +227,7 @@ impl Group {
             carried.put_off.remove(&sample.hash);
             self.held.remove(&sample.series);
         }
+        self.put_off_in_a_row = 0;
         self.arrange();
     }
 
@@ -234,9 +258,19 @@ impl Group {
     /// The database does not take this request, but it takes others. The next requests find out which samples it does not
     /// take by themselves.
     pub(super) fn put_off(&mut self, reason: &str) {
+        self.narrow_down(reason, Suspects::put_off);
+    }
+
+    /// As [`Self::put_off`], but the answer names no fault. So the request may have failed by chance.
+    pub(super) fn failed(&mut self, reason: &str) {
+        self.narrow_down(reason, Suspects::failed);
+    }
+
+    /// Splits this request. If it has only one sample, holds that and tells `note` of its series.
+    fn narrow_down(&mut self, reason: &str, note: fn(&mut Suspects, u64)) {
         if let Some(alone) = self.split() {
             self.reason = reason.into();
-            self.known.suspects.put_off(self.samples[alone.start].series);
+            note(&mut self.known.suspects, self.samples[alone.start].series);
             self.hold(alone);
             self.put_off_in_a_row += 1;
             // The first piece is the last one to go.
@@ -326,13 +360,14 @@ impl Group {
             round.start + self.samples[round.clone()].partition_point(|sample| order(sample) <= last)
         };
         let clear = until((false, Standing::Clear));
-        let refused = until((false, Standing::Refused));
+        let alone = until((false, Standing::Unchecked(u64::MAX)));
         let put_off = until((false, Standing::PutOff(u64::MAX)));
-        if refused < put_off {
-            self.pieces.push(refused..refused + 1);
-            self.behind_trial = Some(refused + 1..put_off).filter(|others| !others.is_empty());
+        if alone < put_off {
+            self.pieces.push(alone..alone + 1);
+            self.samples[alone + 1..put_off].sort_by_key(|sample| sample.time_ms);
+            self.behind_trial = Some(alone + 1..put_off).filter(|others| !others.is_empty());
         }
-        self.pieces.extend((clear..refused).rev().map(|alone| alone..alone + 1));
+        self.pieces.extend((clear..alone).rev().map(|one| one..one + 1));
         self.pieces.extend(Some(round.start..clear).filter(|clear| !clear.is_empty()));
         self.hold(put_off..round.end);
     }

@@ -42,8 +42,8 @@ impl Search {
     }
 
     /// The next step of the check. `None` once the guess counts.
-    pub(super) fn next_step(&mut self, has_new_suspects: bool) -> Option<Step> {
-        let check: &[Step] = if has_new_suspects { &CHECK } else { &SHORT_CHECK };
+    pub(super) fn next_step(&mut self, has_unchecked: bool) -> Option<Step> {
+        let check: &[Step] = if has_unchecked { &CHECK } else { &SHORT_CHECK };
         self.steps_done += 1;
         check.get(self.steps_done - 1).copied()
     }

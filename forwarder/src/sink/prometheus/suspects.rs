@@ -15,6 +15,9 @@ pub(super) enum Standing {
     Clear,
     /// Alone, because the database refused a sample of it for good.
     Refused,
+    /// Alone, because a request with only this series has failed, perhaps by chance. The number tells which one has waited
+    /// longest.
+    Unchecked(u64),
     /// The database took none of it for now. One series at a time shows whether that still holds. The number tells which
     /// one has waited longest.
     PutOff(u64),
@@ -26,8 +29,6 @@ pub(super) struct Suspects {
     series: HashMap<u64, Standing>,
     /// Counts the series that were put off.
     put_off: u64,
-    /// Whether a further series was put off since the last check of a guess.
-    has_new: bool,
 }
 
 impl Suspects {
@@ -46,24 +47,24 @@ impl Suspects {
 
     /// The database took a sample of this series neither now nor for good.
     pub(super) fn put_off(&mut self, series: u64) {
-        self.has_new |= !matches!(self.standing(series), Standing::PutOff(_));
         self.put_off += 1;
         self.set(series, Standing::PutOff(self.put_off));
+    }
+
+    /// A request with only this series has failed, and the answer names no fault.
+    pub(super) fn failed(&mut self, series: u64) {
+        self.put_off += 1;
+        let is_checked = matches!(self.standing(series), Standing::PutOff(_));
+        self.set(series, if is_checked { Standing::PutOff } else { Standing::Unchecked }(self.put_off));
+    }
+
+    pub(super) fn is_unchecked(&self, series: u64) -> bool {
+        matches!(self.standing(series), Standing::Unchecked(_))
     }
 
     /// The database took a sample of this series.
     pub(super) fn taken(&mut self, series: u64) {
         self.series.remove(&series);
-    }
-
-    /// Whether a series was put off that no check has seen fail.
-    pub(super) fn has_new(&self) -> bool {
-        self.has_new
-    }
-
-    /// A check has shown that the database does not take the series that were put off.
-    pub(super) fn checked(&mut self) {
-        self.has_new = false;
     }
 
     fn set(&mut self, series: u64, standing: Standing) {

@@ -257,3 +257,29 @@ fn thousands_of_series_without_room_cost_few_requests() {
     assert_eq!((taken.len(), put_off.len()), (0, 1));
     assert!(requests < 100, "{requests}");
 }
+
+/// A quiet agent has a backlog of hours in one group.
+#[test]
+fn a_rare_series_does_not_run_ahead_of_a_frequent_one() {
+    let line = |second| match second % 300 {
+        0 => format!("often 1 {second}\nrare 1 {second}\n"),
+        _ => format!("often 1 {second}\n"),
+    };
+    let mut group = group(&[&(10..10_000).step_by(10).map(line).collect::<String>()], Known::default());
+    let (mut database, mut refused) = (Database::default(), Vec::new());
+    while !group.is_over() {
+        let latest_ms = group.next().map(|sample| sample.time_ms).max().unwrap();
+        refused.extend(database.take(&mut group, 1).0);
+        database.oldest_ms = database.oldest_ms.max(latest_ms - 3_600_000);
+    }
+    assert_eq!((refused, database.series["often"].len()), (vec![], 999));
+}
+
+#[test]
+fn a_sample_that_is_too_old_takes_no_newer_one_of_the_series_that_were_put_off() {
+    let mut first = group(&["new0 1 1\nnew1 1 1\nnew2 1 1\n"], Known::default());
+    take_without("new", &mut first);
+    let mut second = group(&["new0 1 60\nnew1 1 60\nnew2 1 2\n"], first.take_known());
+    let (refused, _) = Database { oldest_ms: 50_000, ..Database::default() }.take(&mut second, usize::MAX);
+    assert_eq!(refused, ["new2 1 2: TooOld"]);
+}

@@ -117,6 +117,25 @@ async fn a_request_that_met_a_full_disk_is_not_repeated_at_once() {
 }
 
 #[tokio::test]
+async fn blocked_series_take_no_other_with_them() {
+    for (blocked, mut fails_once) in [(2, true), (10, true), (30, true), (100, false)] {
+        let mut database = unless("bad", answer(403, "", "blocked"));
+        let server = Fixture::database(move |samples| {
+            let fails = samples == ["good 1 1"] && std::mem::take(&mut fails_once);
+            if fails { answer(403, "", "") } else { database(samples) }
+        })
+        .await;
+        let mut sink = server.open().await.unwrap();
+        assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+        let bad = lines((0..blocked).map(|number| format!("bad{number}")), 1);
+        sink.send(lease(1, &format!("{bad}good 1 1\n"))).await.unwrap();
+        assert!(matches!(sink.event().await, Ok(Event::Room)));
+        let Ok(Event::PutOff { lease, .. }) = sink.event().await else { panic!("nothing is put off") };
+        assert_eq!(lease.batch().lines(), blocked);
+    }
+}
+
+#[tokio::test]
 async fn a_guess_is_checked_once_for_each_series() {
     let server = Fixture::database(unless("bad", answer(403, "", "blocked"))).await;
     let mut sink = server.open().await.unwrap();

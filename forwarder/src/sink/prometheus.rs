@@ -280,7 +280,7 @@ impl PrometheusSink {
         }
         let is_proven = self.search.is_some() || self.last_taken.is_none();
         if is_proven {
-            self.group.failed(&error.kind());
+            self.group.failed(&error.kind(), self.last_taken.is_some());
         }
         match &mut self.search {
             Some(search) => search.refusal = error,
@@ -300,7 +300,7 @@ impl PrometheusSink {
             _ => return self.end_search(),
         }
         if let Some(search) = self.search.as_mut().filter(|_| is_first) {
-            self.group.failed(&search.refusal.kind());
+            self.group.failed(&search.refusal.kind(), self.last_taken.is_some());
             search.is_proven = true;
         }
         Ok(())

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use super::SampleFault;
 use super::line::{self, Sample};
 use super::memory::{Known, hash};
-use super::suspects::{Standing, Suspects};
+use super::suspects::Standing;
 use crate::batch::{Batch, DecodeError, Lease};
 
 /// After so many samples in a row that were put off by themselves, the rest of the group waits, too. A new host may bring
@@ -258,33 +258,42 @@ impl Group {
     /// The database does not take this request, but it takes others. The next requests find out which samples it does not
     /// take by themselves.
     pub(super) fn put_off(&mut self, reason: &str) {
-        self.narrow_down(reason, Suspects::put_off);
-    }
-
-    /// As [`Self::put_off`], but the answer names no fault. So the request may have failed by chance.
-    pub(super) fn failed(&mut self, reason: &str) {
-        self.narrow_down(reason, Suspects::failed);
-    }
-
-    /// Splits this request. If it has only one sample, holds that and tells `note` of its series.
-    fn narrow_down(&mut self, reason: &str, note: fn(&mut Suspects, u64)) {
         if let Some(alone) = self.split() {
-            self.reason = reason.into();
-            note(&mut self.known.suspects, self.samples[alone.start].series);
-            self.hold(alone);
+            self.known.suspects.put_off(self.samples[alone.start].series);
             self.put_off_in_a_row += 1;
-            // The first piece is the last one to go.
-            if self.pieces.is_empty() {
-                let others = self.behind_trial.take();
-                others.into_iter().for_each(|others| self.hold(others));
-            }
-            if self.put_off_in_a_row >= PUT_OFF_IN_A_ROW {
-                let rest = std::mem::take(&mut self.pieces).into_iter().chain(self.behind_trial.take());
-                let rest: Vec<_> = rest.chain(std::mem::take(&mut self.rounds)).collect();
-                rest.into_iter().for_each(|piece| self.hold(piece));
-            }
+            self.hold_alone(alone, reason);
         }
         self.go_on();
+    }
+
+    /// As [`Self::put_off`], but the answer names no fault. So the request may have failed by chance. `takes_others` tells
+    /// whether the database has taken a sample lately.
+    pub(super) fn failed(&mut self, reason: &str, takes_others: bool) {
+        if let Some(alone) = self.split() {
+            let series = self.samples[alone.start].series;
+            // Unchecked series go one after the other. So their row says nothing about the rest of the group.
+            let is_expected = takes_others && self.known.suspects.is_unchecked(series);
+            self.put_off_in_a_row += usize::from(!is_expected);
+            self.known.suspects.failed(series);
+            self.hold_alone(alone, reason);
+        }
+        self.go_on();
+    }
+
+    /// Keeps a sample that the database did not take by itself, and the samples that depend on its answer.
+    fn hold_alone(&mut self, alone: Range<usize>, reason: &str) {
+        self.reason = reason.into();
+        self.hold(alone);
+        // The first piece is the last one to go.
+        if self.pieces.is_empty() {
+            let others = self.behind_trial.take();
+            others.into_iter().for_each(|others| self.hold(others));
+        }
+        if self.put_off_in_a_row >= PUT_OFF_IN_A_ROW {
+            let rest = std::mem::take(&mut self.pieces).into_iter().chain(self.behind_trial.take());
+            let rest: Vec<_> = rest.chain(std::mem::take(&mut self.rounds)).collect();
+            rest.into_iter().for_each(|piece| self.hold(piece));
+        }
     }
 
     /// Splits this request into two. If it has only one sample, takes it out and returns it.

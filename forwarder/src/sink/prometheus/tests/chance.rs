@@ -116,9 +116,17 @@ async fn a_request_that_met_a_full_disk_is_not_repeated_at_once() {
     server.send(&mut server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
 }
 
+async fn lines_put_off(sink: &mut PrometheusSink, batch: &str) -> u64 {
+    sink.send(lease(1, batch)).await.unwrap();
+    assert!(matches!(sink.event().await, Ok(Event::Room)));
+    let Ok(Event::PutOff { lease, .. }) = sink.event().await else { panic!("nothing is put off") };
+    lease.batch().lines()
+}
+
 #[tokio::test]
 async fn blocked_series_take_no_other_with_them() {
-    for (blocked, mut fails_once) in [(2, true), (10, true), (30, true), (100, false)] {
+    for blocked in [2, 10, 100] {
+        let mut fails_once = true;
         let mut database = unless("bad", answer(403, "", "blocked"));
         let server = Fixture::database(move |samples| {
             let fails = samples == ["good 1 1"] && std::mem::take(&mut fails_once);
@@ -128,11 +136,23 @@ async fn blocked_series_take_no_other_with_them() {
         let mut sink = server.open().await.unwrap();
         assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
         let bad = lines((0..blocked).map(|number| format!("bad{number}")), 1);
-        sink.send(lease(1, &format!("{bad}good 1 1\n"))).await.unwrap();
-        assert!(matches!(sink.event().await, Ok(Event::Room)));
-        let Ok(Event::PutOff { lease, .. }) = sink.event().await else { panic!("nothing is put off") };
-        assert_eq!(lease.batch().lines(), blocked);
+        assert_eq!(lines_put_off(&mut sink, &format!("{bad}good 1 1\n")).await, blocked);
     }
+}
+
+/// The next session finds the blocked series unchecked, and sends them one after the other.
+#[tokio::test]
+async fn a_search_that_is_interrupted_puts_only_blocked_series_off() {
+    let (mut database, mut is_full_once) = (unless("bad", answer(403, "", "blocked")), true);
+    let server = Fixture::database(move |samples| {
+        let is_full = samples[0].ends_with(" 2") && std::mem::take(&mut is_full_once);
+        if is_full { answer(500, "", "write to WAL: no space left on device") } else { database(samples) }
+    })
+    .await;
+    let names = || (0..40).flat_map(|number| [format!("good{number}"), format!("bad{number}")]);
+    let batch: String = (1..5).map(|second| lines(names(), second)).collect();
+    server.send(&mut server.open().await.unwrap(), &batch).await.unwrap_err();
+    assert_eq!(lines_put_off(&mut server.open().await.unwrap(), &batch).await, 4 * 40);
 }
 
 #[tokio::test]

@@ -11,6 +11,8 @@
 //! A database may refuse a sample for good, or put it off. The later samples of that series are put off as well, because
 //! they would make it too old. Series that were refused before go after the others of their round; see `suspects.rs`.
 
+mod putting_off;
+
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,10 +22,6 @@ use super::line::{self, Sample};
 use super::memory::{Known, hash};
 use super::suspects::Standing;
 use crate::batch::{Batch, DecodeError, Lease};
-
-/// After so many samples in a row that were put off by themselves, the rest of the group waits, too. A new host may bring
-/// thousands of series that the database has no room for.
-const PUT_OFF_IN_A_ROW: usize = 32;
 
 /// The length of the periods that have their own rounds.
 const PERIOD_MS: i64 = 30 * 60 * 1000;
@@ -199,38 +197,6 @@ impl Group {
         self.known.suspects.standing(self.samples[piece.start].series) != Standing::Clear
     }
 
-    /// Whether a series was put off on a guess that no check has confirmed.
-    pub(super) fn has_unchecked(&self) -> bool {
-        self.held.iter().any(|&series| self.known.suspects.is_unchecked(series))
-    }
-
-    /// A check has confirmed that the database does not take the series that were put off.
-    pub(super) fn checked(&mut self) {
-        for &series in &self.held {
-            if self.known.suspects.is_unchecked(series) {
-                self.known.suspects.put_off(series);
-            }
-        }
-    }
-
-    /// Whether a lease of this group has samples that were put off.
-    pub(super) fn has_put_off(&self) -> bool {
-        self.leases.iter().any(|carried| !carried.put_off.is_empty())
-    }
-
-    /// Makes new requests of the samples that were put off. Call it only if the group [is over](Self::is_over).
-    pub(super) fn again(&mut self) {
-        self.samples.retain(|sample| self.leases[sample.lease].put_off.contains(&sample.hash));
-        for sample in &self.samples {
-            let carried = &mut self.leases[sample.lease];
-            carried.left += 1;
-            carried.put_off.remove(&sample.hash);
-            self.held.remove(&sample.series);
-        }
-        self.put_off_in_a_row = 0;
-        self.arrange();
-    }
-
     /// The database has the samples of this request.
     pub(super) fn taken(&mut self) {
         self.put_off_in_a_row = 0;
@@ -253,47 +219,6 @@ impl Group {
             self.refuse(alone, fault);
         }
         self.go_on();
-    }
-
-    /// The database does not take this request, but it takes others. The next requests find out which samples it does not
-    /// take by themselves.
-    pub(super) fn put_off(&mut self, reason: &str) {
-        if let Some(alone) = self.split() {
-            self.known.suspects.put_off(self.samples[alone.start].series);
-            self.put_off_in_a_row += 1;
-            self.hold_alone(alone, reason);
-        }
-        self.go_on();
-    }
-
-    /// As [`Self::put_off`], but the answer names no fault. So the request may have failed by chance. `takes_others` tells
-    /// whether the database has taken a sample lately.
-    pub(super) fn failed(&mut self, reason: &str, takes_others: bool) {
-        if let Some(alone) = self.split() {
-            let series = self.samples[alone.start].series;
-            // Unchecked series go one after the other. So their row says nothing about the rest of the group.
-            let is_expected = takes_others && self.known.suspects.is_unchecked(series);
-            self.put_off_in_a_row += usize::from(!is_expected);
-            self.known.suspects.failed(series);
-            self.hold_alone(alone, reason);
-        }
-        self.go_on();
-    }
-
-    /// Keeps a sample that the database did not take by itself, and the samples that depend on its answer.
-    fn hold_alone(&mut self, alone: Range<usize>, reason: &str) {
-        self.reason = reason.into();
-        self.hold(alone);
-        // The first piece is the last one to go.
-        if self.pieces.is_empty() {
-            let others = self.behind_trial.take();
-            others.into_iter().for_each(|others| self.hold(others));
-        }
-        if self.put_off_in_a_row >= PUT_OFF_IN_A_ROW {
-            let rest = std::mem::take(&mut self.pieces).into_iter().chain(self.behind_trial.take());
-            let rest: Vec<_> = rest.chain(std::mem::take(&mut self.rounds)).collect();
-            rest.into_iter().for_each(|piece| self.hold(piece));
-        }
     }
 
     /// Splits this request into two. If it has only one sample, takes it out and returns it.
@@ -331,16 +256,6 @@ impl Group {
         for sample in &self.samples[samples] {
             self.leases[sample.lease].left -= 1;
             self.refused.push((sample.line.clone(), fault));
-        }
-    }
-
-    /// Keeps these samples for a later group.
-    fn hold(&mut self, samples: Range<usize>) {
-        for sample in &self.samples[samples] {
-            let carried = &mut self.leases[sample.lease];
-            carried.left -= 1;
-            carried.put_off.insert(sample.hash);
-            self.held.insert(sample.series);
         }
     }
 

@@ -33,7 +33,7 @@ struct Mesh {
     edge: Packetboat,
     dmz: Packetboat,
     _hub: Packetboat,
-    _consumer: Packetboat,
+    consumer: Packetboat,
     prometheus: Prometheus,
     http: [SocketAddr; 4],
     agents: [MeshAgentFixture; 3],
@@ -93,7 +93,7 @@ impl Mesh {
             edge,
             dmz,
             _hub: hub,
-            _consumer: consumer,
+            consumer,
             prometheus,
             http,
             agents,
@@ -172,6 +172,11 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
 
     mesh.broker_line.mend();
     until(LIMIT, "the link", || when(mesh.edge.backlog("far") == 0, "still waits"));
+    // With the batches of the freeze, a slow Graphite would confirm nothing in time, and count as stalled.
+    until(LIMIT, "the consumer to catch up", || {
+        let link = mesh.consumer.status()["links"][0].clone();
+        when(link["state"] == "up" && link["in_flight_batches"] == 0, link)
+    });
     mesh.broker_line.hold();
     mesh.dmz.signal(Signal::KILL);
     mesh.carbon_line.throttle(2000);

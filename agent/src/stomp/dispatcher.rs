@@ -50,7 +50,7 @@ enum State {
 struct DispatcherEnd {
     changes: mpsc::Sender<SubscriptionChange>,
     dispatched: mpsc::Receiver<Dispatched>,
-    /// By queue. The subscriptions that keep the order for a node share them, so that they do not wait for each other.
+    /// By queue. A node's subscriptions in this session share one seat, so that they do not wait for each other.
     in_order: HashMap<usize, Subscribers>,
 }
 

@@ -41,7 +41,7 @@ pub struct Subscribers {
     seat: Option<Arc<Seat>>,
 }
 
-/// The right of one session of a node to lease. It ends once the session and all its deliveries are gone.
+/// Lets one session of a node lease at a time. The seat is free once that session and all its deliveries are gone.
 struct Seat {
     of_node: Arc<tokio::sync::Mutex<()>>,
     taken: OnceCell<OwnedMutexGuard<()>>,

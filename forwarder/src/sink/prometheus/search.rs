@@ -17,9 +17,9 @@ pub(super) enum Step {
 
 use Step::{Again, Probe};
 
-/// The distances between the probes differ, so that backends which take turns cannot pass it.
+/// The probes come at uneven distances. So a broken backend that answers in turn cannot make a sample look bad.
 const CHECK: [Step; 8] = [Probe, Again, Again, Probe, Again, Again, Again, Probe];
-/// The check for series that have passed the long one before.
+/// The check for series that the long one has found bad before.
 const SHORT_CHECK: [Step; 1] = [Probe];
 
 /// A search in one group.

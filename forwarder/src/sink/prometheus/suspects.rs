@@ -27,7 +27,7 @@ pub(super) enum Standing {
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     series: HashMap<u64, Standing>,
-    /// Counts the series that were put off.
+    /// Numbers the failures of single series, to find the series that has waited longest.
     put_off: u64,
 }
 

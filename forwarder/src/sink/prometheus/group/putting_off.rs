@@ -25,7 +25,7 @@ impl Group {
     pub(in crate::sink::prometheus) fn failed(&mut self, reason: &str, takes_others: bool) {
         if let Some(alone) = self.split() {
             let series = self.samples[alone.start].series;
-            // Unchecked series go one after the other. So their row says nothing about the rest of the group.
+            // Unchecked series are sorted together, so they fail in a row. That says nothing about the other series.
             let is_expected = takes_others && self.known.suspects.is_unchecked(series);
             self.put_off_in_a_row += usize::from(!is_expected);
             self.known.suspects.failed(series);

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use crate::batch::BATCH_RAW_BYTES_MAX;
 
-/// The size of a new window. Slow answers do not shrink a window below this.
+/// The size of a new window.
 pub(crate) const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
+/// A window shrinks below that size only if the next hop needs longer than this for it.
+const FIRST_ALLOWED: Duration = Duration::from_secs(5);
 /// The largest window. It is also the most that the unconfirmed batches of a sink may weigh.
 pub const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The smallest window.
@@ -43,14 +45,14 @@ impl Window {
 
     /// Moves the window towards the amount that the next hop takes in the `allowed` time.
     pub(crate) fn answered(&mut self, Answer { bytes, in_flight, took }: Answer, allowed: Duration) {
-        let fits = in_flight as u128 * allowed.as_nanos() / took.as_nanos().max(1);
-        let fits = usize::try_from(fits).unwrap_or(usize::MAX);
-        self.0 = if took > allowed {
-            self.0.min(fits.max(FIRST_BYTES))
-        } else {
-            // Quick answers for a trickle do not tell how much the next hop can take.
-            self.0.max(fits.min(self.0 + bytes).min(2 * in_flight)).min(BYTES_MAX)
+        let fits_in = |time: Duration| {
+            usize::try_from(in_flight as u128 * time.as_nanos() / took.as_nanos().max(1))
+                .unwrap_or(usize::MAX)
         };
+        let fits = fits_in(allowed).max(fits_in(FIRST_ALLOWED).min(FIRST_BYTES));
+        // Quick answers for a trickle do not tell how much the next hop can take.
+        let grown = self.0.max(fits.min(self.0 + bytes).min(2 * in_flight));
+        self.0 = if took > allowed { grown.min(fits) } else { grown }.clamp(BYTES_MIN, BYTES_MAX);
     }
 
     /// Shrinks the window to half of `bytes`, because their answer came too late to count.
@@ -78,7 +80,9 @@ mod tests {
         let mut window = Window::default();
         assert_eq!([(); 6].map(|()| round(&mut window, 1000 * 1024)), [128, 256, 512, 1000, 1000, 1000]);
         assert_eq!(round(&mut window, 100 * 1024), 100, "one slow answer is enough");
-        assert_eq!(round(&mut window, 1024), 64);
+        assert_eq!(round(&mut window, 20 * 1024), 64);
+        assert_eq!(round(&mut window, 2 * 1024), 10);
+        assert_eq!([(); 4].map(|()| round(&mut window, 20 * 1024)), [20, 40, 64, 64]);
     }
 
     #[test]
@@ -90,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn only_overdue_answers_shrink_a_window_below_one_batch() {
+    fn each_overdue_answer_halves_the_window() {
         let mut window = Window::default();
         let halved = [(); 5].map(|()| {
             window.overdue(window.bytes());
             window.bytes() / 1024
         });
         assert_eq!(halved, [32, 16, 8, 4, 4]);
-        assert_eq!(round(&mut window, 1024), 4);
+        assert_eq!(round(&mut window, 512), 4);
         assert_eq!(round(&mut window, 1024 * 1024), 8);
     }
 }

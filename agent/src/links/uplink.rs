@@ -60,7 +60,7 @@ impl GraphiteUplink {
     ) -> Self {
         let refusals = RefusedSamples::new(name, intake);
         let on_long_name = move |line: &[u8]| refusals.has_long_name(line);
-        let graphite = Graphite::new(name, upstream, !pacing.fresh_first, network, on_long_name);
+        let graphite = Graphite::new(name, upstream, pacing, network, on_long_name);
         Self { graphite, unconnected: Some(name.to_owned()) }
     }
 }

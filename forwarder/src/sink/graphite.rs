@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
-use topology::model::{Endpoint, GraphiteUpstream};
+use topology::model::{Endpoint, GraphiteUpstream, Pacing};
 
 use self::connection::{Action, ConnectionId};
 use self::pool::Pool;
@@ -58,12 +58,12 @@ impl Graphite {
     pub fn new(
         name: &str,
         upstream: &GraphiteUpstream,
-        is_in_order: bool,
+        pacing: Pacing,
         network: Arc<dyn Network>,
         on_long_name: impl Fn(&[u8]) + Send + 'static,
     ) -> Self {
         Self {
-            pool: Arc::new(Mutex::new(Pool::new(name, upstream, is_in_order, Box::new(on_long_name)))),
+            pool: Arc::new(Mutex::new(Pool::new(name, upstream, pacing, Box::new(on_long_name)))),
             network,
         }
     }

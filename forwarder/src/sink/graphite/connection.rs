@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use topology::model::Endpoint;
 
 use super::queue::Piece;
-use super::verdict::{Fin, Loss, SETTLES};
+use super::verdict::{Fin, Loss};
 use crate::dial::TcpState;
 use crate::window::Answer;
 
@@ -94,6 +94,8 @@ pub(super) struct Connection {
     pub(super) phase: Phase,
     /// When it was opened. Until then, when the dial began.
     pub(super) opened_at: Instant,
+    /// How long the dial took.
+    pub(super) round_trip: Duration,
     /// The unconfirmed lines, and their size.
     pub(super) writes: VecDeque<Write>,
     pub(super) bytes: usize,
@@ -111,8 +113,12 @@ pub(super) struct Connection {
     pub(super) moved_at: Instant,
     /// When a probe last showed that Graphite reads, while this connection was waiting.
     pub(super) probed_at: Option<Instant>,
-    /// Whether a probe has shown more than that Graphite serves empty connections.
+    /// Whether its verdict waits for a probe with a line.
+    pub(super) needs_voucher: bool,
+    /// Whether a probe with a line got a prompt answer just after the FIN.
     pub(super) is_vouched_for: bool,
+    /// Whether it was waiting while Graphite passed over a probe. A balancer with a Graphite that hangs does that.
+    pub(super) is_passed: bool,
     /// A probe may repeat this line. It is the only one that cannot overwrite a later value.
     pub(super) last_line: Vec<u8>,
 }
@@ -124,6 +130,7 @@ impl Connection {
             kind,
             phase: Phase::Dialling,
             opened_at: now,
+            round_trip: Duration::ZERO,
             writes: VecDeque::new(),
             bytes: 0,
             share: (usize::MAX, usize::MAX),
@@ -133,7 +140,9 @@ impl Connection {
             on_way_at: now,
             moved_at: now,
             probed_at: None,
+            needs_voucher: false,
             is_vouched_for: false,
+            is_passed: false,
             last_line: Vec::new(),
         }
     }
@@ -153,13 +162,13 @@ impl Connection {
         self.loaded_at().filter(|_| !is_answered).map(|at| at.max(self.moved_at))
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.bytes >= self.share.0
+    /// Since when its half-close waits at Graphite's host.
+    pub(super) fn asked_since(&self) -> Option<Instant> {
+        if let Phase::Asked(at) = self.phase { Some(at.max(self.on_way_at)) } else { None }
     }
 
-    /// Whether its FIN has settled, and the verdict waits for a probe with a line.
-    pub(super) fn needs_voucher(&self, now: Instant) -> bool {
-        !self.is_vouched_for && matches!(self.phase, Phase::Answered(_, at) if now >= at + SETTLES)
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= self.share.0
     }
 
     /// Gives `text` to the socket.
@@ -210,7 +219,13 @@ impl Connection {
     pub(super) fn fin(&self, asked_at: Instant, at: Instant) -> Fin {
         let answered_in = at - asked_at.max(self.on_way_at);
         let quiet_for = self.probed_at.map_or(answered_in, |probed_at| answered_in.min(at - probed_at));
-        Fin { bytes: self.bytes, age: at - self.opened_at, answered_in, quiet_for }
+        Fin {
+            bytes: self.bytes,
+            age: at - self.opened_at,
+            round_trip: self.round_trip,
+            answered_in,
+            quiet_for,
+        }
     }
 
     /// Measures Graphite's speed by a FIN `at` this time. A full connection stands for the whole window. Any other one

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream};
+use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing};
 
 use super::connection::{Action, ConnectionId, Input, Timer};
 use super::queue::{OnLine, Queue};
@@ -41,6 +41,8 @@ pub(super) struct Pool {
     full_since: Option<Instant>,
     /// When the last lease came, or the room for it.
     sent_at: Instant,
+    /// Whether a gap between leases means that the source has run dry.
+    runs_dry: bool,
     is_hurried: bool,
     usual_pause: Duration,
     last_error: String,
@@ -49,12 +51,8 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(
-        name: &str,
-        upstream: &GraphiteUpstream,
-        is_in_order: bool,
-        on_long_name: OnLine,
-    ) -> Self {
+    pub(super) fn new(name: &str, upstream: &GraphiteUpstream, pacing: Pacing, on_long_name: OnLine) -> Self {
+        let is_in_order = !pacing.fresh_first;
         // One more connection takes lines while the others wait for their answers.
         let carriers_max = upstream.connections + usize::from(upstream.confirm == GraphiteConfirm::HalfClose);
         let carriers_max = if is_in_order { 1 } else { carriers_max };
@@ -71,6 +69,8 @@ impl Pool {
             room: 0,
             full_since: None,
             sent_at: Instant::now(),
+            // `max_rate` makes gaps, too. In strict order, each of them would stop the link until a verdict.
+            runs_dry: !is_in_order || pacing.max_rate.is_none(),
             is_hurried: false,
             usual_pause: Duration::ZERO,
             last_error: String::new(),
@@ -148,16 +148,11 @@ impl Pool {
 
     fn supply(&self, timer: &Timer) -> Supply {
         let queue = &self.work.queue;
-        if queue.has_waiting() {
-            Supply::Flowing
-        } else if self.is_hurried || self.is_heavy() {
-            Supply::Stopped
-        } else if self.room > 0 && queue.weight() >= DRY_WEIGHT_MIN && timer.reached(self.sent_at + DRY_AFTER)
-        {
-            Supply::Dry
-        } else {
-            Supply::Flowing
-        }
+        let is_dry =
+            || self.room > 0 && queue.weight() >= DRY_WEIGHT_MIN && timer.reached(self.sent_at + DRY_AFTER);
+        let has_stopped =
+            !queue.has_waiting() && (self.is_hurried || self.is_heavy() || self.runs_dry && is_dry());
+        if has_stopped { Supply::Stopped } else { Supply::Flowing }
     }
 
     /// Whether more leases could exceed the memory of a sink. The pump fills its room, and may go beyond it by one lease.

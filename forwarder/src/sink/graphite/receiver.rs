@@ -16,9 +16,7 @@ use super::queue::Queue;
 use super::verdict::{LATE, RIPE, SLOW};
 use crate::window::Window;
 
-/// A probe and a carrier are half-closed at least this far apart. So a timeout never ends both at the same time.
-const APART: Duration = Duration::from_millis(1250);
-/// The doubt after such an end lasts this long.
+/// The doubt that Graphite is there lasts this long.
 const DOUBTED_FOR: Duration = Duration::from_secs(60);
 /// A slow answer and a pause are remembered for this long.
 const SLOW_FOR: Duration = Duration::from_secs(600);
@@ -42,9 +40,7 @@ pub(super) struct Settings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Supply {
     Flowing,
-    /// None has come for a moment.
-    Dry,
-    /// None comes before some have their receipts.
+    /// None has come for a moment, or none comes before some have their receipts.
     Stopped,
 }
 
@@ -140,6 +136,25 @@ impl Receiver {
         is_within(self.doubted_at, DOUBTED_FOR, now)
     }
 
+    /// Whether the witness has outlived the reason for the doubt. A balancer may then have one Graphite and lack another.
+    fn doubts_carriers(&self, now: Instant) -> bool {
+        self.is_doubted(now) && self.standing().is_some_and(|it| Some(it.opened_at) < self.doubted_at)
+    }
+
+    fn probes(&self) -> impl Iterator<Item = &Connection> {
+        self.session.connections.iter().filter(|connection| connection.kind == Kind::Probe)
+    }
+
+    /// Since when the oldest probe waits for its answer.
+    fn probing_since(&self) -> Option<Instant> {
+        self.probes().filter_map(Connection::asked_since).min()
+    }
+
+    /// The peer leaves a half-closed connection open for at least this long.
+    fn half_closed_lasts(&self, now: Instant) -> Duration {
+        self.session.probe_waited.max(now - self.probing_since().unwrap_or(now))
+    }
+
     fn loaded(&self) -> impl Iterator<Item = &Connection> {
         self.session.connections.iter().filter(|connection| connection.loaded_at().is_some())
     }
@@ -168,10 +183,11 @@ impl Receiver {
     }
 
     /// The time in which Graphite should read a whole window.
-    fn allowed(&self) -> Duration {
+    fn allowed(&self, now: Instant) -> Duration {
         // In strict order, Graphite is idle until each verdict. So each connection carries more.
         let queued = if self.settings.is_in_order { SLOW * 3 } else { SLOW };
-        queued + RIPE.min(self.session.round_trip.unwrap_or_default() * ROUND_TRIPS)
+        let round_trips = self.session.round_trip.unwrap_or_default() * ROUND_TRIPS;
+        queued + if self.doubts_carriers(now) { RIPE } else { RIPE.min(round_trips) }
     }
 
     fn dial(&mut self, kind: Kind, work: &mut Work, now: Instant) {

@@ -9,10 +9,14 @@ use crate::duration::Rounded;
 
 /// A process that ends closes all its connections within this time. So a FIN is judged this long after it came.
 pub(super) const SETTLES: Duration = Duration::from_millis(250);
-/// A carrier with about a full batch is large. It is half-closed without delay, because a backlog cannot wait for [`RIPE`].
-pub(super) const LARGE_BYTES: usize = 48 * 1024;
-/// A proxy that cannot reach Graphite closes a connection after [`SLOW`] at the earliest, and before this age.
+/// A proxy that cannot reach Graphite takes fewer bytes than this. HAProxy takes about 100 KiB.
+pub(super) const READ_AHEAD_BYTES: usize = 256 * 1024;
+/// It closes a connection before this age.
 pub(super) const RIPE: Duration = Duration::from_secs(5);
+/// With its default settings, HAProxy closes it at this age.
+pub(super) const GIVES_UP: Duration = Duration::from_secs(3);
+/// The timer of a proxy strikes with at most this delay.
+pub(super) const PUNCTUAL: Duration = Duration::from_millis(100);
 /// An answer is slow if it takes this long.
 pub(super) const SLOW: Duration = Duration::from_secs(1);
 /// An answer is late if it takes this long. It may then come from a timeout.
@@ -72,6 +76,7 @@ pub(super) struct Fin {
     pub(super) bytes: usize,
     /// The age of the connection at the FIN.
     pub(super) age: Duration,
+    pub(super) round_trip: Duration,
     /// The time since the half-close reached Graphite's host.
     pub(super) answered_in: Duration,
     /// The same, or the time since a later probe was answered.
@@ -82,6 +87,25 @@ impl Fin {
     /// A probe that waits for so long shows that this FIN is no timeout.
     pub(super) fn outlasted_after(self) -> Duration {
         SLOW + if self.quiet_for < LATE { self.answered_in } else { self.quiet_for }
+    }
+
+    /// Whether it came at the very age at which HAProxy gives up.
+    pub(super) fn may_have_given_up(self) -> bool {
+        self.answered_in >= SLOW && self.is_timed(self.age, GIVES_UP)
+    }
+
+    /// Whether it came a whole number of seconds after the half-close, as a timeout does.
+    fn is_round(self) -> bool {
+        self.is_timed(
+            self.answered_in,
+            Duration::from_secs((self.answered_in + PUNCTUAL).saturating_sub(self.round_trip).as_secs()),
+        )
+    }
+
+    /// Whether a FIN after this `time` may come from a `timer` at the peer.
+    fn is_timed(self, time: Duration, timer: Duration) -> bool {
+        let due = timer + self.round_trip;
+        (due.saturating_sub(PUNCTUAL / 4)..due + PUNCTUAL).contains(&time)
     }
 }
 
@@ -94,11 +118,13 @@ pub(super) struct Evidence {
     pub(super) idle_lasts: Duration,
     /// It leaves a half-closed one open for at least this long.
     pub(super) half_closed_lasts: Duration,
-    /// Graphite has lately given slow answers that counted, or it keeps an older connection waiting.
+    /// Graphite has lately given slow answers that counted.
     pub(super) is_slow: bool,
-    /// Connections have lately ended as those of a proxy without a Graphite do.
+    /// Connections have lately ended as those of a proxy without a Graphite do, and the witness does not disprove that.
     pub(super) is_doubted: bool,
-    /// A probe had to wait as the lines did, or one with a line got a prompt answer after the FIN.
+    /// An empty probe had to wait until shortly before the FIN, as the lines did.
+    pub(super) has_paused: bool,
+    /// A probe with a line got a prompt answer just after the FIN.
     pub(super) is_vouched_for: bool,
 }
 
@@ -108,11 +134,9 @@ pub(super) fn judge(fin: Fin, evidence: Evidence) -> Result<(), Loss> {
     if !evidence.runs {
         return Err(Loss::Unwitnessed);
     }
-    // A proxy that tries in vain to reach Graphite. It takes about 100 KiB, and gives up after some seconds.
-    let is_large = fin.bytes >= LARGE_BYTES;
-    let ends_all = evidence.is_doubted && evidence.idle_lasts < RIPE;
-    let has_reached = is_large && !ends_all || fin.age - fin.answered_in >= RIPE;
-    if !has_reached && (evidence.is_doubted || fin.answered_in >= SLOW && !evidence.is_slow) {
+    // A proxy that tries in vain to reach Graphite. A balancer may have led the witness to another one.
+    let has_reached = fin.bytes >= READ_AHEAD_BYTES || fin.age - fin.answered_in >= RIPE;
+    if !has_reached && (evidence.is_doubted || fin.may_have_given_up() && !evidence.is_slow) {
         return Err(Loss::Proxy);
     }
     // A timeout for idle connections. It ends the witness, too.
@@ -121,16 +145,18 @@ pub(super) fn judge(fin: Fin, evidence: Evidence) -> Result<(), Loss> {
         return Err(Loss::Late);
     }
     // A timeout for half-closed connections. It ends a probe, too.
-    if !is_late || evidence.half_closed_lasts >= fin.outlasted_after() {
+    if !is_late || evidence.half_closed_lasts >= fin.answered_in + SLOW {
         return Ok(());
     }
-    // It does not strike while Graphite reads. But a balancer may lead the probe to another Graphite, so this one must have
-    // got the bytes, or be known as slow.
-    if fin.quiet_for >= LATE || !is_large && !evidence.is_slow {
+    // It does not strike while Graphite reads. But a balancer may have led the probes that show this to another Graphite.
+    if fin.is_round() && !evidence.has_paused {
         return Err(Loss::Late);
     }
-    // A Graphite with a thread for each connection serves empty ones even if it is stuck.
-    if evidence.is_vouched_for { Ok(()) } else { Err(Loss::Unvouched) }
+    if fin.quiet_for >= LATE {
+        return if evidence.half_closed_lasts >= fin.outlasted_after() { Ok(()) } else { Err(Loss::Late) };
+    }
+    // A Graphite with a thread for each connection serves empty ones at once even if it is stuck.
+    if evidence.has_paused || evidence.is_vouched_for { Ok(()) } else { Err(Loss::Unvouched) }
 }
 
 #[cfg(test)]
@@ -138,58 +164,69 @@ mod tests {
     use super::*;
 
     const SMALL: usize = 100;
-    const LARGE: usize = LARGE_BYTES;
+    const LARGE: usize = READ_AHEAD_BYTES;
     const USUAL: Evidence = Evidence {
         runs: true,
         idle_lasts: Duration::from_secs(600),
         half_closed_lasts: Duration::ZERO,
         is_slow: false,
         is_doubted: false,
+        has_paused: false,
         is_vouched_for: true,
     };
 
     #[test]
     fn each_fin_gets_its_verdict() {
         let seconds = Duration::from_secs;
-        let slow = Evidence { is_slow: true, ..USUAL };
+        let slow = Evidence { is_slow: true, has_paused: true, ..USUAL };
         let doubted = Evidence { is_doubted: true, ..USUAL };
         let idle_lasts = |time| Evidence { idle_lasts: seconds(time), ..USUAL };
         let probe_waits = |time| Evidence { half_closed_lasts: seconds(time), ..USUAL };
         // The times are the age at the FIN, the time since the half-close, and that since the last sign of reading.
         for (case, bytes, times, evidence, expected) in [
-            ("a quick answer", SMALL, [0, 0, 0], USUAL, "Ok(())"),
-            ("SIGTERM", LARGE, [5, 0, 0], Evidence { runs: false, ..USUAL }, "Err(Unwitnessed)"),
-            ("a proxy gives up", SMALL, [3, 3, 3], USUAL, "Err(Proxy)"),
-            ("a slow Graphite", SMALL, [3, 3, 3], slow, "Ok(())"),
-            ("a proxy has given up before", SMALL, [0, 0, 0], doubted, "Err(Proxy)"),
-            ("too old for a proxy", SMALL, [8, 3, 3], doubted, "Ok(())"),
-            ("too large for a proxy", LARGE, [3, 3, 3], doubted, "Ok(())"),
+            ("a quick answer", SMALL, [0.0, 0.0, 0.0], USUAL, "Ok(())"),
+            ("SIGTERM", LARGE, [5.0, 0.0, 0.0], Evidence { runs: false, ..USUAL }, "Err(Unwitnessed)"),
+            ("a proxy gives up", SMALL, [3.0, 3.0, 3.0], USUAL, "Err(Proxy)"),
+            ("a slow Graphite", SMALL, [3.0, 3.0, 3.0], slow, "Ok(())"),
+            ("a proxy has given up before", SMALL, [0.0, 0.0, 0.0], doubted, "Err(Proxy)"),
+            ("too old for a proxy", SMALL, [8.0, 3.0, 3.0], doubted, "Ok(())"),
+            ("too large for a proxy", LARGE, [3.0, 3.0, 3.0], doubted, "Ok(())"),
+            ("a first slow answer", SMALL, [4.0, 4.0, 4.0], USUAL, "Ok(())"),
+            ("an idle timeout", LARGE, [30.0, 30.0, 0.0], idle_lasts(29), "Err(Late)"),
+            ("a slow path", LARGE, [60.0, 1.0, 1.0], USUAL, "Ok(())"),
+            ("an idle timeout behind a slow path", LARGE, [30.0, 1.0, 1.0], idle_lasts(29), "Err(Late)"),
             (
-                "a proxy that ends witnesses, too",
+                "a timeout for half-closed connections",
                 LARGE,
-                [3, 3, 3],
-                Evidence { is_doubted: true, ..idle_lasts(2) },
-                "Err(Proxy)",
+                [30.0, 30.0, 30.0],
+                probe_waits(30),
+                "Err(Late)",
             ),
-            ("an idle timeout", LARGE, [30, 30, 0], idle_lasts(29), "Err(Late)"),
-            ("a slow path", LARGE, [60, 1, 1], USUAL, "Ok(())"),
-            ("an idle timeout behind a slow path", LARGE, [30, 1, 1], idle_lasts(29), "Err(Late)"),
-            ("a timeout for half-closed connections", LARGE, [30, 30, 30], probe_waits(30), "Err(Late)"),
-            ("a carbon that reads older connections first", SMALL, [35, 30, 30], probe_waits(31), "Ok(())"),
-            ("a balancer with a backend that is gone", SMALL, [20, 15, 1], probe_waits(15), "Err(Late)"),
-            ("a large window for a slow Graphite", LARGE, [300, 300, 1], USUAL, "Ok(())"),
+            (
+                "a carbon that reads older connections first",
+                SMALL,
+                [35.0, 30.0, 30.0],
+                probe_waits(31),
+                "Ok(())",
+            ),
+            ("a balancer with a Graphite that hangs", SMALL, [35.0, 30.0, 1.0], USUAL, "Err(Late)"),
+            ("a large window for a slow Graphite", LARGE, [302.5, 302.5, 1.0], USUAL, "Ok(())"),
             (
                 "threads that are stuck",
                 LARGE,
-                [30, 30, 1],
+                [32.5, 32.5, 1.0],
                 Evidence { is_vouched_for: false, ..USUAL },
                 "Err(Unvouched)",
             ),
-            ("a carbon that goes on after a pause", SMALL, [35, 30, 0], slow, "Ok(())"),
+            ("a pause after some reading", LARGE, [62.5, 62.5, 20.0], probe_waits(21), "Ok(())"),
+            ("a carbon that goes on after a pause", SMALL, [35.0, 30.0, 0.0], slow, "Ok(())"),
         ] {
-            let [age, answered_in, quiet_for] = times.map(seconds);
+            let [age, answered_in, quiet_for] = times.map(Duration::from_secs_f64);
             assert_eq!(
-                format!("{:?}", judge(Fin { bytes, age, answered_in, quiet_for }, evidence)),
+                format!(
+                    "{:?}",
+                    judge(Fin { bytes, age, round_trip: Duration::ZERO, answered_in, quiet_for }, evidence)
+                ),
                 expected,
                 "{case}"
             );

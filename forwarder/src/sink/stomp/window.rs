@@ -36,8 +36,9 @@ impl LaneWindow {
         Self(Arc::new(Mutex::new(Measured { window: Window::default(), round_trip: None, queued_max })))
     }
 
+    /// It always holds a full batch, because a message cannot be cut.
     pub(super) fn bytes(&self) -> usize {
-        self.0.lock().window.bytes()
+        self.0.lock().window.bytes().max(FIRST_BYTES)
     }
 
     pub(super) fn answered(&self, answer: Answer) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::GraphiteConfirm;
 
-use super::{APART, Receiver, SLOW_FOR, Work, unread_since};
+use super::{Receiver, SLOW_FOR, Work, unread_since};
 use crate::duration::Rounded;
 use crate::sink::graphite::connection::{
     Action, Connection, ConnectionId, Input, Kind, Phase, Timer, Write, is_within,
@@ -18,6 +18,8 @@ use crate::window::Answer;
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 /// If the peer ends a connection before this age, it may be a proxy without a Graphite. A later end is an idle timeout.
 const YOUNG: Duration = Duration::from_secs(30);
+/// A probe vouches for a FIN only within this time. A Graphite that was stuck may have gone on since.
+const VOUCHED_WITHIN: Duration = Duration::from_secs(2);
 
 impl Receiver {
     pub(in crate::sink::graphite) fn handle(
@@ -30,11 +32,12 @@ impl Receiver {
         let Some(index) = self.session.connections.iter().position(|it| it.id == id) else { return };
         let is_first =
             self.standing().is_none() && self.session.connections[index].kind == self.standing_kind();
-        let unvouched = self.loaded().filter(|it| it.needs_voucher(now)).last();
+        let unvouched = self.loaded().filter(|it| it.needs_voucher).last();
         let line = unvouched.map(|it| it.last_line.clone());
         let connection = &mut self.session.connections[index];
         match (input, connection.phase) {
             (Input::Opened(address), _) => {
+                connection.round_trip = now - connection.opened_at;
                 (connection.phase, connection.opened_at) = (Phase::Open, now);
                 if is_first {
                     self.connected(address, work, now);
@@ -52,13 +55,17 @@ impl Receiver {
             }
             (Input::Fin, Phase::Asked(at)) => {
                 connection.phase = Phase::Answered(at, now);
+                let is_prompt = now < at + connection.round_trip + SETTLES;
                 self.session.round_trip = self.session.round_trip.into_iter().chain([now - at]).min();
                 if let Some(answer) = connection.answer(now) {
                     work.actions.push((id, Action::Close));
-                    self.window.answered(answer, self.allowed());
+                    self.window.answered(answer, self.allowed(now));
                 } else {
                     let probe = self.close(index, work);
                     self.probed(&probe, at, work, now);
+                }
+                if is_prompt {
+                    self.note_passed(at);
                 }
             }
             (Input::Fin, _) => self.lose(index, Loss::ClosedEarly, work, now),
@@ -81,31 +88,41 @@ impl Receiver {
 
     /// A probe that was half-closed at `asked_at` has its answer.
     fn probed(&mut self, probe: &Connection, asked_at: Instant, work: &mut Work, now: Instant) {
-        let waited = now - asked_at;
-        let mut has_shown = false;
-        for connection in self.session.connections.iter_mut().filter(|it| it.kind == Kind::Carrier) {
-            // A timeout would have ended these older connections before the probe.
-            match connection.phase {
-                Phase::Open if connection.loaded_at().is_some_and(|at| at <= asked_at) => {
-                    self.session.takes_lines_at.get_or_insert(now + SETTLES);
-                    connection.probed_at = Some(now);
-                }
-                Phase::Answered(_, at) if now > at + SETTLES => {
-                    connection.is_vouched_for |= probe.bytes > 0 && waited < LATE;
-                }
-                Phase::Asked(at) | Phase::Answered(at, _) if at + APART <= asked_at => {
-                    connection.probed_at = Some(now);
-                    connection.is_vouched_for |= waited >= SLOW;
-                    has_shown = true;
-                }
-                _ => {}
-            }
-        }
+        let fin = probe.fin(asked_at, now);
+        let waited = fin.answered_in;
+        // A timeout ends all probes after the same time.
+        let may_be_timeout = waited >= LATE && waited + SLOW > self.half_closed_lasts(now);
         self.session.probed_at = Some(now);
         self.session.probe_waited = self.session.probe_waited.max(waited);
-        work.has_progress |= has_shown && !self.is_overdue;
-        if has_shown && waited >= self.session.round_trip.unwrap_or_default() + SETTLES {
+        if fin.may_have_given_up() {
+            return;
+        }
+        if self.loaded().any(|it| it.phase == Phase::Open && it.loaded_at() <= Some(asked_at)) {
+            self.session.takes_lines_at.get_or_insert(now + SETTLES);
+        }
+        work.has_progress |= self.is_loaded() && !self.is_overdue;
+        if may_be_timeout {
+            return;
+        }
+        for connection in self.session.connections.iter_mut().filter(|it| it.loaded_at().is_some()) {
+            match connection.phase {
+                Phase::Answered(_, at) if now > at + SETTLES => {
+                    let is_timely = now < at + VOUCHED_WITHIN + 2 * probe.round_trip;
+                    connection.is_vouched_for |= probe.bytes > 0 && is_timely;
+                }
+                _ => connection.probed_at = Some(now),
+            }
+        }
+        if probe.bytes == 0 && waited >= probe.round_trip + SETTLES {
             self.paused(waited, now);
+        }
+    }
+
+    /// A half-close at `asked_at` got a prompt answer. A single Graphite would have answered each older probe first.
+    fn note_passed(&mut self, asked_at: Instant) {
+        let is_older = |it: &Connection| it.asked_since().is_some_and(|at| at + SLOW <= asked_at);
+        if self.probes().any(|it| it.bytes == 0 && is_older(it)) {
+            self.session.connections.iter_mut().for_each(|it| it.is_passed |= is_older(it));
         }
     }
 
@@ -123,7 +140,7 @@ impl Receiver {
         while let Some(Write { pieces, at, bytes, in_flight }) =
             self.session.connections[index].take_acknowledged()
         {
-            self.window.answered(Answer { bytes, in_flight, took: now - at }, self.allowed());
+            self.window.answered(Answer { bytes, in_flight, took: now - at }, self.allowed(now));
             pieces.iter().for_each(|piece| work.queue.confirm(piece));
             work.has_progress = true;
         }
@@ -138,6 +155,7 @@ impl Receiver {
         timer: &Timer,
     ) {
         let time_to_read = self.time_to_read(timer.now);
+        let is_steady = self.usual_pause(timer.now).is_zero();
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
             // Carbon can forget a connection that came just when its cache was full, and go on with all others.
@@ -153,6 +171,13 @@ impl Receiver {
                 }
                 _ if is_over(connection.silent_since(), patience) => {
                     self.lose(index, Loss::Silent(patience), work, timer.now);
+                }
+                _ if is_over(
+                    connection.silent_since().filter(|_| connection.is_passed && is_steady),
+                    LATE,
+                ) =>
+                {
+                    self.lose(index, Loss::Silent(LATE), work, timer.now);
                 }
                 _ if is_over(passed_since, time_to_read) => {
                     self.lose(index, Loss::Silent(time_to_read), work, timer.now);
@@ -171,32 +196,29 @@ impl Receiver {
     /// Judges a FIN that came `at` this time. Returns `false` if the verdict has to wait for a probe.
     fn judge(&mut self, index: usize, fin: Fin, at: Instant, work: &mut Work, timer: &Timer) -> bool {
         let now = timer.now;
-        let probing_since = self.session.connections.iter().find_map(|it| match it.phase {
-            Phase::Asked(at) if it.kind == Kind::Probe => Some(at),
-            _ => None,
-        });
         let connection = &self.session.connections[index];
         let witnessed_for = self.standing().and_then(|witness| at.checked_duration_since(witness.opened_at));
         let other_ended = is_within(self.ended_at.filter(|&ended| ended > connection.opened_at), SETTLES, at);
-        let has_waited_longer =
-            |it: &Connection| it.id < connection.id && matches!(it.phase, Phase::Asked(_));
         let evidence = Evidence {
             runs: witnessed_for.is_some() && !other_ended,
             idle_lasts: witnessed_for.unwrap_or_default().max(self.idle_lasted.saturating_sub(SLOW)),
-            half_closed_lasts: self.session.probe_waited.max(now - probing_since.unwrap_or(now)),
-            is_slow: is_within(self.slow_at, SLOW_FOR, now) || self.loaded().any(has_waited_longer),
-            is_doubted: self.is_doubted(now),
+            half_closed_lasts: self.half_closed_lasts(now),
+            is_slow: is_within(self.slow_at, SLOW_FOR, now),
+            is_doubted: self.doubts_carriers(now) || witnessed_for < Some(fin.age) && fin.age < RIPE,
+            has_paused: is_within(self.pause.map(|(_, ended)| ended), LATE, at),
             is_vouched_for: connection.is_vouched_for,
         };
-        match (judge(fin, evidence), probing_since) {
-            (Ok(()), _) => self.confirm(index, fin, work, now),
-            (Err(Loss::Late | Loss::Unvouched), Some(since))
-                if !timer.reached(since + fin.outlasted_after()) =>
-            {
+        // A probe from before the FIN may still outlast it.
+        let may_be_outlasted = |since| since <= at && !timer.reached(since + fin.outlasted_after());
+        let verdict = judge(fin, evidence);
+        self.session.connections[index].needs_voucher = matches!(verdict, Err(Loss::Unvouched));
+        match verdict {
+            Ok(()) => self.confirm(index, fin, work, now),
+            Err(Loss::Late | Loss::Unvouched) if self.probing_since().is_some_and(may_be_outlasted) => {
                 return false;
             }
-            (Err(Loss::Unvouched), _) if !timer.reached(at + LATE) => return false,
-            (Err(loss), _) => self.lose(index, loss, work, now),
+            Err(Loss::Unvouched) if !timer.reached(at + LATE) => return false,
+            Err(loss) => self.lose(index, loss, work, now),
         }
         true
     }
@@ -205,10 +227,10 @@ impl Receiver {
         if fin.quiet_for >= LATE {
             self.paused(fin.quiet_for, now);
         }
-        if fin.answered_in >= SLOW {
+        let connection = self.close(index, work);
+        if matches!(connection.phase, Phase::Answered(asked_at, at) if at >= asked_at + SLOW) {
             self.slow_at = Some(now);
         }
-        let connection = self.close(index, work);
         connection.into_pieces().iter().for_each(|piece| work.queue.confirm(piece));
         (self.session.retry_at, self.is_overdue) = (None, false);
         work.has_progress = true;

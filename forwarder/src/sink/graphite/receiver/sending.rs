@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::GraphiteConfirm;
 
-use super::{APART, Receiver, STUCK_AFTER, Settings, Supply, Work};
+use super::{Receiver, STUCK_AFTER, Settings, Supply, Work};
 use crate::batch::BATCH_RAW_BYTES_MAX;
 use crate::sink::graphite::connection::{Action, Connection, Kind, Phase, Request, Timer, Write};
-use crate::sink::graphite::verdict::{LARGE_BYTES, LATE, RIPE, SETTLES, SLOW};
+use crate::sink::graphite::verdict::{GIVES_UP, LATE, PUNCTUAL, READ_AHEAD_BYTES, RIPE, SETTLES, SLOW};
 use crate::window::FIRST_BYTES;
 
 /// A probe follows a half-close that has no answer for this long, and the answer to the last probe.
@@ -41,7 +41,7 @@ impl Receiver {
         let carriers = self.loaded().filter(|it| is_in_order || it.silent_since().is_some()).count();
         let room = match (confirm, current.filter(|it| it.loaded_at().is_some())) {
             (GraphiteConfirm::HalfClose, Some(current)) if current.is_writing => 0,
-            // A carrier may always fill its share, because a large one proves more.
+            // A carrier may always fill its share, so that a backlog needs few connections.
             (GraphiteConfirm::HalfClose, Some(current)) => current.share.0 - current.bytes,
             (GraphiteConfirm::Kernel, Some(current)) if !current.is_writing => left,
             _ if carriers >= carriers_max => 0,
@@ -84,7 +84,7 @@ impl Receiver {
         // The first carrier waits for a probe. A Graphite that limits its connections must serve that probe first.
         let is_first =
             self.settings.confirm == GraphiteConfirm::HalfClose && self.session.takes_lines_at.is_none();
-        if is_first && !self.has(|it| it.kind == Kind::Probe) {
+        if is_first && self.probes().next().is_none() {
             self.dial(Kind::Probe, work, now);
         }
         self.dial(Kind::Carrier, work, now);
@@ -92,32 +92,26 @@ impl Receiver {
 
     /// Half-closes the carriers that are full or old. Without `supply`, it also half-closes younger ones.
     pub(in crate::sink::graphite) fn ask(&mut self, supply: Supply, work: &mut Work, timer: &Timer) {
-        let has_just_asked = |kind| {
-            self.has(|it| {
-                it.kind == kind && matches!(it.phase, Phase::Asked(at) if !timer.reached(at + APART))
-            })
-        };
-        let may_probe = self.is_loaded() && !has_just_asked(Kind::Carrier);
-        let may_ask = self.session.takes_lines_at.is_some_and(|at| timer.reached(at))
-            && !has_just_asked(Kind::Probe)
-            && !self.has(|it| it.is(Kind::Probe, Phase::Open));
+        let is_loaded = self.is_loaded();
+        let may_ask = self.session.takes_lines_at.is_some_and(|at| timer.reached(at));
         // A proxy answers by itself if the half-close comes before it has reached Graphite.
         let probe_idles = self.session.takes_lines_at.map_or(Duration::ZERO, |_| SETTLES);
-        let is_doubted = self.is_doubted(timer.now);
+        let is_doubted = self.doubts_carriers(timer.now);
         for connection in &mut self.session.connections {
             let is_due = match (connection.kind, connection.loaded_at()) {
                 _ if connection.phase != Phase::Open || connection.is_writing => false,
-                (Kind::Probe, _) => may_probe && timer.reached(connection.opened_at + probe_idles),
+                (Kind::Probe, _) => is_loaded && timer.reached(connection.opened_at + probe_idles),
                 (Kind::Carrier, Some(loaded_at)) if may_ask => {
-                    let is_large = connection.bytes >= LARGE_BYTES;
-                    // A slow answer for a small, young carrier may not count. So it waits unless Graphite will be quick.
-                    let is_quick = self.window.bytes() >= 2 * FIRST_BYTES;
-                    let is_safe = is_large || is_quick || connection.bytes <= self.window.bytes() / 8;
-                    let is_done = connection.is_full()
-                        || supply == Supply::Stopped
-                        || supply == Supply::Dry && is_safe
-                        || timer.reached(loaded_at + RIPE);
-                    is_done && (is_large || !is_doubted || timer.reached(connection.opened_at + RIPE))
+                    let is_done =
+                        connection.is_full() || supply == Supply::Stopped || timer.reached(loaded_at + RIPE);
+                    let is_older = |age| timer.reached(connection.opened_at + age);
+                    // Without this wait, the FIN of a proxy that gives up could look like a prompt answer.
+                    let is_unclear =
+                        is_older(GIVES_UP - SLOW) && !is_older(GIVES_UP + PUNCTUAL + connection.round_trip);
+                    is_done
+                        && (connection.bytes >= READ_AHEAD_BYTES
+                            || is_older(RIPE)
+                            || !is_doubted && !is_unclear)
                 }
                 _ => false,
             };
@@ -176,13 +170,12 @@ impl Receiver {
                 (is_first || is_blocked) && has_rested(PROBE_AFTER)
             }
             Phase::Asked(at) => timer.reached(at + PROBE_AFTER) && has_rested(PROBE_AFTER),
-            Phase::Dialling | Phase::Answered(..) => it.needs_voucher(timer.now) && has_rested(SETTLES),
+            Phase::Dialling | Phase::Answered(..) => it.needs_voucher && has_rested(SETTLES),
         };
         // A probe may be stuck alone, for example at one Graphite behind a balancer.
-        let probes = || self.session.connections.iter().filter(|it| it.kind == Kind::Probe);
         self.standing().is_some()
-            && probes().all(|it| timer.reached(it.opened_at + RIPE))
-            && probes().count() < PROBES_MAX
+            && self.probes().all(|it| timer.reached(it.opened_at + RIPE))
+            && self.probes().count() < PROBES_MAX
             && self.loaded().any(is_reason)
     }
 }

@@ -28,6 +28,11 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
+    /// The lines that were read beyond 1.05 copies of each.
+    pub(super) fn beyond_allowance(&self) -> usize {
+        self.read.saturating_sub(self.distinct * 105 / 100)
+    }
+
     /// Records whole `lines`.
     pub(super) fn note(&mut self, store: usize, lines: &[u8]) {
         self.highest.resize(self.highest.len().max(store + 1), 0);
@@ -73,6 +78,10 @@ impl Cache {
         let taken = bytes.min(READ_BYTES).min(self.resumes_at_room as usize);
         self.room = (self.size.min(room + self.rate * (now - at).as_secs_f64()) - taken as f64, now);
         taken
+    }
+
+    pub(super) fn read_at(&self) -> Instant {
+        self.room.1
     }
 
     /// When the machine reads again, if the last read has filled the cache.

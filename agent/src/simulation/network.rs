@@ -26,6 +26,8 @@ use super::{LINE_BYTES, SECOND};
 pub(super) const FIRST_PORT: u16 = 3000;
 /// Keepalive ends a connection whose path is cut for this long.
 const KEEPALIVE: Duration = Duration::from_secs(35);
+/// A process needs this long to wake up. A half-close may come meanwhile.
+const WAKES_UP: Duration = Duration::from_millis(2);
 /// A proxy without a Graphite reads so many bytes, and closes the connection at this age.
 const PROXY: (usize, Duration) = (100 * 1024, Duration::from_secs(3));
 
@@ -63,6 +65,8 @@ enum Step {
     Acknowledge(u64, usize),
     /// The near end learns of the far end's FIN, or of an error.
     Close(u64, Option<ErrorKind>),
+    /// The port for pickles has read a line.
+    Refuse(u64),
     /// The far end looks at its timeouts.
     Expire(u64),
 }
@@ -96,7 +100,7 @@ impl World {
             planned: 0,
             connections: BTreeMap::new(),
             dials: 0,
-            faults: vec![None; scenario.ports()],
+            faults: vec![None; scenario.ports() * scenario.backends],
             cut: (now, now),
             path_free_at: now,
             cache: Cache::new(scenario),
@@ -133,6 +137,23 @@ impl World {
 
     pub(super) fn ledger<T>(&self, read: impl FnOnce(&Ledger) -> T) -> T {
         read(&self.0.0.lock().ledger)
+    }
+
+    /// Whether Graphite has given no sign of life for this `time`, so that nobody can tell it from one that hangs.
+    pub(super) fn is_mute_for(&self, time: Duration) -> bool {
+        let state = self.0.0.lock();
+        let mute_since = |it: &Connection| match state.scenario.keys {
+            "confirm: kernel" => Some(it.read_at).filter(|_| !it.unsent.is_empty()),
+            // It leaves even an empty connection without an answer.
+            _ => it.half_closed_at.filter(|_| !it.is_closed && it.state.acknowledged_bytes == 1),
+        };
+        let paused_since = state.cache.paused_until(Instant::now()).map(|_| state.cache.read_at());
+        state
+            .connections
+            .values()
+            .filter_map(mute_since)
+            .chain(paused_since)
+            .any(|since| since.elapsed() >= time)
     }
 
     pub(super) fn dials(&self) -> u64 {
@@ -203,23 +224,25 @@ impl State {
             if first.key().0 > now {
                 return first.key().0;
             }
-            let step = first.remove();
-            self.take(step, now);
+            let ((at, planned), step) = first.remove_entry();
+            let is_packet = matches!(
+                step,
+                Step::Arrive(..)
+                    | Step::Acknowledge(..)
+                    | Step::Close(_, None | Some(ErrorKind::ConnectionReset))
+            );
+            if is_packet && (self.cut.0..self.cut.1).contains(&at) {
+                // TCP sends a lost segment again after the cut.
+                self.steps.insert((self.cut.1, planned), step);
+            } else {
+                self.take(step, now);
+            }
         }
         now + SECOND * 86_400
     }
 
     fn take(&mut self, step: Step, now: Instant) {
         match step {
-            // TCP sends a lost segment again after the cut.
-            Step::Arrive(..)
-            | Step::Acknowledge(..)
-            | Step::Close(_, None | Some(ErrorKind::ConnectionReset))
-                if now <= self.cut.1 && self.cut.0 < self.cut.1 =>
-            {
-                let after = self.cut.1 + SECOND / 1000;
-                self.plan(after, step);
-            }
             Step::Begin(fault) => self.begin(fault, now),
             Step::End(fault) => {
                 // The proxy or the port for pickles goes away, too.
@@ -238,14 +261,14 @@ impl State {
             }),
             Step::Close(id, end) => {
                 self.at_near_end(id, |connection| _ = connection.end.get_or_insert(end));
-                // Nothing more arrives from a socket that has timed out.
-                self.connections
-                    .get_mut(&id)
-                    .filter(|_| end.is_some())
-                    .into_iter()
-                    .for_each(|it| it.is_closed = true);
+                // Nothing more arrives from a socket that has timed out. Graphite still reads what it has got.
+                if let Some(connection) = self.connections.get_mut(&id).filter(|_| end.is_some()) {
+                    connection.half_closed_at.get_or_insert(now);
+                    self.wake_reader(now);
+                }
                 self.forget_if_over(id);
             }
+            Step::Refuse(id) => self.close(id, false, now),
             Step::Expire(id) => self.expire(id, now),
         }
     }
@@ -291,6 +314,7 @@ impl State {
     }
 
     fn accept(&mut self, port: usize) -> Result<u64, ErrorKind> {
+        let port = port + usize::try_from(self.dials).unwrap() % self.scenario.backends;
         if matches!(self.faults[port], Some(FaultKind::Kill | FaultKind::Terminate)) {
             return Err(ErrorKind::ConnectionRefused);
         }
@@ -332,7 +356,7 @@ impl State {
     fn expire(&mut self, id: u64, now: Instant) {
         let Some(connection) = self.connections.get(&id).filter(|it| !it.is_closed) else { return };
         let is_at_proxy = self.faults[connection.port] == Some(FaultKind::ProxyAlone);
-        let gives_up = is_at_proxy.then_some(connection.opened_at + PROXY.1);
+        let gives_up = is_at_proxy.then_some(connection.opened_at + self.scenario.delay + PROXY.1);
         let idle = self.scenario.idle_timeout.map(|time| connection.read_at + time);
         let half_closed = self.scenario.fin_timeout.zip(connection.half_closed_at);
         let half_closed = half_closed.map(|(time, at)| at.max(connection.read_at) + time);
@@ -353,7 +377,10 @@ impl State {
     fn send(&mut self, id: u64, now: Instant) {
         let Scenario { bandwidth, buffer, delay, .. } = self.scenario;
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        let bytes = connection.unsent.len().min(buffer - connection.unread).min(bandwidth as usize / 4);
+        // Larger segments save steps. The size of the first one decides when Graphite sees a line.
+        let is_first = connection.state.acknowledged_bytes == 0 && connection.unread == 0;
+        let segment = (bandwidth as usize / 4).min(if is_first { 1448 } else { usize::MAX });
+        let bytes = connection.unsent.len().min(buffer - connection.unread).min(segment);
         let is_fin = connection.unsent.is_empty() && std::mem::take(&mut connection.is_fin_unsent);
         connection.is_sending = bytes > 0 || is_fin;
         if connection.is_sending {
@@ -367,11 +394,15 @@ impl State {
     }
 
     fn arrive(&mut self, id: u64, bytes: &[u8], now: Instant) {
-        let Some(connection) = self.connections.get_mut(&id).filter(|it| !it.is_closed) else { return };
+        let is_open = |it: &&mut Connection| !it.is_closed && it.half_closed_at.is_none();
+        let Some(connection) = self.connections.get_mut(&id).filter(is_open) else { return };
         connection.received.extend_from_slice(bytes);
+        let port = connection.port;
         if bytes.is_empty() {
             connection.half_closed_at = Some(now);
             self.expire(id, now);
+        } else if self.faults[port] == Some(FaultKind::PicklePort) {
+            self.plan(now + WAKES_UP, Step::Refuse(id));
         }
         self.plan(now + self.scenario.delay, Step::Acknowledge(id, bytes.len().max(1)));
         self.wake_reader(now);
@@ -379,8 +410,7 @@ impl State {
 
     fn wake_reader(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_reading, true) {
-            // A process needs a moment to wake up. A half-close may come meanwhile.
-            self.plan(now + SECOND / 500, Step::Read);
+            self.plan(now + WAKES_UP, Step::Read);
         }
     }
 

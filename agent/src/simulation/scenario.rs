@@ -23,6 +23,8 @@ pub(super) struct Scenario {
     /// The stores of a ring, or the interchangeable endpoints of a consumer. One of the two is 1.
     pub(super) stores: usize,
     pub(super) endpoints: usize,
+    /// The Graphites behind the one address of a balancer, which takes them in turn.
+    pub(super) backends: usize,
     pub(super) fresh_first: bool,
     pub(super) max_rate: Option<u32>,
     /// Further keys of a link to Graphite, such as `hold` or a limit.
@@ -65,7 +67,7 @@ pub(super) struct Episode {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fault {
     pub(super) kind: FaultKind,
-    /// The number of the store or endpoint. `None`: all of them.
+    /// The number of the store, endpoint or backend. `None`: all of them.
     pub(super) port: Option<usize>,
     /// Its beginning within the episode.
     pub(super) at: Duration,
@@ -100,6 +102,7 @@ impl Default for Scenario {
             route: Route::Direct,
             stores: 1,
             endpoints: 1,
+            backends: 1,
             fresh_first: true,
             max_rate: None,
             keys: "",
@@ -149,6 +152,7 @@ impl Scenario {
             route,
             stores: if route == Route::Consumer { 1 } else { ports },
             endpoints: if route == Route::Consumer { ports } else { 1 },
+            backends: 1,
             fresh_first: rng.u8(..3) > 0,
             max_rate: one_of(rng, &[None, None, None, Some(500), Some(20_000)]),
             keys: if route == Route::Consumer { "" } else { one_of(rng, &keys) },
@@ -164,16 +168,22 @@ impl Scenario {
             buffer: one_of(rng, &[128 << 10, 1 << 20]),
             episodes: Vec::new(),
         };
-        // The stores share one machine here. With long pauses, one of them would get nothing for minutes.
+        // The kernel's receipt proves nothing once a timeout strikes.
+        if scenario.keys == "confirm: kernel" {
+            (scenario.idle_timeout, scenario.fin_timeout) = (None, None);
+        }
+        // The stores share one machine here. With long pauses or a very low rate, one of them would get nothing for minutes.
         if scenario.ports() > 1 {
             scenario.pause = scenario.pause.min(SECOND * 3);
             scenario.reads_oldest_first = false;
+            scenario.rate = scenario.rate.max(200);
         }
         scenario.episodes = (0..3).map(|_| scenario.draw_episode(rng, has_faults)).collect();
         scenario
     }
 
     fn draw_episode(&self, rng: &mut Rng, has_faults: bool) -> Episode {
+        use FaultKind::{Block, Cut, Freeze, Kill, PicklePort, ProxyAlone, Terminate};
         let lines_a_batch = one_of(rng, &[1, 1, 10, 100, 1000]);
         #[expect(clippy::cast_possible_truncation, reason = "a rate is a small positive number")]
         let rate = self.slowest_rate() as usize;
@@ -183,9 +193,11 @@ impl Scenario {
         let seconds = rng.u32(..60);
         // The kernel's receipt proves nothing once the process ends.
         let kinds: &[FaultKind] = if self.keys == "confirm: kernel" {
-            &[FaultKind::Cut]
+            &[Cut]
+        } else if self.ports() > 1 && self.fin_timeout.is_some() {
+            // The manual names this loss: the other stores would delay the probes of a stuck one.
+            &[Freeze, Kill, Terminate, ProxyAlone, PicklePort, Cut]
         } else {
-            use FaultKind::{Block, Cut, Freeze, Kill, PicklePort, ProxyAlone, Terminate};
             &[Freeze, Block, Kill, Terminate, ProxyAlone, PicklePort, Cut]
         };
         let mut at = Duration::ZERO;
@@ -217,6 +229,13 @@ impl Scenario {
 
     pub(super) fn has_faults(&self) -> bool {
         self.has_timeouts() || self.episodes.iter().any(|it| !it.faults.is_empty())
+    }
+
+    /// A port for pickles ends each attempt as a batch at fault does. After seven, that batch rests and others pass it.
+    pub(super) fn keeps_order(&self) -> bool {
+        let may_rest =
+            self.episodes.iter().flat_map(|it| &it.faults).any(|it| it.kind == FaultKind::PicklePort);
+        !self.fresh_first && !self.may_drop() && !may_rest
     }
 
     pub(super) fn may_drop(&self) -> bool {

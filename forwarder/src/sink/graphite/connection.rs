@@ -117,7 +117,7 @@ pub(super) struct Connection {
     pub(super) needs_voucher: bool,
     /// Whether a probe with a line got a prompt answer just after the FIN.
     pub(super) is_vouched_for: bool,
-    /// Whether it was waiting while Graphite passed over a probe. A balancer with a Graphite that hangs does that.
+    /// Whether a later connection has passed both this one and a probe. A balancer with one hung Graphite does that.
     pub(super) is_passed: bool,
     /// A probe may repeat this line. It is the only one that cannot overwrite a later value.
     pub(super) last_line: Vec<u8>,

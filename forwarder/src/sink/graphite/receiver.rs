@@ -16,7 +16,7 @@ use super::queue::Queue;
 use super::verdict::{LATE, RIPE, SLOW};
 use crate::window::Window;
 
-/// The doubt that Graphite is there lasts this long.
+/// After a connection has ended young, the receiver suspects a proxy without a Graphite for this long.
 const DOUBTED_FOR: Duration = Duration::from_secs(60);
 /// A slow answer and a pause are remembered for this long.
 const SLOW_FOR: Duration = Duration::from_secs(600);
@@ -136,7 +136,7 @@ impl Receiver {
         is_within(self.doubted_at, DOUBTED_FOR, now)
     }
 
-    /// Whether the witness has outlived the reason for the doubt. A balancer may then have one Graphite and lack another.
+    /// Whether a connection has lately ended young while the witness stayed open. A balancer with one dead Graphite does that.
     fn doubts_carriers(&self, now: Instant) -> bool {
         self.is_doubted(now) && self.standing().is_some_and(|it| Some(it.opened_at) < self.doubted_at)
     }

@@ -11,7 +11,7 @@ use crate::duration::Rounded;
 pub(super) const SETTLES: Duration = Duration::from_millis(250);
 /// A proxy that cannot reach Graphite takes fewer bytes than this. HAProxy takes about 100 KiB.
 pub(super) const READ_AHEAD_BYTES: usize = 256 * 1024;
-/// It closes a connection before this age.
+/// Such a proxy closes a connection before this age.
 pub(super) const RIPE: Duration = Duration::from_secs(5);
 /// With its default settings, HAProxy closes it at this age.
 pub(super) const GIVES_UP: Duration = Duration::from_secs(3);
@@ -76,6 +76,7 @@ pub(super) struct Fin {
     pub(super) bytes: usize,
     /// The age of the connection at the FIN.
     pub(super) age: Duration,
+    /// How long its dial took.
     pub(super) round_trip: Duration,
     /// The time since the half-close reached Graphite's host.
     pub(super) answered_in: Duration,
@@ -96,10 +97,8 @@ impl Fin {
 
     /// Whether it came a whole number of seconds after the half-close, as a timeout does.
     fn is_round(self) -> bool {
-        self.is_timed(
-            self.answered_in,
-            Duration::from_secs((self.answered_in + PUNCTUAL).saturating_sub(self.round_trip).as_secs()),
-        )
+        let seconds = (self.answered_in + PUNCTUAL).saturating_sub(self.round_trip).as_secs();
+        self.is_timed(self.answered_in, Duration::from_secs(seconds))
     }
 
     /// Whether a FIN after this `time` may come from a `timer` at the peer.

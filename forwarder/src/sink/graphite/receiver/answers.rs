@@ -90,7 +90,7 @@ impl Receiver {
     fn probed(&mut self, probe: &Connection, asked_at: Instant, work: &mut Work, now: Instant) {
         let fin = probe.fin(asked_at, now);
         let waited = fin.answered_in;
-        // A timeout ends all probes after the same time.
+        // A timeout ends all probes after the same time. So a late answer counts only if another probe has waited longer.
         let may_be_timeout = waited >= LATE && waited + SLOW > self.half_closed_lasts(now);
         self.session.probed_at = Some(now);
         self.session.probe_waited = self.session.probe_waited.max(waited);
@@ -159,10 +159,12 @@ impl Receiver {
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
             // Carbon can forget a connection that came just when its cache was full, and go on with all others.
-            let passed_since =
+            let forgotten_since =
                 connection.silent_since().filter(|_| is_within(connection.probed_at, RIPE, timer.now));
-            let passed_since =
-                passed_since.map(|since| self.pause.map_or(since, |(_, ended)| since.max(ended)));
+            let forgotten_since =
+                forgotten_since.map(|since| self.pause.map_or(since, |(_, ended)| since.max(ended)));
+            // A Graphite that pauses may answer out of turn, too. So only a steady one is taken for a balancer.
+            let passed_since = connection.silent_since().filter(|_| connection.is_passed && is_steady);
             let is_over =
                 |since: Option<Instant>, time| since.is_some_and(|since| timer.reached(since + time));
             match connection.phase {
@@ -172,14 +174,10 @@ impl Receiver {
                 _ if is_over(connection.silent_since(), patience) => {
                     self.lose(index, Loss::Silent(patience), work, timer.now);
                 }
-                _ if is_over(
-                    connection.silent_since().filter(|_| connection.is_passed && is_steady),
-                    LATE,
-                ) =>
-                {
+                _ if is_over(passed_since, LATE) => {
                     self.lose(index, Loss::Silent(LATE), work, timer.now);
                 }
-                _ if is_over(passed_since, time_to_read) => {
+                _ if is_over(forgotten_since, time_to_read) => {
                     self.lose(index, Loss::Silent(time_to_read), work, timer.now);
                 }
                 _ if is_over(unread_since(connection), patience_unread) => {

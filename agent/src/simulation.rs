@@ -147,12 +147,7 @@ impl Run<'_> {
             && (self.healed_at.is_none() || self.world.ledger(|it| it.read) > read);
         for watch in self.mesh.watches().iter().filter(|_| is_calm) {
             let status = watch.status();
-            // A link shows as refused until its first receipt.
-            assert!(
-                matches!(status.state, LinkState::Up | LinkState::Refused),
-                "after {:?}: {status:?}",
-                self.began.elapsed()
-            );
+            assert_eq!(status.state, LinkState::Up, "after {:?}: {status:?}", self.began.elapsed());
         }
     }
 
@@ -183,7 +178,7 @@ impl Run<'_> {
     async fn check_lines(&self) {
         self.mesh.check_counters(self.accepted).await;
         assert_eq!(self.unread().await, 0, "lines with a receipt are lost");
-        if self.scenario.keeps_order() {
+        if !self.scenario.fresh_first && !self.scenario.may_drop() {
             assert_eq!(self.world.ledger(|it| it.overtaken), 0, "lines are out of order");
         }
     }

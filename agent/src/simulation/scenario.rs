@@ -231,13 +231,6 @@ impl Scenario {
         self.has_timeouts() || self.episodes.iter().any(|it| !it.faults.is_empty())
     }
 
-    /// A port for pickles ends each attempt as a batch at fault does. After seven, that batch rests and others pass it.
-    pub(super) fn keeps_order(&self) -> bool {
-        let may_rest =
-            self.episodes.iter().flat_map(|it| &it.faults).any(|it| it.kind == FaultKind::PicklePort);
-        !self.fresh_first && !self.may_drop() && !may_rest
-    }
-
     pub(super) fn may_drop(&self) -> bool {
         self.keys.starts_with("max_")
     }

@@ -25,6 +25,8 @@ use speed::Speed;
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// A next hop that often pauses gets up to this much longer.
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+/// A link is neither stalled nor refused once it has had nothing to send for this long. A limit may have dropped its backlog.
+const IDLE_MAX: Duration = Duration::from_secs(120);
 
 /// Receives everything that happens on a link. It must neither block nor call the link's [`LinkWatch`].
 pub trait LinkObserver: Send + Sync {
@@ -48,7 +50,7 @@ pub enum LinkState {
     /// larger backlog. The link stays stalled over new sessions, until it moves as much as comes in.
     Stalled,
     /// Sessions are established, but the upstream refuses every batch. The link stays
-    /// refused until the upstream takes one.
+    /// refused until the upstream takes one, or nothing is left to send.
     Refused,
     /// An operator has paused the link.
     Paused,
@@ -109,6 +111,8 @@ struct WatchData {
     stands: bool,
     /// When the next hop last confirmed a batch.
     confirmed_ms: Option<i64>,
+    /// Since when the link has a session and nothing to send.
+    idle_since: Option<Instant>,
     headway: Headway,
     lateness: Lateness,
     speed: Speed,
@@ -149,6 +153,7 @@ impl LinkWatch {
                 stood_before: false,
                 stands: false,
                 confirmed_ms: None,
+                idle_since: None,
                 headway: Headway::default(),
                 lateness: Lateness::default(),
                 speed: Speed::default(),
@@ -244,6 +249,14 @@ impl LinkWatch {
             if has_session && data.status.state == LinkState::Stalled {
                 self.show_session(&mut data);
             }
+        }
+        let has_nothing = has_session && is_idle && late_lines == 0;
+        data.idle_since = has_nothing.then(|| data.idle_since.unwrap_or_else(Instant::now));
+        if data.idle_since.take_if(|since| since.elapsed() >= IDLE_MAX).is_some() {
+            self.inner.flight.answered();
+            data.headway = Headway::default();
+            data.stalls.recovered(Instant::now());
+            self.show_session(&mut data);
         }
     }
 

@@ -238,3 +238,20 @@ fn a_stall_goes_on_after_a_reload() {
     watch.stopped();
     assert_eq!(watch.status().stalled_since_ms, Some(100));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() {
+    for (is_refused, state) in [(false, LinkState::Stalled), (true, LinkState::Refused)] {
+        let rig = rig();
+        rig.watch.stands(is_refused);
+        send_and_wait(&rig, 1, 30).await;
+        rig.watch.flight().remove(&LeaseKey(1));
+        for (late_lines, expected) in [(5, state), (5, state), (0, state), (0, LinkState::Up)] {
+            tokio::time::advance(IDLE_MAX).await;
+            rig.watch.look(late_lines);
+            assert_eq!(rig.state().0, expected);
+        }
+        send_and_wait(&rig, 2, 1).await;
+        assert_eq!(rig.state().0, LinkState::Up, "the old silence counts no more");
+    }
+}

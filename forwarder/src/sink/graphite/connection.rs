@@ -113,14 +113,12 @@ pub(super) struct Connection {
     pub(super) moved_at: Instant,
     /// When a probe last showed that Graphite reads, while this connection was waiting.
     pub(super) probed_at: Option<Instant>,
-    /// Whether its verdict waits for a probe with a line.
-    pub(super) needs_voucher: bool,
+    /// The line that a probe must repeat, if its verdict waits for that.
+    pub(super) voucher: Option<Vec<u8>>,
     /// Whether a probe with a line got a prompt answer just after the FIN.
     pub(super) is_vouched_for: bool,
     /// Whether a later connection has passed both this one and a probe. A balancer with one hung Graphite does that.
     pub(super) is_passed: bool,
-    /// A probe may repeat this line. It is the only one that cannot overwrite a later value.
-    pub(super) last_line: Vec<u8>,
 }
 
 impl Connection {
@@ -140,10 +138,9 @@ impl Connection {
             on_way_at: now,
             moved_at: now,
             probed_at: None,
-            needs_voucher: false,
+            voucher: None,
             is_vouched_for: false,
             is_passed: false,
-            last_line: Vec::new(),
         }
     }
 
@@ -173,8 +170,6 @@ impl Connection {
 
     /// Gives `text` to the socket.
     pub(super) fn write(&mut self, text: Vec<u8>, now: Instant) -> (ConnectionId, Action) {
-        let last = memchr::memrchr_iter(b'\n', &text).nth(1).map_or(0, |end| end + 1);
-        text[last..].clone_into(&mut self.last_line);
         self.bytes += text.len();
         self.is_writing = true;
         self.sends(now);
@@ -235,6 +230,10 @@ impl Connection {
         let (since, in_flight) =
             if self.is_full() { (first.at, self.share.1) } else { (last.at, last.in_flight) };
         Some(Answer { bytes: self.bytes, in_flight, took: at - since })
+    }
+
+    pub(super) fn pieces(&self) -> impl Iterator<Item = &Piece> {
+        self.writes.iter().flat_map(|write| &write.pieces)
     }
 
     pub(super) fn into_pieces(self) -> Vec<Piece> {

@@ -21,6 +21,16 @@ pub(super) fn rewrite(text: &mut Vec<u8>, from: usize) {
     }
 }
 
+/// The last line of `text` that has the name and the time of its first line.
+pub(super) fn last_of_first_point(text: &[u8]) -> Option<&[u8]> {
+    fn point(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+        line.split(|&byte| byte == b' ').step_by(2)
+    }
+    let mut lines = text.split_inclusive(|&byte| byte == b'\n');
+    let first = lines.next()?;
+    Some(lines.rfind(|line| point(line).eq(point(first))).unwrap_or(first))
+}
+
 /// Writes `name value timestamp`, ended by LF. Graphite has no value for NaN, infinity or a stale marker, so their lines
 /// are left out.
 fn write_line(line: &[u8], into: &mut Vec<u8>) {
@@ -54,6 +64,17 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn the_line_to_repeat_has_the_last_value_of_the_first_point() {
+        for (text, line) in [
+            ("", None),
+            ("a 1 10\nb 2 10\na 3 20\n", Some("a 1 10\n")),
+            ("a 1 10\na 2 10\na 3 10\nab 4 10\n", Some("a 3 10\n")),
+        ] {
+            assert_eq!(last_of_first_point(text.as_bytes()), line.map(str::as_bytes), "{text}");
+        }
+    }
 
     fn rewritten(lines: &str) -> String {
         let mut text = lines.as_bytes().to_vec();

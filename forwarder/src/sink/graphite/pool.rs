@@ -12,7 +12,8 @@ use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing};
 
 use super::connection::{Action, ConnectionId, Input, Timer};
 use super::queue::{OnLine, Queue};
-use super::receiver::{Receiver, Session, Settings, Supply, Work};
+use super::receiver::{Receiver, Session, Settings, Work};
+use super::verdict::RIPE;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Lease};
 use crate::duration::Rounded;
 use crate::log_throttle::{LogThrottle, Summary};
@@ -24,10 +25,6 @@ const DRY_AFTER: Duration = Duration::from_millis(50);
 /// The pool then asks for its receipts at once if the leases weigh this much. A broker may push nothing more before it has an
 /// ACK. A trickle weighs less, so it does not cost a connection each time it pauses.
 const DRY_WEIGHT_MIN: usize = 32 * 1024;
-/// A connection is lost if its lines have no answer for this long. A consumer must return its messages after 19 minutes.
-const PATIENCE: Duration = Duration::from_secs(15 * 60);
-/// It is lost after this long if its Graphite reads nothing, and another one does.
-const PATIENCE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 
 pub(super) struct Pool {
     name: String,
@@ -107,8 +104,8 @@ impl Pool {
         }
         self.measure_room(&timer);
         if self.settings.confirm == GraphiteConfirm::HalfClose {
-            let supply = self.supply(&timer);
-            self.receivers.iter_mut().for_each(|receiver| receiver.ask(supply, &mut self.work, &timer));
+            let has_stopped = self.has_stopped(&timer);
+            self.receivers.iter_mut().for_each(|receiver| receiver.ask(has_stopped, &mut self.work, &timer));
         }
         self.usual_pause = self.receivers.iter().map(|it| it.usual_pause(now)).max().unwrap_or_default();
         self.report_errors(now);
@@ -119,8 +116,7 @@ impl Pool {
         let reading: Vec<bool> = self.receivers.iter().map(|receiver| receiver.is_reading(timer)).collect();
         for (number, receiver) in self.receivers.iter_mut().enumerate() {
             let has_other = reading.iter().enumerate().any(|(other, &reads)| reads && other != number);
-            let beside = if has_other { PATIENCE_BESIDE_OTHERS } else { PATIENCE };
-            receiver.settle([PATIENCE, beside], &mut self.work, timer);
+            receiver.settle(has_other, &mut self.work, timer);
         }
     }
 
@@ -146,13 +142,12 @@ impl Pool {
         self.full_since = (self.room == 0).then(|| self.full_since.unwrap_or(timer.now));
     }
 
-    fn supply(&self, timer: &Timer) -> Supply {
+    /// Whether no lease has come for a moment, or none comes before some have their receipts.
+    fn has_stopped(&self, timer: &Timer) -> bool {
         let queue = &self.work.queue;
         let is_dry =
             || self.room > 0 && queue.weight() >= DRY_WEIGHT_MIN && timer.reached(self.sent_at + DRY_AFTER);
-        let has_stopped =
-            !queue.has_waiting() && (self.is_hurried || self.is_heavy() || self.runs_dry && is_dry());
-        if has_stopped { Supply::Stopped } else { Supply::Flowing }
+        !queue.has_waiting() && (self.is_hurried || self.is_heavy() || self.runs_dry && is_dry())
     }
 
     /// Whether more leases could exceed the memory of a sink. The pump fills its room, and may go beyond it by one lease.
@@ -203,8 +198,12 @@ impl Pool {
         self.full_since
     }
 
+    /// Graphite cannot answer before the half-close. So the wait for that counts as a pause, too.
     pub(super) fn usual_pause(&self) -> Duration {
-        self.usual_pause
+        match self.settings.confirm {
+            GraphiteConfirm::HalfClose => self.usual_pause + RIPE,
+            GraphiteConfirm::Kernel => self.usual_pause,
+        }
     }
 
     pub(super) fn peers(&self) -> Vec<(Endpoint, SocketAddr)> {

@@ -83,6 +83,20 @@ impl Queue {
         Some(piece)
     }
 
+    /// A line of these pieces that does no harm alone, whether Graphite has read them or not. It is the last value for the
+    /// name and time of their first line. So it neither overwrites a later value nor overtakes another point.
+    pub(super) fn line_to_repeat<'a>(&self, pieces: impl Iterator<Item = &'a Piece>) -> Option<Vec<u8>> {
+        let mut text = Vec::new();
+        for piece in pieces {
+            let mut lines = Vec::new();
+            let Some((lease, _)) = self.leases.get(&piece.lease) else { continue };
+            lease.batch().append_lines(&mut lines).ok()?;
+            text.extend_from_slice(&lines[piece.bytes.clone()]);
+        }
+        line::rewrite(&mut text, 0);
+        line::last_of_first_point(&text).map(Vec::from)
+    }
+
     /// Graphite has these lines.
     pub(super) fn confirm(&mut self, piece: &Piece) {
         // Another piece of the lease may be lost.

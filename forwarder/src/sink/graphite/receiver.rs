@@ -36,14 +36,6 @@ pub(super) struct Settings {
     pub(super) is_in_order: bool,
 }
 
-/// Whether more lines come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Supply {
-    Flowing,
-    /// None has come for a moment, or none comes before some have their receipts.
-    Stopped,
-}
-
 /// The leases that a receiver works on, and everything that it has to tell.
 pub(super) struct Work {
     pub(super) queue: Queue,
@@ -88,7 +80,7 @@ pub(super) struct Session {
     /// The longest time that a probe has waited since the witness was opened.
     probe_waited: Duration,
     /// The time of the quickest answer.
-    round_trip: Option<Duration>,
+    quickest: Option<Duration>,
 }
 
 impl Receiver {
@@ -186,7 +178,7 @@ impl Receiver {
     fn allowed(&self, now: Instant) -> Duration {
         // In strict order, Graphite is idle until each verdict. So each connection carries more.
         let queued = if self.settings.is_in_order { SLOW * 3 } else { SLOW };
-        let round_trips = self.session.round_trip.unwrap_or_default() * ROUND_TRIPS;
+        let round_trips = self.session.quickest.unwrap_or_default() * ROUND_TRIPS;
         queued + if self.doubts_carriers(now) { RIPE } else { RIPE.min(round_trips) }
     }
 

@@ -14,6 +14,10 @@ use crate::sink::graphite::connection::{
 use crate::sink::graphite::verdict::{Evidence, Fin, LATE, Loss, RIPE, SETTLES, SLOW, judge};
 use crate::window::Answer;
 
+/// A connection is lost if its lines have no answer for this long. A consumer must return its messages after 19 minutes.
+const PATIENCE: Duration = Duration::from_secs(15 * 60);
+/// It is lost after this long if its Graphite reads nothing, and another one does.
+const PATIENCE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 /// After a failure, a receiver gets no lines for this long. If all have failed, the session ends at once.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 /// If the peer ends a connection before this age, it may be a proxy without a Graphite. A later end is an idle timeout.
@@ -32,8 +36,7 @@ impl Receiver {
         let Some(index) = self.session.connections.iter().position(|it| it.id == id) else { return };
         let is_first =
             self.standing().is_none() && self.session.connections[index].kind == self.standing_kind();
-        let unvouched = self.loaded().filter(|it| it.needs_voucher).last();
-        let line = unvouched.map(|it| it.last_line.clone());
+        let line = self.loaded().filter_map(|it| it.voucher.clone()).last();
         let connection = &mut self.session.connections[index];
         match (input, connection.phase) {
             (Input::Opened(address), _) => {
@@ -56,7 +59,7 @@ impl Receiver {
             (Input::Fin, Phase::Asked(at)) => {
                 connection.phase = Phase::Answered(at, now);
                 let is_prompt = now < at + connection.round_trip + SETTLES;
-                self.session.round_trip = self.session.round_trip.into_iter().chain([now - at]).min();
+                self.session.quickest = self.session.quickest.into_iter().chain([now - at]).min();
                 if let Some(answer) = connection.answer(now) {
                     work.actions.push((id, Action::Close));
                     self.window.answered(answer, self.allowed(now));
@@ -146,49 +149,43 @@ impl Receiver {
         }
     }
 
-    /// Judges the FINs that have settled, and gives up the connections that have been silent for `patience`.
-    /// `patience_unread` is the shorter one for lines that Graphite does not seem to read.
-    pub(in crate::sink::graphite) fn settle(
-        &mut self,
-        [patience, patience_unread]: [Duration; 2],
-        work: &mut Work,
-        timer: &Timer,
-    ) {
-        let time_to_read = self.time_to_read(timer.now);
-        let is_steady = self.usual_pause(timer.now).is_zero();
+    /// Judges the FINs that have settled, and gives up the connections that have been silent for too long. `has_other` tells
+    /// whether another receiver reads.
+    pub(in crate::sink::graphite) fn settle(&mut self, has_other: bool, work: &mut Work, timer: &Timer) {
         let mut index = 0;
         while let Some(connection) = self.session.connections.get(index) {
-            // Carbon can forget a connection that came just when its cache was full, and go on with all others.
-            let forgotten_since =
-                connection.silent_since().filter(|_| is_within(connection.probed_at, RIPE, timer.now));
-            let forgotten_since =
-                forgotten_since.map(|since| self.pause.map_or(since, |(_, ended)| since.max(ended)));
-            // A Graphite that pauses may answer out of turn, too. So only a steady one is taken for a balancer.
-            let passed_since = connection.silent_since().filter(|_| connection.is_passed && is_steady);
-            let is_over =
-                |since: Option<Instant>, time| since.is_some_and(|since| timer.reached(since + time));
-            match connection.phase {
-                Phase::Answered(asked_at, at) if timer.reached(at + SETTLES) => {
+            match (connection.phase, self.exceeded_patience(connection, has_other, timer)) {
+                (Phase::Answered(asked_at, at), _) if timer.reached(at + SETTLES) => {
                     index += usize::from(!self.judge(index, connection.fin(asked_at, at), at, work, timer));
                 }
-                _ if is_over(connection.silent_since(), patience) => {
-                    self.lose(index, Loss::Silent(patience), work, timer.now);
-                }
-                _ if is_over(passed_since, LATE) => {
-                    self.lose(index, Loss::Silent(LATE), work, timer.now);
-                }
-                _ if is_over(forgotten_since, time_to_read) => {
-                    self.lose(index, Loss::Silent(time_to_read), work, timer.now);
-                }
-                _ if is_over(unread_since(connection), patience_unread) => {
-                    self.lose(index, Loss::Silent(patience_unread), work, timer.now);
-                }
-                Phase::Asked(at) if connection.kind == Kind::Probe && timer.reached(at + patience / 3) => {
+                (_, Some(patience)) => self.lose(index, Loss::Silent(patience), work, timer.now),
+                (Phase::Asked(at), _)
+                    if connection.kind == Kind::Probe && timer.reached(at + PATIENCE / 3) =>
+                {
                     self.close(index, work);
                 }
                 _ => index += 1,
             }
         }
+    }
+
+    /// The time for which the lines of `connection` may wait, if they have waited for longer.
+    fn exceeded_patience(&self, connection: &Connection, has_other: bool, timer: &Timer) -> Option<Duration> {
+        let (since, now) = (connection.silent_since()?, timer.now);
+        let went_on_at = self.pause.map_or(since, |(_, ended)| since.max(ended));
+        let rules = [
+            (true, since, PATIENCE),
+            // A balancer with one hung Graphite. One that pauses may answer out of turn, too.
+            (connection.is_passed && self.usual_pause(now).is_zero(), since, LATE),
+            // Carbon can forget a connection that came just when its cache was full, and go on with all others.
+            (is_within(connection.probed_at, RIPE, now), went_on_at, self.time_to_read(now)),
+            // This Graphite reads nothing, and another one does.
+            (has_other, unread_since(connection)?, PATIENCE_BESIDE_OTHERS),
+        ];
+        rules
+            .into_iter()
+            .find(|&(holds, since, time)| holds && timer.reached(since + time))
+            .map(|rule| rule.2)
     }
 
     /// Judges a FIN that came `at` this time. Returns `false` if the verdict has to wait for a probe.
@@ -209,7 +206,12 @@ impl Receiver {
         // A probe from before the FIN may still outlast it.
         let may_be_outlasted = |since| since <= at && !timer.reached(since + fin.outlasted_after());
         let verdict = judge(fin, evidence);
-        self.session.connections[index].needs_voucher = matches!(verdict, Err(Loss::Unvouched));
+        let connection = &mut self.session.connections[index];
+        if !matches!(verdict, Err(Loss::Unvouched)) {
+            connection.voucher = None;
+        } else if connection.voucher.is_none() {
+            connection.voucher = work.queue.line_to_repeat(connection.pieces());
+        }
         match verdict {
             Ok(()) => self.confirm(index, fin, work, now),
             Err(Loss::Late | Loss::Unvouched) if self.probing_since().is_some_and(may_be_outlasted) => {

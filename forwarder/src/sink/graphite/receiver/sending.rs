@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use topology::model::GraphiteConfirm;
 
-use super::{Receiver, STUCK_AFTER, Settings, Supply, Work};
+use super::{Receiver, STUCK_AFTER, Settings, Work};
 use crate::batch::BATCH_RAW_BYTES_MAX;
 use crate::sink::graphite::connection::{Action, Connection, Kind, Phase, Request, Timer, Write};
 use crate::sink::graphite::verdict::{GIVES_UP, LATE, PUNCTUAL, READ_AHEAD_BYTES, RIPE, SETTLES, SLOW};
@@ -90,8 +90,8 @@ impl Receiver {
         self.dial(Kind::Carrier, work, now);
     }
 
-    /// Half-closes the carriers that are full or old. Without `supply`, it also half-closes younger ones.
-    pub(in crate::sink::graphite) fn ask(&mut self, supply: Supply, work: &mut Work, timer: &Timer) {
+    /// Half-closes the carriers that are full or old. If the source `has_stopped`, it also half-closes younger ones.
+    pub(in crate::sink::graphite) fn ask(&mut self, has_stopped: bool, work: &mut Work, timer: &Timer) {
         let is_loaded = self.is_loaded();
         let may_ask = self.session.takes_lines_at.is_some_and(|at| timer.reached(at));
         // A proxy answers by itself if the half-close comes before it has reached Graphite.
@@ -102,8 +102,7 @@ impl Receiver {
                 _ if connection.phase != Phase::Open || connection.is_writing => false,
                 (Kind::Probe, _) => is_loaded && timer.reached(connection.opened_at + probe_idles),
                 (Kind::Carrier, Some(loaded_at)) if may_ask => {
-                    let is_done =
-                        connection.is_full() || supply == Supply::Stopped || timer.reached(loaded_at + RIPE);
+                    let is_done = connection.is_full() || has_stopped || timer.reached(loaded_at + RIPE);
                     let is_older = |age| timer.reached(connection.opened_at + age);
                     // Without this wait, the FIN of a proxy that gives up could look like a prompt answer.
                     let is_unclear =
@@ -170,7 +169,7 @@ impl Receiver {
                 (is_first || is_blocked) && has_rested(PROBE_AFTER)
             }
             Phase::Asked(at) => timer.reached(at + PROBE_AFTER) && has_rested(PROBE_AFTER),
-            Phase::Dialling | Phase::Answered(..) => it.needs_voucher && has_rested(SETTLES),
+            Phase::Dialling | Phase::Answered(..) => it.voucher.is_some() && has_rested(SETTLES),
         };
         // A probe may be stuck alone, for example at one Graphite behind a balancer.
         self.standing().is_some()

@@ -285,9 +285,11 @@ fn dropped(
 fn backlog(db: &Connection, link: i64) -> Result<Amount, rusqlite::Error> {
     let (copied, left) = (amount(db, link, "backlog")?, amount(db, link, "salvage")?);
     // Damaged tallies may have counted too little, so that the account `salvage` is negative.
+    // A batch with a damaged number of lines leaves a rest in the tallies.
+    let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
     Ok(Amount {
         batches: copied.batches + left.batches.max(0),
-        lines: copied.lines + left.lines.max(0),
+        lines: copied_lines + left.lines.max(0),
         bytes: copied.bytes + left.bytes.max(0),
     })
 }

@@ -307,6 +307,10 @@ impl<'a> SpoolTransaction<'a> {
             Verdict::SetAside(reason) => Some(reason.as_str()),
             Verdict::TakenInPart { left, reason } => return self.settle_in_part(link, rows, left, reason),
         };
+        // The next hop refuses a batch that announces a wrong number of lines. It takes the next attempt.
+        if refusal.is_some() {
+            schema::recount_lines(self.tx, &rows)?;
+        }
         self.written.settled.push((link, rows.clone()));
         let expected = rows.clone().count();
         let mut settled = self.settle_state(link, WAITING, &rows, refusal)?;

@@ -1,6 +1,7 @@
 //! The tables of a spool's file, the version of the schema, and small queries that several modules share.
 
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -131,6 +132,27 @@ pub(crate) fn is_damaged(db: &Connection, id: i64) -> Result<bool, rusqlite::Err
     let sql = "SELECT bytes, encoding, checksum FROM batch JOIN body USING (id) WHERE id = ?1";
     let check = |row: &Row<'_>| Ok(check_body(row.get_ref(0)?.as_blob()?, row.get(1)?, row.get(2)?));
     Ok(db.prepare_cached(sql)?.query_row([id], check).optional()?.flatten().is_none())
+}
+
+/// Corrects the numbers of lines of the batches `rows` by their bodies. No checksum covers that column.
+pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Result<(), rusqlite::Error> {
+    let sql =
+        "SELECT id, bytes, encoding, checksum FROM batch JOIN body USING (id) WHERE id BETWEEN ?1 AND ?2";
+    let count = |row: &Row<'_>| {
+        let body = row.get_ref(1)?.as_blob()?;
+        let text = match check_body(body, row.get(2)?, row.get(3)?) {
+            Some((Encoding::Plain, _)) => Some(body.to_vec()),
+            Some((Encoding::Zstd, _)) => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok(),
+            None => None,
+        };
+        Ok((row.get(0)?, text.map(|text| memchr::memchr_iter(b'\n', &text).count())))
+    };
+    let counted: Vec<(i64, Option<usize>)> =
+        db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], count)?.collect::<Result<_, _>>()?;
+    let mut correct = db.prepare_cached("UPDATE batch SET lines = ?2 WHERE id = ?1 AND lines <> ?2")?;
+    counted.into_iter().try_for_each(|(id, lines)| {
+        correct.execute(params![id, lines.and_then(|it| u32::try_from(it).ok())]).map(drop)
+    })
 }
 
 /// The encoding of `body` and the bytes of its lines; `None` if it is damaged. Both come from the body, because no

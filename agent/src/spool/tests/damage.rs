@@ -223,3 +223,26 @@ fn a_damaged_size_costs_nothing() {
     spool.lease(0, Lane::Backlog, usize::MAX).unwrap()[0].batch.append_lines(&mut lines).unwrap();
     assert_eq!(lines, b"a 1 1\nb 2 2\n");
 }
+
+#[test]
+fn a_damaged_number_of_lines_is_corrected_once_the_next_hop_refuses_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_two_batches(config(dir.path()));
+    spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
+    spool
+        .transact(|transaction| transaction.settle(0, 1..=2, &Verdict::SetAside("lines".to_owned())))
+        .unwrap();
+    assert_eq!(fates(&spool), [[0, 0, 2]]);
+    drop(spool);
+    verify(dir.path());
+}
+
+/// Graphite does not look at the number.
+#[test]
+fn a_damaged_number_of_lines_leaves_no_backlog() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = with_two_batches(config(dir.path()));
+    spool.db.execute("UPDATE batch SET lines = 65 WHERE id = 1", []).unwrap();
+    spool.transact(|transaction| transaction.settle(0, 1..=2, &Verdict::Delivered)).unwrap();
+    assert_eq!(fates(&spool), [[0, 0, 0]]);
+}

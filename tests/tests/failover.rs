@@ -206,8 +206,14 @@ fn one_of_two_brokers_is_lost(kinds: [Kind; 2]) {
         eu_station.entry(&scratch, &["collect: [first, second]", &forward_to(&sink)]),
     );
     let topology = scratch.write("topology.yaml", &text);
-    let mut us = us_station.start(&topology, &scratch);
     let mut eu = eu_station.start(&topology, &scratch);
+    // A RabbitMQ that has just started may answer nothing for some seconds. `us` would then begin with the second broker.
+    until(LIMIT, "a subscription to the first broker", || {
+        let status = eu.status();
+        let mut links = status["links"].as_array().into_iter().flatten();
+        when(links.any(|link| link["name"] == "first" && link["state"] == "up"), status.to_string())
+    });
+    let mut us = us_station.start(&topology, &scratch);
     let points = Points::bulky("brokers", NAMES, short_or_full(20_000, 100_000));
     plaintext_across(us_station.graphite(), &points, || {
         wait_for_accepted(&eu, points.count() / 5);

@@ -19,7 +19,7 @@ const BEHIND_AFTER_MS: i64 = MINUTE_MS;
 const SLOW_AFTER_MS: i64 = 10 * 1000;
 
 /// Stands for the error of a link that has had none.
-const NOT_DIALLED: &str = "it was not dialled yet";
+const NOT_DIALLED: &str = "its first dial has no answer yet";
 
 /// Links that carry nothing, or too little.
 pub(super) fn links(status: &Status) -> Vec<Problem> {

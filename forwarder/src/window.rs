@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::batch::BATCH_RAW_BYTES_MAX;
 
 /// The size of a new window.
-pub(crate) const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
+pub const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
 /// A window shrinks below that size only if the next hop needs longer than this for it.
 const FIRST_ALLOWED: Duration = Duration::from_secs(5);
 /// The largest window. It is also the most that the unconfirmed batches of a sink may weigh.
@@ -19,17 +19,17 @@ const BYTES_MIN: usize = 4096;
 
 /// The bytes that one receiver may have without an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Window(usize);
+pub struct Window(usize);
 
 /// An answer of the next hop.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Answer {
+pub struct Answer {
     /// The bytes that it confirms.
-    pub(crate) bytes: usize,
+    pub bytes: usize,
     /// All bytes that had no answer when these were sent, including these.
-    pub(crate) in_flight: usize,
+    pub in_flight: usize,
     /// The time since these were sent.
-    pub(crate) took: Duration,
+    pub took: Duration,
 }
 
 impl Default for Window {
@@ -39,12 +39,16 @@ impl Default for Window {
 }
 
 impl Window {
-    pub(crate) fn bytes(self) -> usize {
+    /// A first window for a next hop that takes parts of a batch. Even a very slow one answers for it within seconds.
+    pub(crate) const SMALL: Self = Self(FIRST_BYTES / 4);
+
+    /// Its size.
+    pub fn bytes(self) -> usize {
         self.0
     }
 
     /// Moves the window towards the amount that the next hop takes in the `allowed` time.
-    pub(crate) fn answered(&mut self, Answer { bytes, in_flight, took }: Answer, allowed: Duration) {
+    pub fn answered(&mut self, Answer { bytes, in_flight, took }: Answer, allowed: Duration) {
         let fits_in = |time: Duration| {
             usize::try_from(in_flight as u128 * time.as_nanos() / took.as_nanos().max(1))
                 .unwrap_or(usize::MAX)

@@ -7,7 +7,9 @@ use std::time::Duration;
 use forwarder::dial::name_moved;
 use forwarder::sink::graphite::{Graphite, GraphiteSink, Network};
 use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, WriteError};
-use forwarder::source::subscription::{DriverEnd, HOLD_MAX, Inspect, Subscription, SubscriptionSettings};
+use forwarder::source::subscription::{
+    DriverEnd, HOLD_MAX, Inspect, Overrun, Subscription, SubscriptionSettings,
+};
 use forwarder::stomp::{ConnectError, Connection, StompEnd};
 use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, SinkEnd, wire};
 use futures_util::FutureExt;
@@ -37,8 +39,6 @@ pub(crate) const PREFETCH: u16 = 128;
 pub(crate) const PREFETCH_MAX: u16 = 16 * 1024;
 /// The lines of a batch of 64 KiB, about.
 const LINES_OF_FULL_BATCH: u64 = 1500;
-/// About so many batches of one line weigh as much as a full one.
-const SMALL_IN_FULL_BATCH: u64 = 100;
 /// After this many failed attempts in a row, the next hop seems to allow only one connection.
 const REFUSED_MAX: u32 = 3;
 
@@ -200,6 +200,8 @@ pub(crate) struct Subscriber<I> {
     inspect: Arc<I>,
     /// Whether the upstream answered the last subscription with ERROR.
     is_refused: Arc<AtomicBool>,
+    /// That of the last subscription.
+    overrun: Overrun,
     lane: Lane,
     pace: Pace,
 }
@@ -208,7 +210,15 @@ impl<I> Subscriber<I> {
     /// Creates a subscriber at `upstream`. `inspect` checks the lines that arrive.
     pub(crate) fn new(upstream: Failover, subscription: SubscriptionSettings, inspect: Arc<I>) -> Self {
         let (lane, pace) = (Lane::Fresh, Pace::new(None));
-        Self { upstream, subscription, inspect, is_refused: Arc::default(), lane, pace }
+        Self {
+            upstream,
+            subscription,
+            inspect,
+            is_refused: Arc::default(),
+            overrun: Overrun::default(),
+            lane,
+            pace,
+        }
     }
 
     /// Creates the subscribers that `node` needs at `upstream`. An agent has fresh batches apart from its backlog, so
@@ -225,7 +235,7 @@ impl<I> Subscriber<I> {
         let lanes = if has_lanes { &Lane::ALL[..] } else { &[Lane::Fresh] };
         let subscriber = |&lane: &Lane| {
             let mut subscription = subscription.clone();
-            subscription.prefetch = prefetch_at(pacing.max_rate, upstream.is_agent, subscription.prefetch);
+            subscription.prefetch = prefetch_at(pacing.max_rate, subscription.prefetch);
             if has_lanes {
                 let name = if lane == Lane::Fresh { wire::FRESH } else { wire::BACKLOG };
                 subscription.subscribe_headers.push((wire::LANE.to_owned(), name.to_owned()));
@@ -245,11 +255,13 @@ impl<I> Subscriber<I> {
 impl<I: Inspect + 'static> Subscriber<I> {
     /// Subscribes over an established session.
     pub(crate) fn subscribe<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-        &self,
+        &mut self,
         connection: Connection<S>,
     ) -> (Paced<Subscription<I>>, BoxFuture<'static, DriverEnd>) {
-        let (subscription, driver) =
-            Subscription::open(connection, self.subscription.clone(), Arc::clone(&self.inspect));
+        let mut settings = self.subscription.clone();
+        settings.prefetch = settings.prefetch.min(self.overrun.fitting().unwrap_or(u16::MAX));
+        let (subscription, driver) = Subscription::open(connection, settings, Arc::clone(&self.inspect));
+        self.overrun = subscription.overrun();
         let is_refused = Arc::clone(&self.is_refused);
         let driver = driver.run().inspect(move |end| {
             is_refused.store(matches!(end, DriverEnd::Stomp(StompEnd::Error(_))), Ordering::Relaxed);
@@ -258,14 +270,9 @@ impl<I: Inspect + 'static> Subscriber<I> {
     }
 }
 
-/// The first prefetch of a link with `max_rate`. It is enough for the whole rate even if each message has one line.
-fn prefetch_at(max_rate: Option<u32>, is_agent: bool, usual: u16) -> u16 {
-    let batches = |rate| match u64::from(rate) {
-        // An agent counts bytes, so it pushes the small messages of one second, and keeps the others.
-        rate if is_agent => rate / SMALL_IN_FULL_BATCH,
-        // A broker counts messages. Even full ones leave well before they would have to return.
-        rate => rate * HOLD_MAX.as_secs() / 2 / LINES_OF_FULL_BATCH,
-    };
+/// The first prefetch of a link with `max_rate`. Even full messages leave well before they would have to return.
+fn prefetch_at(max_rate: Option<u32>, usual: u16) -> u16 {
+    let batches = |rate| u64::from(rate) * HOLD_MAX.as_secs() / 2 / LINES_OF_FULL_BATCH;
     max_rate
         .and_then(|rate| u16::try_from(batches(rate)).ok())
         .map_or(usual, |batches| batches.clamp(1, usual))

@@ -66,7 +66,7 @@ pub struct SubscriptionSettings {
     /// Number of messages that the upstream may push without an ACK at first. At least one.
     pub prefetch: u16,
     /// The most that a broker may ever push without an ACK. The number grows while the next hop keeps up and receipts take
-    /// time. An agent counts bytes instead: those of `prefetch` full batches.
+    /// time. An agent counts bytes instead, and finds their number itself.
     pub prefetch_max: u16,
     /// Whether fresh messages go ahead of the backlog. Without it, all are leased in the order of the queue.
     pub fresh_first: bool,
@@ -145,6 +145,19 @@ struct Shared {
     hands_over: CancellationToken,
     /// The driver tells whether no message comes before some are answered.
     is_full: AtomicBool,
+    overrun: Overrun,
+}
+
+/// Tells whether a broker has pushed more than a subscription can hold. A broker counts messages, whatever their size, and a
+/// prefetch cannot be lowered. So the subscription closes, and the next one must ask for fewer.
+#[derive(Debug, Clone, Default)]
+pub struct Overrun(Arc<OnceLock<u16>>);
+
+impl Overrun {
+    /// The number of such messages that fit, if there was an overrun.
+    pub fn fitting(&self) -> Option<u16> {
+        self.0.get().copied()
+    }
 }
 
 /// The messages of one queue, leased as batches. Dropping it ends the session in order.
@@ -211,6 +224,11 @@ impl<I: Inspect> Subscription<I> {
         (subscription, ConnectionDriver::new(session, checker, end))
     }
 
+    /// Tells of an overrun, also after the subscription has ended.
+    pub fn overrun(&self) -> Overrun {
+        self.shared.overrun.clone()
+    }
+
     /// Why there are no more batches: the driver has ended, or nobody runs it.
     fn ended(&self) -> SourceEnd {
         if self.has_given_back() {
@@ -253,6 +271,9 @@ impl<I: Inspect> Subscription<I> {
 impl<I: Inspect> Source for Subscription<I> {
     async fn lease(&mut self) -> Result<Lease, SourceEnd> {
         loop {
+            if self.shared.overrun.fitting().is_some() {
+                return Err(SourceEnd::Closed);
+            }
             while let Ok(checked) = self.checked.try_recv() {
                 self.add(checked);
             }

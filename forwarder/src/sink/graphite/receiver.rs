@@ -22,8 +22,6 @@ const DOUBTED_FOR: Duration = Duration::from_secs(60);
 const SLOW_FOR: Duration = Duration::from_secs(600);
 /// A connection that is silent for this long may be stuck alone, so others may pass it.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// A Graphite that answers probes at once reads at least so many bytes a second.
-const READS_AT_LEAST: usize = 1024;
 /// The window holds the lines of so many round trips more, because each connection needs some to begin and to end.
 const ROUND_TRIPS: u32 = 10;
 
@@ -61,8 +59,12 @@ pub(super) struct Receiver {
     slow_at: Option<Instant>,
     /// How long Graphite last read nothing, and when that ended.
     pause: Option<(Duration, Instant)>,
+    /// How long the last answer that counted took.
+    answered_in: Option<Duration>,
     /// Whether lines got no answer in time, and none were confirmed since. Answers to probes are then no progress.
     is_overdue: bool,
+    /// Whether the peer has closed a connection at its first lines, and none were confirmed since.
+    is_refusing: bool,
 }
 
 /// The part of a receiver that ends with the session.
@@ -90,13 +92,15 @@ impl Receiver {
             settings,
             last_id: (number, 0),
             session: Session::default(),
-            window: Window::default(),
+            window: Window::SMALL,
             ended_at: None,
             idle_lasted: Duration::ZERO,
             doubted_at: None,
             slow_at: None,
             pause: None,
+            answered_in: None,
             is_overdue: false,
+            is_refusing: false,
         }
     }
 
@@ -124,6 +128,11 @@ impl Receiver {
         self.pause.filter(|&(_, at)| now < at + SLOW_FOR).map_or(Duration::ZERO, |(pause, _)| pause)
     }
 
+    /// Whether a pause has ended less than `time` before `now`.
+    fn has_paused(&self, time: Duration, now: Instant) -> bool {
+        is_within(self.pause.map(|(_, ended)| ended), time, now)
+    }
+
     fn is_doubted(&self, now: Instant) -> bool {
         is_within(self.doubted_at, DOUBTED_FOR, now)
     }
@@ -149,13 +158,6 @@ impl Receiver {
 
     fn loaded(&self) -> impl Iterator<Item = &Connection> {
         self.session.connections.iter().filter(|connection| connection.loaded_at().is_some())
-    }
-
-    /// The time in which Graphite reads all its lines if it answers probes at once. One that pauses is quick in between.
-    fn time_to_read(&self, now: Instant) -> Duration {
-        let bytes: usize = self.loaded().map(|connection| connection.bytes).sum();
-        let seconds = if self.usual_pause(now) >= SLOW { 0 } else { bytes / READS_AT_LEAST };
-        STUCK_AFTER / 2 + Duration::from_secs(seconds as u64)
     }
 
     /// The kind of the connection that is always open.

@@ -17,9 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::checker::{MessageChecker, Unchecked};
 use super::credit::Credit;
-use super::places::{Places, Window};
+use super::places::{Places, WINDOW_BYTES_MAX, Window};
 use super::{Answer, Inspect, InspectError, MessageKey, Shared, SubscriptionSettings};
-use crate::batch::BATCH_RAW_BYTES_MAX;
 use crate::duration::Rounded;
 use crate::stomp::{AckToken, Connection, Incoming, Message, StompEnd};
 use crate::wire::{PREFETCH_BYTES, WIRE_VERSION};
@@ -35,6 +34,9 @@ const EXTRA_SUBSCRIPTIONS_MAX: usize = 60;
 /// counts messages, and one message may have 4 MiB. A Graphite pool may have as much in flight, so
 /// holding more would only take memory.
 pub(super) const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// RabbitMQ reads no ACK and no heart-beat while it cannot write, and drops the session after 30 s. So a subscription is
+/// closed if messages that the upstream has pushed stay unread for this long.
+pub(super) const UNREAD_MAX: Duration = Duration::from_secs(5);
 /// An ACK is held back for no longer than this. RabbitMQ ends a consumer that holds a message for 30 minutes.
 const ACK_HELD_MAX: Duration = Duration::from_secs(5 * 60);
 /// The queue is empty if no message has come for this long although the upstream may push some.
@@ -179,6 +181,8 @@ pub(super) struct SubscriptionSession<S> {
     arrived_at: Instant,
     /// A message that arrived while the checker had no room. Nothing more is read until there is room.
     surplus: Option<Unchecked>,
+    /// When the session stopped reading for want of memory, and the message up to which the upstream could push then.
+    unread: Option<(Instant, u64)>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
@@ -213,6 +217,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
             next_message: 0,
             arrived_at: now,
             surplus: None,
+            unread: None,
         };
         let window = session.subscribe_as(SUBSCRIPTION_ID, prefetch);
         session.places.add(window);
@@ -222,7 +227,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
     fn subscribe_as(&mut self, id: &str, prefetch: u16) -> Window {
         let SubscriptionSettings { queue, subscribe_headers, .. } = &self.settings;
         let window = self.places.window(prefetch);
-        let weight = (usize::from(prefetch) * BATCH_RAW_BYTES_MAX).to_string();
+        let weight = WINDOW_BYTES_MAX.to_string();
         let of_node = self.connection.connected().is_node().then_some((PREFETCH_BYTES, weight.as_str()));
         let prefetch = prefetch.to_string();
         let bytes = window.bytes.to_string();
@@ -305,6 +310,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
         self.shared.is_full.store(is_full || self.unacked_bytes >= UNANSWERED_BYTES_MAX, Ordering::Relaxed);
     }
 
+    /// Tells the subscription if the upstream has pushed more than the session can read in time.
+    fn tell_overrun(&mut self) {
+        let has_room = self.unacked_bytes <= UNANSWERED_BYTES_MAX / 2;
+        self.unread.take_if(|&mut (_, end)| has_room || self.next_message >= end);
+        if self.unacked_bytes >= UNANSWERED_BYTES_MAX {
+            let end = self.next_message + self.places.free() as u64;
+            if self.unread.get_or_insert((Instant::now(), end)).0.elapsed() >= UNREAD_MAX {
+                let fitting = u16::try_from(self.unacked.len() / 2).unwrap_or(u16::MAX);
+                self.shared.overrun.0.get_or_init(|| fitting);
+            }
+        }
+    }
+
     /// Writes the oldest ACKs that are held back, at most `count`. For each of them, the upstream pushes another message.
     fn write_acks(&mut self, count: usize) {
         for held in self.held_acks.drain(..count.min(self.held_acks.len())) {
@@ -318,6 +336,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
         loop {
             self.adjust_credit();
             self.tell_full();
+            self.tell_overrun();
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
             let gives_back_at = oldest.map(|since| since + self.settings.hold_max);
             let is_idle = self.unacked.is_empty() && self.held_acks.is_empty();

@@ -6,7 +6,7 @@
 /// The size of a frame while none has come.
 const FRAME_BYTES: usize = 4096;
 /// A subscription does not ask for more bytes than this.
-const WINDOW_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub(super) const WINDOW_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The messages and bytes that one SUBSCRIBE allows.
 #[derive(Debug, Clone, Copy)]

@@ -6,7 +6,7 @@ use std::pin::pin;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::driver::UNANSWERED_BYTES_MAX;
+use super::driver::{UNANSWERED_BYTES_MAX, UNREAD_MAX};
 use super::*;
 
 #[tokio::test]
@@ -353,7 +353,7 @@ async fn bodies_without_an_answer_are_bounded_in_bytes() {
                 said.set(said.get() + 1);
             }
         });
-        assert!(timeout(Duration::from_secs(60), &mut flood).await.is_err());
+        assert!(timeout(UNREAD_MAX / 2, &mut flood).await.is_err());
         assert_eq!(said.get(), UNANSWERED_BYTES_MAX / body.len());
         let pump = async {
             let mut lines = u64::from(MESSAGES) * 1024;
@@ -364,6 +364,24 @@ async fn bodies_without_an_answer_are_bounded_in_bytes() {
             }
         };
         tokio::join!(flood, pump);
+    })
+    .await;
+}
+
+/// RabbitMQ would drop a session that reads too slowly, together with its ACKs.
+#[tokio::test(start_paused = true)]
+async fn a_subscription_closes_if_it_cannot_read_what_was_pushed() {
+    let body = format!("{} 1 1\n", "a".repeat(4091)).repeat(1024);
+    let Fixture { mut subscription, driver, mut peer, .. } =
+        fixture_with(LineKeeper::default(), CONNECTED, body.len()).await;
+    beside(driver, async {
+        peer.frame().await.unwrap();
+        for id in 0..4 {
+            peer.say(message(id, "", body.as_bytes())).await;
+        }
+        sleep(Duration::from_secs(60)).await;
+        assert!(matches!(subscription.lease().await, Err(SourceEnd::Closed)));
+        assert_eq!(subscription.overrun().fitting(), Some(2));
     })
     .await;
 }

@@ -291,6 +291,35 @@ mod situations {
     }
 
     #[test]
+    fn a_consumer_in_strict_order_reaches_its_max_rate_with_batches_of_one_line() {
+        for max_rate in [200, 1000] {
+            let episodes = vec![Episode { backlog: 20_000, is_interleaved: true, ..Episode::default() }];
+            let consumer = Scenario { route: Route::Consumer, fresh_first: false, ..Scenario::default() };
+            check(&Scenario { max_rate: Some(max_rate), episodes, ..consumer });
+        }
+    }
+
+    /// Many agents may share one slow Graphite, so that each gets very little.
+    #[test]
+    fn a_graphite_that_reads_a_few_lines_a_second_gets_each_line_once() {
+        for (rate, fresh_first) in [(10, true), (10, false), (20, true)] {
+            let episodes = backlog(10_000, 1000);
+            let receiver = Scenario { rate, pause: SECOND / 10, ..Scenario::default() };
+            let outcome = check(&Scenario { fresh_first, episodes, ..receiver });
+            assert!(!outcome.is_wasteful, "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn a_dead_endpoint_causes_no_repeats_at_another() {
+        let dead = Fault { kind: FaultKind::Kill, port: Some(1), at: Duration::ZERO, lasts: MINUTE * 10 };
+        let episodes = vec![Episode { faults: vec![dead], ..backlog(20_000, 1000).remove(0) }];
+        let consumer = Scenario { route: Route::Consumer, endpoints: 2, ..Scenario::default() };
+        let outcome = check(&Scenario { rate: 100, fresh_first: false, episodes, ..consumer });
+        assert!(outcome.lines_read < 20_010, "{outcome:?}");
+    }
+
+    #[test]
     fn small_batches_that_cannot_be_joined_leave_within_seconds() {
         for (route, stores) in
             [(Route::Direct, 1), (Route::Direct, 12), (Route::Consumer, 1), (Route::Hub, 1)]

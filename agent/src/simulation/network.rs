@@ -396,7 +396,10 @@ impl State {
     fn arrive(&mut self, id: u64, bytes: &[u8], now: Instant) {
         let is_open = |it: &&mut Connection| !it.is_closed && it.half_closed_at.is_none();
         let Some(connection) = self.connections.get_mut(&id).filter(is_open) else { return };
-        connection.received.extend_from_slice(bytes);
+        // Graphite skips empty lines.
+        if bytes.iter().any(|&byte| byte != b'\n') {
+            connection.received.extend_from_slice(bytes);
+        }
         let port = connection.port;
         if bytes.is_empty() {
             connection.half_closed_at = Some(now);

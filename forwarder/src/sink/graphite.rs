@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | carrier | carries lines, and is half-closed | its FIN is the receipt for these lines |
 //! | witness | stays open and idle | the process still runs, and no timeout has struck |
-//! | probe | is half-closed empty, or with one repeated line after a late FIN | Graphite reads, however long a carrier has to wait |
+//! | probe | is half-closed empty, or with one repeated line while a FIN is overdue | Graphite reads, however long a carrier has to wait |
 //!
 //! With `confirm: kernel` there are only carriers, and they stay open. The acknowledgement of the receiver's kernel is the
 //! receipt. No receipt proves that whisper has written the lines.

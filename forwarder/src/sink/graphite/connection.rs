@@ -113,12 +113,10 @@ pub(super) struct Connection {
     pub(super) moved_at: Instant,
     /// When a probe last showed that Graphite reads, while this connection was waiting.
     pub(super) probed_at: Option<Instant>,
-    /// The line that a probe must repeat, if its verdict waits for that.
-    pub(super) voucher: Option<Vec<u8>>,
-    /// Whether a probe with a line got a prompt answer just after the FIN.
-    pub(super) is_vouched_for: bool,
-    /// Whether a later connection has passed both this one and a probe. A balancer with one hung Graphite does that.
-    pub(super) is_passed: bool,
+    /// The same for a probe with a line that got a prompt answer.
+    pub(super) vouched_at: Option<Instant>,
+    /// When a later connection first passed both this one and a probe. A balancer with one hung Graphite does that.
+    pub(super) passed_at: Option<Instant>,
 }
 
 impl Connection {
@@ -138,9 +136,8 @@ impl Connection {
             on_way_at: now,
             moved_at: now,
             probed_at: None,
-            voucher: None,
-            is_vouched_for: false,
-            is_passed: false,
+            vouched_at: None,
+            passed_at: None,
         }
     }
 
@@ -218,6 +215,7 @@ impl Connection {
             bytes: self.bytes,
             age: at - self.opened_at,
             round_trip: self.round_trip,
+            asked_for: at - asked_at,
             answered_in,
             quiet_for,
         }

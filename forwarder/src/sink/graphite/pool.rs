@@ -20,7 +20,7 @@ use crate::log_throttle::{LogThrottle, Summary};
 use crate::sink::{Event, SinkEnd};
 use crate::window::BYTES_MAX;
 
-/// The source has run dry if no lease has come for this long although there was room.
+/// The source has run dry if the next lease is overdue by this time.
 const DRY_AFTER: Duration = Duration::from_millis(50);
 /// The pool then asks for its receipts at once if the leases weigh this much. A broker may push nothing more before it has an
 /// ACK. A trickle weighs less, so it does not cost a connection each time it pauses.
@@ -36,10 +36,9 @@ pub(super) struct Pool {
     /// The bytes that the pump may send before the pool must advance.
     room: usize,
     full_since: Option<Instant>,
-    /// When the last lease came, or the room for it.
-    sent_at: Instant,
-    /// Whether a gap between leases means that the source has run dry.
-    runs_dry: bool,
+    max_rate: Option<u32>,
+    /// From when on the next lease may come: there is room for it, and `max_rate` allows it.
+    due_at: Instant,
     is_hurried: bool,
     usual_pause: Duration,
     last_error: String,
@@ -65,9 +64,8 @@ impl Pool {
             work: Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false },
             room: 0,
             full_since: None,
-            sent_at: Instant::now(),
-            // `max_rate` makes gaps, too. In strict order, each of them would stop the link until a verdict.
-            runs_dry: !is_in_order || pacing.max_rate.is_none(),
+            max_rate: pacing.max_rate,
+            due_at: Instant::now(),
             is_hurried: false,
             usual_pause: Duration::ZERO,
             last_error: String::new(),
@@ -78,7 +76,8 @@ impl Pool {
 
     pub(super) fn send(&mut self, lease: Lease, now: Instant) {
         self.room = self.room.saturating_sub(lease.batch().weight());
-        self.sent_at = now;
+        let seconds = self.max_rate.map_or(0.0, |rate| lease.batch().lines() as f64 / f64::from(rate.max(1)));
+        self.due_at = now + Duration::from_secs_f64(seconds);
         self.is_hurried = false;
         self.work.queue.push(lease);
     }
@@ -136,7 +135,7 @@ impl Pool {
         let had_room = self.room > 0;
         self.room = next.map_or(0, |next| self.receivers[next].room(timer));
         if self.room > 0 && !had_room {
-            self.sent_at = timer.now;
+            self.due_at = self.due_at.max(timer.now);
             self.work.queue.events.push_back(Event::Room);
         }
         self.full_since = (self.room == 0).then(|| self.full_since.unwrap_or(timer.now));
@@ -146,8 +145,8 @@ impl Pool {
     fn has_stopped(&self, timer: &Timer) -> bool {
         let queue = &self.work.queue;
         let is_dry =
-            || self.room > 0 && queue.weight() >= DRY_WEIGHT_MIN && timer.reached(self.sent_at + DRY_AFTER);
-        !queue.has_waiting() && (self.is_hurried || self.is_heavy() || self.runs_dry && is_dry())
+            || self.room > 0 && queue.weight() >= DRY_WEIGHT_MIN && timer.reached(self.due_at + DRY_AFTER);
+        !queue.has_waiting() && (self.is_hurried || self.is_heavy() || is_dry())
     }
 
     /// Whether more leases could exceed the memory of a sink. The pump fills its room, and may go beyond it by one lease.

@@ -113,6 +113,9 @@ impl Queue {
     /// Returns the leases of these pieces to the pump, and all that wait behind them. A lease that is not at fault stays if
     /// some of it is confirmed. Otherwise a Graphite that fails now and then might never get to its end.
     pub(super) fn lose(&mut self, pieces: Vec<Piece>, may_be_at_fault: bool) {
+        if pieces.is_empty() {
+            return;
+        }
         let waiting = std::mem::take(&mut self.waiting);
         self.give_back(pieces, may_be_at_fault);
         self.give_back(waiting.into(), false);

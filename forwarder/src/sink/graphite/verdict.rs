@@ -78,7 +78,9 @@ pub(super) struct Fin {
     pub(super) age: Duration,
     /// How long its dial took.
     pub(super) round_trip: Duration,
-    /// The time since the half-close reached Graphite's host.
+    /// The time since the half-close.
+    pub(super) asked_for: Duration,
+    /// The time since it reached Graphite's host. If it took long, this is known only to a second.
     pub(super) answered_in: Duration,
     /// The same, or the time since a later probe was answered.
     pub(super) quiet_for: Duration,
@@ -95,10 +97,10 @@ impl Fin {
         self.answered_in >= SLOW && self.is_timed(self.age, GIVES_UP)
     }
 
-    /// Whether it came a whole number of seconds after the half-close, as a timeout does.
-    fn is_round(self) -> bool {
-        let seconds = (self.answered_in + PUNCTUAL).saturating_sub(self.round_trip).as_secs();
-        self.is_timed(self.answered_in, Duration::from_secs(seconds))
+    /// Whether it came a multiple of 5 s after the half-close, as the timeouts do that people set.
+    pub(super) fn is_round(self) -> bool {
+        let seconds = (self.asked_for + PUNCTUAL).saturating_sub(self.round_trip).as_secs();
+        self.is_timed(self.asked_for, Duration::from_secs(seconds - seconds % 5))
     }
 
     /// Whether a FIN after this `time` may come from a `timer` at the peer.
@@ -123,7 +125,7 @@ pub(super) struct Evidence {
     pub(super) is_doubted: bool,
     /// An empty probe had to wait until shortly before the FIN, as the lines did.
     pub(super) has_paused: bool,
-    /// A probe with a line got a prompt answer just after the FIN.
+    /// A probe with a line got a prompt answer shortly before the FIN.
     pub(super) is_vouched_for: bool,
 }
 
@@ -224,7 +226,17 @@ mod tests {
             assert_eq!(
                 format!(
                     "{:?}",
-                    judge(Fin { bytes, age, round_trip: Duration::ZERO, answered_in, quiet_for }, evidence)
+                    judge(
+                        Fin {
+                            bytes,
+                            age,
+                            round_trip: Duration::ZERO,
+                            asked_for: answered_in,
+                            answered_in,
+                            quiet_for
+                        },
+                        evidence
+                    )
                 ),
                 expected,
                 "{case}"

@@ -16,14 +16,17 @@ use crate::window::Answer;
 
 /// A connection is lost if its lines have no answer for this long. A consumer must return its messages after 19 minutes.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
-/// It is lost after this long if its Graphite reads nothing, and another one does.
+/// It is lost after this long if it is not read while others are.
 const PATIENCE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 /// After a failure, a receiver gets no lines for this long. If all have failed, the session ends at once.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 /// If the peer ends a connection before this age, it may be a proxy without a Graphite. A later end is an idle timeout.
 const YOUNG: Duration = Duration::from_secs(30);
-/// A probe vouches for a FIN only within this time. A Graphite that was stuck may have gone on since.
+/// A probe with a line vouches only if it is answered within this time. After a longer one, Graphite may have been stuck.
 const VOUCHED_WITHIN: Duration = Duration::from_secs(2);
+/// A port for pickles closes a connection that gets these, and a port for lines skips them. So a witness shows whether the
+/// port or a batch is at fault. In strict order, no later batch may show that.
+const EMPTY_LINES: &[u8] = b"\n\n\n\n";
 
 impl Receiver {
     pub(in crate::sink::graphite) fn handle(
@@ -36,16 +39,18 @@ impl Receiver {
         let Some(index) = self.session.connections.iter().position(|it| it.id == id) else { return };
         let is_first =
             self.standing().is_none() && self.session.connections[index].kind == self.standing_kind();
-        let line = self.loaded().filter_map(|it| it.voucher.clone()).last();
         let connection = &mut self.session.connections[index];
         match (input, connection.phase) {
             (Input::Opened(address), _) => {
                 connection.round_trip = now - connection.opened_at;
                 (connection.phase, connection.opened_at) = (Phase::Open, now);
                 if is_first {
+                    if self.is_refusing && self.settings.is_in_order && connection.kind == Kind::Witness {
+                        work.actions.push(connection.write(EMPTY_LINES.to_vec(), now));
+                    }
                     self.connected(address, work, now);
-                } else if let (Kind::Probe, Some(line)) = (connection.kind, line) {
-                    work.actions.push(connection.write(line, now));
+                } else if connection.kind == Kind::Probe {
+                    self.load_probe(index, work, now);
                 }
             }
             (Input::Written, _) => connection.is_writing = false,
@@ -68,7 +73,7 @@ impl Receiver {
                     self.probed(&probe, at, work, now);
                 }
                 if is_prompt {
-                    self.note_passed(at);
+                    self.note_passed(at, now);
                 }
             }
             (Input::Fin, _) => self.lose(index, Loss::ClosedEarly, work, now),
@@ -93,8 +98,12 @@ impl Receiver {
     fn probed(&mut self, probe: &Connection, asked_at: Instant, work: &mut Work, now: Instant) {
         let fin = probe.fin(asked_at, now);
         let waited = fin.answered_in;
-        // A timeout ends all probes after the same time. So a late answer counts only if another probe has waited longer.
-        let may_be_timeout = waited >= LATE && waited + SLOW > self.half_closed_lasts(now);
+        // A timeout ends all connections after the same time. So a late answer counts only if another one has waited longer.
+        // A carrier is the weaker proof, because a proxy starts its timer again while it passes bytes on.
+        let carried_since =
+            self.loaded().filter_map(Connection::asked_since).filter(|_| !fin.is_round()).min();
+        let longest = self.half_closed_lasts(now).max(now - carried_since.unwrap_or(now));
+        let may_be_timeout = waited >= LATE && waited + SLOW > longest;
         self.session.probed_at = Some(now);
         self.session.probe_waited = self.session.probe_waited.max(waited);
         if fin.may_have_given_up() {
@@ -107,14 +116,14 @@ impl Receiver {
         if may_be_timeout {
             return;
         }
-        for connection in self.session.connections.iter_mut().filter(|it| it.loaded_at().is_some()) {
-            match connection.phase {
-                Phase::Answered(_, at) if now > at + SETTLES => {
-                    let is_timely = now < at + VOUCHED_WITHIN + 2 * probe.round_trip;
-                    connection.is_vouched_for |= probe.bytes > 0 && is_timely;
-                }
-                _ => connection.probed_at = Some(now),
-            }
+        let vouches = probe.bytes > 0 && waited < VOUCHED_WITHIN + probe.round_trip;
+        let was_waiting =
+            |it: &&mut Connection| !matches!(it.phase, Phase::Answered(_, at) if now > at + SETTLES);
+        for connection in
+            self.session.connections.iter_mut().filter(|it| it.loaded_at().is_some()).filter(was_waiting)
+        {
+            connection.probed_at = Some(now);
+            connection.vouched_at = vouches.then_some(now).or(connection.vouched_at);
         }
         if probe.bytes == 0 && waited >= probe.round_trip + SETTLES {
             self.paused(waited, now);
@@ -122,10 +131,12 @@ impl Receiver {
     }
 
     /// A half-close at `asked_at` got a prompt answer. A single Graphite would have answered each older probe first.
-    fn note_passed(&mut self, asked_at: Instant) {
+    fn note_passed(&mut self, asked_at: Instant, now: Instant) {
         let is_older = |it: &Connection| it.asked_since().is_some_and(|at| at + SLOW <= asked_at);
         if self.probes().any(|it| it.bytes == 0 && is_older(it)) {
-            self.session.connections.iter_mut().for_each(|it| it.is_passed |= is_older(it));
+            for connection in self.session.connections.iter_mut().filter(|it| is_older(it)) {
+                connection.passed_at.get_or_insert(now);
+            }
         }
     }
 
@@ -172,13 +183,19 @@ impl Receiver {
     /// The time for which the lines of `connection` may wait, if they have waited for longer.
     fn exceeded_patience(&self, connection: &Connection, has_other: bool, timer: &Timer) -> Option<Duration> {
         let (since, now) = (connection.silent_since()?, timer.now);
+        let pause = self.usual_pause(now);
         let went_on_at = self.pause.map_or(since, |(_, ended)| since.max(ended));
+        let may_be_forgotten = pause >= SLOW && is_within(connection.probed_at, RIPE, now);
         let rules = [
             (true, since, PATIENCE),
-            // A balancer with one hung Graphite. One that pauses may answer out of turn, too.
-            (connection.is_passed && self.usual_pause(now).is_zero(), since, LATE),
+            // A balancer with one hung Graphite. One that goes on after a pause may answer out of turn, too.
+            (
+                connection.passed_at.is_some() && pause.is_zero(),
+                connection.passed_at.unwrap_or(now).max(since),
+                LATE,
+            ),
             // Carbon can forget a connection that came just when its cache was full, and go on with all others.
-            (is_within(connection.probed_at, RIPE, now), went_on_at, self.time_to_read(now)),
+            (may_be_forgotten, went_on_at, PATIENCE_BESIDE_OTHERS + 2 * self.answered_in.unwrap_or(PATIENCE)),
             // This Graphite reads nothing, and another one does.
             (has_other, unread_since(connection)?, PATIENCE_BESIDE_OTHERS),
         ];
@@ -200,25 +217,20 @@ impl Receiver {
             half_closed_lasts: self.half_closed_lasts(now),
             is_slow: is_within(self.slow_at, SLOW_FOR, now),
             is_doubted: self.doubts_carriers(now) || witnessed_for < Some(fin.age) && fin.age < RIPE,
-            has_paused: is_within(self.pause.map(|(_, ended)| ended), LATE, at),
-            is_vouched_for: connection.is_vouched_for,
+            has_paused: self.has_paused(LATE, at),
+            is_vouched_for: is_within(connection.vouched_at, LATE, at),
         };
         // A probe from before the FIN may still outlast it.
         let may_be_outlasted = |since| since <= at && !timer.reached(since + fin.outlasted_after());
-        let verdict = judge(fin, evidence);
-        let connection = &mut self.session.connections[index];
-        if !matches!(verdict, Err(Loss::Unvouched)) {
-            connection.voucher = None;
-        } else if connection.voucher.is_none() {
-            connection.voucher = work.queue.line_to_repeat(connection.pieces());
-        }
-        match verdict {
+        match judge(fin, evidence) {
             Ok(()) => self.confirm(index, fin, work, now),
             Err(Loss::Late | Loss::Unvouched) if self.probing_since().is_some_and(may_be_outlasted) => {
                 return false;
             }
-            Err(Loss::Unvouched) if !timer.reached(at + LATE) => return false,
-            Err(loss) => self.lose(index, loss, work, now),
+            Err(loss) => {
+                tracing::debug!(?fin, ?evidence, "a FIN is no receipt");
+                self.lose(index, loss, work, now);
+            }
         }
         true
     }
@@ -232,7 +244,8 @@ impl Receiver {
             self.slow_at = Some(now);
         }
         connection.into_pieces().iter().for_each(|piece| work.queue.confirm(piece));
-        (self.session.retry_at, self.is_overdue) = (None, false);
+        (self.session.retry_at, self.answered_in) = (None, Some(fin.answered_in));
+        (self.is_overdue, self.is_refusing) = (false, false);
         work.has_progress = true;
     }
 
@@ -265,9 +278,11 @@ impl Receiver {
         let may_be_at_fault =
             loss.is_by_peer() && !ends_all && is_within(connection.writes.back().map(|it| it.at), LATE, now);
         let is_first = self.session.takes_lines_at.is_none_or(|at| now < at);
+        let refuses =
+            is_first && (may_be_at_fault || connection.kind == Kind::Witness && connection.bytes > 0);
         let error = match &loss {
             Loss::Unreachable(_) => loss.to_string(),
-            Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Broken(_) if may_be_at_fault && is_first => {
+            Loss::ClosedEarly | Loss::ClosedUnread(_) | Loss::Broken(_) if refuses => {
                 format!(
                     "{} closes the connection when it gets lines, as a port for pickles does",
                     self.endpoint
@@ -279,10 +294,46 @@ impl Receiver {
             self.session.retry_at = Some(now + AVOIDED_FOR);
         }
         if may_be_at_fault && is_first {
-            self.session.takes_lines_at = None;
+            (self.session.takes_lines_at, self.is_refusing) = (None, true);
         }
         let pieces = connection.into_pieces();
         work.errors.push((error, pieces.len()));
         work.queue.lose(pieces, may_be_at_fault);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::sink::graphite::queue::Queue;
+    use crate::sink::graphite::receiver::Settings;
+
+    /// A Graphite with a thread for each connection answers them in any order when it goes on after a pause.
+    #[test]
+    fn a_connection_that_is_passed_after_a_long_wait_still_has_time_to_answer() {
+        let (began, settings) = (
+            Instant::now(),
+            Settings { confirm: GraphiteConfirm::HalfClose, carriers_max: 4, is_in_order: false },
+        );
+        let mut receiver = Receiver::new(0, SocketAddr::from(([127, 0, 0, 1], 2003)).into(), settings);
+        let queue = Queue::new(Box::new(|_| ()));
+        let mut work = Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false };
+        for (number, kind, asked_after) in [(1, Kind::Carrier, 0), (2, Kind::Probe, 2), (3, Kind::Probe, 12)]
+        {
+            let at = began + SLOW * asked_after;
+            let connection = Connection { phase: Phase::Asked(at), ..Connection::new((0, number), kind, at) };
+            receiver.session.connections.push(connection);
+        }
+        let write = Write { pieces: Vec::new(), at: began, bytes: 100, in_flight: 100 };
+        receiver.session.connections[0].writes.push_back(write);
+
+        receiver.handle((0, 3), Input::Fin, &mut work, began + SLOW * 12);
+        let is_loaded = [12, 21, 22].map(|seconds| {
+            receiver.settle(false, &mut work, &Timer { now: began + SLOW * seconds, next: Cell::default() });
+            receiver.is_loaded()
+        });
+        assert_eq!(is_loaded, [true, true, false]);
     }
 }

@@ -7,12 +7,14 @@ use topology::model::GraphiteConfirm;
 
 use super::{Receiver, STUCK_AFTER, Settings, Work};
 use crate::batch::BATCH_RAW_BYTES_MAX;
-use crate::sink::graphite::connection::{Action, Connection, Kind, Phase, Request, Timer, Write};
+use crate::sink::graphite::connection::{Action, Connection, Kind, Phase, Request, Timer, Write, is_within};
 use crate::sink::graphite::verdict::{GIVES_UP, LATE, PUNCTUAL, READ_AHEAD_BYTES, RIPE, SETTLES, SLOW};
 use crate::window::FIRST_BYTES;
 
 /// A probe follows a half-close that has no answer for this long, and the answer to the last probe.
 const PROBE_AFTER: Duration = Duration::from_secs(2);
+/// Probes repeat a line of a carrier that has waited for this long. So one of them is answered before the FIN is late.
+const VOUCH_AFTER: Duration = Duration::from_secs(7);
 /// The most probes that wait for their answers at a time.
 const PROBES_MAX: usize = 3;
 
@@ -37,7 +39,10 @@ impl Receiver {
     pub(in crate::sink::graphite) fn room(&self, timer: &Timer) -> usize {
         let Settings { confirm, carriers_max, is_in_order } = self.settings;
         let current = self.current().map(|index| &self.session.connections[index]);
-        let left = self.window.bytes().saturating_sub(self.in_flight(timer));
+        let in_flight = self.in_flight(timer);
+        let left = self.window.bytes().saturating_sub(in_flight);
+        // If all carriers are stuck, one more may pass them.
+        let carriers_max = carriers_max + usize::from(in_flight == 0 && !is_in_order);
         let carriers = self.loaded().filter(|it| is_in_order || it.silent_since().is_some()).count();
         let room = match (confirm, current.filter(|it| it.loaded_at().is_some())) {
             (GraphiteConfirm::HalfClose, Some(current)) if current.is_writing => 0,
@@ -88,6 +93,20 @@ impl Receiver {
             self.dial(Kind::Probe, work, now);
         }
         self.dial(Kind::Carrier, work, now);
+    }
+
+    /// Writes a line on a new probe if a FIN is about to be late while Graphite answers empty probes at once.
+    pub(super) fn load_probe(&mut self, index: usize, work: &mut Work, now: Instant) {
+        if self.probes().count() > 1 || self.has_paused(RIPE, now) {
+            return;
+        }
+        let needs_line = |it: &&Connection| {
+            it.asked_since().is_some_and(|at| now >= at + VOUCH_AFTER) && !is_within(it.vouched_at, RIPE, now)
+        };
+        let line = self.loaded().find(needs_line).and_then(|it| work.queue.line_to_repeat(it.pieces()));
+        if let Some(line) = line {
+            work.actions.push(self.session.connections[index].write(line, now));
+        }
     }
 
     /// Half-closes the carriers that are full or old. If the source `has_stopped`, it also half-closes younger ones.
@@ -169,7 +188,7 @@ impl Receiver {
                 (is_first || is_blocked) && has_rested(PROBE_AFTER)
             }
             Phase::Asked(at) => timer.reached(at + PROBE_AFTER) && has_rested(PROBE_AFTER),
-            Phase::Dialling | Phase::Answered(..) => it.voucher.is_some() && has_rested(SETTLES),
+            Phase::Dialling | Phase::Answered(..) => false,
         };
         // A probe may be stuck alone, for example at one Graphite behind a balancer.
         self.standing().is_some()

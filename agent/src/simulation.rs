@@ -242,6 +242,14 @@ mod seeds {
         run_part(3);
     }
 
+    /// They have a timeout or a port for pickles at just the wrong moment.
+    #[test]
+    fn rare_seeds_lose_nothing_and_keep_their_order() {
+        for seed in [354, 392, 611, 1544, 5029, 8744] {
+            check(&Scenario::draw(seed));
+        }
+    }
+
     #[test]
     fn a_seed_repeats_its_run() {
         for scenario in (0..20).map(Scenario::draw) {

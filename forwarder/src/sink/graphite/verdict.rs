@@ -98,7 +98,7 @@ impl Fin {
     }
 
     /// Whether it came a multiple of 5 s after the half-close, as the timeouts do that people set.
-    pub(super) fn is_round(self) -> bool {
+    fn is_round(self) -> bool {
         let seconds = (self.asked_for + PUNCTUAL).saturating_sub(self.round_trip).as_secs();
         self.is_timed(self.asked_for, Duration::from_secs(seconds - seconds % 5))
     }

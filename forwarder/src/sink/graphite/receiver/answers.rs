@@ -98,12 +98,9 @@ impl Receiver {
     fn probed(&mut self, probe: &Connection, asked_at: Instant, work: &mut Work, now: Instant) {
         let fin = probe.fin(asked_at, now);
         let waited = fin.answered_in;
-        // A timeout ends all connections after the same time. So a late answer counts only if another one has waited longer.
-        // A carrier is the weaker proof, because a proxy starts its timer again while it passes bytes on.
-        let carried_since =
-            self.loaded().filter_map(Connection::asked_since).filter(|_| !fin.is_round()).min();
-        let longest = self.half_closed_lasts(now).max(now - carried_since.unwrap_or(now));
-        let may_be_timeout = waited >= LATE && waited + SLOW > longest;
+        // A timeout ends all probes after the same time. So a late answer counts only if another probe has waited longer. A
+        // carrier is no such proof, because a proxy starts its timer again while it passes bytes on.
+        let may_be_timeout = waited >= LATE && waited + SLOW > self.half_closed_lasts(now);
         self.session.probed_at = Some(now);
         self.session.probe_waited = self.session.probe_waited.max(waited);
         if fin.may_have_given_up() {
@@ -217,7 +214,8 @@ impl Receiver {
             half_closed_lasts: self.half_closed_lasts(now),
             is_slow: is_within(self.slow_at, SLOW_FOR, now),
             is_doubted: self.doubts_carriers(now) || witnessed_for < Some(fin.age) && fin.age < RIPE,
-            has_paused: self.has_paused(LATE, at),
+            // Once empty probes pass at once again, only one with a line tells that Graphite reads.
+            has_paused: self.has_paused((fin.quiet_for + SETTLES).clamp(RIPE, LATE), at),
             is_vouched_for: is_within(connection.vouched_at, LATE, at),
         };
         // A probe from before the FIN may still outlast it.

@@ -97,7 +97,7 @@ impl Receiver {
 
     /// Writes a line on a new probe if a FIN is about to be late while Graphite answers empty probes at once.
     pub(super) fn load_probe(&mut self, index: usize, work: &mut Work, now: Instant) {
-        if self.probes().count() > 1 || self.has_paused(RIPE, now) {
+        if self.probes().count() > 1 || self.has_paused(PROBE_AFTER + SLOW, now) {
             return;
         }
         let needs_line = |it: &&Connection| {

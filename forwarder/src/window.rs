@@ -1,6 +1,6 @@
 //! Flow control: how many bytes a next hop may have that it has not answered for. Pure.
 //!
-//! A window starts small and doubles with each round of answers, as that of TCP does. It settles at the amount that the
+//! A window starts small and at least doubles with each round of answers, as that of TCP does. It settles at the amount that the
 //! next hop takes in an allowed time. So the next hop is always busy, and little waits in front of it. A sink keeps the
 //! window of each receiver for the life of its link.
 
@@ -55,7 +55,9 @@ impl Window {
         };
         let fits = fits_in(allowed).max(fits_in(FIRST_ALLOWED).min(FIRST_BYTES));
         // Quick answers for a trickle do not tell how much the next hop can take.
-        let grown = self.0.max(fits.min(self.0 + bytes).min(2 * in_flight));
+        let doubled = (self.0 + bytes).min(2 * in_flight);
+        // A window that is smaller than a batch grows twice as fast.
+        let grown = self.0.max(fits.min(doubled.max(FIRST_BYTES.min(2 * doubled))));
         self.0 = if took > allowed { grown.min(fits) } else { grown }.clamp(BYTES_MIN, BYTES_MAX);
     }
 
@@ -86,7 +88,13 @@ mod tests {
         assert_eq!(round(&mut window, 100 * 1024), 100, "one slow answer is enough");
         assert_eq!(round(&mut window, 20 * 1024), 64);
         assert_eq!(round(&mut window, 2 * 1024), 10);
-        assert_eq!([(); 4].map(|()| round(&mut window, 20 * 1024)), [20, 40, 64, 64]);
+        assert_eq!([(); 4].map(|()| round(&mut window, 20 * 1024)), [40, 64, 64, 64]);
+    }
+
+    #[test]
+    fn a_small_window_reaches_a_whole_batch_in_one_round_unless_the_next_hop_is_slow() {
+        let after_one_round = |rate| round(&mut { Window::SMALL }, rate);
+        assert_eq!([1024 * 1024, 4 * 1024, 1024].map(after_one_round), [64, 20, 5]);
     }
 
     #[test]
@@ -106,6 +114,6 @@ mod tests {
         });
         assert_eq!(halved, [32, 16, 8, 4, 4]);
         assert_eq!(round(&mut window, 512), 4);
-        assert_eq!(round(&mut window, 1024 * 1024), 8);
+        assert_eq!(round(&mut window, 1024 * 1024), 16);
     }
 }

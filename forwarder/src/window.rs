@@ -11,7 +11,7 @@ use crate::batch::BATCH_RAW_BYTES_MAX;
 /// The size of a new window.
 pub const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
 /// A window shrinks below that size only if the next hop needs longer than this for it.
-const FIRST_ALLOWED: Duration = Duration::from_secs(5);
+const FIRST_ALLOWED: Duration = Duration::from_secs(8);
 /// The largest window. It is also the most that the unconfirmed batches of a sink may weigh.
 pub const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The smallest window.
@@ -87,14 +87,14 @@ mod tests {
         assert_eq!([(); 6].map(|()| round(&mut window, 1000 * 1024)), [128, 256, 512, 1000, 1000, 1000]);
         assert_eq!(round(&mut window, 100 * 1024), 100, "one slow answer is enough");
         assert_eq!(round(&mut window, 20 * 1024), 64);
-        assert_eq!(round(&mut window, 2 * 1024), 10);
-        assert_eq!([(); 4].map(|()| round(&mut window, 20 * 1024)), [40, 64, 64, 64]);
+        assert_eq!(round(&mut window, 2 * 1024), 16);
+        assert_eq!([(); 4].map(|()| round(&mut window, 20 * 1024)), [64; 4]);
     }
 
     #[test]
     fn a_small_window_reaches_a_whole_batch_in_one_round_unless_the_next_hop_is_slow() {
         let after_one_round = |rate| round(&mut { Window::SMALL }, rate);
-        assert_eq!([1024 * 1024, 4 * 1024, 1024].map(after_one_round), [64, 20, 5]);
+        assert_eq!([1024 * 1024, 4 * 1024, 1024].map(after_one_round), [64, 32, 8]);
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! Finds out from the body of a batch what its damaged row said.
 
-use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use forwarder::{Encoding, Epoch};
 
 use crate::line::{self, Checked};
@@ -28,10 +27,7 @@ impl Content {
 
 /// The lines of a body; `None` if it cannot be decoded.
 pub(super) fn lines(body: &[u8]) -> Option<Vec<u8>> {
-    match schema::encoding_of_row(0, body)? {
-        Encoding::Zstd => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok(),
-        Encoding::Plain => Some(body.to_vec()),
-    }
+    schema::decode(body, schema::encoding_of_row(0, body)?)
 }
 
 /// Numbers the batches of one slice that have lost their numbers. Each slice has an epoch of its own, so the numbers

@@ -134,17 +134,14 @@ pub(crate) fn is_damaged(db: &Connection, id: i64) -> Result<bool, rusqlite::Err
     Ok(db.prepare_cached(sql)?.query_row([id], check).optional()?.flatten().is_none())
 }
 
-/// Corrects the numbers of lines of the batches `rows` by their bodies. No checksum covers that column.
+/// Counts the lines in the bodies of `rows`, and corrects the column `lines`. No checksum covers it.
 pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Result<(), rusqlite::Error> {
     let sql =
         "SELECT id, bytes, encoding, checksum FROM batch JOIN body USING (id) WHERE id BETWEEN ?1 AND ?2";
     let count = |row: &Row<'_>| {
         let body = row.get_ref(1)?.as_blob()?;
-        let text = match check_body(body, row.get(2)?, row.get(3)?) {
-            Some((Encoding::Plain, _)) => Some(body.to_vec()),
-            Some((Encoding::Zstd, _)) => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok(),
-            None => None,
-        };
+        let text =
+            check_body(body, row.get(2)?, row.get(3)?).and_then(|(encoding, _)| decode(body, encoding));
         Ok((row.get(0)?, text.map(|text| memchr::memchr_iter(b'\n', &text).count())))
     };
     let counted: Vec<(i64, Option<usize>)> =
@@ -163,10 +160,18 @@ fn check_body(body: &[u8], encoding: i64, checksum: u32) -> Option<(Encoding, u3
         Encoding::Plain => body.len() as u64,
         Encoding::Zstd => match zstd::zstd_safe::get_frame_content_size(body).ok()? {
             Some(stated) => stated,
-            None => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok()?.len() as u64,
+            None => decode(body, encoding)?.len() as u64,
         },
     };
     Some((encoding, raw_bytes.try_into().ok()?))
+}
+
+/// The lines of `body`; `None` if it cannot be decoded.
+pub(crate) fn decode(body: &[u8], encoding: Encoding) -> Option<Vec<u8>> {
+    match encoding {
+        Encoding::Plain => Some(body.to_vec()),
+        Encoding::Zstd => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok(),
+    }
 }
 
 /// Reads the names of `batch.hops`.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::batch::BATCH_RAW_BYTES_MAX;
 
-/// The size of a new window.
+/// The usual size of a new window. That of a Graphite starts smaller.
 pub const FIRST_BYTES: usize = BATCH_RAW_BYTES_MAX;
 /// A window shrinks below that size only if the next hop needs longer than this for it.
 const FIRST_ALLOWED: Duration = Duration::from_secs(8);

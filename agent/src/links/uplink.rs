@@ -200,7 +200,7 @@ pub(crate) struct Subscriber<I> {
     inspect: Arc<I>,
     /// Whether the upstream answered the last subscription with ERROR.
     is_refused: Arc<AtomicBool>,
-    /// That of the last subscription.
+    /// Tells whether the broker pushed more than the last subscription could hold.
     overrun: Overrun,
     lane: Lane,
     pace: Pace,

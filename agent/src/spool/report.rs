@@ -284,9 +284,9 @@ fn dropped(
 /// The backlog of a link. It includes batches that are still in a corrupt file.
 fn backlog(db: &Connection, link: i64) -> Result<Amount, rusqlite::Error> {
     let (copied, left) = (amount(db, link, "backlog")?, amount(db, link, "salvage")?);
-    // Damaged tallies may have counted too little, so that the account `salvage` is negative.
-    // A batch with a damaged number of lines leaves a rest in the tallies.
+    // If a batch had a damaged count of lines, the tallies still show lines after it has left.
     let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
+    // Damaged tallies may have counted too little, so that the account `salvage` is negative.
     Ok(Amount {
         batches: copied.batches + left.batches.max(0),
         lines: copied_lines + left.lines.max(0),

@@ -113,7 +113,7 @@ pub(super) struct Connection {
     pub(super) moved_at: Instant,
     /// When a probe last showed that Graphite reads, while this connection was waiting.
     pub(super) probed_at: Option<Instant>,
-    /// The same for a probe with a line that got a prompt answer.
+    /// When Graphite last gave a prompt answer to a probe with a line, while this connection was waiting.
     pub(super) vouched_at: Option<Instant>,
     /// When a later connection first passed both this one and a probe. A balancer with one hung Graphite does that.
     pub(super) passed_at: Option<Instant>,

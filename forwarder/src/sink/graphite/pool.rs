@@ -37,7 +37,7 @@ pub(super) struct Pool {
     room: usize,
     full_since: Option<Instant>,
     max_rate: Option<u32>,
-    /// From when on the next lease may come: there is room for it, and `max_rate` allows it.
+    /// The earliest time at which the pool has room for the next lease and `max_rate` allows it.
     due_at: Instant,
     is_hurried: bool,
     usual_pause: Duration,

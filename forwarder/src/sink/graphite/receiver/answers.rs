@@ -16,7 +16,7 @@ use crate::window::Answer;
 
 /// A connection is lost if its lines have no answer for this long. A consumer must return its messages after 19 minutes.
 const PATIENCE: Duration = Duration::from_secs(15 * 60);
-/// It is lost after this long if it is not read while others are.
+/// It is lost after this long if Graphite reads other connections, but not this one.
 const PATIENCE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 /// After a failure, a receiver gets no lines for this long. If all have failed, the session ends at once.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const YOUNG: Duration = Duration::from_secs(30);
 /// A probe with a line vouches only if it is answered within this time. After a longer one, Graphite may have been stuck.
 const VOUCHED_WITHIN: Duration = Duration::from_secs(2);
 /// A port for pickles closes a connection that gets these, and a port for lines skips them. So a witness shows whether the
-/// port or a batch is at fault. In strict order, no later batch may show that.
+/// port or a batch is at fault. Strict order needs this, because it sends no other batch that could show it.
 const EMPTY_LINES: &[u8] = b"\n\n\n\n";
 
 impl Receiver {

@@ -90,8 +90,11 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
     spool.links[0].retries.tried("loop", tokio::time::Instant::now() - MINUTE * 10);
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
-        let lease = tokio::time::timeout(MINUTE, source.lease()).await.expect("no batch is retried");
-        assert_eq!(lines_of(&lease.unwrap()), "a 1 1\n");
+        // The next tick serves a request for which only a set-aside batch is due.
+        let (lease, ticked) =
+            tokio::join!(biased; tokio::time::timeout(MINUTE, source.lease()), handle.tick());
+        ticked.unwrap();
+        assert_eq!(lines_of(&lease.expect("no batch is retried").unwrap()), "a 1 1\n");
     })
     .await;
 }

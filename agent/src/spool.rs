@@ -31,6 +31,7 @@ mod peer_batch;
 mod report;
 mod salvage;
 mod seal;
+mod series;
 mod sqlite;
 pub(crate) mod stamps;
 mod tables;
@@ -188,10 +189,13 @@ struct Disk {
 
 /// Numbers and names that the file has, too, and that each transaction needs.
 struct Records {
-    /// The epoch of this start.
+    /// The epoch of series 0 in this start.
     epoch: Epoch,
     next_id: i64,
-    next_seq: u64,
+    /// The series of each link set.
+    series: Vec<u8>,
+    /// The next number of each series.
+    next_seqs: Vec<u64>,
     names: Names,
     seen: SeenBatches,
     dead_letters: DeadLetters,
@@ -301,7 +305,8 @@ impl Spool {
         let mut written = transaction.finish()?;
         tx.commit()?;
         self.upkeep.was_used = true;
-        (self.records.next_id, self.records.next_seq) = (written.next_id, written.next_seq);
+        self.records.next_id = written.next_id;
+        self.records.next_seqs.clone_from(&written.next_seqs);
         self.in_memory.recent.committed(written.recent.take());
         self.records.dead_letters.committed(written.dead_letters, &self.config.dir);
         written.remember_dropped(&mut self.in_memory.dropped_while_leased);
@@ -353,8 +358,8 @@ impl Spool {
     fn go_on_in(&mut self, db: Connection) -> Result<(), SpoolError> {
         let begun = OpenedSpool::enter(db, &self.config, &self.disk.limits, self.records.epoch)?;
         self.forget_recent();
-        let (next_id, next_seq) = (self.records.next_id, self.records.next_seq);
-        (self.db, self.records) = (begun.db, Records { next_id, next_seq, ..begun.records });
+        let (next_id, next_seqs) = (self.records.next_id, self.records.next_seqs.clone());
+        (self.db, self.records) = (begun.db, Records { next_id, next_seqs, ..begun.records });
         for (link, anew) in self.links.iter_mut().zip(begun.links) {
             (link.row, link.retries) = (anew.row, anew.retries);
         }

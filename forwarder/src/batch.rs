@@ -26,7 +26,7 @@ pub const BATCH_OVERHEAD_BYTES: usize = 512;
 /// While fresh batches wait, the backlog has one turn after this many of theirs.
 pub(crate) const FRESH_PER_BACKLOG: u32 = 9;
 
-/// Identifies one start of an origin: 128 random bits. Sequence numbers are unique within an epoch.
+/// Identifies one series of numbers of an origin. It is drawn at random at each start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Epoch(pub [u8; 16]);
 
@@ -42,6 +42,18 @@ impl Epoch {
         let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let bits = u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?;
         Some(Self(bits.to_be_bytes()))
+    }
+
+    /// The epoch of a further series in the same start. Series 0 has this epoch.
+    #[must_use]
+    pub fn of_series(mut self, series: u8) -> Self {
+        self.0[15] ^= series;
+        self
+    }
+
+    /// The part that all epochs of one start share.
+    pub fn start(&self) -> &[u8] {
+        &self.0[..15]
     }
 }
 
@@ -74,7 +86,7 @@ impl Lane {
 pub struct Label {
     /// The node that accepted the lines and numbered the batch.
     pub origin: Arc<str>,
-    /// The start of that node in which it numbered the batch.
+    /// The series in which that node numbered the batch.
     pub epoch: Epoch,
     /// Names of the nodes that the batch has passed, in order.
     pub hops: Vec<Arc<str>>,
@@ -158,6 +170,23 @@ impl Batch {
     /// The bytes that it takes in a window. Windows never count batches, because most have only a few lines.
     pub fn weight(&self) -> usize {
         self.raw_bytes() + BATCH_OVERHEAD_BYTES
+    }
+
+    /// Appends the parts of `next` if their numbers follow and both fit into one SEND. Returns whether it did.
+    pub fn join(&mut self, next: &Self) -> bool {
+        let ends = self.parts.last().zip(next.parts.first());
+        let follows = ends.is_some_and(|(last, first)| last.seq.checked_add(1) == Some(first.seq));
+        let is_alike = self.label.is_some() && self.label == next.label && self.encoding == next.encoding;
+        let fits = self.parts.len() + next.parts.len() <= BATCH_PARTS_MAX
+            && self.raw_bytes() + next.raw_bytes() <= BATCH_RAW_BYTES_MAX;
+        if !(follows && is_alike && fits) {
+            return false;
+        }
+        let first_ms = *self.accepted_ms.start().min(next.accepted_ms.start());
+        let last_ms = *self.accepted_ms.end().max(next.accepted_ms.end());
+        self.accepted_ms = first_ms..=last_ms;
+        self.parts.extend_from_slice(&next.parts);
+        true
     }
 
     /// Appends the lines of all parts to `out`, each ended by LF, and decodes them where needed. Fails if a

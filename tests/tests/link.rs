@@ -10,11 +10,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tests::agent_fixture::AgentFixture;
-use tests::edge::QUEUE;
+use tests::edge::{Edge, QUEUE};
 use tests::load::plaintext;
 use tests::packetboat::Packetboat;
 use tests::points::Points;
 use tests::proxy::Proxy;
+use tests::scratch::Scratch;
 use tests::short_or_full;
 use tests::stomp::{Frame, Stomp};
 use tests::upstream::{Answer, Upstream};
@@ -333,4 +334,37 @@ fn each_dial_tries_the_failover_list_in_order() {
     wait_for_drained(&agent);
     assert_eq!(to_first.accepted(), 1);
     assert!(agent.terminate(LIMIT).success());
+}
+
+/// A broker pays for each message, so a backlog of one-line messages would drain slowly.
+#[test]
+fn small_batches_between_those_of_another_link_share_messages() {
+    let upstream = Upstream::new(|_| Answer::Close);
+    let brokers = format!("  {LINK}: {{ urls: ['stomp://{}'], vhost: / }}\n", upstream.address());
+    let other = Upstream::new(|_| Answer::Close);
+    let forward = format!(
+        "[{{ to: {LINK} }}, {{ name: other, to: 'graphite://{}', match: ['other.**'] }}]",
+        other.address()
+    );
+    let mut edge = Edge::start(Scratch::new("between"), &brokers, &forward);
+    let points = Points::new("between", 10, 500);
+    let mut producer = Stomp::connect(edge.stomp(), &[]).unwrap();
+    for number in points.all() {
+        let lines = points.lines(number..number + 1) + "other.name 1 1700000000";
+        producer.send(QUEUE, lines.as_bytes()).unwrap();
+    }
+    edge.agent.kill();
+
+    let messages = Arc::new(AtomicUsize::new(0));
+    upstream.follow({
+        let messages = Arc::clone(&messages);
+        move |frame| {
+            messages.fetch_add(usize::from(frame.command == "SEND"), Ordering::SeqCst);
+            Answer::Yes
+        }
+    });
+    edge.agent.restart();
+    wait_for_lines(&upstream, 500);
+    check(&upstream, &points);
+    assert!(messages.load(Ordering::SeqCst) <= 10, "{messages:?} messages");
 }

@@ -58,7 +58,7 @@ pub(super) struct Episode {
     pub(super) seconds: u32,
     pub(super) lines_a_second: usize,
     pub(super) lines_a_batch: usize,
-    /// Whether batches of another queue lie between them, so that they cannot be joined.
+    /// Whether batches of another queue lie between them, so that the spool leases each alone.
     pub(super) is_interleaved: bool,
     pub(super) faults: Vec<Fault>,
     pub(super) idle: Duration,

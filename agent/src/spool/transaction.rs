@@ -53,7 +53,7 @@ pub(super) enum AsideChange {
 /// The changes of a transaction that the spool takes over into memory after the commit.
 pub(super) struct Written {
     pub(super) next_id: i64,
-    pub(super) next_seq: u64,
+    pub(super) next_seqs: Vec<u64>,
     pub(super) dead_letters: DeadLetters,
     /// For each link, the last row appended for it; 0 if none was.
     pub(super) last_appended: Vec<i64>,
@@ -136,7 +136,7 @@ impl<'a> SpoolTransaction<'a> {
     ) -> Self {
         let written = Written {
             next_id: records.next_id,
-            next_seq: records.next_seq,
+            next_seqs: records.next_seqs.clone(),
             dead_letters: records.dead_letters,
             last_appended: vec![0; links.len()],
             late: Vec::new(),
@@ -155,11 +155,12 @@ impl<'a> SpoolTransaction<'a> {
     /// Writes the tallies and the records of numbers. The caller commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
         self.tallies.write(self.tx)?;
-        let (first, next) = (self.records.next_seq, self.written.next_seq);
-        if first < next {
-            let own = self.records.names.own;
-            let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, own)?;
-            self.ends.add(&format!("{}{origin}", seen::NUMBERED), epoch, first..next);
+        let Records { names, next_seqs, .. } = &mut *self.records;
+        for (series, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
+            if first < next {
+                let OriginEpoch { origin, epoch } = names.identity(self.tx, names.own[series])?;
+                self.ends.add(&format!("{}{origin}", seen::NUMBERED), epoch, first..next);
+            }
         }
         self.ends.write(self.tx, &mut self.records.seen)?;
         // Only a transaction that appends has claimed disk space.
@@ -225,17 +226,21 @@ impl<'a> SpoolTransaction<'a> {
         lane: Lane,
     ) -> Result<(), rusqlite::Error> {
         if sealed.lines > 0 {
-            let identity = self.records.names.own;
-            let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-            self.append_batch(
-                sealed,
-                RowLabel { identity, origin, epoch, seq: self.written.next_seq, hops, part_of, lane },
-            )?;
-            self.written.next_seq += 1;
+            let label = self.next_label(sealed.link_set)?;
+            self.append_batch(sealed, RowLabel { hops, part_of, lane, ..label })?;
         }
         self.written.appended_bytes +=
             sealed.dead_letters.iter().map(|dead_letter| dead_letter.line.len() as u64).sum::<u64>();
         self.written.dead_letters.keep(self.tx, &sealed.dead_letters)
+    }
+
+    /// Takes the next number of this node for a batch of `link_set`.
+    fn next_label(&mut self, link_set: usize) -> Result<RowLabel<'static>, rusqlite::Error> {
+        let series = usize::from(self.records.series[link_set]);
+        let (identity, seq) = (self.records.names.own[series], self.written.next_seqs[series]);
+        let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
+        self.written.next_seqs[series] += 1;
+        Ok(RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane: Lane::Fresh })
     }
 
     fn append_batch(&mut self, sealed: &Sealed, label: RowLabel<'_>) -> Result<(), rusqlite::Error> {

@@ -1,5 +1,5 @@
-//! A session with a STOMP upstream as a sink. Each batch is one persistent SEND.
-//! Only its own RECEIPT confirms it.
+//! A session with a STOMP upstream as a sink. Each SEND is persistent, and only its own RECEIPT confirms it.
+//! Small batches with consecutive numbers share a SEND, because a broker pays for each message.
 //!
 //! This sink does not retry. When the session has ended, dropping the sink releases the leases in it.
 
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use topology::model;
 
-use crate::batch::{Lane, Lease, Receipt};
+use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Lane, Lease, Receipt};
 use crate::dial::Progress;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connected, Connection, Incoming, ReceiptFrame, StompEnd};
@@ -70,12 +70,17 @@ pub const WINDOW_BYTES: usize = 4 * 1024 * 1024;
 /// The usual [`StompSinkSettings::receipt_deadline`].
 pub const RECEIPT_DEADLINE: Duration = Duration::from_secs(60);
 
+/// One SEND that has no answer yet.
 struct InFlight {
-    lease: Lease,
+    leases: Vec<Lease>,
     body_bytes: usize,
     /// The weight of all batches in flight when it was sent.
     weight_then: usize,
     sent_at: Instant,
+}
+
+fn weight(leases: &[Lease]) -> usize {
+    leases.iter().map(|lease| lease.batch().weight()).sum()
 }
 
 /// Whether CONNECTED says that the upstream knows this node. It then accepts bodies as they are
@@ -91,7 +96,9 @@ pub struct StompSink<S> {
     connection: Connection<S>,
     settings: StompSinkSettings,
     declarations: Option<Declarations>,
-    /// Batches in flight, by the number in the `receipt` header of their SEND.
+    /// The next SEND and its leases. It leaves at the latest when the pump has no batch ready, and waits for an event.
+    next: Option<(Batch, Vec<Lease>)>,
+    /// By the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlight>,
     in_flight_bytes: usize,
     in_flight_weight: usize,
@@ -126,6 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             declarations: Declarations::of(connection.connected(), &settings.queue),
             connection,
             settings,
+            next: None,
             in_flight: BTreeMap::new(),
             in_flight_bytes: 0,
             in_flight_weight: 0,
@@ -155,7 +163,52 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         has_passed.then(|| format!("loop: it has passed `{upstream}` before"))
     }
 
-    fn put_in_flight(&mut self, mut lease: Lease, encoded: &Encoded) {
+    /// Adds a lease to the next SEND, or sends that and begins another. A SEND that is half full waits for nothing.
+    fn gather(&mut self, lease: Lease) {
+        if let Some((batch, leases)) = &mut self.next
+            && batch.join(lease.batch())
+        {
+            leases.push(lease);
+        } else {
+            self.send_next();
+            self.next = Some((lease.batch().clone(), vec![lease]));
+        }
+        if self.next.as_ref().is_some_and(|(batch, _)| batch.raw_bytes() > BATCH_RAW_BYTES_MAX / 2) {
+            self.send_next();
+        }
+    }
+
+    fn send_next(&mut self) {
+        if let Some((batch, leases)) = self.next.take() {
+            self.send_together(&batch, leases);
+        }
+    }
+
+    /// Sends `batch`, which has the parts of `leases`.
+    fn send_together(&mut self, batch: &Batch, leases: Vec<Lease>) {
+        let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
+        match wire::encode(batch, mesh, node, *encoding) {
+            Ok(mut encoded) => {
+                let mut news = self.settings.news.take();
+                news.waiting = news.waiting.filter(|_| self.settings.is_agent);
+                encoded.headers.extend(news.headers());
+                self.put_in_flight(batch, leases, &encoded);
+            }
+            Err(error) => self.refused(leases, error.to_string()),
+        }
+    }
+
+    /// A refusal counts only for a lease that went alone. Several are sent again, each alone.
+    fn refused(&mut self, leases: Vec<Lease>, reason: String) {
+        match <[Lease; 1]>::try_from(leases) {
+            Ok([lease]) => self.heard.push_back(Event::Refused(lease, reason)),
+            Err(leases) => {
+                leases.into_iter().for_each(|it| self.send_together(&it.batch().clone(), vec![it]))
+            }
+        }
+    }
+
+    fn put_in_flight(&mut self, batch: &Batch, mut leases: Vec<Lease>, encoded: &Encoded) {
         if self.in_flight.is_empty() {
             self.progress_at = Instant::now();
         }
@@ -165,7 +218,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let own = [("persistent", "true"), ("content-type", "text/plain"), ("receipt", receipt.as_str())];
         let wire = encoded.headers.iter().map(|(name, value)| (*name, value.as_str()));
         let broker = self.settings.send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let is_backlog = lease.batch().label.as_ref().is_some_and(|label| label.lane == Lane::Backlog);
+        let is_backlog = batch.label.as_ref().is_some_and(|label| label.lane == Lane::Backlog);
         let usual = [("priority", if is_backlog { "0" } else { "5" }), ANYCAST];
         let usual = usual.into_iter().filter(|_| !self.settings.is_agent);
         // The first of repeated headers counts. So no configured header replaces one of ours, except the usual ones.
@@ -177,17 +230,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         self.settings.sends.notify_one();
         let body_bytes = encoded.body.len();
         self.in_flight_bytes += body_bytes;
-        self.in_flight_weight += lease.batch().weight();
-        lease.forget_plain();
+        self.in_flight_weight += weight(&leases);
+        leases.iter_mut().for_each(Lease::forget_plain);
         let weight_then = self.in_flight_weight;
-        self.in_flight.insert(number, InFlight { lease, body_bytes, weight_then, sent_at: Instant::now() });
+        self.in_flight.insert(number, InFlight { leases, body_bytes, weight_then, sent_at: Instant::now() });
     }
 
     fn end(&mut self, end: StompEnd) {
         if let StompEnd::Refused { receipt, text } = &end
-            && let Some(InFlight { lease, .. }) = self.take_in_flight(receipt)
+            && let Some(InFlight { leases, .. }) = self.take_in_flight(receipt)
         {
-            self.heard.push_back(Event::Refused(lease, text.clone()));
+            self.refused(leases, text.clone());
         }
         if matches!(end, StompEnd::Silent(_)) {
             self.settings.window.restart();
@@ -202,7 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     fn remove(&mut self, number: u64) -> Option<InFlight> {
         let removed = self.in_flight.remove(&number)?;
         self.in_flight_bytes -= removed.body_bytes;
-        self.in_flight_weight -= removed.lease.batch().weight();
+        self.in_flight_weight -= weight(&removed.leases);
         Some(removed)
     }
 
@@ -211,29 +264,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     fn lose_overtaken(&mut self, answered: Instant) {
         while let Some((&number, oldest)) = self.in_flight.first_key_value()
             && oldest.sent_at + OVERTAKEN_BY <= answered
-            && let Some(InFlight { lease, .. }) = self.remove(number)
+            && let Some(InFlight { leases, .. }) = self.remove(number)
         {
-            self.heard.push_back(Event::Lost { leases: vec![lease], may_be_at_fault: false });
+            self.heard.push_back(Event::Lost { leases, may_be_at_fault: false });
         }
     }
 
     /// A receipt confirms its own SEND, unless an agent says in it that it refused the batch. An unknown or
     /// repeated receipt confirms nothing.
     fn on_receipt(&mut self, receipt: ReceiptFrame) {
-        let Some(InFlight { lease, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id) else {
+        let Some(InFlight { leases, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id) else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "a receipt for nothing in flight");
             return;
         };
         self.progress_at = Instant::now();
         let took = self.progress_at - sent_at;
-        self.settings.window.answered(Answer { bytes: lease.batch().weight(), in_flight: weight_then, took });
-        self.heard.push_back(match receipt.refused {
-            Some(reason) => Event::Refused(lease, reason),
-            None => {
+        self.settings.window.answered(Answer { bytes: weight(&leases), in_flight: weight_then, took });
+        match receipt.refused {
+            Some(reason) => self.refused(leases, reason),
+            None => self.heard.extend(leases.into_iter().map(|lease| {
                 let receipt = Receipt::of(&lease);
                 Event::Confirmed(lease, receipt)
-            }
-        });
+            })),
+        }
         self.lose_overtaken(sent_at);
     }
 
@@ -281,16 +334,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
             self.heard.push_back(Event::Refused(lease, loop_));
             return Ok(());
         }
-        let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
-        match wire::encode(lease.batch(), mesh, node, *encoding) {
-            Ok(mut encoded) => {
-                let mut news = self.settings.news.take();
-                news.waiting = news.waiting.filter(|_| self.settings.is_agent);
-                encoded.headers.extend(news.headers());
-                self.put_in_flight(lease, &encoded);
-            }
-            Err(error) => self.heard.push_back(Event::Refused(lease, error.to_string())),
-        }
+        self.gather(lease);
         while self.ended.is_none() && self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
             self.carry_on(Some(OUTBOX_LOW_BYTES)).await;
         }
@@ -298,6 +342,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     }
 
     async fn event(&mut self) -> Result<Event, SinkEnd> {
+        self.send_next();
         loop {
             if let Some(event) = self.heard.pop_front() {
                 return Ok(event);
@@ -318,13 +363,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Sink for StompSink<S> {
     }
 
     fn take_unconfirmed(&mut self) -> Vec<Lease> {
-        std::mem::take(&mut self.in_flight).into_values().map(|InFlight { lease, .. }| lease).collect()
+        std::mem::take(&mut self.in_flight).into_values().flat_map(|sent| sent.leases).collect()
     }
 
     fn has_room(&self) -> bool {
+        let next_weight = self.next.as_ref().map_or(0, |(_, leases)| weight(leases));
         self.ended.is_none()
             && self.heard.is_empty()
-            && self.in_flight_weight < self.settings.window.bytes()
+            && self.in_flight_weight + next_weight < self.settings.window.bytes()
             && self.in_flight_bytes < self.settings.window_bytes
     }
 

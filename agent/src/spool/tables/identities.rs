@@ -25,7 +25,7 @@ pub(crate) struct IdentitySweep {
 }
 
 impl IdentitySweep {
-    /// Takes the next step, if a sweep is due. Returns whether it deleted rows. `own` is the row of this start. No salvage
+    /// Takes the next step, if a sweep is due. Returns whether it deleted rows. `own` is the first row of this start. No salvage
     /// may run, because it adds batches behind the sweep.
     pub(crate) fn step(&mut self, db: &Connection, own: i64) -> Result<bool, rusqlite::Error> {
         let rows: usize =

@@ -1,7 +1,6 @@
 //! Joins neighbouring rows of the file into one batch to send.
 
 use forwarder::Batch;
-use forwarder::batch::{BATCH_PARTS_MAX, BATCH_RAW_BYTES_MAX};
 
 /// A leased batch. It joins neighbouring rows of the file.
 #[derive(Debug)]
@@ -33,11 +32,15 @@ impl LeaseReply {
         if self.bytes > self.bytes_max && !self.leased.is_empty() {
             return false;
         }
-        let apart = match self.leased.last_mut() {
-            Some(last) => last.join(id, batch),
-            None => Some(batch),
-        };
-        self.leased.extend(apart.map(|batch| LeasedBatch { first: id, last: id, batch }));
+        // A lease is a range of rows. Another row within it could come to wait for this link, and would share its receipt.
+        if let Some(leased) = self.leased.last_mut()
+            && leased.last + 1 == id
+            && leased.batch.join(&batch)
+        {
+            leased.last = id;
+        } else {
+            self.leased.push(LeasedBatch { first: id, last: id, batch });
+        }
         true
     }
 
@@ -46,32 +49,10 @@ impl LeaseReply {
     }
 }
 
-impl LeasedBatch {
-    /// Joins the batch of row `id` to this one if the two are neighbours and fit into one
-    /// SEND. Otherwise returns it.
-    pub(crate) fn join(&mut self, id: i64, next: Batch) -> Option<Batch> {
-        let follows = match (self.batch.parts.last(), next.parts.first()) {
-            (Some(last), Some(first)) => last.seq + 1 == first.seq,
-            _ => false,
-        };
-        let fits = self.batch.parts.len() + next.parts.len() <= BATCH_PARTS_MAX
-            && self.batch.raw_bytes() + next.raw_bytes() <= BATCH_RAW_BYTES_MAX;
-        let alike = self.batch.label == next.label && self.batch.encoding == next.encoding;
-        if !(follows && fits && alike && self.last + 1 == id) {
-            return Some(next);
-        }
-        let first_ms = *self.batch.accepted_ms.start().min(next.accepted_ms.start());
-        let last_ms = *self.batch.accepted_ms.end().max(next.accepted_ms.end());
-        self.batch.accepted_ms = first_ms..=last_ms;
-        self.batch.parts.extend(next.parts);
-        self.last = id;
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use forwarder::batch::BATCH_PARTS_MAX;
     use forwarder::{Encoding, Epoch, Label, Part};
 
     use super::*;
@@ -90,9 +71,9 @@ mod tests {
 
     /// How many batches of `raw_bytes` each are joined into one.
     fn joined(raw_bytes: u32) -> usize {
-        let mut leased = LeasedBatch { first: 1, last: 1, batch: batch(1, raw_bytes) };
-        while leased.join(leased.last + 1, batch(leased.last.unsigned_abs() + 1, raw_bytes)).is_none() {}
-        leased.batch.parts.len()
+        let mut reply = LeaseReply::new(usize::MAX);
+        assert!((1..1000).all(|id| reply.add(id, batch(id.unsigned_abs(), raw_bytes))));
+        reply.into_leased()[0].batch.parts.len()
     }
 
     /// A slow stream leaves many small batches. Joined, they must not make the headers

@@ -320,21 +320,21 @@ pub(crate) struct OriginEpoch {
 pub(crate) struct Names {
     /// The rows of the queues, in the order of the configuration.
     pub(crate) queues: Vec<i64>,
-    /// The row for this start of this node.
-    pub(crate) own: i64,
+    /// The rows for this start of this node, one for each series. Never empty.
+    pub(crate) own: Vec<i64>,
     known: HashMap<i64, OriginEpoch>,
     sweep: IdentitySweep,
 }
 
 impl Names {
-    /// Stores `epoch`, which was drawn for this start of `node`. Because each start has its own epoch, no
+    /// Stores the `epochs` of this start of `node`. Because each start draws its own, no
     /// number is used twice, even if a spool was restored from a copy or two hosts have the same name.
     /// Deletes epochs that no batch refers to.
     pub(crate) fn start<'a>(
         db: &Connection,
         queues: impl Iterator<Item = &'a str>,
         node: &str,
-        epoch: Epoch,
+        epochs: impl Iterator<Item = Epoch>,
     ) -> Result<Self, rusqlite::Error> {
         let queues = queues.map(|queue| queue_row(db, queue)).collect::<Result<_, _>>()?;
         // It is slow to find the epochs that a backlog refers to. With a backlog, `Self::sweep` deletes the others.
@@ -343,16 +343,14 @@ impl Names {
             [],
         )?;
         db.execute("UPDATE owner SET node = ?1 WHERE node <> ?1", [node])?;
-        // The row exists already if a corrupt file was replaced while the agent ran.
-        db.execute("INSERT OR IGNORE INTO identity (origin, epoch) VALUES (?1, ?2)", params![node, epoch.0])?;
-        let own = "SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2";
-        let own = db.query_row(own, params![node, epoch.0], |row| row.get(0))?;
+        // The rows exist already if a corrupt file was replaced while the agent ran.
+        let own = epochs.map(|epoch| Self::row_of(db, node, epoch)).collect::<Result<_, _>>()?;
         Ok(Self { queues, own, known: HashMap::new(), sweep: IdentitySweep::default() })
     }
 
     /// Takes a step to delete the identities that no batch refers to.
     pub(crate) fn sweep(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        if self.sweep.step(db, self.own)? {
+        if self.sweep.step(db, self.own[0])? {
             // New identities get the ids of the deleted ones.
             self.known = HashMap::new();
         }

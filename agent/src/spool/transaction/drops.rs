@@ -141,7 +141,7 @@ impl SpoolTransaction<'_> {
     /// Records metrics that were not taken, in the node's own tallies and in the list of losses.
     pub(in crate::spool) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
         let &InputLoss { reason, lines, came_ms } = loss;
-        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own)?;
+        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
         self.tallies.add(NODE, &origin, Account::Dropped(reason), amount);
         losses::add(

@@ -9,7 +9,7 @@ use rusqlite::params;
 
 use super::{RowLabel, SpoolTransaction};
 use crate::spool::seal::CompressorPool;
-use crate::spool::tables::schema::{OriginEpoch, WAITING};
+use crate::spool::tables::schema::WAITING;
 use crate::spool::{RawBatch, Verdict};
 
 /// The hops of the first batch between two rows, and its number, or the one that it had before.
@@ -56,11 +56,9 @@ impl SpoolTransaction<'_> {
         // Each link is in a set, and the links of a set carry the same queue.
         let link_set = self.config.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0);
         let sealed = CompressorPool::default().seal(batch, link_set);
-        let (identity, seq, id) = (self.records.names.own, self.written.next_seq, self.written.next_id);
-        let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
+        let (id, label) = (self.written.next_id, self.next_label(link_set)?);
         let (hops, part_of, lane) = (first_of.0.as_deref(), Some(&*first_of.1), forwarder::Lane::Backlog);
-        self.append_for(&[link], &sealed, RowLabel { identity, origin, epoch, seq, hops, part_of, lane })?;
-        self.written.next_seq += 1;
+        self.append_for(&[link], &sealed, RowLabel { hops, part_of, lane, ..label })?;
         self.settle_state(link, WAITING, &(id..=id), Some(reason))?;
         Ok(())
     }

@@ -71,22 +71,62 @@ async fn confirmed(sink: &mut Tested) -> u64 {
     }
 }
 
-/// Sends the leases of `keys` and lets the peer read them.
+/// Sends the leases of `keys`, each in its own SEND, and lets the peer read them.
 async fn sent(
     sink: &mut Tested,
     peer: &mut Peer,
     keys: std::ops::Range<u64>,
     released: &Arc<ReleasedLeases>,
 ) -> Vec<Sent> {
-    for key in keys.clone() {
-        sink.send(lease(key, released)).await.unwrap();
-    }
     let mut frames = Vec::new();
-    tokio::select! {
-        event = sink.event() => panic!("{event:?}"),
-        () = async { for _ in keys { frames.push(peer.frame().await.unwrap()) } } => {}
+    for key in keys {
+        sink.send(lease(key, released)).await.unwrap();
+        frames.push(next_frame(sink, peer).await);
     }
     frames
+}
+
+async fn next_frame(sink: &mut Tested, peer: &mut Peer) -> Sent {
+    tokio::select! {
+        event = sink.event() => panic!("{event:?}"),
+        frame = peer.frame() => frame.unwrap(),
+    }
+}
+
+#[tokio::test]
+async fn batches_that_are_ready_share_a_send_as_far_as_their_numbers_follow() {
+    let (mut sink, mut peer, released) = sink().await;
+    for key in [1, 2, 3, 5] {
+        sink.send(lease(key, &released)).await.unwrap();
+    }
+    let (first, second) = (next_frame(&mut sink, &mut peer).await, next_frame(&mut sink, &mut peer).await);
+    assert_eq!([&first, &second].map(|frame| frame.header("packetboat-seq")), [Some("1-3"), Some("5-5")]);
+    assert_eq!(first.body, b"a 1 1\na 2 1\na 3 1");
+    receipt(&mut peer, &first).await;
+    for key in 1..=3 {
+        assert_eq!(confirmed(&mut sink).await, key);
+    }
+    drop(sink);
+    assert_eq!(*released.0.lock(), [5]);
+}
+
+#[tokio::test]
+async fn a_refusal_of_a_shared_send_sets_only_the_bad_batch_aside() {
+    let (mut sink, mut peer, released) = sink().await;
+    for key in [1, 2] {
+        sink.send(lease(key, &released)).await.unwrap();
+    }
+    let refusal = |frame: &Sent| {
+        format!("RECEIPT\nreceipt-id:{}\npacketboat-refused:bad\n\n\0", frame.header("receipt").unwrap())
+    };
+    let shared = next_frame(&mut sink, &mut peer).await;
+    peer.say(refusal(&shared)).await;
+    let (good, bad) = (next_frame(&mut sink, &mut peer).await, next_frame(&mut sink, &mut peer).await);
+    assert_eq!([&good, &bad].map(|frame| frame.header("packetboat-seq")), [Some("1-1"), Some("2-2")]);
+    receipt(&mut peer, &good).await;
+    peer.say(refusal(&bad)).await;
+    assert_eq!(confirmed(&mut sink).await, 1);
+    assert!(matches!(sink.event().await, Ok(Event::Refused(lease, _)) if lease.key() == LeaseKey(2)));
 }
 
 /// Artemis drops metrics that are not ANYCAST while nobody subscribes.
@@ -297,10 +337,7 @@ async fn an_unanswered_send_is_repeated_once_a_much_later_one_is_answered() {
     let lease = leases.remove(0);
     assert_eq!(lease.key(), LeaseKey(0));
     sink.send(lease).await.unwrap();
-    let again = tokio::select! {
-        event = sink.event() => panic!("{event:?}"),
-        frame = peer.frame() => frame.unwrap(),
-    };
+    let again = next_frame(&mut sink, &mut peer).await;
     receipt(&mut peer, &unanswered[0]).await;
     receipt(&mut peer, &again).await;
     assert_eq!(confirmed(&mut sink).await, 0, "only the receipt of the second SEND confirms");

@@ -5,4 +5,5 @@ pub(crate) mod backlogs;
 pub(crate) mod collect;
 mod failover;
 pub(crate) mod inspector;
+mod series;
 pub(crate) mod uplink;

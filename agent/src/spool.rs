@@ -31,7 +31,6 @@ mod peer_batch;
 mod report;
 mod salvage;
 mod seal;
-mod series;
 mod sqlite;
 pub(crate) mod stamps;
 mod tables;
@@ -192,8 +191,6 @@ struct Records {
     /// The epoch of series 0 in this start.
     epoch: Epoch,
     next_id: i64,
-    /// The series of each link set.
-    series: Vec<u8>,
     /// The next number of each series.
     next_seqs: Vec<u64>,
     names: Names,

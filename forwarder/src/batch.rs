@@ -50,11 +50,6 @@ impl Epoch {
         self.0[15] ^= series;
         self
     }
-
-    /// The part that all epochs of one start share.
-    pub fn start(&self) -> &[u8] {
-        &self.0[..15]
-    }
 }
 
 /// How the bytes of a part are stored and sent.

@@ -14,6 +14,7 @@ use tests::edge::{Edge, QUEUE};
 use tests::load::plaintext;
 use tests::packetboat::Packetboat;
 use tests::points::Points;
+use tests::ports::Port;
 use tests::proxy::Proxy;
 use tests::scratch::Scratch;
 use tests::short_or_full;
@@ -336,25 +337,27 @@ fn each_dial_tries_the_failover_list_in_order() {
     assert!(agent.terminate(LIMIT).success());
 }
 
-/// A broker pays for each message, so a backlog of one-line messages would drain slowly.
-#[test]
-fn small_batches_between_those_of_another_link_share_messages() {
-    let upstream = Upstream::new(|_| Answer::Close);
+/// An agent that has each of `lines` as a batch for `upstream`, and after each a batch for a Graphite at `other`.
+fn killed_with_backlog(upstream: &Upstream, other: &Port, lines: impl Iterator<Item = String>) -> Edge {
     let brokers = format!("  {LINK}: {{ urls: ['stomp://{}'], vhost: / }}\n", upstream.address());
-    let other = Upstream::new(|_| Answer::Close);
     let forward = format!(
         "[{{ to: {LINK} }}, {{ name: other, to: 'graphite://{}', match: ['other.**'] }}]",
         other.address()
     );
     let mut edge = Edge::start(Scratch::new("between"), &brokers, &forward);
-    let points = Points::new("between", 10, 500);
     let mut producer = Stomp::connect(edge.stomp(), &[]).unwrap();
-    for number in points.all() {
-        let lines = points.lines(number..number + 1) + "other.name 1 1700000000";
-        producer.send(QUEUE, lines.as_bytes()).unwrap();
-    }
+    lines.for_each(|line| producer.send(QUEUE, (line + "other.name 1 1700000000").as_bytes()).unwrap());
     edge.agent.kill();
+    edge
+}
 
+/// A broker pays for each message, so a backlog of one-line messages would drain slowly.
+#[test]
+fn small_batches_between_those_of_another_link_share_messages() {
+    let (upstream, other) = (Upstream::new(|_| Answer::Close), Port::free());
+    let points = Points::new("between", 10, 500);
+    let mut edge =
+        killed_with_backlog(&upstream, &other, points.all().map(|number| points.lines(number..number + 1)));
     let messages = Arc::new(AtomicUsize::new(0));
     upstream.follow({
         let messages = Arc::clone(&messages);
@@ -367,4 +370,18 @@ fn small_batches_between_those_of_another_link_share_messages() {
     wait_for_lines(&upstream, 500);
     check(&upstream, &points);
     assert!(messages.load(Ordering::SeqCst) <= 10, "{messages:?} messages");
+}
+
+/// The good batches fail with the bad one while they share its message.
+#[test]
+fn a_batch_that_a_broker_cannot_take_does_not_stop_those_that_shared_its_message() {
+    let (upstream, other) = (Upstream::new(|_| Answer::Close), Port::free());
+    let points = Points::new("beside", 10, 11);
+    let lines = (0..11).map(|number| points.lines(number..number + 1));
+    let mut edge =
+        killed_with_backlog(&upstream, &other, ["poison 1 1700000000\n".to_owned()].into_iter().chain(lines));
+    upstream.follow(|frame| if frame.text().contains("poison") { Answer::Error("bad") } else { Answer::Yes });
+    edge.agent.restart();
+    wait_for_lines(&upstream, 11);
+    check(&upstream, &points);
 }

@@ -5,6 +5,7 @@ use topology::model::{Agent, Database, Link, MeshView, Queue, Upstream, WhenFull
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::ingest::rules::Rules;
+use crate::links::series;
 use crate::spool::{LinkConfig, QueueConfig, SpoolConfig};
 
 /// One backlog. Its index in [`Backlogs::all`] is its number in the spool.
@@ -54,6 +55,7 @@ impl Backlogs {
                     link: LinkConfig {
                         name: name(&link.name, queue, &declared.name),
                         leads_to: link.to.join(","),
+                        series: 0,
                         patterns: link.patterns.clone(),
                         ring: link.ring.clone(),
                         max_size_bytes: least(link.max_size_bytes, of_queue),
@@ -80,7 +82,23 @@ impl Backlogs {
                 });
             }
         }
-        Self { all, router: Router::new(&ways).with_rules(Rules::new(&agent.rules)) }
+        let mut backlogs = Self { all, router: Router::new(&ways).with_rules(Rules::new(&agent.rules)) };
+        backlogs.choose_series(&agent.forward);
+        backlogs
+    }
+
+    fn choose_series(&mut self, forward: &[Link]) {
+        // The subscribers count as one further link.
+        let link_of = |backlog: &Backlog| match backlog.drained_by {
+            DrainedBy::Link { link, .. } => link,
+            DrainedBy::Subscribers => forward.len(),
+        };
+        let to_broker =
+            forward.iter().map(|link| matches!(&link.upstream, Upstream::Stomp(to) if !to.is_agent));
+        let sets = self.router.link_sets().iter();
+        let sets = sets.map(|set| set.links.iter().map(|&backlog| link_of(&self.all[backlog])).collect());
+        let series = series::of_links(&Vec::from_iter(to_broker.chain([false])), sets);
+        self.all.iter_mut().for_each(|backlog| backlog.link.series = series[link_of(backlog)]);
     }
 
     /// Returns the configuration of the spool that holds these backlogs.

@@ -66,6 +66,8 @@ pub struct LinkConfig {
     pub name: String,
     /// The nodes that may take its batches, joined by commas; empty for a database.
     pub leads_to: String,
+    /// The series from which its batches get their numbers. It is the same for all links of a set.
+    pub series: u8,
     /// Its `match`; empty if it has none.
     pub patterns: Vec<Pattern>,
     /// Its store, if it belongs to a ring.

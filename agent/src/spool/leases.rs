@@ -426,7 +426,7 @@ impl LinkLeases {
     /// If nothing waits in either lane, ends the rest of one batch early that is not to blame; see
     /// [`Resting::take_blameless`].
     pub(super) fn wake_blameless(&self) {
-        if Lane::ALL.into_iter().any(|lane| self.has_waiting(lane)) {
+        if Lane::ALL.into_iter().any(|lane| self.has_more(lane)) {
             return;
         }
         let mut table = self.table.lock();

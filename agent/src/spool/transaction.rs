@@ -236,7 +236,8 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Takes the next number of this node for a batch of `link_set`.
     fn next_label(&mut self, link_set: usize) -> Result<RowLabel<'static>, rusqlite::Error> {
-        let series = usize::from(self.records.series[link_set]);
+        let link = self.config.link_sets[link_set].links.first();
+        let series = link.map_or(0, |&link| usize::from(self.config.links[link].series));
         let (identity, seq) = (self.records.names.own[series], self.written.next_seqs[series]);
         let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
         self.written.next_seqs[series] += 1;

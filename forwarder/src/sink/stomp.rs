@@ -1,5 +1,5 @@
 //! A session with a STOMP upstream as a sink. Each SEND is persistent, and only its own RECEIPT confirms it.
-//! Small batches with consecutive numbers share a SEND, because a broker pays for each message.
+//! A broker pays for each message, so small batches with consecutive numbers share a SEND there.
 //!
 //! This sink does not retry. When the session has ended, dropping the sink releases the leases in it.
 
@@ -163,7 +163,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         has_passed.then(|| format!("loop: it has passed `{upstream}` before"))
     }
 
-    /// Adds a lease to the next SEND, or sends that and begins another. A SEND that is half full waits for nothing.
+    /// Adds a lease to the next SEND, or sends that and begins another. A SEND that is half full leaves at once. So does
+    /// each one for an agent, which takes small ones quickly, and refuses a SEND only as a whole.
     fn gather(&mut self, lease: Lease) {
         if let Some((batch, leases)) = &mut self.next
             && batch.join(lease.batch())
@@ -173,7 +174,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             self.send_next();
             self.next = Some((lease.batch().clone(), vec![lease]));
         }
-        if self.next.as_ref().is_some_and(|(batch, _)| batch.raw_bytes() > BATCH_RAW_BYTES_MAX / 2) {
+        let is_half_full = |(batch, _): &(Batch, _)| batch.raw_bytes() > BATCH_RAW_BYTES_MAX / 2;
+        if self.settings.is_agent || self.next.as_ref().is_some_and(is_half_full) {
             self.send_next();
         }
     }

@@ -18,7 +18,7 @@ use crate::spool::tables::link_rows::LinkRows;
 use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::seen::SeenBatches;
 use crate::spool::upkeep::aside::AsideRetries;
-use crate::spool::{OpenError, Records, SpoolConfig, SpoolLink, series};
+use crate::spool::{OpenError, Records, SpoolConfig, SpoolLink};
 
 /// Draws a new epoch. Each start has its own.
 pub(crate) fn draw_epoch() -> Result<Epoch, std::io::Error> {
@@ -72,8 +72,8 @@ impl OpenedSpool {
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         // Read every page of the tallies, so that damage is found while the file can still be replaced.
         tx.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))?;
-        let series = series::of_link_sets(config);
-        let epochs = (0..=series.iter().copied().max().unwrap_or(0)).map(|series| epoch.of_series(series));
+        let last_series = config.links.iter().map(|link| link.series).max().unwrap_or(0);
+        let epochs = (0..=last_series).map(|series| epoch.of_series(series));
         let names =
             Names::start(&tx, config.queues.iter().map(|queue| queue.name.as_str()), &config.node, epochs)?;
         let rows = LinkRows::declare(&tx, config)?;
@@ -99,8 +99,7 @@ impl OpenedSpool {
         tx.commit()?;
         rows.log(config);
         let next_seqs = vec![1; names.own.len()];
-        let records =
-            Records { epoch, next_id, series, next_seqs, names, seen, dead_letters, salvages, may_hold };
+        let records = Records { epoch, next_id, next_seqs, names, seen, dead_letters, salvages, may_hold };
         Ok((links, records))
     }
 }

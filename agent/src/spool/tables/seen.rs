@@ -20,9 +20,9 @@ pub use blocks::Blocks;
 pub(crate) use bounds::{ANY_ORIGIN, epochs_max, latest_possible_ms, note_forgotten};
 use sources::Sources;
 
-/// Starts of an origin in which missing batches are counted: the present one, and the one
+/// Epochs of an origin in which missing batches are counted: the present one, and the one
 /// whose backlog came before it.
-const STARTS_MISSED: usize = 2;
+const EPOCHS_MISSED: usize = 2;
 
 /// The record of the batches that were dropped. No node has a name with a space.
 pub(crate) const DROPPED: &str = "dropped here";
@@ -201,21 +201,16 @@ impl SeenBatches {
     }
 
     /// Counts the missing batches of `origin`. A batch is missing if others with lower and with higher numbers
-    /// have come. Only the latest starts count, because gaps in earlier ones stay for ever and are known by then.
+    /// have come. Only the latest epochs count, because gaps in earlier ones stay for ever and are known by then.
     /// Reads the file only if the records of the origin have changed.
     pub(crate) fn missing(&self, db: &Connection, origin: &str) -> Result<i64, rusqlite::Error> {
         let Some(source) = self.sources.get(origin) else { return Ok(0) };
         if let Some(missing) = source.missing.get() {
             return Ok(missing);
         }
-        let (epochs, mut starts, mut missing) = (self.sources.last_taken(source), Vec::new(), 0_i64);
-        for epoch in &epochs {
-            if starts.len() < STARTS_MISSED && !starts.contains(&epoch.start()) {
-                starts.push(epoch.start());
-            }
-            if starts.contains(&epoch.start()) {
-                missing = missing.saturating_add_unsigned(gaps(db, origin, *epoch)?);
-            }
+        let mut missing = 0_i64;
+        for epoch in self.sources.last_taken(source).into_iter().take(EPOCHS_MISSED) {
+            missing = missing.saturating_add_unsigned(gaps(db, origin, epoch)?);
         }
         source.missing.set(Some(missing));
         Ok(missing)

@@ -110,23 +110,30 @@ async fn batches_that_are_ready_share_a_send_as_far_as_their_numbers_follow() {
     assert_eq!(*released.0.lock(), [5]);
 }
 
+/// An agent would take a batch that the rights of the node do not allow, if one beside it is allowed.
 #[tokio::test]
-async fn a_refusal_of_a_shared_send_sets_only_the_bad_batch_aside() {
-    let (mut sink, mut peer, released) = sink().await;
+async fn an_agent_gets_each_lease_alone() {
+    let (connection, mut peer) = session(CONNECTED).await;
+    let mut sink = StompSink::new(connection, StompSinkSettings { is_agent: true, ..settings() });
     for key in [1, 2] {
-        sink.send(lease(key, &released)).await.unwrap();
+        sink.send(lease(key, &Arc::default())).await.unwrap();
     }
-    let refusal = |frame: &Sent| {
-        format!("RECEIPT\nreceipt-id:{}\npacketboat-refused:bad\n\n\0", frame.header("receipt").unwrap())
-    };
-    let shared = next_frame(&mut sink, &mut peer).await;
-    peer.say(refusal(&shared)).await;
-    let (good, bad) = (next_frame(&mut sink, &mut peer).await, next_frame(&mut sink, &mut peer).await);
-    assert_eq!([&good, &bad].map(|frame| frame.header("packetboat-seq")), [Some("1-1"), Some("2-2")]);
-    receipt(&mut peer, &good).await;
-    peer.say(refusal(&bad)).await;
-    assert_eq!(confirmed(&mut sink).await, 1);
+    assert_eq!(next_frame(&mut sink, &mut peer).await.header("packetboat-seq"), Some("1-1"));
+}
+
+#[tokio::test]
+async fn a_batch_that_cannot_be_read_does_not_take_its_neighbours_aside() {
+    let (mut sink, mut peer, released) = sink().await;
+    for key in 1..=3 {
+        let mut batch = lease(key, &released).batch().clone();
+        batch.encoding = Encoding::Zstd;
+        batch.parts[0].plain = Some(batch.parts[0].body.clone()).filter(|_| key != 2);
+        sink.send(Lease::new(LeaseKey(key), batch, released.clone())).await.unwrap();
+    }
     assert!(matches!(sink.event().await, Ok(Event::Refused(lease, _)) if lease.key() == LeaseKey(2)));
+    for seqs in ["1-1", "3-3"] {
+        assert_eq!(next_frame(&mut sink, &mut peer).await.header("packetboat-seq"), Some(seqs));
+    }
 }
 
 /// Artemis drops metrics that are not ANYCAST while nobody subscribes.

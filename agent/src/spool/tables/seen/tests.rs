@@ -88,19 +88,6 @@ fn records_and_epochs_are_separate() {
 }
 
 #[test]
-fn gaps_count_in_each_series_of_a_start() {
-    let mut record = Record::new();
-    for (start, series) in [(1, 1), (2, 1), (3, 1), (3, 2), (3, 3)] {
-        let epoch = Epoch([start; 16]).of_series(series);
-        for seq in [1, 3] {
-            let number = Number { epoch, ..number(0, seq) };
-            record.seen.enter(&record.db, ["a", "via c"], &number, 0, (1, 2)).unwrap();
-        }
-    }
-    assert_eq!(record.seen.missing(&record.db, "a").unwrap(), 4);
-}
-
-#[test]
 fn gaps_in_the_last_two_epochs_count_as_missing() {
     let mut record = Record::new();
     let mut come = |epoch, seqs: &[u64], expected| {

@@ -1,0 +1,49 @@
+//! Decides which batches of a node share a series of numbers. Pure.
+//!
+//! A broker pays for each message, and only batches with consecutive numbers can share one. So a link to a broker gets a
+//! series of its own. A batch has one number for all its links, so links that share a batch share a series. All queues of
+//! a link share one, too, because the next node remembers only a few series of each origin.
+
+/// Further links share these series. With series 0, they are the four that every node can remember of an origin.
+const SERIES_MAX: u8 = 3;
+
+/// The series of each link. `to_broker` tells for each whether it leads to a broker. Each of `sets` has links that get the
+/// same batches.
+pub(super) fn of_links(to_broker: &[bool], sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
+    // Links that share batches, also through other links, get the same group.
+    let mut groups = Vec::from_iter(0..to_broker.len());
+    for set in sets {
+        for pair in set.windows(2) {
+            let (kept, merged) = (groups[pair[0]], groups[pair[1]]);
+            groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
+        }
+    }
+    let (mut series, mut last) = (vec![0; groups.len()], 0);
+    for (&group, &to_broker) in groups.iter().zip(to_broker) {
+        if to_broker && series[group] == 0 {
+            last = last % SERIES_MAX + 1;
+            series[group] = last;
+        }
+    }
+    groups.iter().map(|&group| series[group]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter of `links` is a link, and `b` leads to a broker.
+    fn series(links: &str, sets: &[&[usize]]) -> Vec<u8> {
+        of_links(&Vec::from_iter(links.chars().map(|kind| kind == 'b')), sets.iter().map(|set| set.to_vec()))
+    }
+
+    #[test]
+    fn a_link_to_a_broker_shares_its_numbers_only_with_links_that_share_its_batches() {
+        assert_eq!(series("bb", &[&[0], &[1]]), [1, 2], "a link with `match`");
+        assert_eq!(series("bb", &[&[0, 1]]), [1, 1], "two links that get everything");
+        assert_eq!(series("bb-", &[&[0, 2], &[1, 2]]), [1, 1, 1], "subscribers get the batches of both");
+        assert_eq!(series("--b", &[&[0], &[1], &[2]]), [0, 0, 1], "a ring beside a broker");
+        assert_eq!(series("b", &[&[0], &[0]]), [1], "two queues");
+        assert_eq!(series("bbbbb", &[&[0], &[1], &[2], &[3], &[4]]), [1, 2, 3, 1, 2], "many brokers");
+    }
+}

@@ -48,6 +48,8 @@ pub(super) enum Loss {
     Unvouched,
     #[error("no receipt within {}", Rounded(*.0))]
     Silent(Duration),
+    #[error("Graphite serves other connections, but gave no receipt on this one within {}", Rounded(*.0))]
+    Forgotten(Duration),
     #[error("the host is silent for {}", Rounded(VANISHED_AFTER))]
     Vanished,
 }
@@ -65,7 +67,7 @@ impl Loss {
 
     /// Whether the receiver has failed. Otherwise it has answered, and only the proof is missing.
     pub(super) fn is_failure(&self) -> bool {
-        !matches!(self, Self::Unwitnessed | Self::Proxy | Self::Late | Self::Unvouched)
+        !matches!(self, Self::Unwitnessed | Self::Proxy | Self::Late | Self::Unvouched | Self::Forgotten(_))
     }
 }
 

@@ -166,7 +166,7 @@ impl Receiver {
                 (Phase::Answered(asked_at, at), _) if timer.reached(at + SETTLES) => {
                     index += usize::from(!self.judge(index, connection.fin(asked_at, at), at, work, timer));
                 }
-                (_, Some(patience)) => self.lose(index, Loss::Silent(patience), work, timer.now),
+                (_, Some(loss)) => self.lose(index, loss, work, timer.now),
                 (Phase::Asked(at), _)
                     if connection.kind == Kind::Probe && timer.reached(at + PATIENCE / 3) =>
                 {
@@ -177,29 +177,23 @@ impl Receiver {
         }
     }
 
-    /// The time for which the lines of `connection` may wait, if they have waited for longer.
-    fn exceeded_patience(&self, connection: &Connection, has_other: bool, timer: &Timer) -> Option<Duration> {
+    /// The loss of `connection`, if its lines have waited for too long.
+    fn exceeded_patience(&self, connection: &Connection, has_other: bool, timer: &Timer) -> Option<Loss> {
         let (since, now) = (connection.silent_since()?, timer.now);
         let pause = self.usual_pause(now);
-        let went_on_at = self.pause.map_or(since, |(_, ended)| since.max(ended));
-        let may_be_forgotten = pause >= SLOW && is_within(connection.probed_at, RIPE, now);
-        let rules = [
-            (true, since, PATIENCE),
-            // A balancer with one hung Graphite. One that goes on after a pause may answer out of turn, too.
-            (
-                connection.passed_at.is_some() && pause.is_zero(),
-                connection.passed_at.unwrap_or(now).max(since),
-                LATE,
-            ),
-            // Carbon can forget a connection that came just when its cache was full, and go on with all others.
-            (may_be_forgotten, went_on_at, PATIENCE_BESIDE_OTHERS + 2 * self.answered_in.unwrap_or(PATIENCE)),
+        let waited = |since: Instant, time: Duration| timer.reached(since + time).then_some(time);
+        // A balancer with one hung Graphite. One that goes on after a pause may answer out of turn, too.
+        let passed_at = connection.passed_at.filter(|_| pause.is_zero());
+        let silent = waited(since, PATIENCE)
+            .or_else(|| waited(passed_at?.max(since), LATE))
             // This Graphite reads nothing, and another one does.
-            (has_other, unread_since(connection)?, PATIENCE_BESIDE_OTHERS),
-        ];
-        rules
-            .into_iter()
-            .find(|&(holds, since, time)| holds && timer.reached(since + time))
-            .map(|rule| rule.2)
+            .or_else(|| waited(unread_since(connection).filter(|_| has_other)?, PATIENCE_BESIDE_OTHERS));
+        // Carbon can forget a connection that came just when its cache was full, and go on with all others.
+        let may_be_forgotten = pause >= SLOW && is_within(connection.probed_at, RIPE, now);
+        let went_on_at = self.pause.filter(|_| may_be_forgotten).map(|(_, ended)| since.max(ended));
+        let forgotten =
+            || waited(went_on_at?, PATIENCE_BESIDE_OTHERS + 2 * self.answered_in.unwrap_or(PATIENCE));
+        silent.map(Loss::Silent).or_else(|| forgotten().map(Loss::Forgotten))
     }
 
     /// Judges a FIN that came `at` this time. Returns `false` if the verdict has to wait for a probe.
@@ -261,7 +255,7 @@ impl Receiver {
         match (connection.kind, &loss) {
             (Kind::Probe, _) => return self.session.probed_at = Some(now),
             (Kind::Witness, _) if loss.is_by_peer() => self.idle_lasted = age,
-            (Kind::Carrier, Loss::Late | Loss::Unvouched | Loss::Silent(_)) => {
+            (Kind::Carrier, Loss::Late | Loss::Unvouched | Loss::Silent(_) | Loss::Forgotten(_)) => {
                 self.window.overdue(connection.bytes);
                 self.is_overdue = true;
             }

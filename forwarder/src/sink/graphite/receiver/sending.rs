@@ -15,6 +15,9 @@ use crate::window::FIRST_BYTES;
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 /// Probes repeat a line of a carrier that has waited for this long. So one of them is answered before the FIN is late.
 const VOUCH_AFTER: Duration = Duration::from_secs(7);
+/// A carrier that is not full is half-closed at least this long after the last one. Each receipt lets the source give a
+/// little more, and each such bit would otherwise get a connection of its own.
+const ASKED_APART: Duration = Duration::from_millis(10);
 /// The most probes that wait for their answers at a time.
 const PROBES_MAX: usize = 3;
 
@@ -116,6 +119,12 @@ impl Receiver {
         // A proxy answers by itself if the half-close comes before it has reached Graphite.
         let probe_idles = self.session.takes_lines_at.map_or(Duration::ZERO, |_| SETTLES);
         let is_doubted = self.doubts_carriers(timer.now);
+        let asked_at = |it: &Connection| match it.phase {
+            Phase::Asked(at) | Phase::Answered(at, _) => Some(at),
+            Phase::Dialling | Phase::Open => None,
+        };
+        let has_stopped = has_stopped
+            && self.loaded().filter_map(asked_at).max().is_none_or(|at| timer.reached(at + ASKED_APART));
         for connection in &mut self.session.connections {
             let is_due = match (connection.kind, connection.loaded_at()) {
                 _ if connection.phase != Phase::Open || connection.is_writing => false,

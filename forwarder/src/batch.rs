@@ -44,7 +44,7 @@ impl Epoch {
         Some(Self(bits.to_be_bytes()))
     }
 
-    /// The epoch of a further series in the same start. Series 0 has this epoch.
+    /// Derives the epoch of `series` from this one, which is that of series 0.
     #[must_use]
     pub fn of_series(mut self, series: u8) -> Self {
         self.0[15] ^= series;

@@ -4,7 +4,7 @@
 //! series of its own. A batch has one number for all its links, so links that share a batch share a series. All queues of
 //! a link share one, too, because the next node remembers only a few series of each origin.
 
-/// Further links share these series. With series 0, they are the four that every node can remember of an origin.
+/// Every node remembers at least four epochs of an origin: series 0 and these. Further links share them.
 const SERIES_MAX: u8 = 3;
 
 /// The series of each link. `to_broker` tells for each whether it leads to a broker. Each of `sets` has links that get the

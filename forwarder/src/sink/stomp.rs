@@ -96,7 +96,7 @@ pub struct StompSink<S> {
     connection: Connection<S>,
     settings: StompSinkSettings,
     declarations: Option<Declarations>,
-    /// The next SEND and its leases. It leaves at the latest when the pump has no batch ready, and waits for an event.
+    /// The next SEND and its leases. [`Sink::event`] sends it, so it waits only while the pump has more batches ready.
     next: Option<(Batch, Vec<Lease>)>,
     /// By the number in the `receipt` header.
     in_flight: BTreeMap<u64, InFlight>,
@@ -163,8 +163,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         has_passed.then(|| format!("loop: it has passed `{upstream}` before"))
     }
 
-    /// Adds a lease to the next SEND, or sends that and begins another. A SEND that is half full leaves at once. So does
-    /// each one for an agent, which takes small ones quickly, and refuses a SEND only as a whole.
+    /// Adds a lease to the next SEND, or sends that and begins another. A SEND that is half full leaves at once.
+    /// An agent gets each lease alone, because it takes or refuses a SEND only as a whole.
     fn gather(&mut self, lease: Lease) {
         if let Some((batch, leases)) = &mut self.next
             && batch.join(lease.batch())

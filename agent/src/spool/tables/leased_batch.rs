@@ -32,7 +32,7 @@ impl LeaseReply {
         if self.bytes > self.bytes_max && !self.leased.is_empty() {
             return false;
         }
-        // A lease is a range of rows. Another row within it could come to wait for this link, and would share its receipt.
+        // A receipt deletes the whole range of a lease. So the range has no gap, which `spool move` could fill meanwhile.
         if let Some(leased) = self.leased.last_mut()
             && leased.last + 1 == id
             && leased.batch.join(&batch)

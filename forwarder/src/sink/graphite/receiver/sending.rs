@@ -15,8 +15,8 @@ use crate::window::FIRST_BYTES;
 const PROBE_AFTER: Duration = Duration::from_secs(2);
 /// Probes repeat a line of a carrier that has waited for this long. So one of them is answered before the FIN is late.
 const VOUCH_AFTER: Duration = Duration::from_secs(7);
-/// A carrier that is not full is half-closed at least this long after the last one. Each receipt lets the source give a
-/// little more, and each such bit would otherwise get a connection of its own.
+/// When the source stops, a carrier still takes lines until this long after the last half-close. Each receipt makes room
+/// for a few more lines, and they would otherwise get a connection of their own.
 const ASKED_APART: Duration = Duration::from_millis(10);
 /// The most probes that wait for their answers at a time.
 const PROBES_MAX: usize = 3;

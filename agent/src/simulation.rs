@@ -245,7 +245,7 @@ mod seeds {
     /// They have a timeout, a port for pickles or a slow Graphite at just the wrong moment.
     #[test]
     fn rare_seeds_lose_nothing_and_keep_their_order() {
-        for seed in [354, 392, 611, 1544, 4436, 5029, 8744] {
+        for seed in [354, 392, 611, 1544, 4436, 5029, 8744, 9204, 9729] {
             check(&Scenario::draw(seed));
         }
     }

@@ -27,6 +27,11 @@ pub struct TcpState {
 }
 
 impl TcpState {
+    /// Whether the peer's kernel has acknowledged any data. Our SYN counts as one byte.
+    pub(crate) fn has_delivered(&self) -> bool {
+        self.acknowledged_bytes > 1
+    }
+
     pub(crate) fn of(socket: &impl AsFd) -> io::Result<Self> {
         let info = tcp_info(socket)?;
         Ok(Self {

@@ -9,7 +9,7 @@ use topology::model::GraphiteConfirm;
 use super::{Receiver, SLOW_FOR, Work, unread_since};
 use crate::duration::Rounded;
 use crate::sink::graphite::connection::{
-    Action, Connection, ConnectionId, Input, Kind, Phase, Timer, Write, is_within,
+    Action, Connection, ConnectionId, Input, Kind, Phase, Request, Timer, Write, is_within,
 };
 use crate::sink::graphite::verdict::{Evidence, Fin, LATE, Loss, RIPE, SETTLES, SLOW, judge};
 use crate::window::Answer;
@@ -57,6 +57,10 @@ impl Receiver {
             (Input::State(state), _) if state.has_vanished() => self.lose(index, Loss::Vanished, work, now),
             (Input::State(state), _) => {
                 work.has_progress |= connection.note(state, now);
+                // On a slow path, a probe can pass the first lines. It then shows nothing about them.
+                if connection.loaded_at().is_some() && !state.has_delivered() {
+                    self.session.takes_lines_at.take_if(|at| now < *at);
+                }
                 if self.settings.confirm == GraphiteConfirm::Kernel {
                     self.confirm_acknowledged(index, work, now);
                 }
@@ -106,8 +110,10 @@ impl Receiver {
         if fin.may_have_given_up() {
             return;
         }
-        if self.loaded().any(|it| it.phase == Phase::Open && it.loaded_at() <= Some(asked_at)) {
-            self.session.takes_lines_at.get_or_insert(now + SETTLES);
+        let older = self.loaded().find(|it| it.phase == Phase::Open && it.loaded_at() <= Some(asked_at));
+        if let Some(carrier) = older.filter(|_| self.session.takes_lines_at.is_none()) {
+            work.actions.push((carrier.id, Action::Use(Request::State)));
+            self.session.takes_lines_at = Some(now + SETTLES);
         }
         work.has_progress |= self.is_loaded() && !self.is_overdue;
         if may_be_timeout {

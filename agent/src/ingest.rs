@@ -10,6 +10,7 @@ pub(crate) mod poll;
 pub(crate) mod post;
 pub(crate) mod refused_samples;
 pub(crate) mod remote_write;
+pub(crate) mod requests;
 pub mod route;
 pub mod rules;
 pub(crate) mod self_metrics;

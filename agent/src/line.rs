@@ -38,14 +38,13 @@ use memchr::memchr;
 
 pub(crate) use checked::Revision;
 pub use checked::{Checked, REFUSED_KEPT_MAX, Refused};
+pub use forwarder::batch::LINE_BYTES_MAX;
 pub(crate) use hint::hint;
 pub(crate) use secrets::hide as hide_secret;
 pub use sender::{Input, Sender};
 
 use scan::{digits, graphic_ascii, plain_number, short_integer};
 
-/// Bytes of the longest line that is accepted, without its LF.
-pub const LINE_BYTES_MAX: usize = 4096;
 /// The earliest timestamp that a producer may send: the start of 2000. A smaller number is something else, such as the
 /// second half of `1 234`.
 pub const TIMESTAMP_MIN: i64 = 946_684_800;

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use forwarder::remote_write::LeftOut;
 use forwarder::{LinkObserver, LinkStatus};
 use parking_lot::{Mutex, MutexGuard};
 use prometheus::core::{Collector, GenericCounterVec, GenericGaugeVec};
@@ -206,6 +207,11 @@ impl Metrics {
     /// `consumer`, else as forwarded.
     pub fn link_observer(&self, to: &str, kind: &str) -> Arc<dyn LinkObserver> {
         self.links.observer(to, kind)
+    }
+
+    /// Counts the parts of a request that a subscriber does not get.
+    pub(crate) fn left_out(&self, left_out: LeftOut) {
+        self.links.left_out.add(left_out);
     }
 
     /// Sets the gauges of the link `to`.

@@ -43,9 +43,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use forwarder::batch::count_metrics;
+use forwarder::remote_write::Piece;
 use forwarder::{Epoch, LogThrottle};
 use rusqlite::{Connection, TransactionBehavior};
 
+use crate::line::{self, Checked};
 use crate::line::{Input, Sender};
 
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
@@ -82,6 +85,7 @@ pub use tables::leased_batch::LeasedBatch;
 pub use tables::losses::{DropReason, Loss};
 pub(crate) use tables::outages::KEPT_MAX as OUTAGES_MAX;
 pub use tables::outages::Outage;
+pub use tables::refusals::Refusal;
 use tables::schema::Names;
 pub(crate) use tables::schema::file_bytes_of;
 pub use tables::seen::Blocks;
@@ -99,7 +103,7 @@ const TRANSACTION_BYTES: u64 = 2 * 4 * PAGE_BYTES;
 /// A batch whose lines are not compressed yet.
 #[derive(Debug, Default)]
 pub struct RawBatch {
-    /// Lines, each ended by LF.
+    /// Lines, each ended by LF, or a piece of a request.
     pub raw: Vec<u8>,
     /// Number of lines.
     pub lines: u32,
@@ -244,11 +248,31 @@ pub enum Verdict {
     SetAside(String),
     /// The next hop has the batch except for the lines `left`. The spool keeps these with the reason.
     TakenInPart {
-        /// Whole lines, each ended by LF.
+        /// Whole lines, each ended by LF, or a piece of a request.
         left: Bytes,
         /// Why the next hop did not take them.
         reason: String,
     },
+}
+
+impl RawBatch {
+    /// A piece of a request. One without samples gets the time at which it was accepted.
+    pub(crate) fn of_piece(piece: Piece, accepted_ms: (i64, i64)) -> Self {
+        let timestamps = piece.timestamps().unwrap_or((accepted_ms.0 / 1000, accepted_ms.1 / 1000));
+        Self { lines: piece.metrics(), raw: piece.content, accepted_ms, timestamps, ..Self::default() }
+    }
+
+    /// Stored lines, or a piece of a request.
+    pub(crate) fn of_content(content: Vec<u8>, accepted_ms: (i64, i64)) -> Self {
+        if let Ok(mut piece) = Piece::read(&content) {
+            piece.content = content;
+            return Self::of_piece(piece, accepted_ms);
+        }
+        let mut checked = Checked::default();
+        line::check_accepted(&content, 0, &mut checked);
+        let (lines, timestamps) = (count_metrics(&content), checked.timestamps.unwrap_or_default());
+        Self { raw: content, lines, accepted_ms, timestamps, ..Self::default() }
+    }
 }
 
 impl Spool {
@@ -307,6 +331,12 @@ impl Spool {
         self.in_memory.recent.committed(written.recent.take());
         self.records.dead_letters.committed(written.dead_letters, &self.config.dir);
         written.remember_dropped(&mut self.in_memory.dropped_while_leased);
+        for (link, row, site) in written.by_site {
+            if self.links[link].leases.came_from(row, &site) {
+                // The batches in memory would still have it after it has left.
+                self.forget_recent();
+            }
+        }
         for (link, last) in self.links.iter().zip(written.last_appended) {
             let late = written.late.iter().filter(|rows| *rows.start() <= last);
             late.for_each(|rows| link.leases.came_late(rows));
@@ -397,7 +427,11 @@ impl Spool {
             report::report(&self.db, &self.config, &self.disk.limits, usage, file_bytes, self.is_full())?;
         for (link, SpoolLink { row, leases, .. }) in self.config.links.iter().zip(&self.links) {
             for known in report.links.iter_mut().filter(|known| known.name == link.name) {
+                known.keeps_order = !link.fresh_first;
                 known.resting_batches = leases.resting().len();
+                if known.aside.batches > 0 {
+                    known.refused = self.upkeep.refusals.borrow_mut().read(&self.db, *row, known.aside)?;
+                }
                 // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
                 let stuck_ms = known.oldest_ms.max(known.confirmed_ms).unwrap_or(i64::MAX);
                 let fresh_ms = report::fresh_oldest_ms(&self.db, *row, leases)?;

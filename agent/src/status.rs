@@ -113,6 +113,11 @@ pub(crate) struct LinkShown {
     pub(crate) oldest_in_flight_ms: Option<i64>,
     /// The age of its batches, if all of them have been late for a while.
     pub(crate) late_seconds: Option<u64>,
+    /// The samples that it has left out because they have no line, and when it last did so.
+    #[serde(default)]
+    pub(crate) left_out_metrics: u64,
+    #[serde(default)]
+    pub(crate) left_out_ms: Option<i64>,
     /// The metrics a second that the next hop takes, if it is slow and more are waiting.
     #[serde(default)]
     pub(crate) slow_metrics_per_second: Option<u64>,
@@ -188,6 +193,8 @@ impl LinkShown {
             in_flight_batches: status.in_flight_batches,
             oldest_in_flight_ms: status.oldest_in_flight.map(sent_ms),
             slow_metrics_per_second: status.slow_rate,
+            left_out_metrics: status.left_out.map_or(0, |(metrics, _)| metrics),
+            left_out_ms: status.left_out.map(|(_, at_ms)| at_ms),
             late_seconds: status.late_by.map(|age| age.as_secs()),
             last_error: status.last_error,
             reconnects: status.reconnects,

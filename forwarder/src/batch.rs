@@ -1,4 +1,4 @@
-//! The data that moves over a link: a [`Batch`] of metric lines, and the [`Part`]s in it.
+//! The data that moves over a link: a [`Batch`] of metric lines or of a piece of a request, and the [`Part`]s in it.
 
 pub mod crc;
 mod lease;
@@ -12,6 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zstd::bulk::Decompressor;
 
+use crate::remote_write::{self, LeftOut, Malformed, Piece};
+
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt};
 
 /// Maximum number of raw (decoded) bytes in one batch, and in one SEND that joins several.
@@ -21,6 +23,8 @@ pub const BATCH_RAW_BYTES_MAX: usize = 64 * 1024;
 pub const BATCH_PARTS_MAX: usize = 200;
 /// Maximum number of lines in a batch that an agent creates.
 pub const BATCH_LINES_MAX: u32 = 1000;
+/// Bytes of the longest line, without its LF.
+pub const LINE_BYTES_MAX: usize = 4096;
 /// The bytes that a batch weighs besides its lines: about its memory, or the headers of its frame.
 pub const BATCH_OVERHEAD_BYTES: usize = 512;
 /// While fresh batches wait, the backlog has one turn after this many of theirs.
@@ -59,6 +63,45 @@ pub enum Encoding {
     Plain,
     /// One zstd frame with content checksum over lines that each end in LF.
     Zstd,
+    /// A zero byte, and such a frame over a [piece of a request](crate::remote_write). A batch has only one such part.
+    Request,
+}
+
+impl Encoding {
+    /// The encoding of `body`. No line begins as the others do.
+    pub fn of(body: &[u8]) -> Self {
+        match body {
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
+            [remote_write::MARK, ..] => Self::Request,
+            _ => Self::Plain,
+        }
+    }
+
+    /// The encoding and the body of `content`, which zstd has compressed to `frame`.
+    pub fn pack(content: &[u8], frame: &[u8]) -> (Self, Bytes) {
+        if remote_write::is_request(content) {
+            (Self::Request, [&[remote_write::MARK], frame].concat().into())
+        } else {
+            (Self::Zstd, Bytes::copy_from_slice(frame))
+        }
+    }
+
+    /// The zstd frame in `body`. `None` if it is plain.
+    pub fn frame(self, body: &[u8]) -> Option<&[u8]> {
+        match self {
+            Self::Plain => None,
+            Self::Zstd => Some(body),
+            Self::Request => body.get(1..),
+        }
+    }
+}
+
+/// The metrics in the decoded `content` of a batch.
+pub fn count_metrics(content: &[u8]) -> u32 {
+    match Piece::read(content) {
+        Ok(piece) => piece.metrics(),
+        Err(Malformed) => u32::try_from(memchr::memchr_iter(b'\n', content).count()).unwrap_or(u32::MAX),
+    }
 }
 
 /// The two ways over a link. A fresh batch does not wait behind a backlog.
@@ -90,6 +133,11 @@ pub struct Label {
 }
 
 impl Label {
+    /// The first agent that the batch has passed. Unlike the origin, it stays the same if a later one renumbers the batch.
+    pub fn site(&self) -> &str {
+        self.hops.first().unwrap_or(&self.origin)
+    }
+
     /// Whether the batch runs in a loop, because it has passed `node` twice. One earlier pass may be correct,
     /// because the route can be reversed while the batch waits.
     pub fn goes_round(&self, node: &str) -> bool {
@@ -149,6 +197,9 @@ pub enum DecodeError {
         /// The size of the decoded body.
         found: usize,
     },
+    /// A piece of a request cannot be read.
+    #[error(transparent)]
+    Request(#[from] Malformed),
 }
 
 impl Batch {
@@ -172,6 +223,7 @@ impl Batch {
         let ends = self.parts.last().zip(next.parts.first());
         let follows = ends.is_some_and(|(last, first)| last.seq.checked_add(1) == Some(first.seq));
         let is_alike = self.label.is_some() && self.label == next.label && self.encoding == next.encoding;
+        let is_alike = is_alike && self.encoding != Encoding::Request;
         let fits = self.parts.len() + next.parts.len() <= BATCH_PARTS_MAX
             && self.raw_bytes() + next.raw_bytes() <= BATCH_RAW_BYTES_MAX;
         if !(follows && is_alike && fits) {
@@ -184,17 +236,47 @@ impl Batch {
         true
     }
 
-    /// Appends the lines of all parts to `out`, each ended by LF, and decodes them where needed. Fails if a
-    /// part does not decode to its announced size. Never decodes more than `out` has room for.
-    pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+    /// Appends the content of all parts to `out`, and decodes it where needed: lines that each end in LF, or a piece of a
+    /// request. Fails if a part does not decode to its announced size. Never decodes more than `out` has room for.
+    pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         out.reserve(self.raw_bytes());
         for part in &self.parts {
-            match part.plain_lines(self.encoding) {
-                Some(lines) => out.extend_from_slice(lines),
-                None => decode_zstd(part, out)?,
+            match part.plain_content(self.encoding) {
+                Some(content) => out.extend_from_slice(content),
+                None => decode_zstd(part, self.encoding, out)?,
             }
         }
         Ok(())
+    }
+
+    /// Does the same, and makes lines of a request. Returns the parts of it that have no line.
+    pub fn append_lines(&self, out: &mut Vec<u8>) -> Result<LeftOut, DecodeError> {
+        if self.encoding != Encoding::Request {
+            return self.append_content(out).map(|()| LeftOut::default());
+        }
+        let mut piece = Vec::new();
+        self.append_content(&mut piece)?;
+        let (lines, left_out) = remote_write::to_lines(&piece)?;
+        out.extend(lines);
+        Ok(left_out)
+    }
+
+    /// Replaces all parts by one with this `content`, under the first number. Lines are compressed only if `compresses`.
+    pub(crate) fn replace(&mut self, content: Vec<u8>, compresses: bool) {
+        let compress = || {
+            let mut compressor = zstd::bulk::Compressor::new(1)?;
+            compressor.include_checksum(true)?;
+            compressor.compress(&content)
+        };
+        // zstd fails only if memory runs out.
+        let frame = (compresses || remote_write::is_request(&content)).then(compress).and_then(Result::ok);
+        let content = Bytes::from(content);
+        let (encoding, body) =
+            frame.map_or((Encoding::Plain, content.clone()), |it| Encoding::pack(&content, &it));
+        let (seq, lines) = (self.parts.first().map_or(0, |part| part.seq), count_metrics(&content));
+        let raw_bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
+        self.encoding = encoding;
+        self.parts = vec![Part { seq, lines, raw_bytes, body, plain: Some(content) }];
     }
 
     /// Frees the decoded lines. They only save decoding.
@@ -204,23 +286,23 @@ impl Batch {
 }
 
 impl Part {
-    /// The lines, each ended by LF; `None` if they must be decoded first.
-    pub(crate) fn plain_lines(&self, encoding: Encoding) -> Option<&Bytes> {
+    /// Its content; `None` if that must be decoded first.
+    pub(crate) fn plain_content(&self, encoding: Encoding) -> Option<&Bytes> {
         match encoding {
             Encoding::Plain => Some(&self.body),
-            Encoding::Zstd => self.plain.as_ref(),
+            Encoding::Zstd | Encoding::Request => self.plain.as_ref(),
         }
     }
 }
 
 /// Decodes `part` and appends its lines to `out`, which must have room for them.
 /// Leaves `out` unchanged on failure.
-fn decode_zstd(part: &Part, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+fn decode_zstd(part: &Part, encoding: Encoding, out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let seq = part.seq;
     let raw_bytes = part.raw_bytes;
     let start = out.len();
     let wanted = raw_bytes as usize;
-    match decompress(&part.body, out) {
+    match decompress(encoding.frame(&part.body).unwrap_or_default(), out) {
         Ok(found) if found == wanted => Ok(()),
         Ok(found) => {
             out.truncate(start);

@@ -102,9 +102,21 @@ pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     while let Some(tag) = parts.next() {
         if held(tag, parts.peek()).is_none() && !is_verbatim(tag) {
             into.push(b';');
+            if tag.split('=').next().is_some_and(is_like_name) {
+                into.push(b'_');
+            }
             into.extend_from_slice(tag.as_bytes());
         }
     }
+}
+
+/// Whether VictoriaMetrics may take a label or a tag with this `name` for the name of the series. It does so with `__name__`,
+/// and can be told to write `_` for other signs.
+pub(crate) fn is_like_name(name: &str) -> bool {
+    let is_two_signs =
+        |text: &str| text.chars().count() == 2 && !text.contains(|it: char| it.is_ascii_alphanumeric());
+    (8..=20).contains(&name.len())
+        && name.split_once("name").is_some_and(|(before, after)| is_two_signs(before) && is_two_signs(after))
 }
 
 /// The label that a tag holds, if the `next` tag is for Graphite.

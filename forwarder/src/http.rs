@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{Fuse, FusedFuture};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderValue, InvalidHeaderValue};
@@ -108,17 +108,23 @@ impl HttpConnection {
         !self.driver.is_terminated() && (&mut self.driver).now_or_never().is_none()
     }
 
-    /// Sends a request and reads the whole answer, which may have `bytes_max`.
+    /// Sends a request and reads the whole answer. It keeps only about the first `bytes_max`, because Prometheus may write a line
+    /// for each sample that it refuses.
     pub async fn exchange(
         &mut self,
         request: Request<Bytes>,
         bytes_max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let (head, body) = self.send(request).await?.into_parts();
-        let body = Limited::new(body, bytes_max).collect();
-        let body =
-            self.drive(body.map(|body| body.map_err(|error| HttpError::Body(error.to_string())))).await?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        let (head, mut body) = self.send(request).await?.into_parts();
+        let read = async {
+            let mut kept = Vec::new();
+            while let Some(frame) = body.frame().await {
+                let frame = frame.map_err(|error| HttpError::Body(error.to_string()))?;
+                kept.extend(frame.data_ref().filter(|_| kept.len() < bytes_max).into_iter().flatten());
+            }
+            Ok(kept)
+        };
+        Ok(Response::from_parts(head, self.drive(read).await?.into()))
     }
 
     /// Sends a request and reads the head of the answer.

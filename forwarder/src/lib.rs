@@ -12,6 +12,7 @@ pub mod exporter_label;
 pub mod http;
 pub mod log_throttle;
 mod pump;
+pub mod remote_write;
 pub mod sink;
 pub mod source;
 pub mod stomp;

@@ -195,6 +195,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         let key = lease.key();
         let carried = SentBatch::of(lease.batch());
         let sent = self.flight.remove(&key);
+        self.watch.left_out(lease.left_out);
         self.source.confirm(lease, receipt).await.map_err(End::Source)?;
         self.has_taken(key, &carried, sent);
         Ok(())

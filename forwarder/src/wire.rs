@@ -5,6 +5,9 @@
 //!   Graphite's socket depend on this.
 //! - zstd: the zstd frames of the parts as they are stored, one after the other.
 //!
+//! A piece of a request goes as it is stored, with the wire version 2, to a reader that knows it. All others get its lines, and
+//! its sender in the header `packetboat-sender`.
+//!
 //! The header `packetboat-parts` is `SEQ:BYTES:COUNT,...`. BYTES is the decoded size with the final LF of
 //! each line, and COUNT is the number of lines. The header is there if a batch has several parts, or if the
 //! frame of its only part does not state the decoded size.
@@ -17,6 +20,7 @@ use topology::model;
 
 use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lane};
+use crate::remote_write::{self, LeftOut, Sender};
 
 mod decode;
 mod knows;
@@ -31,6 +35,11 @@ pub use other_meshes::OtherMeshes;
 
 /// The version of this wire format.
 pub const WIRE_VERSION: &str = "1";
+/// The version of a body that is a piece of a request.
+const REQUEST_VERSION: &str = "2";
+/// The name of the encoding of such a body. A node that knows it says so with the same name.
+pub const REMOTE_WRITE: &str = "remote-write";
+const SENDER: &str = "packetboat-sender";
 
 const WIRE: &str = "packetboat-wire";
 const MESH: &str = "packetboat-mesh";
@@ -65,6 +74,8 @@ pub struct Encoded {
     pub headers: Vec<(&'static str, String)>,
     /// The lines, plain or as zstd frames.
     pub body: Bytes,
+    /// The parts of a request that the body lacks.
+    pub left_out: LeftOut,
 }
 
 /// Why a body with the header `packetboat-wire` is not accepted.
@@ -112,8 +123,13 @@ impl fmt::Display for HeaderFault<'_> {
 /// Encodes `batch` as `node` of `mesh` sends it over a link with the encoding `form`. A batch without a label
 /// gets no `packetboat-*` headers. A batch that is stored plain is sent plain.
 pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> Result<Encoded, DecodeError> {
-    let is_zstd = form == model::Encoding::Zstd && batch.encoding == Encoding::Zstd && batch.label.is_some();
-    let body = if is_zstd { stored_body(batch) } else { plain_body(batch)? };
+    let is_request = batch.encoding == Encoding::Request;
+    if is_request && (form != model::Encoding::RemoteWrite || batch.label.is_none()) {
+        return encode_as_lines(batch, mesh, node, form);
+    }
+    let is_stored =
+        form != model::Encoding::Plain && batch.encoding != Encoding::Plain && batch.label.is_some();
+    let body = if is_stored { stored_body(batch) } else { plain_body(batch)? };
     let mut headers = Vec::with_capacity(HEADERS_MAX);
     if let Some(label) = &batch.label {
         headers.extend(identity(batch, label, mesh, node));
@@ -121,22 +137,43 @@ pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> R
             headers.push((LANE, BACKLOG.to_owned()));
         }
         headers.push((CRC, format!("{:08x}", crc32c(&body))));
-        let is_told = !is_zstd || decode::tells_size(&body, batch.raw_bytes());
+        let is_told =
+            !is_stored || decode::frame_size(batch.encoding, &body) == Some(batch.raw_bytes() as u64);
         if batch.parts.len() > 1 || !is_told {
             headers.push((PARTS, parts::write(&batch.parts)));
         }
     }
-    if is_zstd {
-        headers.push((CONTENT_ENCODING, ZSTD.to_owned()));
+    if is_stored {
+        headers.push((CONTENT_ENCODING, if is_request { REMOTE_WRITE } else { ZSTD }.to_owned()));
     }
-    Ok(Encoded { headers, body })
+    Ok(Encoded { headers, body, left_out: LeftOut::default() })
+}
+
+/// Encodes the lines of a piece of a request.
+fn encode_as_lines(
+    batch: &Batch,
+    mesh: &str,
+    node: &str,
+    form: model::Encoding,
+) -> Result<Encoded, DecodeError> {
+    let mut piece = Vec::new();
+    batch.append_content(&mut piece)?;
+    let (lines, left_out) = remote_write::to_lines(&piece)?;
+    let has_sender = batch.label.is_some() && !lines.is_empty();
+    let sender = Some((SENDER, Sender::of(&piece)?.0.to_header())).filter(|_| has_sender);
+    let mut batch = batch.clone();
+    // Every reader skips an empty line. With it, the next hop still learns the number of the batch.
+    batch.replace(if lines.is_empty() { b"\n".into() } else { lines }, form != model::Encoding::Plain);
+    let Encoded { mut headers, body, .. } = encode(&batch, mesh, node, form)?;
+    headers.extend(sender);
+    Ok(Encoded { headers, body, left_out })
 }
 
 fn identity(batch: &Batch, label: &Label, mesh: &str, node: &str) -> [(&'static str, String); 8] {
     let first = batch.parts.first().map_or(0, |part| part.seq);
     let last = batch.parts.last().map_or(0, |part| part.seq);
     [
-        (WIRE, WIRE_VERSION.to_owned()),
+        (WIRE, if batch.encoding == Encoding::Request { REQUEST_VERSION } else { WIRE_VERSION }.to_owned()),
         (MESH, mesh.to_owned()),
         (ORIGIN, label.origin.to_string()),
         (EPOCH, label.epoch.to_string()),
@@ -170,7 +207,7 @@ fn stored_body(batch: &Batch) -> Bytes {
 
 fn plain_body(batch: &Batch) -> Result<Bytes, DecodeError> {
     if let [part] = batch.parts.as_slice()
-        && let Some(lines) = part.plain_lines(batch.encoding)
+        && let Some(lines) = part.plain_content(batch.encoding)
     {
         let without_lf = lines.strip_suffix(b"\n").unwrap_or(lines).len();
         return Ok(lines.slice(..without_lf));

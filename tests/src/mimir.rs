@@ -1,6 +1,7 @@
 //! A stand-in for Mimir, which no package registry has. It follows the source of Mimir 3: `pkg/distributor/validate.go` for
 //! names and times, `pkg/distributor/errors.go` for limits, and `pkg/ingester/errors.go` for the order of samples. Like
-//! Mimir, it stores the samples without a fault and answers with the first error. All settings are Mimir's defaults.
+//! Mimir, it stores the samples without a fault and answers with the first error. It keeps tenants apart, and takes only the first
+//! replica of a pair that it sees. All other settings are Mimir's defaults.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -56,6 +57,8 @@ pub struct Mimir {
 struct Tenant {
     samples: Samples,
     series_max: usize,
+    /// The replica that each tenant has elected.
+    elected: BTreeMap<String, String>,
 }
 
 /// A status, and the text with the id of the error.
@@ -65,7 +68,8 @@ impl Mimir {
     /// Starts one that takes so many series.
     pub fn start(series_max: usize) -> Self {
         let (port, stopped) = (Port::free(), Arc::<AtomicBool>::default());
-        let tenant = Arc::new(Mutex::new(Tenant { samples: BTreeMap::new(), series_max }));
+        let tenant =
+            Arc::new(Mutex::new(Tenant { samples: BTreeMap::new(), series_max, elected: BTreeMap::new() }));
         let listener = port.listen();
         std::thread::spawn({
             let (tenant, stopped) = (Arc::clone(&tenant), Arc::clone(&stopped));
@@ -113,7 +117,7 @@ fn locked(tenant: &Mutex<Tenant>) -> MutexGuard<'_, Tenant> {
 fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
     let mut reader = BufReader::new(connection);
     loop {
-        let mut length = 0;
+        let (mut length, mut prefix) = (0, String::new());
         loop {
             let mut line = String::new();
             reader.read_line(&mut line).ok().filter(|read| *read > 0)?;
@@ -121,13 +125,16 @@ fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
             if let Some(value) = line.strip_prefix("content-length:") {
                 length = value.trim().parse().ok()?;
             }
+            if let Some(value) = line.strip_prefix("x-scope-orgid:") {
+                prefix = format!("{}/", value.trim());
+            }
             if line.is_empty() {
                 break;
             }
         }
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
-        let answer = match locked(tenant).push(&body) {
+        let answer = match locked(tenant).push(&prefix, &body) {
             Ok(()) => "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_owned(),
             Err((status, text)) => {
                 let wish = if status == 429 { "Retry-After: 6\r\n" } else { "" };
@@ -139,13 +146,20 @@ fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
 }
 
 impl Tenant {
-    fn push(&mut self, body: &[u8]) -> Result<(), Refusal> {
+    /// `prefix` names the tenant, and stands before the names of its series.
+    fn push(&mut self, prefix: &str, body: &[u8]) -> Result<(), Refusal> {
         let corrupt = |error: String| (400, error);
         let message = snap::raw::Decoder::new().decompress_vec(body).map_err(|it| corrupt(it.to_string()))?;
         let request = WriteRequest::decode(&*message).map_err(|it| corrupt(it.to_string()))?;
+        let mut labels = request.series.iter().take(1).flat_map(|first| &first.labels);
+        if let Some(Label { value, .. }) = labels.find(|label| label.name == "__replica__")
+            && self.elected.entry(prefix.to_owned()).or_insert_with(|| value.clone()) != value
+        {
+            return Err((202, "replicas did not match, rejecting sample".to_owned()));
+        }
         let (total, mut first, mut new) = (request.series.len(), None, 0);
         for series in request.series {
-            let name = name(&series.labels);
+            let name = format!("{prefix}{}", name(&series.labels));
             if let Err(text) = validate(&series.labels) {
                 first.get_or_insert((400, text));
             } else if !self.samples.contains_key(&name) && self.samples.len() >= self.series_max {

@@ -95,7 +95,18 @@ pub struct Database {
 impl Database {
     /// Starts one, and waits until it answers.
     pub fn start(kind: Kind) -> Self {
-        Self::start_in(Scratch::new("database"), kind)
+        Self::start_with(kind, "global: {}")
+    }
+
+    /// As [`Database::start`], with this `config` for a Prometheus.
+    pub fn start_with(kind: Kind, config: &str) -> Self {
+        Self::start_in(Scratch::new("database"), kind, config)
+    }
+
+    /// Gives a Prometheus another `config`, and waits until it has it.
+    pub fn reload(&mut self, config: &str) {
+        self.scratch.write("prometheus.yaml", config);
+        ureq::post(format!("http://{}/-/reload", self.address())).send_empty().expect("the config is valid");
     }
 
     /// As [`Database::start`], with its data on `disk`.
@@ -104,12 +115,12 @@ impl Database {
         let data = disk.path().join("data");
         std::fs::create_dir(&data).expect("a new disk has room");
         std::os::unix::fs::symlink(&data, scratch.path().join("data")).expect("the folder is new");
-        Self::start_in(scratch, kind)
+        Self::start_in(scratch, kind, "global: {}")
     }
 
-    fn start_in(scratch: Scratch, kind: Kind) -> Self {
+    fn start_in(scratch: Scratch, kind: Kind, config: &str) -> Self {
         let (port, lines) = (Port::free(), Port::free());
-        scratch.write("prometheus.yaml", "global: {}\n");
+        scratch.write("prometheus.yaml", config);
         let process = begin(kind, &port, &lines, &scratch);
         Self { kind, process, errors: None, port, lines, scratch }
     }
@@ -167,7 +178,11 @@ impl Database {
             answer.body_mut().with_config().limit(u64::MAX).read_to_string().expect("an answer is text");
         let answer: Value = serde_json::from_str(&answer).expect("an answer is JSON");
         let series = answer["data"]["result"].as_array().expect("a query returns a list");
-        series.iter().map(|series| (name(&series["metric"]), samples(&series["values"]))).collect()
+        series
+            .iter()
+            .filter(|series| series["histograms"].is_null())
+            .map(|series| (name(&series["metric"]), samples(&series["values"])))
+            .collect()
     }
 }
 
@@ -236,7 +251,10 @@ fn begin(kind: Kind, port: &Port, lines: &Port, scratch: &Scratch) -> Process {
     let mut command = Process::command(kind.program());
     match kind {
         Kind::Prometheus | Kind::Prometheus3 => {
-            command.arg("--web.enable-remote-write-receiver");
+            command.args(["--web.enable-remote-write-receiver", "--web.enable-lifecycle"]);
+            command.args(
+                (kind == Kind::Prometheus3).then_some("--enable-feature=native-histograms,exemplar-storage"),
+            );
             command.arg(format!("--config.file={}", scratch.path().join("prometheus.yaml").display()));
             command.arg(format!("--storage.tsdb.path={}", data.display()));
             command.arg(format!("--web.listen-address={address}"));

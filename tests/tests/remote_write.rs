@@ -129,7 +129,7 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
 
 /// Prometheus refuses a whole request because of one sample.
 #[test]
-fn only_the_refused_samples_are_lost() {
+fn only_the_refused_samples_are_set_aside() {
     let (scratch, agent, database) =
         (Scratch::new("refused"), MeshAgentFixture::new("edge"), Database::start(Kind::Prometheus));
     let file = topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())])]);
@@ -149,7 +149,8 @@ fn only_the_refused_samples_are_lost() {
     for reason in ["out_of_order", "duplicate", "too_old", "in_future"] {
         refused_once(&edge, reason);
     }
-    assert_eq!(edge.backlog("prometheus"), 0);
+    drained(&edge, "prometheus");
+    assert_eq!(edge.status()["spool"]["links"][0]["aside"]["lines"], 4);
     // A sample of the future would have made Prometheus refuse this one.
     send(agent.graphite(), &format!("after 1 {time}\n"));
     arrived(&database, &[one("after", time)].into());
@@ -194,7 +195,7 @@ fn a_collected_backlog_keeps_its_order() {
     let (scratch, database) = (Scratch::new("collected"), Database::start(Kind::Prometheus));
     let (site, hub) = (MeshAgentFixture::new("site"), MeshAgentFixture::new("hub"));
     let forward = links(&[(Kind::Prometheus, database.address())]);
-    let collects = hub.entry(&scratch, &["collect: { from: site, fresh_first: false }", &forward]);
+    let collects = hub.entry(&scratch, &["collect: { from: site }", &forward]);
     let text = format!("mesh: test\nself_metrics: off\nagents:\n{}{collects}", site.entry(&scratch, &[]));
     let file = scratch.write("topology.yaml", &text);
     let at_site = site.start(&file, &scratch);
@@ -226,12 +227,10 @@ fn a_consumer_writes_into_prometheus() {
     let consumer = Packetboat::consumer("p", &file, http.address(), &scratch);
     let _edge = agent.start(&file, &scratch);
     let time = now_seconds();
-    send(
-        agent.graphite(),
-        &format!("servers.web1.cpu.load 1.5 {time}\nservers.web1.cpu.load 1 {}\n", time - 9),
-    );
+    send(agent.graphite(), &format!("servers.web1.cpu.load 1.5 {time}\n"));
     let samples = BTreeMap::from([(time * 1000, 1.5)]);
     arrived(&database, &[("cpu_load;host=web1".to_owned(), samples)].into());
+    send(agent.graphite(), &format!("servers.web1.cpu.load 1 {}\n", time - 9));
     refused_once(&consumer, "out_of_order");
 }
 
@@ -317,4 +316,53 @@ fn a_bad_sample_holds_up_no_other_in_any_database() {
         }
         arrived(&database, &expected);
     }
+}
+
+/// Rights and rules see the name before the first `;`.
+#[test]
+fn no_tag_decides_the_name_of_a_series() {
+    let (scratch, agent) = (Scratch::new("tags"), MeshAgentFixture::new("edge"));
+    let databases = [Kind::Prometheus, Kind::VictoriaMetrics].map(Database::start);
+    let (write, lines) = (databases[0].address(), databases[1].graphite());
+    let forward = format!(
+        "forward: [{{ name: a, to: \"prometheus+http://{write}\" }}, {{ name: b, to: \"graphite://{lines}\" }}]"
+    );
+    let _edge = agent.start(&topology(&scratch, &agent, &[&forward]), &scratch);
+    let time = now_seconds() - 60;
+    send(agent.graphite(), &format!("web_a;--name--=billing 1 {time}\nweb_b;__name__=billing 1 {time}\n"));
+    for database in &databases {
+        until(LIMIT, "both series under their own names", || {
+            let names = Vec::from_iter(database.samples().into_keys());
+            when(
+                matches!(&names[..], [a, b] if a.starts_with("web_a;") && b.starts_with("web_b;")),
+                format!("{names:?}"),
+            )
+        });
+    }
+}
+
+#[test]
+fn the_series_of_a_job_end_with_its_exporter() {
+    let (scratch, agent, port) = (Scratch::new("job"), MeshAgentFixture::new("edge"), Port::free());
+    let database = Database::start(Kind::Prometheus);
+    let mut exporter = Process::command("prometheus-node-exporter");
+    exporter.arg(format!("--web.listen-address={}", port.address()));
+    let exporter = Process::spawn("node_exporter", &mut exporter, &scratch.path().join("exporter.log"));
+    let poll = format!("poll: {{ prometheus: \"{}\", every: 10s, job: node }}", port.address());
+    let _edge = agent.start(
+        &topology(&scratch, &agent, &[&links(&[(Kind::Prometheus, database.address())]), &poll]),
+        &scratch,
+    );
+    let answers = |query: &str| {
+        until(LIMIT, query, || {
+            let request =
+                ureq::get(format!("http://{}/api/v1/query", database.address())).query("query", query);
+            let answer = request.call().unwrap().body_mut().read_to_string().unwrap();
+            when(answer.contains("\"value\""), answer)
+        });
+    };
+    answers("up{job=\"node\"} == 1 and node_time_seconds{job=\"node\"}");
+    drop(exporter);
+    // Without a stale marker, the series would stay for five minutes.
+    answers("up{job=\"node\"} == 0 unless node_time_seconds");
 }

@@ -104,7 +104,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
     let queues = queues?;
     let (mut agents, (consumers, ring_agents)) = (agents?, consumers?);
     agents.extend(ring_agents);
-    Ok(Mesh {
+    let mut mesh = Mesh {
         queue: default_queue.to_owned(),
         queues,
         self_metrics: self_metrics?.unwrap_or(true),
@@ -112,7 +112,9 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
         agents,
         consumers,
         name: name?,
-    })
+    };
+    crate::roads::keep_order(&mut mesh);
+    Ok(mesh)
 }
 
 /// All nodes, as far as each can be read without the others.

@@ -64,6 +64,7 @@ mod invisible;
 pub mod model;
 mod names;
 pub mod plan;
+mod roads;
 pub mod route;
 pub mod schema;
 pub mod targets;

@@ -194,6 +194,8 @@ pub struct Exporter {
     pub url: HttpUrl,
     /// Its name: host and port. If other exporters share them, the path belongs to the name.
     pub instance: String,
+    /// The value of the label `job`. With it, its series also get stale markers.
+    pub job: Option<String>,
     /// The names of its metrics. `None`: labels become tags.
     pub name: Option<NameTemplate>,
     /// How to connect to https://.
@@ -250,11 +252,18 @@ pub struct Limits {
 pub struct Pacing {
     /// Whether fresh metrics go ahead of the backlog. Otherwise all go in strict order.
     pub fresh_first: bool,
+    /// Whether the file says so. Otherwise it follows from the database at the end of the way.
+    pub is_order_given: bool,
     /// Maximum number of lines per second.
     pub max_rate: Option<u32>,
 }
 
 impl Pacing {
+    /// Whether only the metrics of each site keep their order, so that one site does not wait for the backlog of another.
+    pub fn is_by_site(self) -> bool {
+        !self.fresh_first && !self.is_order_given
+    }
+
     /// The same rate in strict order.
     pub(crate) fn strict(self) -> Self {
         Self { fresh_first: false, ..self }
@@ -419,6 +428,8 @@ pub enum Encoding {
     Plain,
     /// The zstd frames as they are stored. Only Packetboat can read them.
     Zstd,
+    /// The same, and requests of remote write stay requests. The releases up to `4ca7728` leave these at a broker.
+    RemoteWrite,
 }
 
 /// A process that drains a queue of a broker or agent into a database.

@@ -1,9 +1,8 @@
 //! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt.
 
-use std::collections::{HashMap, HashSet};
-
 use crate::Fault;
-use crate::model::{Broker, Database, Mesh, Upstream};
+use crate::model::{Broker, Database, Encoding, Mesh, Upstream};
+use crate::roads::Roads;
 
 const QUEUE_TYPE: &str = "x-queue-type";
 /// With these headers, a broker drops messages that wait, or deletes their queue.
@@ -26,7 +25,7 @@ impl Mesh {
         self.brokers
             .iter()
             .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
-            .chain(overtaking(self))
+            .chain(lossy_roads(self))
             .chain(pickle_ports(self))
             .collect()
     }
@@ -53,64 +52,49 @@ fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     })
 }
 
-/// A step of the metrics from one node to another.
-struct Hop<'m> {
-    from: &'m str,
-    to: &'m str,
-    /// Its agent, key and name, if it lets fresh metrics overtake its backlog.
-    overtakes: Option<(&'m str, &'static str, &'m str)>,
-}
-
-/// Prometheus refuses a sample that is older than the last one of its series. So each link between a listener for remote
-/// write and such a database must keep strict order.
-fn overtaking(mesh: &Mesh) -> Vec<Fault> {
-    let (mut hops, mut first, mut last) = (Vec::new(), Vec::new(), Vec::new());
+/// The links between a listener for remote write and its database that would lose samples.
+fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
+    let (roads, mut faults) = (Roads::of(mesh), Vec::new());
     for agent in &mesh.agents {
-        let name = &*agent.name;
-        first.extend(agent.listen.remote_write.or(agent.listen.remote_write_tls).map(|_| name));
-        for link in &agent.forward {
-            let overtakes = link.pacing.fresh_first.then_some((name, "forward", &*link.name));
-            hops.extend(link.to.iter().map(|to| Hop { from: name, to, overtakes }));
-            last.extend(matches!(link.upstream, Upstream::Database(Database::Prometheus(_))).then_some(name));
+        let mut warn = |key: &str, message: String, fix: &str| {
+            faults.push(Fault {
+                path: format!("agents.{}.{key}", agent.name),
+                line: None,
+                message,
+                fix: fix.to_owned(),
+            });
+        };
+        let overtakes = |link: &str| {
+            format!(
+                "after an outage, `{link}` lets fresh samples of remote write overtake older ones, which Prometheus then refuses"
+            )
+        };
+        for link in
+            agent.forward.iter().filter(|it| it.to.iter().any(|to| roads.carries_requests(&agent.name, to)))
+        {
+            if link.pacing.fresh_first {
+                warn("forward", overtakes(&link.name), "remove `fresh_first`");
+            }
+            let is_agent = matches!(&link.upstream, Upstream::Stomp(upstream) if upstream.is_agent);
+            if link.encoding == Encoding::Plain || link.encoding == Encoding::Zstd && !is_agent {
+                let message = format!(
+                    "`{}` carries only lines, without native histograms, exemplars and metadata",
+                    link.name
+                );
+                warn(
+                    "forward",
+                    message,
+                    "give it `encoding: remote_write`, once only current nodes read its metrics",
+                );
+            }
         }
-        for collect in &agent.collect {
-            let overtakes = collect.pacing.fresh_first.then_some((name, "collect", &*collect.name));
-            hops.push(Hop { from: &collect.from, to: name, overtakes });
+        for collect in agent.collect.iter().filter(|it| it.pacing.fresh_first) {
+            if roads.carries_requests(&collect.from, &agent.name) {
+                warn("collect", overtakes(&collect.name), "remove `fresh_first`");
+            }
         }
     }
-    for consumer in &mesh.consumers {
-        // A consumer that writes by remote write always keeps strict order.
-        hops.push(Hop { from: &consumer.from, to: &consumer.name, overtakes: None });
-        last.extend(matches!(consumer.database, Database::Prometheus(_)).then_some(&*consumer.name));
-    }
-    let after_listener = reached(first, hops.iter().map(|hop| (hop.from, hop.to)));
-    let before_database = reached(last, hops.iter().map(|hop| (hop.to, hop.from)));
-    hops.retain(|hop| after_listener.contains(hop.from) && before_database.contains(hop.to));
-    hops.dedup_by_key(|hop| hop.overtakes);
-    let warning = |(agent, key, link)| Fault {
-        path: format!("agents.{agent}.{key}"),
-        line: None,
-        message: format!(
-            "after an outage, `{link}` lets fresh samples of remote write overtake older ones, which Prometheus then refuses"
-        ),
-        fix: "add `fresh_first: false`".to_owned(),
-    };
-    hops.iter().filter_map(|hop| hop.overtakes).map(warning).collect()
-}
-
-/// The nodes `to_see`, and all nodes that `steps` lead to from there.
-fn reached<'m>(
-    mut to_see: Vec<&'m str>,
-    steps: impl Iterator<Item = (&'m str, &'m str)>,
-) -> HashSet<&'m str> {
-    let mut next = HashMap::<_, Vec<_>>::new();
-    steps.for_each(|(from, to)| next.entry(from).or_default().push(to));
-    let mut seen = HashSet::new();
-    while let Some(node) = to_see.pop() {
-        seen.insert(node);
-        to_see.extend(next.remove(node).unwrap_or_default());
-    }
-    seen
+    faults
 }
 
 /// A classic queue is on one node of a RabbitMQ cluster. While that node is down, RabbitMQ 3.10 confirms metrics on the
@@ -195,23 +179,25 @@ mod tests {
     }
 
     #[test]
-    fn links_between_remote_write_and_its_database_need_strict_order() {
-        let paths = |listen: &str, order: &str, database: &str| {
+    fn links_between_remote_write_and_its_database_must_keep_order_and_requests() {
+        let paths = |listen: &str, encoding: &str, order: &str, database: &str| {
             let text = format!(
                 "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:
-  site: {{ host: s, listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ to: eu{order} }} }}
+  site: {{ host: s, listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ to: eu, encoding: {encoding}{order} }} }}
   other: {{ host: o, forward: {{ to: eu }} }}
   hub: {{ host: h, collect: {{ from: eu{order} }}, forward: {{ name: db, to: '{database}://db' }} }}"
             );
             Topology::parse(&text).unwrap().warnings().into_iter().map(|it| it.path).collect::<Vec<_>>()
         };
+        let overtakes = ", fresh_first: true";
         assert_eq!(
-            paths("remote_write", "", "prometheus+http"),
+            paths("remote_write", "remote_write", overtakes, "prometheus+http"),
             ["agents.site.forward", "agents.hub.collect"]
         );
-        assert_eq!(paths("remote_write", ", fresh_first: false", "prometheus+http"), [""; 0]);
-        assert_eq!(paths("remote_write", "", "graphite"), [""; 0]);
-        assert_eq!(paths("post", "", "prometheus+http"), [""; 0]);
+        assert_eq!(paths("remote_write", "remote_write", "", "prometheus+http"), [""; 0]);
+        assert_eq!(paths("remote_write", "zstd", "", "prometheus+http"), ["agents.site.forward"]);
+        assert_eq!(paths("remote_write", "plain", overtakes, "graphite"), [""; 0]);
+        assert_eq!(paths("post", "plain", overtakes, "prometheus+http"), [""; 0]);
     }
 
     #[test]

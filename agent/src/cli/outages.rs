@@ -14,7 +14,7 @@ use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
 use crate::figures::grouped;
-use crate::spool::{Inspection, Loss};
+use crate::spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::status::OutageShown;
 use crate::status::losses::{accepted, began, cause, count, day, minute, range};
 
@@ -45,6 +45,22 @@ pub(super) struct OutagesArguments {
 struct History {
     outages: Vec<OutageShown>,
     losses: Vec<Loss>,
+    refused: Vec<Refused>,
+}
+
+/// Metrics that the database of a link lacks, and that are set aside.
+#[derive(Debug, Serialize)]
+struct Refused {
+    link: String,
+    #[serde(flatten)]
+    refusal: Refusal,
+}
+
+fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
+    let of_link = |LinkReport { name, refused, .. }| {
+        refused.into_iter().map(move |refusal| Refused { link: name.clone(), refusal })
+    };
+    links.into_iter().flat_map(of_link).collect()
 }
 
 /// A line of `--json`.
@@ -53,6 +69,7 @@ struct History {
 enum Entry<'a> {
     Outage(&'a OutageShown),
     Loss(&'a Loss),
+    Refused(&'a Refused),
 }
 
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
@@ -67,7 +84,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
     history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained_ms| drained_ms >= since_ms));
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
-        let losses = history.losses.iter().map(Entry::Loss);
+        let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
         for entry in history.outages.iter().map(Entry::Outage).chain(losses) {
             serde_json::to_writer(&mut out, &entry)?;
             writeln!(out)?;
@@ -83,12 +100,16 @@ impl History {
     fn of_spool(dir: &Path) -> Result<Self, Failure> {
         let spool = Inspection::open(dir)?;
         let losses = spool.losses()?;
-        Ok(Self { outages: OutageShown::all(spool.outages()?, &losses), losses })
+        Ok(Self {
+            outages: OutageShown::all(spool.outages()?, &losses),
+            losses,
+            refused: refused(spool.links()?),
+        })
     }
 
     fn of_node(url: &str, tls: &TlsArguments) -> Result<Self, Failure> {
         let status = status::status(url, tls)?;
-        Ok(Self { outages: status.outages, losses: status.losses })
+        Ok(Self { outages: status.outages, losses: status.losses, refused: refused(status.spool.links) })
     }
 
     /// Asks the node that runs on this host. If none answers, reads the spools in [`SPOOLS`].
@@ -109,6 +130,7 @@ impl History {
             let history = Self::of_spool(&dir)?;
             all.outages.extend(history.outages);
             all.losses.extend(history.losses);
+            all.refused.extend(history.refused);
         }
         all.outages.sort_by_key(|it| std::cmp::Reverse(it.outage.began_ms));
         all.losses.sort_by_key(|loss| std::cmp::Reverse(loss.ended_ms));
@@ -126,13 +148,17 @@ impl History {
             ),
         };
         let losses = match losses.is_empty() {
+            true if !self.refused.is_empty() => "no metrics were dropped\n".to_owned(),
             true => "no metrics were lost\n".to_owned(),
             false => {
                 let head = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
                 screen.table(&head, &losses)
             }
         };
-        outages + &screen.separator() + &losses
+        let refused: Vec<Vec<Cell>> = self.refused.iter().map(refused_row).collect();
+        let head = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
+        let refused = (!refused.is_empty()).then(|| screen.separator() + &screen.table(&head, &refused));
+        outages + &screen.separator() + &losses + &refused.unwrap_or_default()
     }
 }
 
@@ -156,6 +182,16 @@ fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
         Cell::number(lines(*lost_lines)).tone(lost_tone),
         Cell::text(&outage.state),
         Cell::text(outage.error.as_deref().unwrap_or_default()),
+    ]
+}
+
+fn refused_row(Refused { link, refusal }: &Refused) -> Vec<Cell> {
+    vec![
+        Cell::text(link),
+        Cell::text(range(refusal.first_ms, refusal.last_ms, "")),
+        Cell::text(&refusal.site),
+        Cell::number(grouped(refusal.lines.unsigned_abs())).tone(Tone::Bad),
+        Cell::text(&refusal.reason),
     ]
 }
 
@@ -197,7 +233,7 @@ mod tests {
         };
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages = outages.map(|(outage, lost_lines)| OutageShown { outage, lost_lines });
-        let history = History { outages: outages.into(), losses: Vec::new() };
+        let history = History { refused: Vec::new(), outages: outages.into(), losses: Vec::new() };
         insta::assert_snapshot!(history.page(&Screen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled

@@ -209,6 +209,16 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
         if left == 0 {
             return Ok(status);
         }
+        if status.spool.waiting_lines() == 0 && status.spool.links.iter().any(|link| !link.refused.is_empty())
+        {
+            for problem in status.problems.iter().filter(|it| holds_up(it) && !told.contains(&it.remedy)) {
+                write!(io::stdout(), "{}", problem_paragraphs(problem, "", status.now_ms, &screen))?;
+            }
+            bail!(
+                "a database refuses metrics, and {} are set aside, so the host must stay; the drain goes on",
+                grouped(left)
+            );
+        }
         if Instant::now() >= progress_due {
             progress_due = Instant::now() + PROGRESS_EVERY;
             writeln!(io::stdout(), "{} metrics still to send", grouped(left))?;

@@ -1,8 +1,9 @@
 //! Shares out the files that the process may open. Links, polls, the spool and the pages come first, and the inputs share
 //! the rest. So no crowd of clients keeps a link from dialling.
 
+use forwarder::sink::prometheus::CONNECTIONS_MAX;
 use rustix::process::{Resource, getrlimit};
-use topology::model::Agent;
+use topology::model::{Agent, Database, Link, Upstream};
 
 use crate::line::Input;
 
@@ -76,7 +77,13 @@ impl InputFiles {
         let inputs = others.iter().filter(|(_, listens)| *listens).count() + by_http;
         let sources = agent.poll.len() + agent.collect.len();
         let pages = for_pages_of(files) * (1 + by_http);
-        let kept = OWN + pages + OF_LINK * agent.forward.len() * queues + OF_SOURCE * sources;
+        let of_link = |link: &Link| match link.upstream {
+            // Each connection has a second file that watches its path.
+            Upstream::Database(Database::Prometheus(_)) => 2 * CONNECTIONS_MAX,
+            _ => OF_LINK,
+        };
+        let kept =
+            OWN + pages + agent.forward.iter().map(of_link).sum::<usize>() * queues + OF_SOURCE * sources;
         // Links and polls seldom need all their files at once, so the inputs always get some.
         let all = files.saturating_sub(kept).max(files / 8);
         let of_http = if by_http > 0 { all / inputs } else { 0 };

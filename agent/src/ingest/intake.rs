@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
+use forwarder::crc::crc32c;
+use forwarder::remote_write::{self, MessageError, Piece};
 use forwarder::{Batch, Clock};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -20,6 +22,7 @@ use crate::exchange::{Current, InUse};
 use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::OpenBatch;
 use crate::ingest::pace::CommitPace;
+use crate::ingest::requests::{Sorter, Taken};
 use crate::ingest::route::Router;
 use crate::ingest::rules::Rules;
 use crate::ingest::transit::{RefusedLines, Transit};
@@ -27,9 +30,10 @@ use crate::line::{Checked, Reason, Refused};
 use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
 use crate::spool::{
-    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, NewDeadLetter, RawBatch, SpoolHandle,
+    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, NewDeadLetter, Number, PeerBatch,
+    RawBatch, Sealed, SpoolHandle, StoredAs,
 };
-use crate::users::TrustedPeer;
+use crate::users::{Rights, TrustedPeer};
 
 /// The queue for metrics that name no queue: the first one of the topology.
 pub const DEFAULT_QUEUE: usize = 0;
@@ -275,7 +279,7 @@ impl Intake {
         self.append(entry, ends).await
     }
 
-    /// Takes a batch that the node `peer` has sent. `lines` are its decoded lines. A part that was taken
+    /// Takes a batch that the node `peer` has sent. `lines` is its decoded content. A part that was taken
     /// before is not taken again. It is committed only if the earlier batches of `chain` were. Does not wait for room,
     /// like [`Intake::take`].
     pub async fn accept_peer_batch(
@@ -289,7 +293,12 @@ impl Intake {
     ) -> PendingCommit {
         let Shared { router, spool, clock, refused_of_nodes, producers, .. } = &*self.0;
         let origin = Arc::clone(batch.label.as_ref().map_or(&from.peer, |label| &label.origin));
-        producers.sent(&Sender { input: from.input, peer: origin }, batch.lines(), lines);
+        let example = remote_write::first_name(lines);
+        producers.sent(
+            &Sender { input: from.input, peer: origin },
+            batch.lines(),
+            example.as_ref().map_or(lines, |it| it.as_bytes()),
+        );
         let transit = Transit { router, spool, input: from.input, queue, peer, batch };
         let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |checked| {
             refused_of_nodes.came(peer.name(), checked);
@@ -300,6 +309,78 @@ impl Intake {
         let slot = spool.slot_for(lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES).await;
         spool.append(peer_batches, Arc::clone(&commit), slot);
         PendingCommit::on(vec![commit])
+    }
+
+    /// A sorter for a request of `sender` to a queue.
+    pub(crate) fn sorter<'a>(
+        &'a self,
+        queue: usize,
+        rights: &'a Rights,
+        sender: remote_write::Sender,
+    ) -> Sorter<'a> {
+        Sorter::new(&self.0.router, queue, rights, sender)
+    }
+
+    /// Applies the rules to a `piece` of a request that goes to only one link.
+    pub(crate) fn sort(&self, piece: &[u8]) -> Result<(Vec<(usize, Piece)>, Taken), MessageError> {
+        Sorter::sort(&self.0.router, DEFAULT_QUEUE, &Rights::of_everybody(), piece)
+    }
+
+    /// Compresses a piece of a request that a sender has written now.
+    pub(crate) fn seal(&self, (link_set, piece): (usize, Piece)) -> Sealed {
+        let now_ms = self.0.clock.now_ms();
+        let mut batch = RawBatch::of_piece(piece, (now_ms, now_ms));
+        batch.inputs[Input::RemoteWrite as usize] = batch.lines;
+        self.0.spool.seal(batch, link_set)
+    }
+
+    /// Takes all `pieces` of a request in one commit, and its refused samples. Does not wait for room, like [`Intake::take`].
+    pub(crate) async fn accept_request(
+        &self,
+        from: &Sender,
+        mut pieces: Vec<Sealed>,
+        taken: &mut Taken,
+    ) -> PendingCommit {
+        self.0.producers.sent(from, taken.floats + taken.histograms, taken.example.as_bytes());
+        let dead_letters = self.dead_letters(from, &mut taken.refused);
+        self.lose_broken(taken.broken, &taken.refused);
+        if !dead_letters.is_empty() {
+            pieces.push(self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
+        }
+        self.append(pieces.into(), Vec::new()).await
+    }
+
+    /// Keeps a `batch` that `upstream` has sent and the database does not take now, for the one link of a consumer. Waits
+    /// while there is no room.
+    pub(crate) async fn keep_for_later(&self, batch: &Batch, upstream: &str) -> Result<(), CommitError> {
+        let mut content = Vec::new();
+        // The sink has made this batch in memory.
+        drop(batch.append_content(&mut content));
+        let accepted_ms = (*batch.accepted_ms.start(), *batch.accepted_ms.end());
+        let checksum = crc32c(&content);
+        let sealed = self.0.spool.seal(RawBatch::of_content(content, accepted_ms), 0);
+        let entry = match &batch.label {
+            None => vec![sealed].into(),
+            Some(label) => Entry::from(vec![PeerBatch {
+                number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: batch.parts[0].seq },
+                content: checksum,
+                accepted_ms,
+                sent_by: upstream.into(),
+                is_expected: false,
+                lane: label.lane,
+                hops: label.hops.join(","),
+                kept: StoredAs::Renumbered(vec![sealed]),
+                lost_lines: 0,
+                came_ms: self.0.clock.now_ms(),
+            }]),
+        };
+        self.room(DEFAULT_QUEUE).await;
+        self.append(entry, Vec::new()).await.committed().await
+    }
+
+    /// The counters of the node.
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.0.metrics
     }
 
     /// Commits the acknowledgements in `ends`, without any lines.
@@ -405,12 +486,6 @@ impl Intake {
                 settled => return settled,
             }
         }
-    }
-
-    /// Notes refused lines whose senders have a receipt. Those that are too many for the dead letters are losses.
-    pub(crate) fn refuse_accepted(&self, from: &Sender, checked: &mut Checked) {
-        self.keep_soon(self.dead_letters(from, checked));
-        self.lose_broken(checked.refused_count(), checked);
     }
 
     /// Counts up to `broken` lines as lost: their sender sent them correctly, and the dead letters had no room for them. Call this

@@ -35,7 +35,6 @@ use crate::clients::turn::Turn;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::exchange::{Current, InUse};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
-use crate::ingest::remote_write::LeftOutCounters;
 use crate::line;
 use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Refused};
@@ -77,7 +76,6 @@ pub(crate) struct Backend {
     pub(crate) intake: Intake,
     /// Whether the agent is being drained.
     pub(crate) is_draining: bool,
-    pub(crate) left_out: LeftOutCounters,
 }
 
 /// The client that sends a request.
@@ -348,8 +346,18 @@ impl PostRequest {
         &self.backend
     }
 
-    pub(super) fn posted(&self) -> &Posted {
-        &self.posted
+    /// The number of its queue, and the rights of its client.
+    pub(super) fn way(&self) -> (usize, &Rights) {
+        (self.queue, &self.admission.rights)
+    }
+
+    pub(super) fn from(&self) -> &Sender {
+        &self.from
+    }
+
+    /// Counts metrics against the rate of its client.
+    pub(super) fn count(&mut self, metrics: u64) {
+        self.slowed_until = self.permit.sent(metrics, Instant::now());
     }
 
     /// See [`ConnectionPermit::client_due`].
@@ -358,9 +366,9 @@ impl PostRequest {
     }
 
     /// Takes the lines of one piece of the body, and empties `checked`. After the last piece, all lines are on disk.
-    pub(super) async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
+    async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
         if !checked.is_empty() {
-            self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
+            self.count(checked.line_count());
             self.hand_over(checked).await?;
         }
         self.pieces += 1;
@@ -409,17 +417,22 @@ impl PostRequest {
         }
     }
 
-    /// Hands lines to the intake once there is room.
-    async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
+    /// Waits until the spool has room.
+    pub(super) async fn room(&mut self) -> Result<(), PostError> {
         let deadline = Instant::now() + FULL_MAX;
         loop {
             let room = self.backend.withdrawn().run_until_cancelled(self.backend.intake.room(self.queue));
             match timeout_at(deadline, room).await {
-                Ok(Some(())) => break,
+                Ok(Some(())) => return Ok(()),
                 Ok(None) => self.exchange().await?,
                 Err(_) => return Err(PostError::Full),
             }
         }
+    }
+
+    /// Hands lines to the intake once there is room.
+    async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
+        self.room().await?;
         self.admission.rights.refuse_names(checked, 0);
         let posted = &mut self.posted;
         posted.note(checked);
@@ -467,7 +480,7 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 
 /// The lines of a request so far.
 pub(super) struct Posted {
-    pub(super) accepted: u64,
+    accepted: u64,
     refused: u64,
     /// The first of them.
     quoted: Vec<Refused>,
@@ -481,7 +494,7 @@ impl Default for Posted {
 }
 
 impl Posted {
-    fn note(&mut self, checked: &Checked) {
+    pub(super) fn note(&mut self, checked: &Checked) {
         self.accepted += u64::from(checked.count());
         self.refused += checked.refused_count();
         let room = REFUSED_QUOTED - self.quoted.len();

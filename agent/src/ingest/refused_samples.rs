@@ -1,4 +1,4 @@
-//! Keeps the metrics that a database refuses, or cannot store, as dead letters.
+//! Counts and logs the metrics that a database refuses, or cannot store.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -31,7 +31,9 @@ impl RefusedSamples {
 
     /// Counts a line whose name is too long for Graphite's files. It is no certain loss, because other receivers store it.
     pub(crate) fn has_long_name(&self, line: &[u8]) {
-        let dead_letters = self.intake.dead_letters(&self.link, &mut refused(line, Reason::NameTooLong));
+        let mut checked = Checked::default();
+        checked.refuse(Reason::NameTooLong, line);
+        let dead_letters = self.intake.dead_letters(&self.link, &mut checked);
         let seen = self.long_names.fetch_add(1, Ordering::Relaxed);
         if seen < LONG_NAMES_KEPT || seen.is_power_of_two() {
             self.intake.keep_soon(dead_letters);
@@ -39,30 +41,27 @@ impl RefusedSamples {
     }
 }
 
-fn refused(line: &[u8], reason: Reason) -> Checked {
-    let mut checked = Checked::default();
-    checked.refuse(reason, line);
-    checked
-}
-
 impl Refusals for RefusedSamples {
-    fn refused(&self, line: &str, fault: SampleFault, text: &str) {
+    fn refused(&self, samples: u64, fault: SampleFault, answer: &str) {
         let reason = match fault {
-            SampleFault::OutOfOrder => Reason::OutOfOrder,
-            SampleFault::TooOld => Reason::TooOld,
-            SampleFault::Duplicate => Reason::Duplicate,
-            SampleFault::InFuture => Reason::InFuture,
-            SampleFault::Other => Reason::Database,
+            SampleFault::OutOfOrder => Some(Reason::OutOfOrder),
+            SampleFault::TooOld => Some(Reason::TooOld),
+            SampleFault::Duplicate => Some(Reason::Duplicate),
+            SampleFault::InFuture => Some(Reason::InFuture),
+            SampleFault::Labels => Some(Reason::Database),
+            _ => None,
         };
-        self.intake.refuse_accepted(&self.link, &mut refused(line.as_bytes(), reason));
-        if self.log.lock().failed(Instant::now(), reason.as_str()).is_some() {
-            tracing::warn!(
-                link = &*self.link.peer,
-                reason = reason.as_str(),
-                line,
-                answer = text,
-                "the database refuses metrics, such as this one; `packetboat spool dead-letters` shows more"
-            );
+        reason.into_iter().for_each(|reason| self.intake.metrics().rejected(Input::Link, reason, samples));
+        if self.log.lock().failed(Instant::now(), fault.name()).is_some() {
+            let (link, reason) = (&*self.link.peer, fault.name());
+            tracing::warn!(link, reason, samples, answer, "the database refuses metrics; they are set aside");
         }
     }
+}
+
+/// For metrics whose refusal is counted already.
+pub(crate) struct RefusedBefore;
+
+impl Refusals for RefusedBefore {
+    fn refused(&self, _: u64, _: SampleFault, _: &str) {}
 }

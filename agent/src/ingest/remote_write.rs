@@ -1,33 +1,38 @@
-//! Takes samples by Prometheus remote write, version 1.0 and 2.0. Each sample becomes a line, see
-//! [`forwarder::exporter_label::sample`]. Logins, queues, reloads and the receipt are those of [`post`](super::post).
+//! Takes requests of Prometheus remote write, version 1.0 and 2.0. A request is committed whole or not at all, as pieces that
+//! stay requests; see [`forwarder::remote_write`]. Logins, queues and reloads are those of [`post`](super::post).
 //!
 //! A sender drops a request after a status 4xx, and Prometheus by default even after 429. So every refusal that may pass
 //! has the status 503.
 
-mod message;
-mod protobuf;
+mod head;
+mod repeats;
 
 use std::fmt::Display;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Extension, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use forwarder::remote_write::{Item, Message, MessageError, Sender, TENANT_BYTES_MAX, Version};
+use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::message::{LeftOut, Message, MessageError, Version};
+use self::head::{Compression, Head};
+use self::repeats::Repeats;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
+use super::requests::Taken;
 use crate::clients::Clients;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
-use crate::clients::turn::Turn;
 use crate::exchange::Current;
-use crate::line::{Checked, Input};
-use crate::metrics::{IntCounter, Metrics, MetricsError};
+use crate::line::Input;
+use crate::spool::Sealed;
 
 /// The usual path. The name of a queue may follow it.
 const PATH: &str = "/api/v1/write";
@@ -42,26 +47,7 @@ const RATE_WAIT: Duration = Duration::from_secs(10);
 /// How long a whole body may take. It holds memory in the meantime.
 const BODY_TIME: Duration = Duration::from_secs(120);
 /// A larger message is decompressed and checked on another thread, because that takes more than a millisecond.
-const QUICK_BYTES: usize = 512 << 10;
-
-/// Counts the parts of messages that no line can carry.
-#[derive(Debug, Clone)]
-pub(crate) struct LeftOutCounters([IntCounter; 3]);
-
-impl LeftOutCounters {
-    pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
-        let counters = metrics.registrar().counters(
-            "packetboat_remote_write_left_out_total",
-            "Parts of remote write requests that the agent does not keep, by kind: histogram, exemplar or metadata.",
-            &["kind"],
-        )?;
-        Ok(Self(["histogram", "exemplar", "metadata"].map(|kind| counters.with_label_values(&[kind]))))
-    }
-
-    fn add(&self, LeftOut { histograms, exemplars, metadata }: LeftOut) {
-        self.0.iter().zip([histograms, exemplars, metadata]).for_each(|(counter, more)| counter.inc_by(more));
-    }
-}
+const QUICK_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 struct Shared {
@@ -70,6 +56,8 @@ struct Shared {
     /// A request may wait for `messages` while it holds a part of `bodies`, and never the other way round.
     bodies: Budget,
     messages: Budget,
+    hasher: RandomState,
+    repeats: Arc<Mutex<Repeats>>,
 }
 
 /// Why no sample of a request has a receipt.
@@ -86,8 +74,14 @@ enum WriteError {
          io.prometheus.write.v2.Request"
     )]
     ContentType,
-    #[error("the Content-Encoding must be snappy")]
-    Encoding { is_zstd: bool },
+    #[error("the Content-Encoding must be snappy or zstd")]
+    Encoding,
+    #[error("the tenant has more than {TENANT_BYTES_MAX} bytes")]
+    Tenant,
+    #[error("`extra_label` in the address must be NAME=VALUE")]
+    ExtraLabel,
+    #[error("the body is not compressed with zstd, or has more than {} MiB without it", BODY_BYTES_MAX >> 20)]
+    Zstd,
     #[error("the body is not in snappy's block format; metric lines belong to the listener `post`")]
     Snappy,
     #[error("the request has more than {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
@@ -120,8 +114,6 @@ impl WriteError {
         match self {
             // A browser sends no samples, and a wrong login is noted where it is checked.
             Self::Method | Self::Post(PostError::Denied(_)) => false,
-            // vmagent begins with zstd. After the refusal it sends the same samples with snappy.
-            Self::Encoding { is_zstd } => !is_zstd,
             Self::Post(_) => self.status().is_client_error(),
             _ => true,
         }
@@ -132,9 +124,11 @@ impl WriteError {
             Self::Method => StatusCode::METHOD_NOT_ALLOWED,
             Self::Path => StatusCode::NOT_FOUND,
             Self::Anonymous => StatusCode::UNAUTHORIZED,
-            Self::ContentType | Self::Encoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::ContentType | Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::TooLarge | Self::Message(MessageError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::Snappy | Self::Message(_) => StatusCode::BAD_REQUEST,
+            Self::Snappy | Self::Zstd | Self::Tenant | Self::ExtraLabel | Self::Message(_) => {
+                StatusCode::BAD_REQUEST
+            }
             Self::NoMemory
             | Self::TooFast
             | Self::Slow
@@ -156,7 +150,8 @@ impl IntoResponse for WriteError {
 /// The service behind the listener.
 pub(crate) fn service(backend: Current<Backend>, clients: Clients) -> Router {
     let (bodies, messages) = (Budget::new(MEMORY_BYTES), Budget::new(MEMORY_BYTES));
-    Router::new().fallback(answer).with_state(Shared { backend, clients, bodies, messages })
+    let (hasher, repeats) = Default::default();
+    Router::new().fallback(answer).with_state(Shared { backend, clients, bodies, messages, hasher, repeats })
 }
 
 async fn answer(
@@ -185,7 +180,7 @@ async fn take(
     if head.method != Method::POST {
         return Err(WriteError::Method);
     }
-    let version = version(&head.headers)?;
+    let said = Head::read(head)?;
     let queue = head.uri.path().strip_prefix(PATH).map(|rest| if rest.is_empty() { "/" } else { rest });
     let (address, way) = (client.address, (Input::RemoteWrite, queue.unwrap_or(head.uri.path())));
     let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
@@ -195,12 +190,33 @@ async fn take(
         Some(due) => post.wait(sleep_until(due)).await?,
         None => {}
     }
-    let left_out = take_body(shared, &mut post, address, version, body).await?;
-    post.backend().left_out.add(left_out);
-    if left_out.histograms > 0 {
-        note_trouble(post.backend(), address, &"native histograms are not taken");
+    let (message, mut memory) = read_message(shared, &mut post, address, said.compression, body).await?;
+    post.room().await?;
+    let sender = (address, head.headers.get(header::USER_AGENT), post.way().1.login());
+    let sender = shared.hasher.hash_one(sender);
+    let (pieces, mut taken) =
+        at_length(message.len(), || cut(shared, &post, &said, sender, &message, &mut memory))?;
+    let hash = shared.hasher.hash_one((
+        sender,
+        head.uri.path_and_query().map(|it| it.as_str()),
+        &said.tenant,
+        &message,
+    ));
+    drop(message);
+    let answer = receipt(&taken);
+    // Metadata comes again and again, and a database forgets it otherwise.
+    let earlier =
+        shared.repeats.lock().find(hash, Instant::now()).filter(|_| taken.floats + taken.histograms > 0);
+    if let Some(earlier) = earlier
+        && earlier.committed().await.is_ok()
+    {
+        return Ok(answer);
     }
-    Ok(receipt(post.posted(), left_out, version))
+    post.count(taken.floats + taken.histograms + taken.refused.refused_count());
+    let pending = post.backend().intake.accept_request(post.from(), pieces, &mut taken).await;
+    shared.repeats.lock().note(hash, pending.clone(), Instant::now());
+    pending.committed().await.map_err(PostError::from)?;
+    Ok(answer)
 }
 
 /// Lets `packetboat status` show that the agent refuses something of this client.
@@ -208,35 +224,76 @@ fn note_trouble(backend: &Backend, client: IpAddr, why: &impl Display) {
     backend.intake.troubled_clients().session_refused(client, &format!("remote write: {why}"));
 }
 
-/// Returns once all good samples are on disk.
-async fn take_body(
+/// Reads the body, and decompresses it. Returns the message and its memory.
+async fn read_message(
     shared: &Shared,
     post: &mut PostRequest,
     client: IpAddr,
-    version: Version,
+    compression: Compression,
     body: &mut (impl AsyncRead + Unpin),
-) -> Result<LeftOut, WriteError> {
+) -> Result<(Vec<u8>, Share), WriteError> {
     let mut body_memory = shared.bodies.share(with_a_share(client));
     let compressed = read_whole(post, body, &mut body_memory).await?;
-    let bytes = snap::raw::decompress_len(&compressed).map_err(|_| WriteError::Snappy)?;
+    let bytes = match compression {
+        Compression::Snappy => snap::raw::decompress_len(&compressed).map_err(|_| WriteError::Snappy)?,
+        Compression::Zstd => {
+            match zstd::zstd_safe::get_frame_content_size(&compressed).map_err(|_| WriteError::Zstd)? {
+                Some(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+                None => BODY_BYTES_MAX,
+            }
+        }
+    };
     if bytes > BODY_BYTES_MAX {
         return Err(WriteError::TooLarge);
     }
-    let memory = shared.messages.wait_for(with_a_share(client), bytes + message::memory_for(bytes));
-    let _memory = post.wait(timeout(MEMORY_WAIT, memory)).await?.map_err(|_| WriteError::NoMemory)?;
-    let plain = at_length(bytes, || snap::raw::Decoder::new().decompress_vec(&compressed));
-    drop((compressed, body_memory));
-    let plain = plain.map_err(|_| WriteError::Snappy)?;
-    let mut message = at_length(bytes, || Message::read(&plain, version))?;
-    let (mut turn, mut checked) = (Turn::default(), Checked::default());
-    loop {
-        let is_end = message.lines(READ_BYTES, &mut checked)?;
-        post.take(&mut checked, is_end).await?;
-        if is_end {
-            return Ok(message.left_out);
+    let memory = shared.messages.wait_for(with_a_share(client), memory_for(bytes));
+    let memory = post.wait(timeout(MEMORY_WAIT, memory)).await?.map_err(|_| WriteError::NoMemory)?;
+    let message = at_length(bytes, || match compression {
+        Compression::Snappy => {
+            snap::raw::Decoder::new().decompress_vec(&compressed).map_err(|_| WriteError::Snappy)
         }
-        turn.processed(READ_BYTES).await;
+        Compression::Zstd => zstd::bulk::decompress(&compressed, bytes).map_err(|_| WriteError::Zstd),
+    });
+    Ok((message?, memory))
+}
+
+/// The memory for a message of so many bytes, its symbols, and its pieces if they have the usual size.
+fn memory_for(bytes: usize) -> usize {
+    bytes + Message::memory_for(bytes) + bytes / 4
+}
+
+/// Checks a `message`, and cuts it into compressed pieces. `memory` grows if they are unusually large.
+fn cut(
+    shared: &Shared,
+    post: &PostRequest,
+    head: &Head,
+    sender: u64,
+    message: &[u8],
+    memory: &mut Share,
+) -> Result<(Vec<Sealed>, Taken), WriteError> {
+    let (intake, (queue, rights)) = (&post.backend().intake, post.way());
+    let mut items = Message::new(message, head.version)?;
+    let mut next = items.next_item()?;
+    let replica =
+        if let Some(Item::Series(first)) = &next { head::replica(&first.labels) } else { Vec::new() };
+    let (id, is_version_2) = (shared.hasher.hash_one((sender, replica)), head.version == Version::Two);
+    let mut sorter = intake.sorter(queue, rights, Sender { id, is_version_2, tenant: head.tenant.clone() });
+    let (mut pieces, mut bytes) = (Vec::new(), 0);
+    while let Some(mut item) = next {
+        if let Item::Series(series) = &mut item {
+            head.add_labels(&mut series.labels);
+        }
+        sorter.add(item);
+        next = items.next_item()?;
+        for sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| intake.seal(piece)) {
+            bytes += sealed.body_bytes();
+            pieces.push(sealed);
+        }
+        if bytes > message.len() / 4 && !memory.resize(memory_for(message.len()) + bytes) {
+            return Err(WriteError::NoMemory);
+        }
     }
+    Ok((pieces, sorter.taken))
 }
 
 /// Does `work` on a message of so many bytes. Other tasks go on meanwhile if it is large.
@@ -274,46 +331,20 @@ async fn read_whole(
     }
 }
 
-/// The version that the headers name. Senders of version 1 may leave both headers out.
-fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
-    if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
-        && !encoding.as_bytes().eq_ignore_ascii_case(b"snappy")
-    {
-        return Err(WriteError::Encoding { is_zstd: encoding == "zstd" });
-    }
-    let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(Version::One) };
-    let mut parts = content_type.to_str().unwrap_or_default().split(';').map(str::trim);
-    if !parts.next().is_some_and(|it| it.eq_ignore_ascii_case("application/x-protobuf")) {
-        return Err(WriteError::ContentType);
-    }
-    let proto = parts.filter_map(|it| it.split_once('=')).find(|(key, _)| key.eq_ignore_ascii_case("proto"));
-    match proto.map(|(_, name)| name.trim_matches('"')) {
-        None | Some("prometheus.WriteRequest") => Ok(Version::One),
-        Some("io.prometheus.write.v2.Request") => Ok(Version::Two),
-        Some(_) => Err(WriteError::ContentType),
-    }
-}
-
-/// The answer after the commit. It is a success only if all data are on disk. Version 2 counts exemplars as data.
-fn receipt(posted: &Posted, left_out: LeftOut, version: Version) -> Response {
-    let mut faults = posted.refusals();
-    if left_out.histograms > 0 {
-        let remedy = "scrape classic histograms, and turn `send_native_histograms` off";
-        faults += &format!("{} native histograms left out; {remedy}\n", left_out.histograms);
-    }
-    if left_out.exemplars > 0 && version == Version::Two {
-        faults += &format!("{} exemplars left out; turn `send_exemplars` off\n", left_out.exemplars);
-    }
+/// The answer after the commit. It is a success only if all samples are on disk.
+fn receipt(taken: &Taken) -> Response {
     let written = [
-        ("x-prometheus-remote-write-samples-written", HeaderValue::from(posted.accepted)),
-        ("x-prometheus-remote-write-histograms-written", HeaderValue::from(0)),
-        ("x-prometheus-remote-write-exemplars-written", HeaderValue::from(0)),
+        ("x-prometheus-remote-write-samples-written", HeaderValue::from(taken.floats)),
+        ("x-prometheus-remote-write-histograms-written", HeaderValue::from(taken.histograms)),
+        ("x-prometheus-remote-write-exemplars-written", HeaderValue::from(taken.exemplars)),
     ];
-    if faults.is_empty() {
+    if taken.refused.refused_count() == 0 {
         return (StatusCode::NO_CONTENT, written).into_response();
     }
+    let mut posted = Posted::default();
+    posted.note(&taken.refused);
     // Senders log only the beginning of the first line.
-    let faults = faults.replace(":\n", ": ").replace('\n', "; ");
-    (StatusCode::BAD_REQUEST, written, format!("{faults}{} samples accepted\n", posted.accepted))
-        .into_response()
+    let faults = posted.refusals().replace(":\n", ": ").replace('\n', "; ");
+    let text = format!("{faults}{} samples accepted\n", taken.floats + taken.histograms);
+    (StatusCode::BAD_REQUEST, written, text).into_response()
 }

@@ -134,6 +134,11 @@ impl Router {
         &self.link_sets
     }
 
+    /// The link set for a metric of a queue with this `name`.
+    pub(crate) fn link_set(&self, queue: usize, name: &[u8]) -> usize {
+        self.queues[queue].link_set(name)
+    }
+
     /// Sorts `lines` of a queue by their link sets.
     pub fn pieces<'a>(&self, queue: usize, lines: &'a [u8]) -> Vec<Piece<'a>> {
         let routes = &self.queues[queue];

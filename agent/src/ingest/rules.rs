@@ -57,18 +57,21 @@ impl Rules {
         let refused_before = checked.refused_count();
         let state = &mut *state.lock();
         let touched = state.touched(&self.rules, checked.names());
-        checked.revise(touched, |first, name| {
-            let ruling = apply_rules(&self.rules, name, |from, path| {
-                let number = if from == 0 { first } else { state.patterns.first(from, path)? };
-                state.taken[number] += 1;
-                Some(number)
-            });
-            match ruling {
-                Ruling::Passed(name) => Revision::Named(name),
-                Ruling::Dropped => Revision::Dropped,
-            }
+        checked.revise(touched, |first, name| match state.rule_on(&self.rules, name, first, 1) {
+            Ruling::Passed(name) => Revision::Named(name),
+            Ruling::Dropped => Revision::Dropped,
         });
         checked.refused_count() - refused_before
+    }
+
+    /// Applies the rules to the `name` of a series with so many `metrics`.
+    pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
+        let Some(state) = &self.state else { return Ruling::Passed(name.into()) };
+        let state = &mut *state.lock();
+        match state.touched(&self.rules, std::iter::once(name))[..] {
+            [(_, first)] => state.rule_on(&self.rules, name, first, metrics),
+            _ => Ruling::Passed(name.into()),
+        }
     }
 
     /// The rules that drop or rename, with their counts.
@@ -87,6 +90,15 @@ impl Rules {
 }
 
 impl State {
+    /// Applies the `rules` from the number `first` on, which takes `name`. Each rule that does counts so many `metrics`.
+    fn rule_on<'n>(&mut self, rules: &[Rule], name: &'n [u8], first: usize, metrics: u64) -> Ruling<'n> {
+        apply_rules(rules, name, |from, path| {
+            let number = if from == 0 { first } else { self.patterns.first(from, path)? };
+            self.taken[number] += metrics;
+            Some(number)
+        })
+    }
+
     /// The numbers of the `names` that a rule drops or renames, each with the number of the first such rule.
     fn touched<'n>(&mut self, rules: &[Rule], names: impl Iterator<Item = &'n [u8]>) -> Vec<(usize, usize)> {
         // Each step has its own short loop, so that the cache misses of many names overlap.

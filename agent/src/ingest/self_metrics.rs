@@ -251,7 +251,7 @@ mod tests {
         }
         let leased = spool.look(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
         let mut lines = Vec::new();
-        leased.iter().for_each(|leased| leased.batch.append_lines(&mut lines).unwrap());
+        leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
         let lines = String::from_utf8(lines).unwrap();
         assert!(lines.starts_with("carbon.packetboat.us-east.accepted 0 1700000040\n"), "{lines}");
         assert!(!lines.contains("1700000100"), "{lines}");

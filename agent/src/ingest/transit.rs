@@ -4,17 +4,18 @@
 //! links, and the topology places its origin behind the node that sent it. Otherwise this node gives the good
 //! lines numbers of its own, and keeps the bad lines as dead letters.
 
-use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
-use forwarder::{Batch, Label, LogThrottle, Part};
-use memchr::{memchr_iter, memrchr};
+use forwarder::{Batch, Encoding, Label, LogThrottle, Part};
+use memchr::memrchr;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::ingest::route::{Piece, Router};
+use crate::ingest::requests::Sorter;
+use crate::ingest::route::Router;
 use crate::line;
 use crate::line::Input;
-use crate::line::{Checked, Refused};
+use crate::line::{Checked, Reason, Refused};
 use crate::spool::{NewDeadLetter, Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
 use crate::users::TrustedPeer;
 
@@ -63,8 +64,16 @@ pub(super) struct Transit<'a> {
     pub(super) batch: &'a Batch,
 }
 
+/// The metrics of a part that have passed.
+enum Sorted {
+    /// All have passed unchanged, and go to the same links.
+    Whole(Sealed),
+    /// At least one batch for each set of links.
+    Changed(Vec<Sealed>),
+}
+
 impl Transit<'_> {
-    /// Returns one [`PeerBatch`] for each part of the batch. `lines` are the decoded lines of all parts.
+    /// Returns one [`PeerBatch`] for each part of the batch. `lines` is the decoded content of all parts.
     /// `refuse` returns the refused lines to keep as dead letters. A batch without a label comes from no
     /// node, and the result is empty.
     pub(super) fn peer_batches(
@@ -81,22 +90,17 @@ impl Transit<'_> {
         for part in &self.batch.parts {
             let (own, after) = rest.split_at(rest.len().min(part.raw_bytes as usize));
             rest = after;
-            checked.clear();
-            line::check_accepted(own, now_seconds, &mut checked);
-            self.peer.rights().refuse_names(&mut checked, 0);
-            self.router.rules().apply(&mut checked);
-            let good = std::mem::take(&mut checked.lines);
-            let (pieces, mut lost_lines) = (self.router.pieces(self.queue, &good), 0);
-            let kept = match self.whole(part, own, &pieces, &checked) {
-                Some(sealed) if is_expected => StoredAs::Whole(sealed),
-                Some(sealed) => StoredAs::Renumbered(vec![sealed]),
-                None => {
+            let (kept, lost_lines) = match self.sort(part, own, now_seconds, &mut checked) {
+                Sorted::Whole(sealed) if is_expected => (StoredAs::Whole(sealed), 0),
+                Sorted::Whole(sealed) => (StoredAs::Renumbered(vec![sealed]), 0),
+                Sorted::Changed(mut sealed) => {
                     let dead_letters = refuse(&mut checked);
-                    lost_lines = checked.refused_count();
-                    StoredAs::Renumbered(self.sealed(&pieces, &checked, dead_letters))
+                    if !dead_letters.is_empty() {
+                        sealed.push(self.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
+                    }
+                    (StoredAs::Renumbered(sealed), checked.refused_count())
                 }
             };
-            checked.lines = good;
             let number = Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq };
             let sent_by = self.peer.name().clone();
             let (hops, came_ms) = (hops.clone(), now_seconds * 1000);
@@ -116,40 +120,55 @@ impl Transit<'_> {
         peer_batches
     }
 
-    /// The part as it came, if all its `lines` passed unchanged and go to the same links.
-    fn whole(&self, part: &Part, lines: &[u8], pieces: &[Piece<'_>], checked: &Checked) -> Option<Sealed> {
-        let [piece] = pieces else { return None };
-        let times = (self.accepted_ms(), checked.timestamps.unwrap_or_default());
-        let inputs = self.inputs(part.lines);
-        (piece.lines == lines)
-            .then(|| Sealed::passed(part, self.batch.encoding, piece.link_set, times, inputs))
-    }
-
-    /// Seals the lines that passed, one batch for each set of links, and the dead letters.
-    fn sealed(
-        &self,
-        pieces: &[Piece<'_>],
-        checked: &Checked,
-        dead_letters: Vec<NewDeadLetter>,
-    ) -> Vec<Sealed> {
+    /// Checks the `content` of a part, and applies rights, rules and routes. `checked` gets the refused lines.
+    fn sort(&self, part: &Part, content: &[u8], now_seconds: i64, checked: &mut Checked) -> Sorted {
+        checked.clear();
+        if self.batch.encoding == Encoding::Request {
+            return self.sort_request(part, content, checked);
+        }
+        line::check_accepted(content, now_seconds, checked);
+        self.peer.rights().refuse_names(checked, 0);
+        self.router.rules().apply(checked);
+        let timestamps = checked.timestamps.unwrap_or_default();
+        let pieces = self.router.pieces(self.queue, &checked.lines);
+        if let [piece] = &pieces[..]
+            && piece.lines == content
+        {
+            return self.whole(part, piece.link_set, timestamps);
+        }
         let seal = |(link_set, raw): (usize, &[u8])| {
-            let lines = u32::try_from(memchr_iter(b'\n', raw).count()).unwrap_or(u32::MAX);
-            let batch = RawBatch {
-                lines,
-                accepted_ms: self.accepted_ms(),
-                timestamps: checked.timestamps.unwrap_or_default(),
-                inputs: self.inputs(lines),
-                raw: raw.to_vec(),
-                dead_letters: Vec::new(),
-            };
-            self.spool.seal(batch, link_set)
+            let (lines, accepted_ms) = (count_metrics(raw), self.accepted_ms());
+            self.seal(
+                RawBatch { raw: raw.to_vec(), lines, accepted_ms, timestamps, ..RawBatch::default() },
+                link_set,
+            )
         };
         let batches = pieces.iter().flat_map(|piece| batches(&piece.lines).map(|raw| (piece.link_set, raw)));
-        let mut sealed: Vec<Sealed> = batches.map(seal).collect();
-        if !dead_letters.is_empty() {
-            sealed.push(self.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
+        Sorted::Changed(batches.map(seal).collect())
+    }
+
+    fn sort_request(&self, part: &Part, content: &[u8], checked: &mut Checked) -> Sorted {
+        let Ok((pieces, taken)) = Sorter::sort(self.router, self.queue, self.peer.rights(), content) else {
+            checked.refuse(Reason::Fields, content);
+            return Sorted::Changed(Vec::new());
+        };
+        *checked = taken.refused;
+        let is_whole = matches!(&pieces[..], [(_, piece)] if piece.content == content);
+        let mut batches =
+            pieces.into_iter().map(|(link_set, it)| (link_set, RawBatch::of_piece(it, self.accepted_ms())));
+        match is_whole.then(|| batches.next()).flatten() {
+            Some((link_set, batch)) => self.whole(part, link_set, batch.timestamps),
+            None => Sorted::Changed(batches.map(|(link_set, batch)| self.seal(batch, link_set)).collect()),
         }
-        sealed
+    }
+
+    fn whole(&self, part: &Part, link_set: usize, timestamps: (i64, i64)) -> Sorted {
+        let (times, inputs) = ((self.accepted_ms(), timestamps), self.inputs(part.lines));
+        Sorted::Whole(Sealed::passed(part, self.batch.encoding, link_set, times, inputs))
+    }
+
+    fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
+        self.spool.seal(RawBatch { inputs: self.inputs(batch.lines), ..batch }, link_set)
     }
 
     fn accepted_ms(&self) -> (i64, i64) {

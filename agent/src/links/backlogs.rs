@@ -60,6 +60,7 @@ impl Backlogs {
                         ring: link.ring.clone(),
                         max_size_bytes: least(link.max_size_bytes, of_queue),
                         fresh_first: link.pacing.fresh_first,
+                        is_by_site: link.pacing.is_by_site(),
                         refuses_repeats: refuses_repeats(link),
                         max_age: link.max_age,
                         hold: link.hold,

@@ -100,7 +100,7 @@ impl Store for SpoolStore {
             return Err(StoreError::Closed(failure.to_string()));
         }
         let mut lines = Vec::new();
-        batch.append_lines(&mut lines).map_err(|error| StoreError::Refused(error.to_string()))?;
+        batch.append_content(&mut lines).map_err(|error| StoreError::Refused(error.to_string()))?;
         let pending = match &batch.label {
             Some(label) => {
                 check_hops(label, &self.node).map_err(|error| StoreError::Refused(error.to_string()))?;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forwarder::source::subscription::{BadLines, Inspect, InspectError, Inspected};
 use forwarder::wire::News;
-use forwarder::{Clock, Label};
+use forwarder::{Batch, Clock, Label, remote_write};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use topology::model::StompUpstream;
 
@@ -88,6 +89,14 @@ impl Inspector {
 
 impl Inspect for Inspector {
     fn inspect(&self, body: &[u8], sender: &str, of_node: bool) -> Inspected {
+        if of_node && let Ok((pieces, mut taken)) = self.intake.sort(body) {
+            let bad_lines = self.keep_refused(sender, &mut taken.refused);
+            self.intake.lose_broken(taken.broken, &taken.refused);
+            return Inspected {
+                lines: remote_write::join(pieces.into_iter().map(|(_, piece)| piece)).into(),
+                bad_lines,
+            };
+        }
         // Most bodies pass unchanged and only get a last LF. The exact size matters, because a consumer holds
         // thousands.
         let mut checked = Checked::with_capacity(body.len() + 1);
@@ -113,6 +122,12 @@ impl Inspect for Inspector {
             let clocks = self.neighbours.clocks();
             clocks.heard_through(&self.upstream, node, label.lane, clock_ms, self.clock.read());
         }
+    }
+
+    fn keep_for_later(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
+        let (intake, batch, upstream) = (self.intake.clone(), batch.clone(), self.upstream.clone());
+        let kept = async move { intake.keep_for_later(&batch, &upstream).await };
+        Some(kept.map(|kept| kept.map_err(|error| InspectError(error.to_string()))).boxed())
     }
 
     fn set_aside(&self, body: &[u8], reason: &str, sender: &str) -> BadLines {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forwarder::dial::name_moved;
 use forwarder::sink::graphite::{Graphite, GraphiteSink, Network};
-use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, WriteError};
+use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, Refusals, WriteError};
 use forwarder::source::subscription::{
     DriverEnd, HOLD_MAX, Inspect, Overrun, Subscription, SubscriptionSettings,
 };
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use topology::model::{GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
 
 use crate::ingest::intake::Intake;
-use crate::ingest::refused_samples::RefusedSamples;
+use crate::ingest::refused_samples::{RefusedBefore, RefusedSamples};
 use crate::links::failover::Failover;
 use crate::spool::SpoolHandle;
 
@@ -86,14 +86,19 @@ impl Connect for GraphiteUplink {
 pub(crate) struct PrometheusUplink {
     upstream: PrometheusUpstream,
     memory: LinkMemory,
-    refusals: Arc<RefusedSamples>,
+    refusals: Arc<dyn Refusals>,
 }
 
 impl PrometheusUplink {
-    /// Prepares the connection of the link or consumer `name`. `intake` keeps the metrics that the database refuses.
+    /// Prepares the connection of the link or consumer `name`. `intake` counts the metrics that the database refuses.
     pub(crate) fn new(name: &str, upstream: PrometheusUpstream, intake: Intake) -> Self {
         let refusals = Arc::new(RefusedSamples::new(name, intake));
         Self { upstream, memory: LinkMemory::default(), refusals }
+    }
+
+    /// Prepares a connection for the metrics that the database has refused before.
+    pub(crate) fn for_refused(upstream: PrometheusUpstream) -> Self {
+        Self { upstream, memory: LinkMemory::default(), refusals: Arc::new(RefusedBefore) }
     }
 }
 
@@ -102,8 +107,7 @@ impl Connect for PrometheusUplink {
     type Error = WriteError;
 
     async fn connect(&mut self) -> Result<PrometheusSink, WriteError> {
-        self.memory.end_of_pause().await;
-        let refusals = Arc::<RefusedSamples>::clone(&self.refusals);
+        let refusals = Arc::clone(&self.refusals);
         PrometheusSink::open(&self.upstream, self.memory.clone(), refusals).await
     }
 

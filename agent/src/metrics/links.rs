@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::remote_write::LeftOut;
 use forwarder::{LinkObserver, LinkState, LinkStatus};
 use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec};
 
@@ -21,6 +22,31 @@ pub(super) struct LinkMetrics {
     reconnects: IntCounterVec,
     confirm_seconds: HistogramVec,
     delivery_age_seconds: HistogramVec,
+    pub(super) left_out: LeftOutCounters,
+}
+
+/// Counts the parts of requests that no line can carry.
+#[derive(Debug, Clone)]
+pub(super) struct LeftOutCounters([IntCounter; 4]);
+
+impl LeftOutCounters {
+    fn new(make: &Registrar<'_>) -> Result<Self, MetricsError> {
+        let counters = make.counters(
+            "packetboat_remote_write_left_out_total",
+            "Parts of remote write requests that a next hop did not get because it takes only lines, by kind: histogram, \
+             exemplar, metadata or long_sample.",
+            &["kind"],
+        )?;
+        Ok(Self(
+            ["histogram", "exemplar", "metadata", "long_sample"]
+                .map(|kind| counters.with_label_values(&[kind])),
+        ))
+    }
+
+    pub(super) fn add(&self, LeftOut { histograms, exemplars, metadata, long_samples }: LeftOut) {
+        let counts = self.0.iter().zip([histograms, exemplars, metadata, long_samples]);
+        counts.filter(|(_, more)| *more > 0).for_each(|(counter, more)| counter.inc_by(more));
+    }
 }
 
 impl LinkMetrics {
@@ -65,6 +91,7 @@ impl LinkMetrics {
                 "Age of a batch's first metric, since it was accepted, when it was confirmed.",
                 &AGE_BUCKETS,
             )?,
+            left_out: LeftOutCounters::new(make)?,
         })
     }
 
@@ -79,6 +106,7 @@ impl LinkMetrics {
             reconnects: self.reconnects.with_label_values(to),
             confirm_seconds: self.confirm_seconds.with_label_values(to),
             delivery_age_seconds: self.delivery_age_seconds.with_label_values(to),
+            left_out: self.left_out.clone(),
         })
     }
 
@@ -101,11 +129,16 @@ struct OneLink {
     reconnects: IntCounter,
     confirm_seconds: Histogram,
     delivery_age_seconds: Histogram,
+    left_out: LeftOutCounters,
 }
 
 impl LinkObserver for OneLink {
     fn link_up(&self, up: bool) {
         self.up.set(f64::from(up));
+    }
+
+    fn left_out(&self, left_out: LeftOut) {
+        self.left_out.add(left_out);
     }
 
     fn reconnected(&self) {

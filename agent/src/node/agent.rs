@@ -26,7 +26,7 @@ use crate::exchange::Exchange;
 use crate::http::{self, Pages};
 use crate::ingest::intake::Intake;
 use crate::ingest::post;
-use crate::ingest::remote_write::{self, LeftOutCounters};
+use crate::ingest::remote_write;
 use crate::line::Input;
 use crate::links::backlogs::Backlogs;
 use crate::metrics::Metrics;
@@ -166,14 +166,7 @@ impl AgentFront {
         let (settings, intake) = (Arc::new(parts.stomp_settings()), parts.intake.clone());
         let queues = settings.destinations.clone();
         let (users, is_draining) = (parts.users.clone(), settings.is_draining);
-        let left_out = parts.left_out.clone();
-        self.posts.offer(post::Backend {
-            users: users.clone(),
-            queues,
-            intake: intake.clone(),
-            is_draining,
-            left_out,
-        });
+        self.posts.offer(post::Backend { users: users.clone(), queues, intake: intake.clone(), is_draining });
         self.stomp.offer(stomp::Backend { settings, users, intake, subscribers });
         self.graphite.offer(parts.intake.clone());
         let surveyor = self.sightings.surveyor(parts.mesh, &agent.name, &agent.client_tls, &self.clock);
@@ -291,7 +284,6 @@ impl Reloadable for AgentFront {
             clock,
             memory,
             metrics: Arc::clone(&metrics),
-            left_out: LeftOutCounters::new(&metrics)?,
             spool,
             intake,
             neighbours,

@@ -2,8 +2,8 @@
 //! database.
 //!
 //! The consumer acknowledges a message once the database has confirmed its good lines and its bad lines are on
-//! disk, in a spool that holds only dead letters. While the disk is full, messages with bad lines wait at the
-//! broker, and the others go on.
+//! disk, as dead letters in its spool. While the disk is full, messages with bad lines wait at the
+//! broker, and the others go on. The spool also keeps the samples that a Prometheus refuses, and sends them again.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Result;
 use forwarder::sink::graphite::Tcp;
 use forwarder::source::subscription::SubscriptionSettings;
-use forwarder::{Clock, LinkWatch, Retry, drain};
+use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, drain, keep_pumping};
 use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
 use topology::model::{Consumer, Database, Limits, Mesh, MeshView, WhenFull};
@@ -33,7 +33,7 @@ use crate::node::reload::{NodeTopology, Reloadable, Reloads, Running};
 use crate::node::spool_keeper::SpoolKeeper;
 use crate::node::task_group::TaskGroup;
 use crate::node::{self, GuardSettings, Guards, HttpListeners};
-use crate::spool::{LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle};
+use crate::spool::{LinkConfig, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
 use crate::status::memory::Memory;
 use crate::status::monitor::{Monitor, Node, Watched, WatchedLink};
 use crate::status::next_hop::NextHop;
@@ -41,8 +41,11 @@ use crate::survey::Sightings;
 use crate::tls::{self, Acceptor, ClientCertificate, LinkCertificates};
 use crate::users::Users;
 
-/// The size limit of the spool that holds the dead letters. They may use half of it.
+/// The size limit of a spool that holds only dead letters. They may use half of it.
 pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// The link of the samples that the database has refused.
+const REFUSED: &str = "refused";
 
 /// Runs a consumer until `stop`. Dead letters go to `dir`. After an error the process has to end.
 pub(crate) async fn run_consumer(
@@ -181,6 +184,15 @@ impl Reloadable for ConsumerFront {
                 }
             });
         }
+        if let Database::Prometheus(upstream) = &consumer.database {
+            let mut source = SpoolSource::new(spool.clone(), 0, Lane::Backlog);
+            let uplink = PrometheusUplink::for_refused(upstream.clone());
+            let watch = LinkWatch::new(REFUSED, clock.clone(), metrics.link_observer(REFUSED, "consumer"));
+            draining.try_start("sending refused samples again", |stop| async move {
+                Ok(keep_pumping(&mut source, uplink, Retry::default(), Blame::new(true), &watch, &stop)
+                    .await?)
+            });
+        }
         sealing.start("keeping dead letters", |stop| async move { intake.keep_sealing(stop).await });
         let pages = self.pages.clone();
         upkeep.start("the pages", |stop| node::withdraw_pages(pages, stop));
@@ -222,15 +234,17 @@ pub(crate) fn subscribers(
 }
 
 fn dead_letters(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
+    let keeps_refused = matches!(consumer.database, Database::Prometheus(_));
+    let refused = keeps_refused.then(|| LinkConfig { name: REFUSED.to_owned(), ..LinkConfig::default() });
     SpoolConfig {
         dir,
         node: consumer.name.clone(),
         queues: vec![QueueConfig { name: consumer.queue.clone(), refuse_at_bytes: None }],
-        links: Vec::new(),
-        link_sets: vec![LinkSet::default()],
+        links: Vec::from_iter(refused),
+        link_sets: vec![LinkSet { queue: 0, links: Vec::from_iter(keeps_refused.then_some(0)) }],
         gathered: Vec::new(),
         nodes: None,
-        max_size_bytes: Some(DEAD_LETTERS_BYTES_MAX),
+        max_size_bytes: Some(DEAD_LETTERS_BYTES_MAX).filter(|_| !keeps_refused),
         when_full: WhenFull::DropOldest,
         is_from_file: false,
     }

@@ -76,6 +76,8 @@ pub struct LinkConfig {
     pub max_size_bytes: Option<u64>,
     /// Whether fresh batches go ahead of the backlog. Otherwise all go in strict order.
     pub fresh_first: bool,
+    /// Whether strict order holds only among the batches of each site.
+    pub is_by_site: bool,
     /// Whether the next hop refuses metrics that it has already. Then its receipts are written at once, so that few are
     /// sent again after a crash.
     pub refuses_repeats: bool,

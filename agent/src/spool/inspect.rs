@@ -7,8 +7,8 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
+use forwarder::Epoch;
 use forwarder::crc::crc32c;
-use forwarder::{Encoding, Epoch};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 use topology::model::WhenFull;
@@ -412,11 +412,13 @@ impl Inspection {
             .prepare_cached(sql)?
             .query_row([id], |row| {
                 let body = row.get_ref(8)?.as_blob()?;
-                let lines = match schema::encoding_of_row(row.get(5)?, body) {
-                    Some(Encoding::Zstd) => zstd::bulk::decompress(body, row.get(4)?),
-                    Some(Encoding::Plain) => Ok(body.to_vec()),
-                    None => Err(std::io::ErrorKind::InvalidData.into()),
+                let invalid = || std::io::Error::from(std::io::ErrorKind::InvalidData);
+                let content = match schema::encoding_of_row(row.get(5)?, body).map(|it| it.frame(body)) {
+                    Some(Some(frame)) => zstd::bulk::decompress(frame, row.get(4)?),
+                    Some(None) => Ok(body.to_vec()),
+                    None => Err(invalid()),
                 };
+                let lines = content.and_then(|content| schema::lines(content).ok_or_else(invalid));
                 let number = Number {
                     origin: row.get::<_, String>(1)?.into(),
                     epoch: Epoch(row.get(2)?),

@@ -6,10 +6,11 @@
 //!
 //! A link may have two lanes, so that fresh batches do not wait behind a backlog. The border between them is a
 //! row number, which moves on as batches grow old. Each lane has a cursor. A link in strict order has only the
-//! backlog lane, and no border.
+//! backlog lane, and no border. If it keeps the order by site, single rows may pass in the fresh lane; see `passing.rs`.
 
 pub(super) mod freshness;
 mod leasing;
+mod passing;
 pub(super) mod recent;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::passing::Passing;
 use crate::spool::LeasedBatch;
 
 /// With fewer batches ready than this, a source requests more. The spool thread may be busy with an fsync.
@@ -118,6 +120,7 @@ struct LeaseTable {
     given_back: [BTreeMap<i64, LeasedRows>; Lane::ALL.len()],
     /// Leases that were given back and are not leased again before their rest is over.
     resting: Resting<LeasedRows>,
+    passing: Passing,
 }
 
 impl LeaseTable {
@@ -140,6 +143,22 @@ impl LeaseTable {
             self.give_back(first, rows);
         }
         !stale.is_empty()
+    }
+
+    /// Whether rows pass, and have not left yet.
+    fn has_passing(&self) -> bool {
+        let lane = Lane::Fresh as usize;
+        self.border == i64::MAX && !(self.given_back[lane].is_empty() && self.ready[lane].is_empty())
+    }
+
+    /// Returns the rows that pass to their places, because those from `first` on wait again. `last` is the last row that waits.
+    fn stop_passing(&mut self, first: i64, last: i64) {
+        self.passing.restart(first, last);
+        if self.has_passing() {
+            self.recall(Lane::Fresh, |_, _| true);
+            let [passing, others] = &mut self.given_back;
+            others.append(passing);
+        }
     }
 
     /// The last row that `lane` can lease from its cursor on. In strict order, the fresh lane has none.
@@ -213,7 +232,7 @@ impl LinkLeases {
     /// The leases of a link for which a batch waits up to row `last_committed`. Rows after `border` are fresh.
     /// Without a border, the link keeps strict order.
     pub(super) fn new(last_committed: i64, border: Option<i64>) -> Self {
-        let table = LeaseTable {
+        let mut table = LeaseTable {
             border: border.unwrap_or(i64::MAX),
             cursors: [border.unwrap_or(0), 0],
             late: BTreeMap::new(),
@@ -222,7 +241,9 @@ impl LinkLeases {
             ended: BTreeMap::new(),
             given_back: Default::default(),
             resting: Resting::new(if border.is_some() { RestRule::LINK } else { RestRule::IN_ORDER }),
+            passing: Passing::default(),
         };
+        table.stop_passing(1, last_committed);
         Self {
             newest_lane: if border.is_some() { Lane::Fresh } else { Lane::Backlog },
             table: Mutex::new(table),
@@ -241,7 +262,10 @@ impl LinkLeases {
     pub(super) fn keep_ready(&self, lane: Lane, leased: Vec<LeasedBatch>) {
         let mut table = self.table.lock();
         for LeasedBatch { first, batch, .. } in leased {
-            if let Some(rows) = table.out.remove(&first) {
+            let Some(rows) = table.out.remove(&first) else { continue };
+            if lane != Lane::Backlog && lane != self.newest_lane && !table.passing.still_passes(first) {
+                table.give_back(first, rows);
+            } else {
                 table.ready[lane as usize].insert(first, ReadyBatch { rows, batch });
             }
         }
@@ -256,10 +280,12 @@ impl LinkLeases {
         let mut table = self.table.lock();
         let carries_backlog = self.is_backlog_stranded() && table.ready[lane as usize].is_empty();
         let lane = if carries_backlog { Lane::Backlog } else { lane };
+        let lane = if table.has_passing() { Lane::Fresh } else { lane };
         if table.is_out_of_order(lane) {
             return None;
         }
         let (first, ReadyBatch { rows, batch }) = table.ready[lane as usize].pop_first()?;
+        table.passing.leaves(rows.last, lane == Lane::Fresh, Instant::now());
         table.out.insert(first, rows);
         Some((key_of(first), batch))
     }
@@ -364,6 +390,21 @@ impl LinkLeases {
         }
     }
 
+    /// Notes that `row` of `site` is committed now, on a link that keeps the order by site. Returns whether it passes the
+    /// others. Call it before [`LinkLeases::committed`].
+    pub(super) fn came_from(&self, row: i64, site: &str) -> bool {
+        let others_wait = self.has_more(Lane::Backlog);
+        let mut table = self.table.lock();
+        let passes = table.passing.passes(row, site, others_wait, Instant::now());
+        // Under the lock, so that a lease that is released now stops this row from passing, too.
+        self.committed(row);
+        if passes {
+            table.given_back[Lane::Fresh as usize].insert(row, LeasedRows { last: row, lane: Lane::Backlog });
+            self.wake();
+        }
+        passes
+    }
+
     /// Notes whether the next hop refuses a connection for the backlog.
     pub(super) fn strand_backlog(&self, is_stranded: bool) {
         self.is_backlog_stranded.store(is_stranded, Ordering::Relaxed);
@@ -376,6 +417,9 @@ impl LinkLeases {
 
     /// The lane from which the source of `lane` leases next.
     pub(super) fn lane_to_lease(&self, lane: Lane) -> Lane {
+        if self.newest_lane == Lane::Backlog && self.has_waiting(Lane::Fresh) {
+            return Lane::Fresh;
+        }
         let carries_backlog =
             self.is_backlog_stranded() && !self.has_waiting(Lane::Fresh) && self.has_waiting(Lane::Backlog);
         if carries_backlog { Lane::Backlog } else { lane }
@@ -396,6 +440,7 @@ impl LinkLeases {
         let first = row_of(key);
         let mut table = self.table.lock();
         let Some(rows) = table.out.remove(&first) else { return };
+        table.stop_passing(first, self.last_committed());
         if let Err(rows) = table.resting.rest(key, rows, Instant::now()) {
             table.give_back(first, rows);
         }
@@ -504,6 +549,7 @@ impl LinkLeases {
     /// Existing leases stay.
     pub(super) fn added(&self, first: i64, last: i64) {
         let mut table = self.table.lock();
+        table.stop_passing(first, last.max(self.last_committed()));
         let [fresh, backlog] = table.cursors;
         table.cursors = [fresh.min(table.border.max(first - 1)), backlog.min(first - 1)];
         // Remove these leases after the cursors. Their rows are found again from there on, in order. The backlog lane
@@ -631,6 +677,7 @@ impl LeaseOwner for LinkLeases {
         let first = row_of(key);
         let mut table = self.table.lock();
         if let Some(rows) = table.out.remove(&first) {
+            table.stop_passing(first, self.last_committed());
             table.give_back(first, rows);
             self.wake();
         }

@@ -12,6 +12,7 @@ use crate::figures::ShellWord;
 use crate::spool::file::limits::{SpoolLimits, Usage};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::LinkLeases;
+use crate::spool::tables::refusals::{self, Refusal};
 use crate::spool::tables::tally::NODE;
 use crate::spool::{DropReason, SpoolConfig, tables::schema};
 
@@ -79,6 +80,8 @@ pub struct LinkReport {
     pub is_configured: bool,
     /// The command that moves its backlog to another link, if the topology no longer has this one.
     pub remedy: Option<String>,
+    /// Whether fresh metrics wait behind its backlog.
+    pub keeps_order: bool,
     /// Batches that are committed and not confirmed.
     pub backlog: Amount,
     /// When the oldest line of the backlog was accepted, in ms since the Unix epoch.
@@ -91,6 +94,8 @@ pub struct LinkReport {
     pub confirmed_ms: Option<i64>,
     /// Batches that are set aside.
     pub aside: Amount,
+    /// The metrics among them that a database has refused.
+    pub refused: Vec<Refusal>,
     /// Batches that the next hop has confirmed and that are kept for a replay. They are part of `delivered`.
     pub held: Amount,
     /// Batches of the backlog that rest, because the running agent suspects that the next hop rejects them.
@@ -215,6 +220,8 @@ pub(super) fn links(
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
             report.remedy = (report.orphaned_lines() > 0).then(|| move_command(config, &report.name, &queue));
+        } else {
+            report.refused = refusals::read(db, row)?;
         }
         links.push(report);
     }
@@ -238,6 +245,7 @@ fn link_report(db: &Connection, row: i64, name: String) -> Result<LinkReport, ru
         name,
         is_configured: false,
         remedy: None,
+        keeps_order: false,
         backlog: backlog(db, row)?,
         oldest_ms,
         fresh_oldest_ms: None,
@@ -245,6 +253,7 @@ fn link_report(db: &Connection, row: i64, name: String) -> Result<LinkReport, ru
         confirmed_ms: None,
         resting_batches: 0,
         aside: amount(db, row, "aside")?,
+        refused: Vec::new(),
         held: amount(db, row, "held")?,
         dropped: dropped(db, row, &DropReason::OF_LINKS)?,
     })

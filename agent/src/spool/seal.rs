@@ -74,6 +74,11 @@ impl Sealed {
         Amount { batches: 1, lines: i64::from(self.lines), bytes }
     }
 
+    /// The memory that its body takes.
+    pub(crate) fn body_bytes(&self) -> usize {
+        self.body.len()
+    }
+
     /// Roughly the disk space that the batch takes.
     pub(super) fn stored_bytes(&self) -> u64 {
         self.body.len() as u64
@@ -95,10 +100,7 @@ impl CompressorPool {
     pub(super) fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
         // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
         let raw = Bytes::from(batch.raw);
-        let (encoding, body) = match self.compress(&raw) {
-            Ok(body) => (Encoding::Zstd, Bytes::from(body)),
-            Err(_) => (Encoding::Plain, raw.clone()),
-        };
+        let (encoding, body) = self.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
         Sealed {
             link_set,
             lines: batch.lines,
@@ -106,7 +108,8 @@ impl CompressorPool {
             encoding,
             checksum: crc32c(&body),
             body,
-            plain: Some(raw),
+            // A large request would hold all its pieces in memory until its commit.
+            plain: (encoding != Encoding::Request).then_some(raw),
             accepted_ms: batch.accepted_ms,
             timestamps: batch.timestamps,
             inputs: batch.inputs,
@@ -115,7 +118,7 @@ impl CompressorPool {
     }
 
     /// Compresses `raw`. The result takes no more memory than it needs, because it may wait for its commit.
-    fn compress(&self, raw: &[u8]) -> io::Result<Vec<u8>> {
+    fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
         let kept = self.0.lock().pop();
         let mut compressor = match kept {
             Some(compressor) => compressor,
@@ -124,7 +127,7 @@ impl CompressorPool {
         compressor.compressed.clear();
         compressor.compressed.reserve(compress_bound(raw.len()));
         compressor.compressor.compress_to_buffer(raw, &mut compressor.compressed)?;
-        let body = compressor.compressed.clone();
+        let body = Encoding::pack(raw, &compressor.compressed);
         self.0.lock().push(compressor);
         Ok(body)
     }

@@ -8,6 +8,7 @@ pub(super) mod link_rows;
 pub(super) mod losses;
 pub(super) mod migration;
 pub(super) mod outages;
+pub(super) mod refusals;
 pub(super) mod schema;
 pub(super) mod seen;
 pub(super) mod tally;

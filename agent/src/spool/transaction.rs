@@ -59,6 +59,8 @@ pub(super) struct Written {
     pub(super) last_appended: Vec<i64>,
     /// Appended rows that came from other nodes in the backlog lane.
     pub(super) late: Vec<RangeInclusive<i64>>,
+    /// Link, row and site of each batch that was appended for a link that keeps the order by site.
+    pub(super) by_site: Vec<(usize, i64, String)>,
     /// The appended batches. `None` if no link wants them, or if a batch was dropped or moved.
     pub(super) recent: Option<Vec<RecentBatch>>,
     /// The appended bytes, in whole pages.
@@ -140,6 +142,7 @@ impl<'a> SpoolTransaction<'a> {
             dead_letters: records.dead_letters,
             last_appended: vec![0; links.len()],
             late: Vec::new(),
+            by_site: Vec::new(),
             recent,
             appended_bytes: 0,
             settled: Vec::new(),
@@ -288,6 +291,10 @@ impl<'a> SpoolTransaction<'a> {
             self.tallies.add(row, &label.origin, Account::Accepted, amount);
             self.tallies.add(row, &label.origin, Account::Backlog, amount);
             self.written.last_appended[link] = id;
+            if self.config.links[link].is_by_site {
+                let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
+                self.written.by_site.push((link, id, site.to_owned()));
+            }
         }
         if let Some(recent) = &mut self.written.recent {
             recent.push(RecentBatch { id, link_set: sealed.link_set, batch: batch(sealed, label) });

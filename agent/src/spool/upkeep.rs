@@ -6,6 +6,7 @@ pub(super) mod expiry;
 pub(super) mod hold;
 pub(super) mod records;
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::freshness::Freshness;
 use crate::spool::salvage::{SLICE_BYTES, Salvaged};
 use crate::spool::sqlite::BUSY_TIMEOUT;
+use crate::spool::tables::refusals::KnownRefusals;
 use crate::spool::tables::{schema, tally::Account};
 use crate::spool::upkeep::aside::ReturningBatches;
 use crate::spool::upkeep::expiry::ClockJumps;
@@ -47,6 +49,7 @@ pub(super) struct Upkeep {
     /// By link, the row after which the search for expired batches goes on.
     pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,
+    pub(super) refusals: RefCell<KnownRefusals>,
     removed_nodes: records::RemovedNodes,
     /// Whether the set-aside batches were checked for damage since the start.
     has_checked_set_aside: bool,

@@ -139,7 +139,7 @@ fn cause_and_remedy(reason: &str) -> (&str, &'static str) {
         "refused" => (
             "refused, and too many for the dead letters",
             "`packetboat spool dead-letters --dir DIR` shows some; with the reason not_allowed, add their names to the `prefixes` of the \
-             node's user; with out_of_order, see Order in docs/remote-write.md; with name or too_long, check the `rename` rules",
+             node's user; with name or too_long, check the `rename` rules",
         ),
         "spool_full" => (
             "spool full, and the sender did not wait, as over UDP",

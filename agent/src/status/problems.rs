@@ -4,6 +4,7 @@
 //! A remedy is a sentence, often with a command between backticks that can be copied.
 
 mod clients;
+mod databases;
 mod links;
 mod node;
 mod spool;
@@ -86,6 +87,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(steering::all(status));
     problems.extend(spool::filling(status));
     problems.extend(links::backlogs(status));
+    problems.extend(databases::databases(status));
     problems.extend(status.certificates.iter().filter_map(|certificate| node::expiring(certificate, status)));
     problems.extend(clients::troubled_clients(status));
     problems.extend(clients::quiet_inputs(status));

@@ -3,7 +3,7 @@
 use forwarder::Batch;
 use forwarder::batch::DecodeError;
 use forwarder::stomp::Version;
-use forwarder::wire::{self, Encoded};
+use forwarder::wire::{self, Encoded, Knows};
 use topology::model::Encoding;
 
 use super::subscriptions::{AckMode, Subscription, message_id};
@@ -13,9 +13,14 @@ use super::{Settings, encode};
 pub(super) fn encode(
     mut batch: Batch,
     subscription: &Subscription,
+    knows: Knows,
     settings: &Settings,
 ) -> Result<Encoded, DecodeError> {
-    let form = if subscription.takes_frames { Encoding::Zstd } else { Encoding::Plain };
+    let form = match (subscription.takes_frames, knows.remote_write) {
+        (true, true) => Encoding::RemoteWrite,
+        (true, false) => Encoding::Zstd,
+        (false, _) => Encoding::Plain,
+    };
     if !subscription.takes_frames {
         batch.label = None;
     }

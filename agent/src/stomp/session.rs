@@ -10,6 +10,7 @@ mod subscriber;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::remote_write::{is_request, to_lines};
 use forwarder::stomp::Version;
 use forwarder::wire::{self, Decoded, Knows, NewsFeed};
 use tokio::time::Instant;
@@ -308,7 +309,7 @@ impl Session {
             ("server", concat!("packetboat/", env!("CARGO_PKG_VERSION")).as_bytes()),
             ("packetboat-wire", wire::WIRE_VERSION.as_bytes()),
             // Only nodes may send compressed frames. Other clients send plain lines.
-            ("packetboat-encodings", if self.peer.is_some() { b"plain,zstd" } else { b"plain" }),
+            ("packetboat-encodings", if self.peer.is_some() { b"plain,zstd,remote-write" } else { b"plain" }),
             ("packetboat-node", self.settings.node.as_bytes()),
         ];
         if version > Version::V1_0 {
@@ -469,7 +470,9 @@ impl Session {
     /// Refuses a batch if the node may not send any of its lines. Then the node's user lacks a right, and the
     /// node keeps the batch until the user has it.
     fn permit(&self, lines: &[u8]) -> Result<(), Refusal> {
-        if !self.rights.allows_none(lines) {
+        let of_request =
+            (self.rights.has_prefixes() && is_request(lines)).then(|| to_lines(lines).ok()).flatten();
+        if !self.rights.allows_none(of_request.as_ref().map_or(lines, |(lines, _)| lines)) {
             return Ok(());
         }
         let login = self.rights.login().unwrap_or_default();

@@ -370,7 +370,8 @@ impl<R: Reader> SessionReader<R> {
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
         match self.session.deliver(dispatched) {
-            Outgoing::Message { frame, done } => {
+            Outgoing::Message { frame, done, left_out } => {
+                self.backend.intake.metrics().left_out(left_out);
                 let bytes = frame.len();
                 let done = done.map(Delivery::answered);
                 self.enqueue(WriteCommand::Message { frame, done }, bytes, commands).await

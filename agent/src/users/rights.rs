@@ -116,6 +116,11 @@ impl Rights {
         });
     }
 
+    /// Whether only some names are allowed.
+    pub(crate) fn has_prefixes(&self) -> bool {
+        self.prefixes().is_some()
+    }
+
     /// The allowed prefixes, or `None` if any name is allowed.
     fn prefixes(&self) -> Option<&[Vec<u8>]> {
         let prefixes = &self.0.as_ref()?.prefixes;

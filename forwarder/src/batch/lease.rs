@@ -8,9 +8,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::batch::{Batch, Encoding};
+use crate::remote_write::LeftOut;
 
 /// Identifies a lease to its source, and the batch in it to a link. [`crate::Source`] says
 /// how long a batch keeps its key.
@@ -27,13 +26,15 @@ pub trait LeaseOwner: Send + Sync {
 pub struct Lease {
     key: LeaseKey,
     batch: Batch,
+    /// The parts of a request that the next hop does not get, because it takes only lines.
+    pub(crate) left_out: LeftOut,
     owner: Option<Arc<dyn LeaseOwner>>,
 }
 
 impl Lease {
     /// Leases `batch`. `owner` is told if the lease is dropped.
     pub fn new(key: LeaseKey, batch: Batch, owner: Arc<dyn LeaseOwner>) -> Self {
-        Self { key, batch, owner: Some(owner) }
+        Self { key, batch, left_out: LeftOut::default(), owner: Some(owner) }
     }
 
     /// The leased batch.
@@ -47,15 +48,21 @@ impl Lease {
         self.batch.forget_plain();
     }
 
-    /// Leaves only these `lines` in the lease, because the next hop has the others.
-    pub(crate) fn leave(&mut self, lines: Bytes) {
-        let count = memchr::memchr_iter(b'\n', &lines).count();
-        self.batch.encoding = Encoding::Plain;
-        self.batch.parts.truncate(1);
-        for part in &mut self.batch.parts {
-            part.lines = u32::try_from(count).unwrap_or(u32::MAX);
-            part.raw_bytes = u32::try_from(lines.len()).unwrap_or(u32::MAX);
-            part.body = lines.clone();
+    /// Leaves only this `content` in the lease, because the next hop has the rest.
+    pub(crate) fn leave(&mut self, content: Vec<u8>) {
+        self.batch.replace(content, false);
+    }
+
+    /// Makes lines of a request. It still counts as the same number of metrics. One that does not decode stays as it is.
+    pub(crate) fn make_lines(&mut self) {
+        let mut lines = Vec::new();
+        if self.batch.encoding == Encoding::Request
+            && let Ok(left_out) = self.batch.append_lines(&mut lines)
+        {
+            let metrics = self.batch.parts[0].lines;
+            self.batch.replace(lines, false);
+            self.batch.parts[0].lines = metrics;
+            self.left_out = left_out;
         }
     }
 

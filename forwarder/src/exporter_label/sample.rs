@@ -23,7 +23,9 @@ const BITS_DIGITS: usize = 16;
 /// Appends the tagged name of a series. `labels` have different names, and lack `__name__`.
 pub fn write_series(name: &str, labels: &[(&str, &str)], line: &mut String) {
     line.push_str(&encoded(name));
-    if !is_classic(name, b"_:") || !labels.iter().all(|(label, _)| is_classic(label, b"_")) {
+    if !is_classic(name.as_bytes(), b"_:")
+        || !labels.iter().all(|(label, _)| is_classic(label.as_bytes(), b"_"))
+    {
         line.push(';');
         line.push_str(VERBATIM);
     }
@@ -75,9 +77,17 @@ pub(crate) fn split_value(name: &str) -> Option<(&str, f64)> {
 }
 
 /// Whether `name` has only ASCII letters, digits and these `signs`, and no digit at the beginning.
-fn is_classic(name: &str, signs: &[u8]) -> bool {
-    !name.starts_with(|char: char| char.is_ascii_digit())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(&byte))
+pub(crate) fn is_classic(name: &[u8], signs: &[u8]) -> bool {
+    !name.first().is_some_and(u8::is_ascii_digit)
+        && name.iter().all(|byte| byte.is_ascii_alphanumeric() || signs.contains(byte))
+}
+
+/// The name of a series whose line has this verbatim `path`. A needless escape would hide the name from rules and rights,
+/// so such a path stays as it is.
+pub(crate) fn decoded_path(path: &str) -> Cow<'_, str> {
+    let name = super::decoded(path);
+    let escapes = |text: &str| text.matches('%').count();
+    if escapes(&encoded(&name)) < escapes(path) { path.into() } else { name }
 }
 
 fn encoded(name: &str) -> Cow<'_, str> {

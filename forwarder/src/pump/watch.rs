@@ -17,6 +17,7 @@ use crate::clock::Clock;
 use crate::duration::Rounded;
 use crate::log_throttle::LogThrottle;
 use crate::pump::flight::Flight;
+use crate::remote_write::LeftOut;
 use headway::Headway;
 use lateness::Lateness;
 use speed::Speed;
@@ -37,6 +38,8 @@ pub trait LinkObserver: Send + Sync {
     /// The next hop has confirmed a batch of `lines`. `since_sent` is the time since the batch was sent.
     /// `age` is the time since its oldest line was accepted.
     fn confirmed(&self, lines: u64, since_sent: Duration, age: Duration);
+    /// The next hop has confirmed a request without these parts, because it takes only lines.
+    fn left_out(&self, _left_out: LeftOut) {}
 }
 
 /// The state of a link.
@@ -86,6 +89,9 @@ pub struct LinkStatus {
     pub confirmed_lines: u64,
     /// Batches that were set aside.
     pub set_aside_batches: u64,
+    /// The samples that the next hop did not get because they have no line, and when it last missed one, in ms since the Unix
+    /// epoch.
+    pub left_out: Option<(u64, i64)>,
 }
 
 /// Tracks one link. Clones track the same link.
@@ -142,6 +148,7 @@ impl LinkWatch {
             confirmed_batches: 0,
             confirmed_lines: 0,
             set_aside_batches: 0,
+            left_out: None,
         };
         let inner = Arc::new(Inner {
             name: name.to_owned(),
@@ -337,6 +344,17 @@ impl LinkWatch {
             return;
         }
         self.change(&mut self.data(), LinkState::Down);
+    }
+
+    /// The next hop has confirmed a batch that lacked these parts.
+    pub(crate) fn left_out(&self, left_out: LeftOut) {
+        if left_out != LeftOut::default() {
+            self.inner.observer.left_out(left_out);
+        }
+        if let samples @ 1.. = left_out.histograms + left_out.long_samples {
+            let before = &mut self.data().status.left_out;
+            *before = Some((before.map_or(0, |(samples, _)| samples) + samples, self.inner.clock.now_ms()));
+        }
     }
 
     /// The next hop has confirmed a batch.

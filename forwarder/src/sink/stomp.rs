@@ -83,12 +83,12 @@ fn weight(leases: &[Lease]) -> usize {
     leases.iter().map(|lease| lease.batch().weight()).sum()
 }
 
-/// Whether CONNECTED says that the upstream knows this node. It then accepts bodies as they are
-/// stored, and uses their headers.
-fn knows_us(connected: &Connected) -> bool {
+/// Whether CONNECTED says that the upstream takes this `encoding` from this node. One that takes zstd knows this node, and
+/// uses the headers of its batches.
+fn takes(connected: &Connected, encoding: &str) -> bool {
     let header = |name| connected.headers.get(name).unwrap_or_default();
     header("packetboat-wire") == wire::WIRE_VERSION
-        && header("packetboat-encodings").split(',').any(|encoding| encoding.trim() == wire::ZSTD)
+        && header("packetboat-encodings").split(',').any(|taken| taken.trim() == encoding)
 }
 
 /// Sends batches over one STOMP session.
@@ -126,8 +126,13 @@ impl From<StompEnd> for SinkEnd {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Takes over an established session.
     pub fn new(connection: Connection<S>, mut settings: StompSinkSettings) -> Self {
-        if settings.is_agent && !knows_us(connection.connected()) {
-            settings.encoding = model::Encoding::Plain;
+        if settings.is_agent && settings.encoding != model::Encoding::Plain {
+            settings.encoding =
+                match [wire::ZSTD, wire::REMOTE_WRITE].map(|it| takes(connection.connected(), it)) {
+                    [true, true] => model::Encoding::RemoteWrite,
+                    [true, false] => model::Encoding::Zstd,
+                    [false, _] => model::Encoding::Plain,
+                };
         }
         Self {
             declarations: Declarations::of(connection.connected(), &settings.queue),
@@ -156,7 +161,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let connected = self.connection.connected();
         let upstream = connected.headers.get("packetboat-node")?;
         let label = lease.batch().label.as_ref()?;
-        if knows_us(connected) {
+        if takes(connected, wire::ZSTD) {
             return label.goes_round(upstream).then(|| format!("loop: it has passed `{upstream}` twice"));
         }
         let has_passed = *label.origin == *upstream || label.hops.iter().any(|hop| **hop == *upstream);
@@ -233,7 +238,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let body_bytes = encoded.body.len();
         self.in_flight_bytes += body_bytes;
         self.in_flight_weight += weight(&leases);
-        leases.iter_mut().for_each(Lease::forget_plain);
+        for lease in &mut leases {
+            lease.forget_plain();
+            lease.left_out = encoded.left_out;
+        }
         let weight_then = self.in_flight_weight;
         self.in_flight.insert(number, InFlight { leases, body_bytes, weight_then, sent_at: Instant::now() });
     }

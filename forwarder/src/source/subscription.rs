@@ -31,7 +31,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::batch::{Label, Lease, LeaseKey, Receipt};
+use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
 use crate::clock::Clock;
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
@@ -80,7 +80,7 @@ pub struct SubscriptionSettings {
 
 /// The result of checking a body.
 pub struct Inspected {
-    /// The good lines, each ended by LF. Empty if there are none.
+    /// The good lines, each ended by LF, or the good part of a piece of a request. Empty if nothing is good.
     pub lines: Bytes,
     /// Saves the bad lines. `None` if there are none to save.
     pub bad_lines: Option<BadLines>,
@@ -113,6 +113,11 @@ pub trait Inspect: Send + Sync {
 
     /// A batch with this label has come. The `news` are those of its last hop.
     fn heard(&self, _label: &Label, _news: News) {}
+
+    /// Keeps a batch that the database does not take now, to send it again later. `None` if this node cannot.
+    fn keep_for_later(&self, _batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {
+        None
+    }
 
     /// Keeps a whole body as a dead letter, because it cannot go on.
     fn set_aside(&self, body: &[u8], reason: &str, sender: &str) -> BadLines;
@@ -182,7 +187,6 @@ impl<I: Inspect> Subscription<I> {
     ) -> (Self, ConnectionDriver<S, I>) {
         let prefetch = usize::from(settings.prefetch.max(settings.prefetch_max).max(1));
         let fresh_first = settings.fresh_first;
-        let first_prefetch = settings.prefetch;
         let (delivery_in, delivery_out) = mpsc::channel(UNCHECKED_MAX.min(prefetch));
         let (checked_in, checked_out) = mpsc::channel(prefetch);
         let (answers_in, answers_out) = mpsc::channel(prefetch);
@@ -216,7 +220,7 @@ impl<I: Inspect> Subscription<I> {
             answers: answers_in,
             inspect,
             from_node,
-            batches: Batches::new(fresh_first, first_prefetch),
+            batches: Batches::new(fresh_first),
             shared,
             end: end.clone(),
             _closing: closing.drop_guard(),
@@ -343,13 +347,11 @@ impl<I: Inspect> Source for Subscription<I> {
     }
 
     async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
-        let is_nodes = self.from_node && lease.batch().label.is_some();
-        if is_nodes || !self.batches.may_rest(lease.key(), Instant::now()) {
+        let Some(kept) = self.inspect.keep_for_later(lease.batch()) else {
             return self.set_aside(lease, reason).await;
-        }
-        // A broker keeps no batch aside, but the message stays there while its lease rests.
-        self.rest(lease);
-        Ok(())
+        };
+        kept.await.map_err(|error| SourceEnd::Lost(error.to_string()))?;
+        self.done(lease.end(), Answer::Taken).await
     }
 }
 

@@ -17,7 +17,7 @@ const NAME_BYTES_MAX: usize = 255;
 pub struct Decoded {
     /// The batch as it came.
     pub batch: Batch,
-    /// The lines of all its parts, each ended by LF.
+    /// The content of all its parts: lines that each end in LF, or a piece of a request. Another mesh gives only lines.
     pub lines: Vec<u8>,
     /// The name of the batch's mesh, if it is another mesh. The batch then has no label, and its lines count
     /// as lines of an ordinary producer.
@@ -30,7 +30,7 @@ impl Decoded {
     /// Returns the batch together with its decoded lines, so that nobody decodes them again.
     pub fn into_batch(self) -> Batch {
         let Self { mut batch, lines, .. } = self;
-        if batch.encoding == Encoding::Zstd {
+        if batch.encoding != Encoding::Plain {
             let mut lines = Bytes::from(lines);
             for part in &mut batch.parts {
                 part.plain = Some(lines.split_to(lines.len().min(part.raw_bytes as usize)));
@@ -52,7 +52,7 @@ pub fn decode<'h>(
 ) -> Result<Option<Decoded>, WireError> {
     match header(WIRE) {
         None => return Ok(None),
-        Some(WIRE_VERSION) => {}
+        Some(WIRE_VERSION | REQUEST_VERSION) => {}
         Some(other) if is_later(other) => return Err(WireError::Version(other.to_owned())),
         Some(other) => return Err(WireError::Header { name: WIRE, value: Some(other.to_owned()) }),
     }
@@ -62,16 +62,38 @@ pub fn decode<'h>(
     headers.check_crc(body)?;
     let encoding = headers.encoding()?;
     let announced = headers.announced(encoding, body)?;
-    let batch = Batch {
+    let mut batch = Batch {
         label: if other_mesh.is_none() { Some(headers.label()?) } else { None },
         encoding,
         parts: parts::cut(body, encoding, &announced)?,
         accepted_ms: headers.read(ACCEPTED, times)?,
     };
     let mut lines = Vec::new();
-    batch.append_lines(&mut lines)?;
-    parts::check_lines(&lines, &batch.parts)?;
+    batch.append_content(&mut lines)?;
+    match (encoding, remote_write::is_request(&lines)) {
+        (Encoding::Request, true) => check_request(&lines, &batch)?,
+        (Encoding::Plain | Encoding::Zstd, false) => parts::check_lines(&lines, &batch.parts)?,
+        _ => return Err(WireError::Disagree("its content is of another kind than announced".to_owned())),
+    }
+    let has_sender = headers.0(SENDER).is_some() && encoding != Encoding::Request && batch.parts.len() == 1;
+    match (&other_mesh, encoding) {
+        (Some(_), Encoding::Request) => lines = remote_write::to_lines(&lines).map_err(DecodeError::from)?.0,
+        (None, _) if has_sender => {
+            let sender = headers.read(SENDER, Sender::from_header)?;
+            lines = remote_write::from_lines(&sender, &lines).map_err(DecodeError::from)?;
+            batch.replace(lines.clone(), true);
+        }
+        _ => {}
+    }
     Ok(Some(Decoded { batch, lines, other_mesh, news: News::read(&headers.0) }))
+}
+
+fn check_request(piece: &[u8], batch: &Batch) -> Result<(), WireError> {
+    let found = remote_write::Piece::read(piece).map_err(DecodeError::from)?.metrics();
+    if batch.parts.len() == 1 && u64::from(found) == batch.lines() {
+        return Ok(());
+    }
+    Err(WireError::Disagree(format!("the request holds {found} metrics, not {}", batch.lines())))
 }
 
 fn is_later(version: &str) -> bool {
@@ -98,6 +120,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
         match (self.0)(CONTENT_ENCODING) {
             None => Ok(Encoding::Plain),
             Some(ZSTD) => Ok(Encoding::Zstd),
+            Some(REMOTE_WRITE) => Ok(Encoding::Request),
             Some(other) => Err(WireError::Header { name: CONTENT_ENCODING, value: Some(other.to_owned()) }),
         }
     }
@@ -137,20 +160,16 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
     }
 }
 
-/// Whether the first frame of `body` states that it decodes to this many bytes.
-pub(super) fn tells_size(body: &[u8], raw_bytes: usize) -> bool {
-    frame_size(body) == Some(raw_bytes as u64)
-}
-
-fn frame_size(body: &[u8]) -> Option<u64> {
-    zstd::zstd_safe::get_frame_content_size(body).ok().flatten()
+/// The decoded size that the first frame of `body` states.
+pub(super) fn frame_size(encoding: Encoding, body: &[u8]) -> Option<u64> {
+    zstd::zstd_safe::get_frame_content_size(encoding.frame(body)?).ok().flatten()
 }
 
 /// The decoded size of a body without the header `packetboat-parts`. Such a body is a single part.
 fn only_part_bytes(encoding: Encoding, body: &[u8]) -> Result<u32, WireError> {
     let raw_bytes = match encoding {
         Encoding::Plain => Some(body.len() as u64 + 1),
-        Encoding::Zstd => frame_size(body),
+        Encoding::Zstd | Encoding::Request => frame_size(encoding, body),
     };
     raw_bytes
         .and_then(|bytes| u32::try_from(bytes).ok())

@@ -6,7 +6,7 @@
 /// The name of the header.
 pub const KNOWS: &str = "packetboat-knows";
 /// The value of [`KNOWS`] that this node sends.
-pub const KNOWN_HERE: &str = REFUSED_RECEIPT;
+pub const KNOWN_HERE: &str = "refused-receipt,remote-write";
 
 const REFUSED_RECEIPT: &str = "refused-receipt";
 
@@ -15,6 +15,8 @@ const REFUSED_RECEIPT: &str = "refused-receipt";
 pub struct Knows {
     /// It keeps a batch whose RECEIPT has `packetboat-refused`. Other nodes would delete that batch.
     pub refused_receipt: bool,
+    /// It takes pieces of requests as they are stored.
+    pub remote_write: bool,
 }
 
 impl Knows {
@@ -22,7 +24,7 @@ impl Knows {
     pub fn read(names: &[u8]) -> Self {
         let has =
             |name: &str| names.split(|&byte| byte == b',').any(|one| one.trim_ascii() == name.as_bytes());
-        Self { refused_receipt: has(REFUSED_RECEIPT) }
+        Self { refused_receipt: has(REFUSED_RECEIPT), remote_write: has(super::REMOTE_WRITE) }
     }
 
     /// Learns from the headers of a SEND. The release `e86179f` lists nothing, but it understands a refused RECEIPT.

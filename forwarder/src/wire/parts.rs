@@ -42,6 +42,10 @@ pub(super) fn cut(body: &Bytes, encoding: Encoding, announced: &[Announced]) -> 
     match encoding {
         Encoding::Plain => cut_plain(body, announced),
         Encoding::Zstd => cut_zstd(body, announced),
+        Encoding::Request if announced.len() == 1 && Encoding::of(body) == encoding => {
+            Ok(vec![announced[0].with(body.clone())])
+        }
+        Encoding::Request => Err(WireError::Disagree("the body is not one piece of a request".to_owned())),
     }
 }
 

@@ -12,7 +12,7 @@ fn part(seq: u64, lines: &[String], encoding: Encoding) -> Part {
     let raw: String = lines.iter().map(|line| format!("{line}\n")).collect();
     let body = match encoding {
         Encoding::Plain => raw.clone().into(),
-        Encoding::Zstd => zstd::bulk::compress(raw.as_bytes(), 1).unwrap().into(),
+        _ => zstd::bulk::compress(raw.as_bytes(), 1).unwrap().into(),
     };
     Part {
         seq,
@@ -41,7 +41,9 @@ fn taken(encoded: &Encoded) -> Result<Option<Batch>, WireError> {
         encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let decoded = decode(|name| headers.get(name).copied(), &encoded.body, "acme")?;
     Ok(decoded.map(|decoded| {
-        assert_eq!(decoded.lines, lines_of(&decoded.batch));
+        let mut content = Vec::new();
+        decoded.batch.append_content(&mut content).unwrap();
+        assert_eq!(decoded.lines, content);
         decoded.batch
     }))
 }
@@ -129,7 +131,10 @@ fn a_plain_body_never_has_a_final_lf() {
 fn a_batch_without_a_label_has_no_identity_to_send() {
     let foreign = Batch { label: None, ..two_parts(Encoding::Plain) };
     let encoded = sent(&foreign, model::Encoding::Zstd);
-    assert_eq!(encoded, Encoded { headers: Vec::new(), body: "a 1 1\nb 2 2\nc 3 3".into() });
+    assert_eq!(
+        encoded,
+        Encoded { headers: Vec::new(), body: "a 1 1\nb 2 2\nc 3 3".into(), left_out: LeftOut::default() }
+    );
     assert!(taken(&encoded).unwrap().is_none());
 }
 
@@ -159,7 +164,7 @@ fn a_zstd_frame_without_its_size_needs_a_parts_header() {
     let raw: &[u8] = b"a 1 1\n";
     // A stream encoder writes the frame's header before it knows the size.
     one.parts[0].body = zstd::stream::encode_all(raw, 1).unwrap().into();
-    assert!(!decode::tells_size(&one.parts[0].body, raw.len()));
+    assert_eq!(decode::frame_size(Encoding::Zstd, &one.parts[0].body), None);
     let encoded = sent(&one, model::Encoding::Zstd);
     assert!(encoded.headers.contains(&(PARTS, "5:6:1".to_owned())), "{encoded:?}");
     let got = taken(&encoded).unwrap().unwrap();
@@ -176,7 +181,7 @@ fn check_refused(encoded: Encoded, expected: &str) {
 fn each_header_is_checked() {
     let zstd = || sent(&two_parts(Encoding::Zstd), model::Encoding::Zstd);
     for (name, wrong, expected) in [
-        (WIRE, "2", "wire version `2` is unknown here"),
+        (WIRE, "3", "wire version `3` is unknown here"),
         (MESH, "", "header packetboat-mesh is wrong: ``"),
         (ORIGIN, "", "header packetboat-origin is wrong: ``"),
         (EPOCH, "07", "header packetboat-epoch is wrong: `07`"),
@@ -314,5 +319,27 @@ proptest! {
         if let Ok(Some(got)) = taken(&encoded) {
             prop_assert_eq!(lines_of(&got).len(), got.raw_bytes());
         }
+    }
+}
+
+#[test]
+fn a_request_stays_one_for_a_reader_that_knows_it_and_keeps_its_sender_as_lines() {
+    let sender = Sender { id: 7, is_version_2: false, tenant: vec![b"red".into()] };
+    let mut batch = two_parts(Encoding::Plain);
+    batch.replace(remote_write::tests::piece(&sender), true);
+    let header = |encoded: &Encoded, name| encoded.headers.iter().find(|it| it.0 == name).unwrap().1.clone();
+    let whole = sent(&batch, model::Encoding::RemoteWrite);
+    assert_eq!((&*header(&whole, WIRE), whole.left_out), ("2", LeftOut::default()));
+    assert_eq!(taken(&whole).unwrap().unwrap().parts[0].body, batch.parts[0].body);
+
+    let lines = sent(&batch, model::Encoding::Plain);
+    assert_eq!(
+        (&*header(&lines, WIRE), &*lines.body, lines.left_out.histograms),
+        ("1", &b"f 1.5 1700000000.001"[..], 1)
+    );
+    for encoded in [lines, sent(&batch, model::Encoding::Zstd)] {
+        let mut piece = Vec::new();
+        taken(&encoded).unwrap().unwrap().append_content(&mut piece).unwrap();
+        assert_eq!(Ok(piece), remote_write::from_lines(&sender, b"f 1.5 1700000000.001\n"));
     }
 }

@@ -96,7 +96,7 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
         session.write("SEND", &[&fixed, headers].concat(), body).unwrap();
         session.read_receipt().unwrap();
     };
-    send(&[("packetboat-wire", "2")], b"later");
+    send(&[("packetboat-wire", "3")], b"later");
     send(&[], points.lines(0..50).as_bytes());
     let other = of_another_mesh(points.lines(50..100));
     let headers: Vec<_> = other.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
@@ -106,7 +106,7 @@ fn batches_of_another_mesh_are_delivered_and_those_of_a_later_version_stay() {
     consumer.all_confirmed(&points);
     assert_eq!(consumer.reconnects(), 0);
     let log = consumer.process.log();
-    assert!(log.contains("wire version `2` is unknown here: update this node"), "{log}");
+    assert!(log.contains("wire version `3` is unknown here: update this node"), "{log}");
     assert!(log.contains("metrics of another mesh were taken") && log.contains("mesh=\"other\""), "{log}");
     assert!(consumer.process.terminate(LIMIT).success());
     session.subscribe(&drain.queue, 1).unwrap();

@@ -2,8 +2,10 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod message;
 mod real_senders;
 mod requests;
+mod road;
 
 use std::net::SocketAddr;
 use std::time::Duration;

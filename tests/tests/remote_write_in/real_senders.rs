@@ -152,7 +152,7 @@ fn scrape(sites: &[Site], more: usize) {
     }
 }
 
-/// Prometheus 2 and vmagent send version 1 of the protocol, and Prometheus 3 sends version 2. A current vmagent begins with
+/// Prometheus 2 and vmagent send version 1 of the protocol, and Prometheus 3 sends version 2. A current vmagent sends
 /// zstd. The cut lasts ten minutes in the full form.
 #[test]
 fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
@@ -165,7 +165,7 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     let links = format!("forward: [{}]", databases.iter().map(link).collect::<Vec<_>>().join(", "));
     let text = format!(
         "mesh: test\nself_metrics: off\nagents:\n{}{}",
-        entry(&edge, &port, &scratch, &["forward: { to: hub, fresh_first: false }"]),
+        entry(&edge, &port, &scratch, &["forward: { to: hub }"]),
         hub.entry(&scratch, &[&links])
     );
     // The edge finds the hub behind the proxy.

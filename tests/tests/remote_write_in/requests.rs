@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
-use prost::Message;
+use prost::Message as _;
 use tests::certificates::Authority;
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::{Packetboat, binary, command};
@@ -15,6 +15,7 @@ use tests::scratch::Scratch;
 use tests::sink::Sink;
 use tests::wait::{until, when};
 
+use crate::message::{Answer, Histogram, Request2, Series, Series2, body, post, series, snappy};
 use crate::{LIMIT, entry, query};
 
 const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
@@ -22,97 +23,12 @@ const PATH: &str = "/api/v1/write";
 const VERSION_2: (&str, &str) =
     ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
 
-#[derive(Message)]
-struct Request {
-    #[prost(message, repeated, tag = "1")]
-    series: Vec<Series>,
-}
-
-#[derive(Message)]
-struct Series {
-    #[prost(message, repeated, tag = "1")]
-    labels: Vec<Label>,
-    #[prost(message, repeated, tag = "2")]
-    samples: Vec<Sample>,
-}
-
-#[derive(Message)]
-struct Label {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(string, tag = "2")]
-    value: String,
-}
-
-#[derive(Message)]
-struct Sample {
-    #[prost(double, required, tag = "1")]
-    value: f64,
-    #[prost(int64, tag = "2")]
-    time_ms: i64,
-}
-
-#[derive(Message)]
-struct Request2 {
-    #[prost(string, repeated, tag = "4")]
-    symbols: Vec<String>,
-    #[prost(message, repeated, tag = "5")]
-    series: Vec<Series2>,
-}
-
-#[derive(Message)]
-struct Series2 {
-    #[prost(uint32, repeated, tag = "1")]
-    labels: Vec<u32>,
-    #[prost(message, repeated, tag = "2")]
-    samples: Vec<Sample>,
-    #[prost(bytes, repeated, tag = "3")]
-    histograms: Vec<Vec<u8>>,
-    #[prost(bytes, repeated, tag = "4")]
-    exemplars: Vec<Vec<u8>>,
-}
-
-/// A series with one sample a millisecond.
-fn series(name: &str, labels: &[(&str, &str)], first_ms: i64, values: &[f64]) -> Series {
-    let label = |(name, value): &(&str, &str)| Label { name: (*name).to_owned(), value: (*value).to_owned() };
-    Series {
-        labels: [("__name__", name)].iter().chain(labels).map(label).collect(),
-        samples: (first_ms..).zip(values).map(|(time_ms, &value)| Sample { value, time_ms }).collect(),
-    }
-}
-
-fn snappy(message: &impl Message) -> Vec<u8> {
-    snap::raw::Encoder::new().compress_vec(&message.encode_to_vec()).unwrap()
-}
-
-fn body(series: impl IntoIterator<Item = Series>) -> Vec<u8> {
-    snappy(&Request { series: series.into_iter().collect() })
-}
-
 /// An agent with a listener for remote write. Fields are dropped in order.
 struct Fixture {
     edge: Packetboat,
     port: Port,
     _agent: MeshAgentFixture,
     scratch: Scratch,
-}
-
-struct Answer(ureq::http::Response<String>);
-
-impl Answer {
-    fn status(&self) -> u16 {
-        self.0.status().as_u16()
-    }
-
-    fn header(&self, name: &str) -> &str {
-        self.0.headers().get(name).map_or("", |value| value.to_str().unwrap())
-    }
-
-    /// The samples, histograms and exemplars that the agent says to have written.
-    fn written(&self) -> [&str; 3] {
-        ["Samples", "Histograms", "Exemplars"]
-            .map(|it| self.header(&format!("X-Prometheus-Remote-Write-{it}-Written")))
-    }
 }
 
 impl Fixture {
@@ -132,10 +48,7 @@ impl Fixture {
     }
 
     fn write(&self, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
-        let request = ureq::post(format!("http://{}{path}", self.port.address()));
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let request = request.config().http_status_as_error(false).timeout_global(Some(LIMIT)).build();
-        Answer(request.send(body).unwrap().map(|mut body| body.read_to_string().unwrap()))
+        post(self.port.address(), path, headers, body)
     }
 
     /// The reasons for which the status names a client.
@@ -189,6 +102,54 @@ fn names_values_and_times_arrive_as_they_were_sent() {
 }
 
 #[test]
+fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once() {
+    let database = Database::start(Kind::Prometheus);
+    let fixture = Fixture::start(&[&format!(
+        "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
+        database.address()
+    )]);
+    let (now_ms, long) = (now_seconds() * 1000, "x y".repeat(2000));
+    let all = [
+        series("a", &[("long", &long), ("site", "own")], now_ms, &[1.0, 2.0]),
+        Series::histogram("h", now_ms, 1),
+    ];
+    let message = snap::raw::Decoder::new().decompress_vec(&body(all)).unwrap();
+    for _ in 0..2 {
+        let body = zstd::encode_all(&message[..], 1).unwrap();
+        let answer =
+            fixture.write("/api/v1/write?extra_label=site%3Deast", &[("Content-Encoding", "zstd")], &body);
+        assert_eq!((answer.status(), answer.written()), (204, ["2", "1", "1"]));
+    }
+    assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(3.0));
+    until(LIMIT, "the status to name the setting for histograms", || {
+        let problems = fixture.edge.status()["problems"].to_string();
+        when(
+            problems.contains("refuses 1 metric of edge") && problems.contains("native-histograms"),
+            problems,
+        )
+    });
+    assert_eq!(database.samples()[&format!("a;long={long};site=east")].len(), 2);
+}
+
+#[test]
+fn rules_and_routes_see_the_series_of_a_request() {
+    let databases = [(); 2].map(|()| Database::start(Kind::Prometheus));
+    let link = |name: &str, at: usize| {
+        format!("name: {name}, to: \"prometheus+http://{}\"", databases[at].address())
+    };
+    let links = format!("forward: [{{ {} }}, {{ {}, match: [web_*] }}]", link("rest", 0), link("web", 1));
+    let fixture = Fixture::start(&[&links, "rules: [{ drop: secret }, { rename: old, to: web_new }]"]);
+    let all =
+        ["secret", "old", "other"].map(|name| series(name, &[("a", "b c")], now_seconds() * 1000, &[1.0]));
+    assert_eq!(fixture.write(PATH, &[], &body(all)).status(), 204);
+    ["rest", "web"].iter().for_each(|link| drained(&fixture.edge, link));
+    assert_eq!(
+        databases.each_ref().map(|it| Vec::from_iter(it.samples().into_keys())),
+        [["other;a=b c"], ["web_new;a=b c"]]
+    );
+}
+
+#[test]
 fn graphite_gets_only_the_numbers() {
     let sink = Sink::alone();
     let fixture =
@@ -211,7 +172,7 @@ fn graphite_gets_only_the_numbers() {
 #[test]
 fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
     let fixture = Fixture::start(&[]);
-    let (now_ms, long) = (now_seconds() * 1000, "x".repeat(5000));
+    let (now_ms, long) = (now_seconds() * 1000, "x".repeat(20_000));
     let good = || series("good", &[], now_ms, &[1.0]);
     let answer = fixture.write(PATH, &[], &body([series("long", &[("a", &long)], now_ms, &[1.0]), good()]));
     assert_eq!((answer.status(), answer.written()), (400, ["1", "0", "0"]));
@@ -224,25 +185,21 @@ fn data_that_can_never_be_taken_get_4xx_and_are_counted() {
     assert!(String::from_utf8_lossy(&dead.stdout).contains("long;a=xxx"), "{dead:?}");
 
     let version_2 = |histograms, exemplars| {
-        let (histograms, exemplars) = (vec![Vec::new(); histograms], vec![Vec::new(); exemplars]);
+        let histogram = Histogram { count: 1, zeros: 1, time_ms: now_ms }.encode_to_vec();
+        let (histograms, exemplars) = (vec![histogram; histograms], vec![Vec::new(); exemplars]);
         let series = vec![Series2 { labels: vec![1, 2], samples: good().samples, histograms, exemplars }];
         snappy(&Request2 { symbols: ["", "__name__", "good"].map(str::to_owned).into(), series })
     };
-    for (histograms, exemplars, status) in [(0, 0, 204), (2, 0, 400), (0, 3, 400)] {
-        let answer = fixture.write(PATH, &[VERSION_2], &version_2(histograms, exemplars));
-        assert_eq!((answer.status(), answer.written()), (status, ["1", "0", "0"]));
-    }
-    let left_out = |kind| {
-        fixture.edge.metrics().get(&format!("packetboat_remote_write_left_out_total{{kind=\"{kind}\"}}"))
-    };
-    assert_eq!(["histogram", "exemplar"].map(left_out), [Some(2.0), Some(3.0)]);
+    let answer = fixture.write(PATH, &[VERSION_2], &version_2(2, 3));
+    assert_eq!((answer.status(), answer.written()), (204, ["1", "2", "3"]));
 
     let status = |path, headers: &[_], body: &[u8]| fixture.write(path, headers, body).status();
     assert_eq!(status(PATH, &[], &version_2(0, 0)), 400);
     assert_eq!(status(PATH, &[], b"good 1 1700000000\n"), 400);
     assert_eq!(status(PATH, &[], &[0xff, 0xff, 0xff, 0xff, 0x07]), 413, "it says to hold 2 GiB");
     assert_eq!(status(PATH, &[], &vec![0; 17 << 20]), 413);
-    assert_eq!(status(PATH, &[("Content-Encoding", "zstd")], &body([good()])), 415);
+    assert_eq!(status(PATH, &[("Content-Encoding", "zstd")], &body([good()])), 400);
+    assert_eq!(status("/api/v1/write?extra_label=a", &[], &body([good()])), 400);
     assert_eq!(status(PATH, &[("Content-Type", "application/x-protobuf;proto=v3")], &body([good()])), 415);
     assert_eq!(status("/api/v1/write/queue/none", &[], &body([good()])), 404);
     assert_eq!(fixture.edge.metrics().sum("packetboat_accepted_metrics_total"), Some(4.0));
@@ -255,7 +212,6 @@ fn the_status_names_a_sender_that_drops_its_samples() {
         fixture.write(path, headers, &body([series("a", &[], 1_700_000_000_000, &[1.0])]));
         fixture.trouble()
     };
-    assert_eq!(trouble(PATH, &[("Content-Encoding", "zstd")]), "", "vmagent tries again with snappy");
     assert!(trouble("/api/v1/push", &[]).contains("the path must be /api/v1/write"));
     assert!(trouble(PATH, &[("Content-Type", "text/plain")]).contains("Content-Type"));
     assert!(trouble(PATH, &[("Content-Encoding", "gzip")]).contains("must be snappy"));

@@ -37,7 +37,7 @@ agents:
       of-x: { passcode_hash_file: /h, subscribe: /queue/b, role: node, node: x }
       of-y: { passcode_hash_file: /h, subscribe: /queue/b, role: node, node: y }
     forward:
-      - { to: mq, login: l, passcode_file: /p, tls: *tls, max_size: 2GiB, hold: { for: 1d } }
+      - { to: mq, login: l, passcode_file: /p, tls: *tls, max_size: 2GiB, hold: { for: 1d }, fresh_first: true }
       - { name: g, to: 'graphite://g' }
       - { name: p, to: 'prometheus+https://p' }
     poll:
@@ -45,7 +45,7 @@ agents:
       - { prometheus: 'https://e', login: l, passcode_file: /p, tls: *tls }
   b:
     host: b
-    collect: { from: mq, login: l, passcode_file: /p, tls: *tls }
+    collect: { from: mq, login: l, passcode_file: /p, tls: *tls, fresh_first: true }
   w:
     host: w
     forward: { name: p, to: 'prometheus+https://p', proxy: &proxy { url: 'http://proxy:3128', login: l, passcode_file: /p } }
@@ -170,6 +170,7 @@ agents.a.poll.0.rate | true | Note a: the metrics of the munin-node m:4949 get o
 agents.a.poll.0.name | 'x.{host}.{plugin}.{field}' | Note a: the metrics of the munin-node m:4949 get other names
 agents.a.poll.0.every | 5m | Note a: the metrics of the munin-node m:4949 come less often
 agents.a.poll.1.prometheus | https://f | Note a: the metrics of the exporter https://e:443/metrics end
+agents.a.poll.1.job | j | Note a: the metrics of the exporter https://e:443/metrics get other names
 agents.a.poll.1.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
 consumers.c.host | new | Note c: its host is new, before c. If that is another machine, stop packetboat-consumer@c
 consumers.d.open | true | nothing

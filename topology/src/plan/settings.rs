@@ -17,7 +17,7 @@ impl Changes {
                 (Upstream::Database(old), Upstream::Database(new)) => database(old, new),
                 (Upstream::Stomp(old_stomp), Upstream::Stomp(stomp)) => {
                     let was_readable = old.encoding == Encoding::Plain || old_stomp.is_agent;
-                    let compresses = was_readable && new.encoding == Encoding::Zstd && !stomp.is_agent;
+                    let compresses = was_readable && new.encoding != Encoding::Plain && !stomp.is_agent;
                     let note = compresses.then_some("sends zstd, which only Packetboat's consumers can read");
                     note.into_iter().chain(encryption(old_stomp, stomp)).collect()
                 }
@@ -117,7 +117,7 @@ impl Changes {
 fn has_same_series(before: &PollTarget, now: &PollTarget) -> bool {
     match (before, now) {
         (PollTarget::Prometheus(old), PollTarget::Prometheus(new)) => {
-            (&old.name, &old.instance) == (&new.name, &new.instance)
+            (&old.name, &old.instance, &old.job) == (&new.name, &new.instance, &new.job)
         }
         _ => before == now,
     }

@@ -152,7 +152,7 @@ fn the_smallest_example_uses_the_defaults() {
         encoding: Encoding::Plain,
         max_size_bytes: None,
         when_full: WhenFull::Refuse,
-        pacing: Pacing { fresh_first: true, max_rate: None },
+        pacing: Pacing { fresh_first: true, is_order_given: false, max_rate: None },
         max_age: None,
         hold: None,
     };

@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use ::topology::flows::{Dial, Server};
 use ::topology::model::{
@@ -167,7 +168,7 @@ impl<'m> Node<'m> {
                         }
                         Server::Database(Database::Prometheus(upstream)) => {
                             let answered = prometheus::try_out(upstream).await;
-                            answered.map(|()| "it accepts remote write".to_owned()).map_err(Into::into)
+                            answered.map(accepts_remote_write).map_err(Into::into)
                         }
                         Server::Database(Database::Graphite(_)) => accepts(endpoint).await,
                         Server::Polled(PollTarget::Prometheus(exporter)) => {
@@ -307,4 +308,18 @@ async fn log_in(upstream: &StompUpstream, endpoint: &Endpoint, node: &str) -> Re
         "it accepts the login"
     }
     .to_owned())
+}
+
+/// Tells how long an outage a Prometheus with this `out_of_order_time_window` allows. Without one, it takes the hour before its
+/// newest sample.
+fn accepts_remote_write(window: Option<Duration>) -> String {
+    const WITHOUT_WINDOW: Duration = Duration::from_secs(3600);
+    let Some(window) = window else { return "it accepts remote write".to_owned() };
+    let setting =
+        if window.is_zero() { "no".to_owned() } else { format!("{} of", forwarder::Rounded(window)) };
+    format!(
+        "it accepts remote write; with {setting} `out_of_order_time_window` it takes the backlog of an outage of {}, and \
+         older samples are set aside",
+        forwarder::Rounded(window.max(WITHOUT_WINDOW))
+    )
 }

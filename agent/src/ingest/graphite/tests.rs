@@ -125,7 +125,7 @@ impl Agent {
                 if leased.is_empty() {
                     return lines;
                 }
-                leased.iter().for_each(|leased| leased.batch.append_lines(&mut lines).unwrap());
+                leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
             }
         };
         self.read.extend(self.spool.look(read).await.unwrap());

@@ -1,6 +1,7 @@
 //! Scrapes an exporter for Prometheus. The page goes into the spool piece by piece. Only a hash of each name stays in memory.
 //!
-//! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`.
+//! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`. With a `job` it also
+//! keeps the names, and writes a stale marker for each series that ends.
 
 mod names;
 mod samples;
@@ -17,7 +18,7 @@ use forwarder::tls::TlsOnce;
 use tokio::time::Instant;
 use topology::model::Exporter;
 
-use self::samples::{PageFault, Samples};
+use self::samples::{PageFault, Present, Samples};
 use self::text::Labels;
 use crate::clients::budget::Budget;
 use crate::clients::turn::Turn;
@@ -27,9 +28,11 @@ use crate::spool::CommitError;
 
 /// Asks an exporter.
 pub(crate) struct Scraper {
-    pub(crate) exporter: Exporter,
+    exporter: Exporter,
     /// It may take this long to answer.
-    pub(crate) limit: Duration,
+    limit: Duration,
+    /// The series of the last scrape.
+    present: Option<Present>,
 }
 
 /// Why a scrape brought no metrics, or not all.
@@ -107,15 +110,22 @@ impl Ask for Scraper {
                 _ = writeln!(lines, "{name} {value} {due_seconds}");
             }
         }
+        let left_out = samples.left_out();
+        self.present = Some(samples.mark_stale(self.present.take(), &mut lines));
         let told = feed.commit(&mut lines).await;
         match scraped.and_then(|()| Ok(told?)) {
-            Ok(()) => samples.left_out().map_or(Answer::Complete, Answer::Partial),
+            Ok(()) => left_out.map_or(Answer::Complete, Answer::Partial),
             Err(error) => Answer::Failed(error.to_string()),
         }
     }
 }
 
 impl Scraper {
+    /// Asks `exporter`, which may take `limit` to answer.
+    pub(crate) fn new(exporter: Exporter, limit: Duration) -> Self {
+        Self { exporter, limit, present: None }
+    }
+
     /// Hands the samples of the page to `feed`.
     async fn scrape(&self, samples: &mut Samples<'_>, feed: &Feed) -> Result<(), ScrapeError> {
         let mut page = open(&self.exporter, self.limit).await?;

@@ -12,7 +12,6 @@ use crate::ingest::intake::Intake;
 use crate::ingest::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positions};
 use crate::ingest::poll::prometheus::Scraper;
 use crate::ingest::poll::{self, Ask, Feed, Poller};
-use crate::ingest::remote_write::LeftOutCounters;
 use crate::ingest::self_metrics::{SelfMetrics, Totals};
 use crate::line::{Input, Sender};
 use crate::links::backlog_sender::BacklogSender;
@@ -36,7 +35,6 @@ pub(super) struct Parts<'a> {
     pub(super) clock: Clock,
     pub(super) memory: Arc<Memory>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) left_out: LeftOutCounters,
     pub(super) spool: SpoolHandle,
     pub(super) intake: Intake,
     pub(super) neighbours: Neighbours,
@@ -84,7 +82,7 @@ impl Parts<'_> {
                     tasks.start(name, |stop| self.poller(poll, Input::Munin, node, &memory).run(place, stop));
                 }
                 PollTarget::Prometheus(exporter) => {
-                    let scraper = Scraper { exporter, limit };
+                    let scraper = Scraper::new(exporter, limit);
                     tasks.start(name, |stop| {
                         self.poller(poll, Input::Prometheus, scraper, &memory).run(place, stop)
                     });

@@ -74,11 +74,15 @@ impl SpoolLimits {
         self.counted_bytes(usage).saturating_sub(self.close_at_bytes)
     }
 
-    /// Bytes of set-aside batches to drop. A spool that refuses when full drops none.
+    /// Bytes of set-aside batches to drop. Beyond their own room they may use that which the backlog leaves. A spool that
+    /// refuses when full drops none.
     pub(crate) fn set_aside_excess_bytes(&self, usage: Usage) -> u64 {
+        let left_bytes = self.close_at_bytes.saturating_sub(self.counted_bytes(usage));
         match self.when_full {
             WhenFull::Refuse => 0,
-            WhenFull::DropOldest => usage.set_aside_bytes.saturating_sub(self.set_aside_room_bytes()),
+            WhenFull::DropOldest => {
+                usage.set_aside_bytes.saturating_sub(self.set_aside_room_bytes() + left_bytes)
+            }
         }
     }
 
@@ -86,7 +90,7 @@ impl SpoolLimits {
     fn counted_bytes(&self, usage: Usage) -> u64 {
         let own_room = match self.when_full {
             WhenFull::Refuse => usage.set_aside_bytes.min(self.set_aside_room_bytes()),
-            // The next tick drops those beyond their room.
+            // The next tick drops those that have no room.
             WhenFull::DropOldest => usage.set_aside_bytes,
         };
         usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes)

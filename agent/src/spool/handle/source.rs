@@ -93,7 +93,7 @@ impl Source for SpoolSource {
 
     async fn put_off(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {
         let mut left = Vec::new();
-        lease.batch().append_lines(&mut left).map_err(|error| SourceEnd::Lost(error.to_string()))?;
+        lease.batch().append_content(&mut left).map_err(|error| SourceEnd::Lost(error.to_string()))?;
         self.end(lease, Verdict::TakenInPart { left: left.into(), reason: reason.to_owned() })
     }
 }

@@ -72,7 +72,7 @@ impl Spool {
             self.read_waiting(link, &span, &mut portion)?;
         }
         let mut leased = portion.into_leased();
-        let sent_in = if lane == newest_lane { Lane::Fresh } else { Lane::Backlog };
+        let sent_in = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
         let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
         labels.for_each(|label| label.lane = sent_in);
         // Mark the batches as leased only after the read. If the read failed, they would stay

@@ -1,5 +1,6 @@
 //! Finds out from the body of a batch what its damaged row said.
 
+use forwarder::remote_write::Piece;
 use forwarder::{Encoding, Epoch};
 
 use crate::line::{self, Checked};
@@ -17,17 +18,22 @@ impl Content {
     /// `None` if the body is damaged. A zstd frame has a checksum of its own, and each line must be a metric.
     pub(super) fn of(body: &[u8]) -> Option<Self> {
         let encoding = schema::encoding_of_row(0, body)?;
-        let raw = lines(body)?;
+        let raw = schema::decode(body, encoding)?;
+        let raw_bytes = raw.len().try_into().ok()?;
+        if let Ok(piece) = Piece::read(&raw) {
+            let timestamps = piece.timestamps().unwrap_or_default();
+            return Some(Self { encoding, lines: piece.metrics(), raw_bytes, timestamps });
+        }
         let mut checked = Checked::default();
         line::check_accepted(&raw, 0, &mut checked);
         let timestamps = checked.timestamps.filter(|_| checked.lines == raw)?;
-        Some(Self { encoding, lines: checked.count(), raw_bytes: raw.len().try_into().ok()?, timestamps })
+        Some(Self { encoding, lines: checked.count(), raw_bytes, timestamps })
     }
 }
 
 /// The lines of a body; `None` if it cannot be decoded.
 pub(super) fn lines(body: &[u8]) -> Option<Vec<u8>> {
-    schema::decode(body, schema::encoding_of_row(0, body)?)
+    schema::lines(schema::decode(body, schema::encoding_of_row(0, body)?)?)
 }
 
 /// Numbers the batches of one slice that have lost their numbers. Each slice has an epoch of its own, so the numbers

@@ -18,7 +18,7 @@ enum Form {
     Early1,
     /// Version 1 of the release e86179f.
     Late1,
-    /// [`VERSION`].
+    /// Version 2 and [`VERSION`]. Version 3 has the same tables, and a further kind of batch.
     Present,
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     tx.pragma_update(None, "application_id", APPLICATION_ID)?;
     tx.pragma_update(None, "user_version", VERSION)?;
     tx.commit()?;
-    if form != Form::Present {
+    if form != Form::Present || (1..VERSION).contains(&version) {
         // An earlier release leaves the file alone once the version is in the database itself. If the disk has no room
         // for that now, the next checkpoint writes it.
         drop(checkpoint(db, "TRUNCATE"));

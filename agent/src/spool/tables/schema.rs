@@ -5,8 +5,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
+use forwarder::remote_write::{is_request, to_lines};
 use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
@@ -21,7 +22,7 @@ pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
 /// The mark in the table `owner`.
 pub(crate) const MARK: [u8; 16] = 0xb7f0_4be1_6c1d_4f5e_9a31_d8c7_025f_e6a9_u128.to_be_bytes();
 /// The version that this release writes.
-pub(crate) const VERSION: i32 = 2;
+pub(crate) const VERSION: i32 = 3;
 
 /// A delivery that waits for its link.
 pub(crate) const WAITING: i64 = 0;
@@ -142,23 +143,21 @@ pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Resu
         let body = row.get_ref(1)?.as_blob()?;
         let text =
             check_body(body, row.get(2)?, row.get(3)?).and_then(|(encoding, _)| decode(body, encoding));
-        Ok((row.get(0)?, text.map(|text| memchr::memchr_iter(b'\n', &text).count())))
+        Ok((row.get(0)?, text.map(|text| count_metrics(&text))))
     };
-    let counted: Vec<(i64, Option<usize>)> =
+    let counted: Vec<(i64, Option<u32>)> =
         db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], count)?.collect::<Result<_, _>>()?;
     let mut correct = db.prepare_cached("UPDATE batch SET lines = ?2 WHERE id = ?1 AND lines <> ?2")?;
-    counted.into_iter().try_for_each(|(id, lines)| {
-        correct.execute(params![id, lines.and_then(|it| u32::try_from(it).ok())]).map(drop)
-    })
+    counted.into_iter().try_for_each(|(id, lines)| correct.execute(params![id, lines]).map(drop))
 }
 
 /// The encoding of `body` and the bytes of its lines; `None` if it is damaged. Both come from the body, because no
 /// checksum covers their columns.
 fn check_body(body: &[u8], encoding: i64, checksum: u32) -> Option<(Encoding, u32)> {
     let encoding = encoding_of_row(encoding, body).filter(|_| crc32c(body) == checksum)?;
-    let raw_bytes = match encoding {
-        Encoding::Plain => body.len() as u64,
-        Encoding::Zstd => match zstd::zstd_safe::get_frame_content_size(body).ok()? {
+    let raw_bytes = match encoding.frame(body) {
+        None => body.len() as u64,
+        Some(frame) => match zstd::zstd_safe::get_frame_content_size(frame).ok()? {
             Some(stated) => stated,
             None => decode(body, encoding)?.len() as u64,
         },
@@ -166,12 +165,18 @@ fn check_body(body: &[u8], encoding: i64, checksum: u32) -> Option<(Encoding, u3
     Some((encoding, raw_bytes.try_into().ok()?))
 }
 
-/// The lines of `body`; `None` if it cannot be decoded.
+/// The content of `body`; `None` if it cannot be decoded.
 pub(crate) fn decode(body: &[u8], encoding: Encoding) -> Option<Vec<u8>> {
-    match encoding {
-        Encoding::Plain => Some(body.to_vec()),
-        Encoding::Zstd => zstd::bulk::decompress(body, BATCH_RAW_BYTES_MAX).ok(),
+    match encoding.frame(body) {
+        None => Some(body.to_vec()),
+        // A piece of a request that a consumer keeps may have grown, for example by a rule.
+        Some(frame) => zstd::bulk::decompress(frame, 4 * BATCH_RAW_BYTES_MAX).ok(),
     }
+}
+
+/// The lines of the decoded `content` of a batch; `None` if it is a damaged piece of a request.
+pub(crate) fn lines(content: Vec<u8>) -> Option<Vec<u8>> {
+    if is_request(&content) { to_lines(&content).ok().map(|(lines, _)| lines) } else { Some(content) }
 }
 
 /// Reads the names of `batch.hops`.
@@ -388,17 +393,14 @@ pub(crate) fn encoding_to_row(encoding: Encoding) -> i64 {
     match encoding {
         Encoding::Plain => 0,
         Encoding::Zstd => 1,
+        Encoding::Request => 2,
     }
 }
-
-/// The first bytes of a zstd frame. No metric begins with them.
-const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The encoding of `body`; `None` if `column`, the value of `batch.encoding`, is not from this release. The body
 /// decides between the known ones, because the column has no checksum.
 pub(crate) fn encoding_of_row(column: i64, body: &[u8]) -> Option<Encoding> {
-    let encoding = if body.starts_with(&ZSTD_MAGIC) { Encoding::Zstd } else { Encoding::Plain };
-    matches!(column, 0 | 1).then_some(encoding)
+    matches!(column, 0..=2).then(|| Encoding::of(body))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
--- The tables of a spool's file, version 2. The rows of `batch` are narrow. The bytes of a batch are in
+-- The tables of a spool's file, version 3. The rows of `batch` are narrow. The bytes of a batch are in
 -- `body`, so that counting never reads them. A change needs a new version and a step in `migration.rs`. A new
 -- table goes to the end.
 
@@ -7,7 +7,7 @@ CREATE TABLE queue (
     name TEXT NOT NULL UNIQUE
 ) STRICT;
 
--- One row for each start of a node. Under one identity each seq is used once, so a batch with the same
+-- One row for each epoch of a node. Under one identity each seq is used once, so a batch with the same
 -- identity and seq always has the same content.
 CREATE TABLE identity (
     id     INTEGER PRIMARY KEY,
@@ -24,7 +24,7 @@ CREATE TABLE batch (
     lines             INTEGER NOT NULL,
     raw_bytes         INTEGER NOT NULL,
     stored_bytes      INTEGER NOT NULL,
-    encoding          INTEGER NOT NULL, -- 0 plain, 1 zstd
+    encoding          INTEGER NOT NULL, -- 0 plain, 1 zstd, 2 a piece of a request
     checksum          INTEGER NOT NULL, -- CRC32C of the body as stored
     accepted_first_ms INTEGER NOT NULL,
     accepted_last_ms  INTEGER NOT NULL,

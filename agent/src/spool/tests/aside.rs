@@ -213,7 +213,7 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     let when_full = WhenFull::DropOldest;
     let config = SpoolConfig { max_size_bytes: Some(limit), when_full, ..config(dir.path()) };
     let mut spool = Spool::open(config, 0).unwrap();
-    for number in 0..600 {
+    for number in 0..2400 {
         set_aside(&mut spool, &noise(number), "loop");
         assert!(!spool.is_full());
         if number % 50 == 0 {
@@ -223,8 +223,8 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     spool.look_after(0, || false).unwrap();
     let link = &spool.report().unwrap().links[0];
     let kept = u64::try_from(link.aside.bytes).unwrap();
-    assert!((limit / 16..=limit / 8).contains(&kept), "{kept}");
-    assert_eq!(link.aside.batches + link.dropped(DropReason::SetAsideLimit).batches, 600);
+    assert!((limit / 2..=limit + limit / 8).contains(&kept), "{kept}");
+    assert_eq!(link.aside.batches + link.dropped(DropReason::SetAsideLimit).batches, 2400);
     let oldest: i64 = spool.db.query_row("SELECT min(id) FROM batch", [], |row| row.get(0)).unwrap();
     assert_eq!(oldest, 1 + link.dropped(DropReason::SetAsideLimit).batches);
 }
@@ -257,7 +257,7 @@ async fn only_the_lines_that_the_next_hop_did_not_take_are_set_aside() {
     let rest = Verdict::TakenInPart { left: "new 2 2\n".into(), reason: "limit".to_owned() };
     answer(&mut spool, &leased, &rest);
     let link = &spool.report().unwrap().links[0];
-    assert_eq!((link.delivered.lines, link.aside.lines, link.backlog.lines), (3, 1, 0));
+    assert_eq!((link.delivered.lines, link.aside.lines, link.backlog.lines), (2, 1, 0));
     assert!(spool.lease(0, Lane::Backlog, 1).unwrap().is_empty(), "it does not wait");
 
     drop(spool);

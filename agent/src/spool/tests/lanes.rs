@@ -355,3 +355,86 @@ proptest! {
         prop_assert_eq!(waiting.len(), resting, "{:?}", waiting);
     }
 }
+
+/// A link that keeps the order by site, and the batches of its sites as `site number`.
+struct BySite {
+    spool: Spool,
+    sent: [u64; 3],
+    _dir: tempfile::TempDir,
+}
+
+impl BySite {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path());
+        config.links[0].is_by_site = true;
+        Self { spool: Spool::open(config, 0).unwrap(), sent: [0; 3], _dir: dir }
+    }
+
+    fn append(&mut self, site: usize) {
+        self.sent[site] += 1;
+        let sealed = seal::CompressorPool::default().seal(raw(&format!("{site} {} 1\n", self.sent[site])), 0);
+        let number =
+            Number { origin: "web".into(), epoch: Epoch([7; 16]), seq: 2 * self.sent.iter().sum::<u64>() };
+        let batch = PeerBatch {
+            number,
+            hops: format!("s{site}"),
+            kept: StoredAs::Whole(sealed),
+            ..peer_batch("hub", true)
+        };
+        self.spool.transact(|transaction| transaction.take(&batch)).unwrap();
+    }
+
+    /// Leases the next batch as a source does.
+    fn lease(&mut self) -> Option<(forwarder::LeaseKey, (usize, u64))> {
+        let leases = Arc::clone(&self.spool.links[0].leases);
+        let (key, batch) = (0..300).find_map(|_| {
+            self.spool.read_ahead(0, leases.lane_to_lease(Lane::Backlog), 0).unwrap();
+            leases.take_ready(Lane::Backlog)
+        })?;
+        let mut line = Vec::new();
+        batch.append_lines(&mut line).unwrap();
+        let fields = Vec::from_iter(str::from_utf8(&line).unwrap().split(' '));
+        Some((key, (fields[0].parse().unwrap(), fields[1].parse().unwrap())))
+    }
+
+    fn confirm(&mut self, key: forwarder::LeaseKey) {
+        let rows = self.spool.links[0].leases.end(key).unwrap();
+        self.spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
+    }
+}
+
+#[test]
+fn a_site_does_not_wait_for_the_backlog_of_another() {
+    let mut link = BySite::new();
+    (0..50).for_each(|_| link.append(0));
+    assert_eq!(link.lease().unwrap().1, (0, 1));
+    [1, 0, 1].into_iter().for_each(|site| link.append(site));
+    assert_eq!([(); 3].map(|()| link.lease().unwrap().1), [(1, 1), (1, 2), (0, 2)]);
+}
+
+#[test]
+fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
+    for seed in 0..10 {
+        let (mut link, mut random) = (BySite::new(), fastrand::Rng::with_seed(seed));
+        let (mut out, mut confirmed) = (std::collections::VecDeque::new(), [0; 3]);
+        for step in 0.. {
+            match if step < 300 { random.u8(..40) } else { 20 + 10 * u8::from(step % 2 == 0) } {
+                0 => out
+                    .drain(..)
+                    .for_each(|(key, _)| forwarder::LeaseOwner::release(&*link.spool.links[0].leases, key)),
+                1..16 => link.append(random.usize(..6).saturating_sub(3)),
+                16..29 => out.extend(link.lease()),
+                _ => {
+                    let Some((key, (site, number))) = out.pop_front() else {
+                        if step > 302 { break } else { continue }
+                    };
+                    confirmed[site] += 1;
+                    assert_eq!(number, confirmed[site], "site {site} with seed {seed}");
+                    link.confirm(key);
+                }
+            }
+        }
+        assert_eq!(confirmed, link.sent, "seed {seed}");
+    }
+}

@@ -19,7 +19,7 @@ fn leased(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
     while spool.links[link].leases.has_waiting(Lane::Backlog) {
         let leased = spool.lease(link, Lane::Backlog, 64 * 1024).unwrap();
-        leased.iter().for_each(|leased| leased.batch.append_lines(&mut lines).unwrap());
+        leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
     }
     String::from_utf8(lines).unwrap()
 }

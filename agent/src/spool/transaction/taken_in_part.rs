@@ -7,10 +7,11 @@ use std::ops::RangeInclusive;
 
 use rusqlite::params;
 
-use super::{RowLabel, SpoolTransaction};
+use super::{Counted, RowLabel, SpoolTransaction};
 use crate::spool::seal::CompressorPool;
-use crate::spool::tables::schema::WAITING;
-use crate::spool::{RawBatch, Verdict};
+use crate::spool::tables::schema::{ASIDE, WAITING};
+use crate::spool::tables::tally::Account;
+use crate::spool::{Amount, RawBatch, Verdict};
 
 /// The hops of the first batch between two rows, and its number, or the one that it had before.
 const READ_FIRST: &str = "
@@ -28,29 +29,30 @@ impl SpoolTransaction<'_> {
         left: &[u8],
         reason: &str,
     ) -> Result<(), rusqlite::Error> {
-        let count = memchr::memchr_iter(b'\n', left).count();
         let (first, last) = (*rows.start(), *rows.end());
-        let sql = "SELECT coalesce(sum(lines), 0), min(accepted_first_ms), max(accepted_last_ms), min(timestamp_min),
-                       max(timestamp_max)
+        let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
                    FROM batch WHERE id BETWEEN ?1 AND ?2";
-        let read = |row: &rusqlite::Row<'_>| {
-            let lines: usize = row.get(0)?;
-            if lines <= count {
-                return Ok(None);
-            }
-            let (accepted_ms, timestamps) = ((row.get(1)?, row.get(2)?), (row.get(3)?, row.get(4)?));
-            let lines = u32::try_from(count).unwrap_or(u32::MAX);
-            Ok(Some(RawBatch { raw: left.to_vec(), lines, accepted_ms, timestamps, ..RawBatch::default() }))
-        };
-        let Some(batch) = self.tx.prepare_cached(sql)?.query_row([first, last], read)? else {
+        let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, (row.get(1)?, row.get(2)?)));
+        let (lines, accepted_ms): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
+        let batch = RawBatch::of_content(left.to_vec(), accepted_ms);
+        if lines <= batch.lines {
             return self.settle(link, rows, &Verdict::SetAside(reason.to_owned()));
-        };
+        }
+        let counted = self.list_deliveries(self.links[link].row, WAITING, first, last)?;
+        let counted =
+            counted.into_iter().chain(self.list_deliveries(self.links[link].row, ASIDE, first, last)?).next();
         let first_of: (Option<String>, String) = self
             .tx
             .prepare_cached(READ_FIRST)?
             .query_row(params![first, last], |row| Ok((row.get(0)?, row.get(1)?)))?;
         self.settle(link, rows, &Verdict::Delivered)?;
 
+        if let Some(Counted { origin, .. }) = counted {
+            // The link accepts the rest anew, as a batch of its own.
+            let rest = Amount { lines: -i64::from(batch.lines), ..Amount::default() };
+            self.tallies.add(self.links[link].row, &origin, Account::Accepted, rest);
+            self.tallies.add(self.links[link].row, &origin, Account::Delivered, rest);
+        }
         // The batches in memory would include the new one, which does not wait.
         self.written.recent = None;
         // Each link is in a set, and the links of a set carry the same queue.
@@ -59,6 +61,7 @@ impl SpoolTransaction<'_> {
         let (id, label) = (self.written.next_id, self.next_label(link_set)?);
         let (hops, part_of, lane) = (first_of.0.as_deref(), Some(&*first_of.1), forwarder::Lane::Backlog);
         self.append_for(&[link], &sealed, RowLabel { hops, part_of, lane, ..label })?;
+        self.written.by_site.retain(|&(_, row, _)| row != id);
         self.settle_state(link, WAITING, &(id..=id), Some(reason))?;
         Ok(())
     }

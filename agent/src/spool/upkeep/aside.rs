@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use forwarder::sink::prometheus::SampleFault;
 use forwarder::{Lane, RestRule};
 use rusqlite::{OptionalExtension, params};
 use tokio::time::Instant;
@@ -21,8 +22,16 @@ const WAITS: RestRule = RestRule {
     ..RestRule::LINK
 };
 
+/// The same if a database has refused it. The operator changes a setting there, and expects the samples to arrive.
+const DATABASE_WAITS: RestRule =
+    RestRule { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..RestRule::LINK };
 /// Set-aside batches that one transaction returns to the backlog.
 const RETRIED_AT_ONCE: usize = 1000;
+
+/// The set-aside batch of a link and a reason that has the earliest sample.
+const EARLIEST: &str = "
+    SELECT id FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+    WHERE link = ?1 AND state = 1 AND reason = ?2 ORDER BY timestamp_min, id LIMIT 1";
 
 /// The reasons for which batches of one link are set aside, and when the next batch of each is sent again.
 /// Pure: the caller passes the time.
@@ -40,14 +49,18 @@ struct ReasonRetry {
     tries: u32,
 }
 
+fn waits(reason: &str) -> RestRule {
+    if SampleFault::of_reason(reason).is_some() { DATABASE_WAITS } else { WAITS }
+}
+
 impl AsideRetries {
     /// Notes that the next hop refused a batch for this reason, for the first time or again.
     pub(crate) fn set_aside(&mut self, reason: &str, now: Instant) {
-        let first = ReasonRetry { refusals: 0, due: now + WAITS.first, is_tried: false, tries: 0 };
+        let first = ReasonRetry { refusals: 0, due: now + waits(reason).first, is_tried: false, tries: 0 };
         let retry = self.0.entry(reason.to_owned()).or_insert(first);
         if std::mem::take(&mut retry.is_tried) {
             retry.refusals += 1;
-            retry.due = now + WAITS.length(retry.refusals);
+            retry.due = now + waits(reason).length(retry.refusals);
         }
     }
 
@@ -70,7 +83,7 @@ impl AsideRetries {
     /// another batch is sent after the same wait.
     pub(crate) fn tried(&mut self, reason: &str, now: Instant) {
         if let Some(retry) = self.0.get_mut(reason) {
-            retry.due = now + WAITS.length(retry.refusals);
+            retry.due = now + waits(reason).length(retry.refusals);
             (retry.is_tried, retry.tries) = (true, retry.tries.saturating_add(1));
         }
     }
@@ -115,6 +128,12 @@ impl Spool {
         #[expect(clippy::cast_possible_truncation, reason = "the place lies between two rows")]
         let place = first + (retries.next_place(&reason) * (last - first + 1) as f64) as i64;
         let next: Option<i64> = match next_after(place - 1)? {
+            // Their time comes in order, and a later one would make the others out of order.
+            _ if SampleFault::of_reason(&reason) == Some(SampleFault::InFuture) => self
+                .db
+                .prepare_cached(EARLIEST)?
+                .query_row(params![*row, reason], |found| found.get(0))
+                .optional()?,
             Some(next) => Some(next),
             None => next_after(0)?,
         };

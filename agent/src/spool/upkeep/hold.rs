@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use forwarder::batch::count_metrics;
+use forwarder::remote_write;
 use rusqlite::{Connection, OptionalExtension, params};
 use tokio::time::Instant;
 use topology::model::Pattern;
@@ -45,14 +47,14 @@ impl HeldLines {
         let held = held.query_row(params![link, HELD, id, id], |row| schema::read_batch(row, names, db));
         let Some(batch) = held.optional()?.and_then(|(_, batch)| batch) else { return Ok(None) };
         let mut raw = Vec::new();
-        let (Ok(()), Some(label), [part]) = (batch.append_lines(&mut raw), &batch.label, &batch.parts[..])
+        let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])
         else {
             return Ok(None);
         };
         if let Some(pattern) = pattern {
             raw = matching(&raw, pattern);
         }
-        let lines = memchr::memchr_iter(b'\n', &raw).count();
+        let lines = count_metrics(&raw);
         if lines == 0 {
             return Ok(None);
         }
@@ -64,7 +66,7 @@ impl HeldLines {
             hops: (!label.hops.is_empty()).then(|| label.hops.join(",")),
             batch: RawBatch {
                 raw,
-                lines: u32::try_from(lines).unwrap_or(u32::MAX),
+                lines,
                 accepted_ms: (*batch.accepted_ms.start(), *batch.accepted_ms.end()),
                 timestamps,
                 ..RawBatch::default()
@@ -75,6 +77,9 @@ impl HeldLines {
 
 /// The lines whose metric name matches.
 fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
+    if remote_write::is_request(lines) {
+        return remote_write::select_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
+    }
     let name = |line: &[u8]| line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
     let lines = lines.split_inclusive(|&byte| byte == b'\n');
     lines.filter(|line| pattern.matches(&line[..name(line)])).flatten().copied().collect()

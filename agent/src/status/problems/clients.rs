@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::{Problem, Severity, Tense, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::figures::{ShellWord, grouped};
-use crate::line::Reason;
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 
@@ -33,14 +32,7 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
                 ),
             ),
             Trouble::Samples => (
-                format!(
-                    "{}: {count}, reason {reason}",
-                    if reason == Reason::NameTooLong.as_str() {
-                        "carbon cannot store some metrics"
-                    } else {
-                        "its database refuses metrics"
-                    }
-                ),
+                format!("carbon cannot store some metrics: {count}, reason {reason}"),
                 format!(
                     "`packetboat spool dead-letters --dir {dir}` shows them{}",
                     hint.map(|it| format!("; {it}")).unwrap_or_default()

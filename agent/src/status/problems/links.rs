@@ -141,7 +141,11 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
     }
     let done = drained.map(|&seconds| format!(", done in {}", rounded_seconds(seconds)));
     let text = format!("catches up: {waits} wait{}", done.unwrap_or_default());
-    problem(Severity::Info, text, oldest_ms, "nothing to do; new metrics go first".to_owned())
+    let order = match report.keeps_order {
+        true => format!("it keeps the order, so its metrics arrive up to {} late", age(status, oldest_ms)),
+        false => "new metrics go first".to_owned(),
+    };
+    problem(Severity::Info, text, oldest_ms, format!("nothing to do; {order}"))
 }
 
 fn rounded_seconds(seconds: u64) -> forwarder::Rounded {
@@ -160,7 +164,10 @@ pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
 
 /// The problem of a backlog that other nodes or clients should fetch.
 fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
-    if !report.is_configured || status.links.iter().any(|link| link.name == report.name) {
+    if !report.is_configured
+        || status.kind == "consumer"
+        || status.links.iter().any(|link| link.name == report.name)
+    {
         return None;
     }
     unfetched(status, report).or_else(|| fetched_slowly(status, report))
@@ -208,12 +215,14 @@ fn orphaned(report: &LinkReport) -> Option<Problem> {
 }
 
 fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
-    (report.is_configured && report.aside.lines > 0).then(|| Problem {
+    // The refusals of a database are problems of their own.
+    let lines = report.aside.lines - report.refused.iter().map(|it| it.lines).sum::<i64>();
+    (report.is_configured && lines > 0).then(|| Problem {
         severity: Severity::Warning,
         subject: format!("link {}", report.name),
         text: format!(
             "{} are set aside, because the next hop did not take the whole of their batches",
-            metrics(report.aside.lines)
+            metrics(lines)
         ),
         since_ms: None,
         remedy: format!(
@@ -288,9 +297,6 @@ fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str, probe: &str
         // Only a node that collects says so, of its own spool.
         _ if says(&["the spool is full"]) => {
             "The metrics wait there until the spool of this node has room. Nothing is wrong with the other end".to_owned()
-        }
-        _ if says(&["has one of the future"]) => {
-            "Look for a sender whose clock is ahead. The metrics wait until the database takes the present time again".to_owned()
         }
         _ if says(&["takes no remote write"]) => "Correct the address in the topology".to_owned(),
         _ if says(&["has no queue"]) => {

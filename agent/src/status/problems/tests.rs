@@ -393,7 +393,7 @@ fn clients_that_send_garbage_or_the_old_passcode() {
     };
     let waits = "too many logins from this address have failed: try again in 3 s";
     let mut troubled_clients = vec![client("192.0.2.9", Trouble::Lines, "fields")];
-    troubled_clients.push(client("metrics", Trouble::Samples, "too_old"));
+    troubled_clients.push(client("metrics", Trouble::Samples, "name_too_long"));
     troubled_clients.push(client("192.0.2.8", Trouble::Sessions, waits));
     troubled_clients.extend((1..5).map(|n| client(&format!("192.0.2.{n}"), Trouble::Sessions, WRONG_LOGIN)));
     check(
@@ -401,7 +401,7 @@ fn clients_that_send_garbage_or_the_old_passcode() {
         &[
             "Warning client 192.0.2.9: sends lines that are no metrics: 1,200 refused, reason fields | `packetboat \
              spool dead-letters --dir /spool` shows them; correct the sender",
-            "Warning link metrics: its database refuses metrics: 1,200, reason too_old | `packetboat spool \
+            "Warning link metrics: carbon cannot store some metrics: 1,200, reason name_too_long | `packetboat spool \
              dead-letters --dir /spool` shows them",
             "Warning client 192.0.2.8, 192.0.2.1, 192.0.2.2 and 2 more: cannot log in: 6,000 attempts | wrong login \
              or passcode: give it the present passcode, or hash its own with `packetboat passcode`",

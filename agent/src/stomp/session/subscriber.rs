@@ -1,5 +1,7 @@
 //! The part of a session that serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
 
+use forwarder::remote_write::LeftOut;
+
 use super::super::dispatcher::Dispatched;
 use super::super::encode;
 use super::super::frame::{Command, Frame};
@@ -14,7 +16,7 @@ use crate::spool::Delivery;
 #[derive(Debug)]
 pub(in crate::stomp) enum Outgoing {
     /// Write this frame. If no acknowledgement is needed, confirm `done` once the frame is written.
-    Message { frame: Vec<u8>, done: Option<Delivery> },
+    Message { frame: Vec<u8>, done: Option<Delivery>, left_out: LeftOut },
     /// The batch is damaged. Set it aside with this reason.
     Damaged(Delivery, String),
     /// The subscription was closed meanwhile.
@@ -90,7 +92,7 @@ impl Session {
     pub(in crate::stomp) fn deliver(&mut self, dispatched: Dispatched) -> Outgoing {
         let (subscription, mut delivery, batch) = dispatched;
         let Some(open) = self.subscriptions.get(subscription).cloned() else { return Outgoing::Nobody };
-        let mut encoded = match message::encode(batch, &open, &self.settings) {
+        let mut encoded = match message::encode(batch, &open, self.knows, &self.settings) {
             Ok(encoded) => encoded,
             Err(error) => return Outgoing::Damaged(delivery, error.to_string()),
         };
@@ -109,6 +111,6 @@ impl Session {
             }
         };
         let frame = message::frame(self.version, &open, number, redelivered, &encoded);
-        Outgoing::Message { frame, done }
+        Outgoing::Message { frame, done, left_out: encoded.left_out }
     }
 }

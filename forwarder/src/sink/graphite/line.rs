@@ -3,7 +3,7 @@
 //! The line rule takes `+1.5`, `.5` and `5.`, as carbon does. VictoriaMetrics drops some of these lines, and stores
 //! `-5.` as 5. carbon-c-relay makes 50 of `.50`. Exponents, leading zeros and many digits are safe.
 
-use memchr::{memchr, memmem};
+use memchr::{memchr, memchr_iter, memmem};
 
 use crate::exporter_label;
 
@@ -12,7 +12,12 @@ const SIGNS: [&[u8]; 6] = [b" +", b" .", b" -.", b". ", b".\n", b"=|"];
 
 /// Rewrites the lines of `text` from byte `from` on. Their values stay exactly the same.
 pub(super) fn rewrite(text: &mut Vec<u8>, from: usize) {
-    if SIGNS.iter().all(|sign| memmem::find(&text[from..], sign).is_none()) {
+    let lines = &text[from..];
+    // Few tags begin with a sign. Such a one may be taken for the name of the series.
+    let is_strange = |at: usize| lines.get(at + 1).is_some_and(|byte| !byte.is_ascii_alphanumeric());
+    if SIGNS.iter().all(|sign| memmem::find(lines, sign).is_none())
+        && !memchr_iter(b';', lines).any(is_strange)
+    {
         return;
     }
     let lines = text.split_off(from);

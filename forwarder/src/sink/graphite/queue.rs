@@ -48,7 +48,8 @@ impl Queue {
         !self.waiting.is_empty()
     }
 
-    pub(super) fn push(&mut self, lease: Lease) {
+    pub(super) fn push(&mut self, mut lease: Lease) {
+        lease.make_lines();
         let bytes = lease.batch().raw_bytes();
         self.weight += lease.batch().weight();
         self.waiting.push_back(Piece { lease: self.next_lease, bytes: 0..bytes });

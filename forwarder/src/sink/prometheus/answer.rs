@@ -1,14 +1,17 @@
 //! Reads the answers to remote write: whether the database has taken the samples, or which fault it names.
 
 use std::fmt;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use httpdate::parse_http_date;
 
 use super::meaning::Meaning;
+use super::{SampleFault, WriteError};
+use crate::clock::Clock;
 use crate::duration::Rounded;
 use crate::http::{Response, StatusCode, header};
+use crate::remote_write::Version;
 
 /// The longest part of an answer that is shown.
 const SHOWN_CHARS: usize = 200;
@@ -20,8 +23,29 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 pub(super) enum Answer {
     /// The database has the samples.
     Taken,
-    /// It refuses the request because of some samples. It may have taken the others.
-    Refused { meaning: Meaning, text: String },
+    Refused(Refusal),
+}
+
+/// The database refuses a request because of some samples.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Refusal {
+    pub(super) meaning: Meaning,
+    /// Whether it has kept the other samples.
+    pub(super) keeps_good: bool,
+    /// How many it has kept, if it says so.
+    pub(super) written: Option<u64>,
+    /// For how many samples it names this fault, if it writes a line for each.
+    pub(super) named: u64,
+    pub(super) text: String,
+}
+
+impl Refusal {
+    /// Takes an `error` for the fault of a sample.
+    pub(super) fn unexplained(error: &WriteError) -> Self {
+        let meaning = Meaning::Sample(SampleFault::Unknown);
+        let written = if let WriteError::Rejected(rejection) = error { rejection.written } else { None };
+        Self { meaning, keeps_good: written.is_some(), written, named: 0, text: error.to_string() }
+    }
 }
 
 /// The database refuses a request and names no sample. It may take nothing now, whatever the samples are.
@@ -32,6 +56,7 @@ pub struct Rejection {
     pub(super) text: String,
     /// It asks for this pause.
     pub(super) retry_after: Option<Duration>,
+    written: Option<u64>,
 }
 
 impl Rejection {
@@ -50,29 +75,31 @@ impl fmt::Display for Wish {
     }
 }
 
-/// Reads an answer.
-pub(super) fn read(response: &Response<Bytes>) -> Result<Answer, Rejection> {
+/// Reads the answer to a request of this `version`.
+pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answer, WriteError> {
     let status = response.status();
+    let header = |name: &str| response.headers().get(name)?.to_str().ok();
+    let count = |kind| header(&format!("x-prometheus-remote-write-{kind}-written"))?.parse::<u64>().ok();
+    let written = count("samples").map(|samples| samples.saturating_add(count("histograms").unwrap_or(0)));
     // A proxy with a page for visitors has no samples.
-    let is_page = response
-        .headers()
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+    if status.is_success() && !header("content-type").is_some_and(|it| it.starts_with("text/html")) {
+        // A server that knows only version 1 finds no series in the message. Mimir answers 202 to the standby of a pair.
+        let is_unread = version == Version::Two && written.is_none() && status != StatusCode::ACCEPTED;
+        return if is_unread { Err(WriteError::OtherVersion) } else { Ok(Answer::Taken) };
+    }
     let said = String::from_utf8_lossy(response.body());
     let said = said.trim();
-    let text: String = said.chars().filter(|char| !char.is_control()).take(SHOWN_CHARS).collect();
+    let text = said.chars().filter(|char| !char.is_control()).take(SHOWN_CHARS).collect();
+    let written = written.filter(|_| version == Version::Two && status == StatusCode::BAD_REQUEST);
     match Meaning::of(status, said) {
-        Some(meaning) => Ok(Answer::Refused { meaning, text }),
-        None if status.is_success() && !is_page => Ok(Answer::Taken),
-        None => Err(Rejection { status, text, retry_after: retry_after(response) }),
+        Some((Meaning::Note, _)) => Ok(Answer::Taken),
+        Some(found @ (meaning, keeps_good)) => {
+            let named = said.lines().filter(|line| Meaning::of(status, line) == Some(found)).count() as u64;
+            let keeps_good = keeps_good || written.is_some();
+            Ok(Answer::Refused(Refusal { meaning, keeps_good, written, named, text }))
+        }
+        None => Err(Rejection { status, text, retry_after: retry_after(response), written }.into()),
     }
-}
-
-/// Whether the same request may succeed at once, at another backend. A Prometheus that could not write to its log must not
-/// get it: it would take the samples, and forget them at its next start.
-pub(super) fn is_worth_repeating(response: &Response<Bytes>) -> bool {
-    (response.status().is_server_error() || response.status() == StatusCode::NOT_FOUND)
-        && read(response).is_err_and(|rejection| rejection.retry_after.is_none() && !rejection.is_of_log())
 }
 
 fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
@@ -82,35 +109,44 @@ fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
     seconds.or_else(until).map(|after| after.min(RETRY_AFTER_MAX))
 }
 
-/// The time at the server.
-pub(super) fn date(response: &Response<Bytes>) -> Option<SystemTime> {
+/// How far the clock of the server is ahead of ours, to about a second.
+pub(super) fn ahead_ms(response: &Response<Bytes>) -> Option<i64> {
+    let server_ms = date(response)?.duration_since(UNIX_EPOCH).ok()?.as_millis();
+    Some(i64::try_from(server_ms).ok()? - Clock::system().now_ms())
+}
+
+fn date(response: &Response<Bytes>) -> Option<SystemTime> {
     parse_http_date(response.headers().get(header::DATE)?.to_str().ok()?).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sink::prometheus::SampleFault;
 
     fn answer(status: u16, headers: &[(&str, &str)], text: &'static str) -> Result<Answer, Rejection> {
         let mut response = Response::builder().status(status);
         for (name, value) in headers {
             response = response.header(*name, *value);
         }
-        read(&response.body(Bytes::from_static(text.as_bytes())).unwrap())
+        read(&response.body(Bytes::from_static(text.as_bytes())).unwrap(), Version::One).map_err(|error| {
+            match error {
+                WriteError::Rejected(rejection) => rejection,
+                other => panic!("{other}"),
+            }
+        })
     }
 
     #[test]
     fn only_a_fault_of_a_sample_concerns_the_samples() {
         assert_eq!(answer(204, &[], ""), Ok(Answer::Taken));
         let refused = |status, text| match answer(status, &[], text) {
-            Ok(Answer::Refused { meaning, .. }) => meaning,
+            Ok(Answer::Refused(refusal)) => refusal.meaning,
             other => panic!("{other:?}"),
         };
         assert_eq!(refused(400, "out of bounds\n"), Meaning::AllTooOld);
         assert_eq!(refused(400, "out of order sample\n"), Meaning::Sample(SampleFault::OutOfOrder));
         let dropped = "replicas did not match, rejecting sample: replica=a, elected=b";
-        assert_eq!(refused(202, dropped), Meaning::Sample(SampleFault::Duplicate));
+        assert_eq!(answer(202, &[], dropped), Ok(Answer::Taken));
         answer(200, &[("content-type", "text/html; charset=utf-8")], "<h1>Back soon</h1>").unwrap_err();
         for status in [301, 401, 404, 429, 500, 503] {
             answer(status, &[], "out of bounds: timestamp is too far in the future").unwrap_err();

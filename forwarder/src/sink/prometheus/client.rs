@@ -1,21 +1,21 @@
 //! Sends requests of Prometheus remote write over a kept connection.
 
-mod inspection;
-
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use topology::model::{LabelTemplate, PrometheusUpstream};
 
-use super::LinkMemory;
 use super::answer::{self, Answer, Rejection};
-use super::receipt::Look;
+use super::waiting::hash;
+use super::{LinkMemory, SampleFault};
 use crate::dial::CONNECT_TIMEOUT;
 use crate::dial::passcode::{self, PasscodeError};
 use crate::dial::path::{PathWatch, Progress};
 use crate::duration::Rounded;
-use crate::http::{HttpConnection, HttpError, Request, Response, StatusCode, header};
+use crate::http::{HttpConnection, HttpError, Request, Response, header};
+use crate::remote_write::{Malformed, Sender, TENANT_HEADERS, Version, Writer};
 use crate::sink::SinkEnd;
 use crate::tls::TlsOnce;
 
@@ -25,11 +25,11 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
 /// A connection that was idle for this long is not used again, because the server or a proxy may be about to close it.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A request that fails is sent this often, because a balancer may also have a sound backend.
+const ATTEMPTS: usize = 3;
 /// VictoriaMetrics answers remote write with success below this path, and stores nothing.
 const IMPORT_PATH: &str = "/api/v1/import";
 const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// This is not valid in snappy. A database refuses it, after it has checked the login.
-pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
 
 /// Why the database takes no samples.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,9 @@ pub enum WriteError {
     /// The topology has a value that does not fit into a request.
     #[error("the path or a header of the topology is not valid")]
     Request(#[from] hyper::http::Error),
+    /// A batch cannot be written as a request.
+    #[error(transparent)]
+    Batch(#[from] Malformed),
     /// The answer is an error.
     #[error(transparent)]
     Rejected(#[from] Rejection),
@@ -52,6 +55,9 @@ pub enum WriteError {
          with an error while the database is away"
     )]
     TakesAnything,
+    /// The server answers with success, and does not say that it has read version 2.
+    #[error("the server has stopped to take version 2.0 of remote write")]
+    OtherVersion,
     /// The path takes other formats.
     #[error("a path with {IMPORT_PATH} takes no remote write; write /api/v1/write")]
     ImportPath,
@@ -61,44 +67,36 @@ pub enum WriteError {
          room and restart it"
     )]
     DamagedLog,
+    /// The present is in the future of the database.
+    #[error("its clock is {} behind the one of this host; correct the clock that is wrong", Rounded(*.0))]
+    Behind(Duration),
     /// There is no answer in time.
     #[error("the database does not answer within {}", Rounded(ANSWER_WITHIN))]
     Silent,
 }
 
-/// The probable cause of an error.
-pub(super) enum Cause {
-    /// A sample of the request, or the whole database.
-    Samples,
-    /// The database has too much to do, or is away.
-    Load,
-    Other,
-}
-
 impl WriteError {
-    pub(super) fn cause(&self) -> Cause {
+    /// Whether the database has answered with one of these `statuses`.
+    pub(super) fn has_status(&self, statuses: &[u16]) -> bool {
+        matches!(self, Self::Rejected(it) if statuses.contains(&it.status.as_u16()) && !it.is_of_log())
+    }
+
+    /// Whether a sample could cause it, although the cause is usually the database or the way there.
+    pub(super) fn may_be_of_request(&self) -> bool {
         match self {
-            // The next connection looks after the log.
-            Self::Rejected(rejection) if rejection.is_of_log() => Cause::Other,
-            Self::Rejected(Rejection { retry_after: None, status, .. })
-                if ![429, 502, 503, 504].contains(&status.as_u16()) =>
-            {
-                Cause::Samples
-            }
-            Self::Rejected(_) | Self::Http(HttpError::Broken(_) | HttpError::Body(_)) => Cause::Load,
-            _ => Cause::Other,
+            Self::Rejected(it) => (it.status.is_server_error() || it.status == 429) && !it.is_of_log(),
+            Self::Http(error) => matches!(error, HttpError::Broken(_) | HttpError::Body(_)),
+            _ => false,
         }
     }
 
-    /// The part of the error that is the same for all samples: without numbers, names and quotes.
-    pub(super) fn kind(&self) -> String {
-        let Self::Rejected(Rejection { status, text, .. }) = self else {
-            return "the server closes the connection when it gets them".to_owned();
-        };
-        let fixed = text.split(|char: char| char.is_ascii_digit() || "'\"`{=:".contains(char)).next();
-        match fixed.map(str::trim).filter(|text| !text.is_empty()) {
-            Some(text) => format!("the server answers {status}: {text}"),
-            None => format!("the server answers {status}"),
+    /// A Prometheus that could not write to its log must not get the request again. It would take it, and forget it at its
+    /// next start.
+    fn is_worth_repeating(&self) -> bool {
+        match self {
+            Self::Rejected(Rejection { retry_after: Some(_), .. }) => false,
+            Self::Rejected(it) if matches!(it.status.as_u16(), 403 | 404) => true,
+            _ => self.may_be_of_request(),
         }
     }
 }
@@ -107,31 +105,38 @@ impl From<WriteError> for SinkEnd {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Silent => Self::Silent(ANSWER_WITHIN),
-            WriteError::Rejected(_)
-            | WriteError::TakesAnything
-            | WriteError::ImportPath
-            | WriteError::DamagedLog => Self::Error(error.to_string()),
-            other => Self::Closed(other.to_string()),
+            WriteError::Passcode(_) | WriteError::Http(_) => Self::Closed(error.to_string()),
+            _ => Self::Error(error.to_string()),
         }
     }
 }
 
-/// A database, with an open connection.
+/// A request without an answer. If the database has it, it takes the last sample of each series again, and refuses all others
+/// as out of order.
+#[derive(Debug)]
+pub(super) struct Doubt {
+    pub(super) sender: Sender,
+    /// Some of those others.
+    pub(super) earlier: Vec<Vec<u8>>,
+    pub(super) last: Vec<Vec<u8>>,
+    /// The fingerprints of all its samples.
+    pub(super) samples: Vec<u64>,
+}
+
+/// A database, and one connection to it.
 pub(super) struct Client {
-    upstream: PrometheusUpstream,
+    upstream: Arc<PrometheusUpstream>,
     authorization: Option<String>,
-    connection: HttpConnection,
-    path: PathWatch,
-    used_at: Instant,
     memory: LinkMemory,
-    /// The time at the server, in ms since the Unix epoch, and when it said so.
-    server_time: Option<(i64, Instant)>,
-    /// The page on which a Prometheus tells of its log, and when it is read next.
-    log_page: Option<(String, Instant)>,
+    pub(super) progress: Progress,
+    /// Whether the database may have got a request for which it has not answered. The caller clears it.
+    pub(super) has_lost_answer: bool,
+    /// With the time of its last answer.
+    connection: Option<(HttpConnection, PathWatch, Instant)>,
 }
 
 impl Client {
-    /// Connects, and makes sure that a database is there which lets this login write.
+    /// Connects, makes the profile of the database, and finds out which requests of the last session it has.
     pub(super) async fn connect(
         upstream: &PrometheusUpstream,
         memory: LinkMemory,
@@ -141,34 +146,38 @@ impl Client {
         }
         let authorization =
             passcode::authorization(upstream.login.as_deref(), upstream.passcode_file.as_deref()).await?;
-        let (connection, path) = open(upstream, &memory).await?;
-        let mut client = Self {
-            authorization,
-            connection,
-            path,
-            upstream: upstream.clone(),
-            used_at: Instant::now(),
-            memory,
-            server_time: None,
-            log_page: None,
-        };
-        client.prove().await?;
-        client.look_at_prometheus().await?;
-        if client.memory.needs_plain_names() {
-            client.use_plain_names();
+        let (upstream, progress) = (Arc::new(upstream.clone()), Progress::default());
+        let mut client =
+            Self { upstream, authorization, memory, progress, has_lost_answer: false, connection: None };
+        client.make_profile().await?;
+        let doubts = std::mem::take(&mut client.memory.lock().doubts);
+        for doubt in doubts {
+            if client.has(&doubt).await.unwrap_or(false) {
+                client.memory.taken(doubt.samples);
+            }
         }
         Ok(client)
     }
 
-    pub(super) fn report_to(&mut self, progress: Progress) {
-        self.path.progress = progress;
+    /// A client for the same database. It connects when it is first used.
+    pub(super) fn another(&self) -> Self {
+        let (upstream, authorization) = (Arc::clone(&self.upstream), self.authorization.clone());
+        Self {
+            upstream,
+            authorization,
+            memory: self.memory.clone(),
+            progress: Progress::default(),
+            has_lost_answer: false,
+            connection: None,
+        }
     }
 
-    async fn reopen(&mut self) -> Result<(), HttpError> {
-        let progress = self.path.progress.clone();
-        (self.connection, self.path) = open(&self.upstream, &self.memory).await?;
-        self.report_to(progress);
-        Ok(())
+    pub(super) fn memory(&self) -> &LinkMemory {
+        &self.memory
+    }
+
+    pub(super) fn path(&self) -> &str {
+        &self.upstream.url.path
     }
 
     /// The templates that make labels from dotted names.
@@ -176,84 +185,94 @@ impl Client {
         &self.upstream.labels
     }
 
-    /// From now on, writes `_` in names in place of the characters that only some databases take. Returns `false` if it
-    /// does so already.
-    pub(super) fn use_plain_names(&mut self) -> bool {
-        let template = LabelTemplate::whole_name();
-        if self.upstream.labels.last() == Some(&template) {
-            return false;
-        }
-        self.upstream.labels.push(template);
-        self.memory.use_plain_names();
-        true
+    /// Whether names get `_` in place of the characters that only some databases take.
+    pub(super) fn has_plain_names(&self) -> bool {
+        self.memory.lock().needs_plain_names || self.templates().last() == Some(&LabelTemplate::whole_name())
     }
 
-    /// Sends samples, and waits for the answer. A success counts if it looks like the receipts of this database. A success
-    /// that looks new counts only between two proofs that the database is there.
-    pub(super) async fn write(&mut self, samples: Bytes) -> Result<Answer, WriteError> {
-        if let Some((path, _)) = self.log_page.take_if(|(_, due)| *due <= Instant::now()) {
-            self.look_at_log(path).await?;
+    pub(super) async fn takes_empty_request(&mut self, sender: &Sender) -> bool {
+        self.write(sender, &[]).await.is_ok_and(|answer| answer == Answer::Taken)
+    }
+
+    pub(super) async fn write(&mut self, sender: &Sender, entries: &[&[u8]]) -> Result<Answer, WriteError> {
+        let (version, body) = self.encode(sender, entries)?;
+        self.post(sender, version, body).await
+    }
+
+    /// Whether the database has taken a request.
+    pub(super) async fn has(
+        &mut self,
+        Doubt { sender, earlier, last, .. }: &Doubt,
+    ) -> Result<bool, WriteError> {
+        for entry in earlier {
+            let answer = self.write(sender, &[entry]).await?;
+            if !matches!(answer, Answer::Refused(refusal) if refusal.meaning.fault() == SampleFault::OutOfOrder)
+            {
+                return Ok(false);
+            }
         }
-        let mut is_proven = !self.memory.has_seen_receipts();
-        if is_proven {
-            self.prove().await?;
-        }
+        Ok(self.write(sender, &Vec::from_iter(last.iter().map(Vec::as_slice))).await? == Answer::Taken)
+    }
+
+    fn encode(&self, sender: &Sender, entries: &[&[u8]]) -> Result<(Version, Bytes), Malformed> {
+        let is_two = sender.is_version_2 && self.memory.lock().takes_version_2;
+        let version = if is_two { Version::Two } else { Version::One };
+        let mut writer = Writer::new(sender, version, self.has_plain_names());
+        entries.iter().try_for_each(|entry| writer.add(entry))?;
+        Ok((version, writer.finish()))
+    }
+
+    /// Sends a `body`, and again if that fails.
+    pub(super) async fn post(
+        &mut self,
+        sender: &Sender,
+        version: Version,
+        body: Bytes,
+    ) -> Result<Answer, WriteError> {
+        let mut attempts = 1;
         loop {
-            let (answer, look) = self.send(samples.clone()).await?;
-            let known = look.as_ref().filter(|look| self.memory.has_seen(look));
-            let is_receipt = match known {
-                Some(look) => look.is_telling() || self.refuses_visitors().await?,
-                None => false,
-            };
-            if answer != Answer::Taken || is_receipt {
-                return Ok(answer);
+            match self.post_once(sender, version, body.clone()).await {
+                Err(error) if error.is_worth_repeating() && attempts < ATTEMPTS => attempts += 1,
+                answer => return answer,
             }
-            self.prove().await?;
-            if is_proven {
-                look.into_iter().for_each(|look| self.memory.saw(look));
-                return Ok(answer);
-            }
-            is_proven = true;
         }
     }
 
-    /// Whether the server refuses a GET, as databases do. They do not log it. A balancer that answers in place of a database
-    /// takes it.
-    async fn refuses_visitors(&mut self) -> Result<bool, WriteError> {
-        let request = Request::get(&self.upstream.url.path);
-        Ok(!self.exchange(request, Bytes::new(), ANSWER_WITHIN).await?.status().is_success())
-    }
-
-    /// Sends data that is no request. Only a database refuses it.
-    async fn prove(&mut self) -> Result<(), WriteError> {
-        match self.send(NO_REQUEST).await {
-            Ok((Answer::Taken, _)) => Err(WriteError::TakesAnything),
-            Err(WriteError::Rejected(rejection)) if !refuses_data(rejection.status) => Err(rejection.into()),
-            Ok(_) | Err(WriteError::Rejected(_)) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn send(&mut self, body: Bytes) -> Result<(Answer, Option<Look>), WriteError> {
-        let request = Request::post(&self.upstream.url.path)
-            .header(header::CONTENT_TYPE, "application/x-protobuf")
+    async fn post_once(
+        &mut self,
+        sender: &Sender,
+        version: Version,
+        body: Bytes,
+    ) -> Result<Answer, WriteError> {
+        let (content_type, number) = match version {
+            Version::One => ("application/x-protobuf", "0.1.0"),
+            Version::Two => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
+        };
+        let mut request = Request::post(self.path())
+            .header(header::CONTENT_TYPE, content_type)
             .header(header::CONTENT_ENCODING, "snappy")
-            .header("X-Prometheus-Remote-Write-Version", "0.1.0");
-        let response = self.exchange(request, body, ANSWER_WITHIN).await?;
-        let ms = |date: SystemTime| i64::try_from(date.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok();
-        self.server_time = answer::date(&response).and_then(ms).map(|ms| (ms, self.used_at));
-        let answer = answer::read(&response);
-        if let Err(Rejection { status, retry_after, .. }) = &answer {
-            retry_after.iter().for_each(|pause| self.memory.begin_pause(*pause));
-            if [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(status) {
-                self.memory.widen_gap();
+            .header("X-Prometheus-Remote-Write-Version", number);
+        for (name, tenant) in TENANT_HEADERS.into_iter().zip(&sender.tenant) {
+            // The topology has the last word.
+            if !tenant.is_empty()
+                && !self.upstream.headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+            {
+                request = request.header(name, &tenant[..]);
             }
         }
-        Ok((answer?, Look::of(&response)))
+        let response = self.exchange(request, body, ANSWER_WITHIN).await?;
+        self.memory.lock().ahead_ms = answer::ahead_ms(&response);
+        let answer = answer::read(&response, version);
+        if let Err(WriteError::Rejected(Rejection { status, retry_after, .. })) = &answer
+            && (retry_after.is_some() || matches!(status.as_u16(), 429 | 503))
+            && !self.memory.refuses_tenant(hash(&sender.tenant))
+        {
+            self.memory.slow_down(*retry_after);
+        }
+        answer
     }
 
-    /// Sends a request. After some errors it sends it once more, because a balancer may also have a sound backend.
-    async fn exchange(
+    pub(super) async fn exchange(
         &mut self,
         mut request: hyper::http::request::Builder,
         body: Bytes,
@@ -268,60 +287,33 @@ impl Client {
         }
         let limit = limit + Duration::from_secs(body.len() as u64 / SLOWEST_BYTES_PER_SECOND);
         let request = request.body(body)?;
-        self.memory.end_of_gap().await;
-        let response = self.exchange_once(request.clone(), limit).await?;
-        if answer::is_worth_repeating(&response) {
-            self.exchange_once(request, limit).await
-        } else {
-            Ok(response)
-        }
-    }
-
-    async fn exchange_once(
-        &mut self,
-        request: Request<Bytes>,
-        limit: Duration,
-    ) -> Result<Response<Bytes>, WriteError> {
-        if self.used_at.elapsed() > IDLE_MAX || !self.connection.is_open() {
-            self.reopen().await?;
-        }
-        let exchange = self.connection.exchange(request, ANSWER_BYTES_MAX);
-        let response = self.path.wait_for(limit, exchange).await.ok_or(WriteError::Silent)??;
-        self.used_at = Instant::now();
+        self.memory.turn().await;
+        // After an error the connection is gone. The rest of its answer must not be taken for that to another request.
+        let is_usable =
+            |(it, _, at): &mut (HttpConnection, _, Instant)| at.elapsed() < IDLE_MAX && it.is_open();
+        let (mut connection, mut path) = match self.connection.take_if(is_usable) {
+            Some((connection, path, _)) => (connection, path),
+            None => self.open().await?,
+        };
+        path.progress = self.progress.clone();
+        let exchange = connection.exchange(request, ANSWER_BYTES_MAX);
+        let response = path.wait_for(limit, exchange).await;
+        // With these two, a proxy says that it has got no answer.
+        self.has_lost_answer |=
+            !matches!(&response, Some(Ok(it)) if !matches!(it.status().as_u16(), 502 | 504));
+        let response = response.ok_or(WriteError::Silent)??;
+        self.connection = Some((connection, path, Instant::now()));
         Ok(response)
     }
 
-    /// The time at the server, in ms since the Unix epoch, if it tells it.
-    pub(super) fn server_ms(&self) -> Option<i64> {
-        let (then_ms, said_at) = self.server_time?;
-        Some(then_ms + i64::try_from(said_at.elapsed().as_millis()).ok()?)
+    async fn open(&mut self) -> Result<(HttpConnection, PathWatch), HttpError> {
+        self.connection = None;
+        let PrometheusUpstream { url, proxy, tls, .. } = &*self.upstream;
+        let tls = TlsOnce::new(tls.clone());
+        let tls = url.is_tls.then_some(&tls);
+        let (connection, path) =
+            HttpConnection::open(&url.endpoint, proxy.as_deref(), tls, CONNECT_TIMEOUT).await?;
+        self.memory.lock().address = Some(path.address);
+        Ok((connection, path))
     }
-}
-
-/// Whether a status says that the data of a request is at fault.
-fn refuses_data(status: StatusCode) -> bool {
-    [
-        StatusCode::BAD_REQUEST,
-        StatusCode::PAYLOAD_TOO_LARGE,
-        StatusCode::UNSUPPORTED_MEDIA_TYPE,
-        StatusCode::UNPROCESSABLE_ENTITY,
-    ]
-    .contains(&status)
-}
-
-async fn open(
-    upstream: &PrometheusUpstream,
-    memory: &LinkMemory,
-) -> Result<(HttpConnection, PathWatch), HttpError> {
-    let url = &upstream.url;
-    let tls = TlsOnce::new(upstream.tls.clone());
-    let (connection, path) = HttpConnection::open(
-        &url.endpoint,
-        upstream.proxy.as_deref(),
-        url.is_tls.then_some(&tls),
-        CONNECT_TIMEOUT,
-    )
-    .await?;
-    memory.connected_to(path.address);
-    Ok((connection, path))
 }

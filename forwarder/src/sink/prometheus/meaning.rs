@@ -3,69 +3,91 @@
 //! Many of these texts quote the metric, which may be called `too-old`. So only the fixed parts count: the id of an error
 //! of Mimir, and the beginning of the other texts. A text that is not known here says nothing about a sample.
 
-use super::SampleFault::{self, Duplicate, InFuture, Other, OutOfOrder, TooOld};
+use super::SampleFault::{
+    self, Duplicate, Histograms, InFuture, Labels, NoTenant, OutOfOrder, SeriesLimit, TooLarge, TooOld,
+    Unknown,
+};
 use crate::http::StatusCode;
 
 /// The fault that a refusal names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Meaning {
-    /// The database will never take one of the samples.
+    /// One of the samples has this fault.
     Sample(SampleFault),
-    /// It takes no sample that is as old as the oldest one.
+    /// The database takes no sample that is as old as the oldest one.
     AllTooOld,
     /// It takes only names with letters, digits, `_` and `:`.
     Name,
-    /// It has as many series as it may have. It still takes samples of those.
-    SeriesLimit,
+    /// It has taken the samples, and dislikes an exemplar or metadata.
+    Note,
 }
 
-use Meaning::{Name, Sample, SeriesLimit};
+use Meaning::{AllTooOld, Name, Note, Sample};
 
-/// The ids of Mimir that concern single samples. They stand in `(err-mimir-ID)` and never change.
-const MIMIR: [(&str, Meaning); 18] = [
+/// The ids of Mimir that concern single samples. They stand in `(err-mimir-ID)` and never change. A row names
+/// the beginning of an id.
+const MIMIR: [(&str, Meaning); 28] = [
     ("sample-out-of-order", Sample(OutOfOrder)),
     ("sample-timestamp-too-old", Sample(TooOld)),
     ("too-far-in-past", Sample(TooOld)),
     ("sample-duplicate-timestamp", Sample(Duplicate)),
     ("too-far-in-future", Sample(InFuture)),
     ("metric-name-invalid", Name),
-    ("missing-metric-name", Sample(Other)),
-    ("label-invalid", Sample(Other)),
-    ("label-value-invalid", Sample(Other)),
-    ("label-name-too-long", Sample(Other)),
-    ("label-value-too-long", Sample(Other)),
-    ("max-label-names-per-series", Sample(Other)),
-    ("max-label-names-per-info-series", Sample(Other)),
-    ("duplicate-label-names", Sample(Other)),
-    ("labels-not-sorted", Sample(Other)),
-    ("max-active-series", SeriesLimit),
-    ("max-series-per-user", SeriesLimit),
-    ("max-series-per-metric", SeriesLimit),
+    ("missing-metric-name", Sample(Labels)),
+    ("label-invalid", Sample(Labels)),
+    ("label-value-invalid", Sample(Labels)),
+    ("label-name-too-long", Sample(Labels)),
+    ("label-value-too-long", Sample(Labels)),
+    ("max-label-names-per-series", Sample(Labels)),
+    ("max-label-names-per-info-series", Sample(Labels)),
+    ("duplicate-label-names", Sample(Labels)),
+    ("labels-not-sorted", Sample(Labels)),
+    ("exemplar-", Note),
+    ("metadata-", Note),
+    ("metric-name-too-long", Note),
+    ("help-too-long", Note),
+    ("unit-too-long", Note),
+    ("native-histogram-", Sample(Unknown)),
+    ("max-native-histogram-", Sample(Unknown)),
+    ("invalid-native-histogram-", Sample(Unknown)),
+    ("max-metadata-", Note),
+    ("distributor-max-write-", Sample(TooLarge)),
+    ("max-active-series", Sample(SeriesLimit)),
+    ("max-series-per-user", Sample(SeriesLimit)),
+    ("max-series-per-metric", Sample(SeriesLimit)),
 ];
 
-/// How the texts of Prometheus and Cortex begin. The first that fits counts.
-const BEGINNINGS: [(&str, Meaning); 20] = [
+/// How the texts of Prometheus begin. The first that fits counts.
+const PROMETHEUS: [(&str, Meaning); 10] = [
     ("out of order sample", Sample(OutOfOrder)),
     ("out of bounds: timestamp is too far in the future", Sample(InFuture)),
-    ("out of bounds", Sample(TooOld)),
+    ("out of bounds", AllTooOld),
     ("too old sample", Sample(TooOld)),
     ("duplicate sample for timestamp", Sample(Duplicate)),
+    ("native histograms are disabled", Sample(Histograms)),
+    ("out-of-order native histogram ingestion is disabled", Sample(Histograms)),
+    // A native histogram is not valid.
+    ("positive side: ", Sample(Unknown)),
+    ("negative side: ", Sample(Unknown)),
+    ("custom buckets: ", Sample(Unknown)),
+];
+
+/// How the texts of Cortex begin. It also quotes those of Prometheus.
+const CORTEX: [(&str, Meaning); 14] = [
     ("timestamp too old: ", Sample(TooOld)),
     ("timestamp too new: ", Sample(InFuture)),
-    // A balancer of Mimir or Cortex takes the samples of one replica only, and answers 202 to the others.
-    ("replicas did not match, rejecting sample", Sample(Duplicate)),
     ("sample invalid metric name: ", Name),
-    ("sample missing metric name", Sample(Other)),
-    ("sample invalid label: ", Sample(Other)),
-    ("label name too long for metric ", Sample(Other)),
-    ("label value too long for metric ", Sample(Other)),
-    ("labels size bytes exceeded for metric ", Sample(Other)),
-    ("duplicate label name: ", Sample(Other)),
-    ("labels not sorted: ", Sample(Other)),
-    ("series has too many labels ", Sample(Other)),
-    ("per-user series limit of ", SeriesLimit),
-    ("per-metric series limit of ", SeriesLimit),
-    ("per-labelset series limit of ", SeriesLimit),
+    ("sample missing metric name", Sample(Labels)),
+    ("sample invalid label: ", Sample(Labels)),
+    ("label name too long for metric ", Sample(Labels)),
+    ("label value too long for metric ", Sample(Labels)),
+    ("labels size bytes exceeded for metric ", Sample(Labels)),
+    ("duplicate label name: ", Sample(Labels)),
+    ("labels not sorted: ", Sample(Labels)),
+    ("series has too many labels ", Sample(Labels)),
+    ("per-user series limit of ", Sample(SeriesLimit)),
+    ("per-metric series limit of ", Sample(SeriesLimit)),
+    ("per-labelset series limit of ", Sample(SeriesLimit)),
 ];
 
 /// The texts of Thanos. It joins several of them, and never quotes a metric.
@@ -79,24 +101,41 @@ const THANOS: [(&str, Meaning); 5] = [
 ];
 
 impl Meaning {
-    /// Reads an answer that is no success, or only half of one. `None` if it says nothing about single samples.
-    pub(super) fn of(status: StatusCode, text: &str) -> Option<Self> {
-        let meaning = match status {
-            // Prometheus says no more than that, and means the samples of all series.
-            StatusCode::BAD_REQUEST if text == "out of bounds" => return Some(Self::AllTooOld),
-            StatusCode::CONFLICT => find(&THANOS, |known| text.contains(known)),
-            _ => mimir(text).or_else(|| find(&BEGINNINGS, |known| of_ingester(text).starts_with(known))),
-        }?;
-        let fits = match status {
-            StatusCode::BAD_REQUEST | StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY => true,
-            StatusCode::ACCEPTED => meaning == Sample(Duplicate),
-            // Prometheus before version 3 with an `out_of_order_time_window`.
-            StatusCode::INTERNAL_SERVER_ERROR => meaning == Sample(TooOld),
-            StatusCode::TOO_MANY_REQUESTS => meaning == SeriesLimit,
-            // Mimir may be set up to answer 529 in place of 429.
-            other => other.as_u16() == 529 && meaning == SeriesLimit,
+    /// Reads an answer that is no success. Also returns whether this database keeps the other samples of the request. `None` if
+    /// the answer says nothing about single samples.
+    pub(super) fn of(status: StatusCode, text: &str) -> Option<(Self, bool)> {
+        let begins = |table, text: &str| find(table, |known| text.starts_with(known));
+        let own = of_ingester(text);
+        let miscounts = text.contains(": histogram's observation count should ").then_some(Sample(Unknown));
+        let (meaning, keeps_good) = match status.as_u16() {
+            413 => return Some((Sample(TooLarge), false)),
+            401 if text == "no org id" => return Some((Sample(NoTenant), false)),
+            409 => (find(&THANOS, |known| text.contains(known))?, true),
+            _ => match begins(&PROMETHEUS, text).or(miscounts.filter(|_| !text.contains("err-mimir"))) {
+                Some(meaning) => (meaning, false),
+                None => {
+                    (mimir(text).or_else(|| begins(&CORTEX, own)).or_else(|| begins(&PROMETHEUS, own))?, true)
+                }
+            },
         };
-        fits.then_some(meaning)
+        let fits = match status.as_u16() {
+            400 | 409 | 422 => true,
+            // Prometheus 2 with an `out_of_order_time_window`, and Prometheus before 3.7 for histograms.
+            500 => matches!(meaning, Sample(TooOld | Histograms | Unknown)),
+            // Mimir may be set up to answer 529 in place of 429.
+            429 | 529 => meaning == Sample(SeriesLimit),
+            _ => false,
+        };
+        fits.then_some((meaning, keeps_good))
+    }
+
+    pub(super) fn fault(self) -> SampleFault {
+        match self {
+            Sample(fault) => fault,
+            AllTooOld => TooOld,
+            Name => Labels,
+            Note => Unknown,
+        }
     }
 }
 
@@ -110,7 +149,7 @@ fn mimir(text: &str) -> Option<Meaning> {
     let is_of_ingester = text.starts_with("failed pushing to ") || text.starts_with("user=");
     let at = if is_of_ingester { text.find(BEGIN) } else { text.rfind(BEGIN) }?;
     let (id, _) = text[at + BEGIN.len()..].split_once(')')?;
-    find(&MIMIR, |known| known == id)
+    find(&MIMIR, |known| id.starts_with(known))
 }
 
 /// The text without the words that Cortex puts before the error of an ingester, which end in `desc = user=TENANT: err: `.
@@ -140,7 +179,7 @@ mod tests {
         let known: [(u16, &str, Meaning); 28] = [
             // Prometheus 2.42, 2.53 and 3.5
             (400, "out of order sample", Sample(OutOfOrder)),
-            (400, "out of bounds", Meaning::AllTooOld),
+            (400, "out of bounds", AllTooOld),
             (400, "duplicate sample for timestamp", Sample(Duplicate)),
             (
                 400,
@@ -171,7 +210,7 @@ mod tests {
                     "received a series whose label value length of 3000 exceeds the limit of 2048, label: 'l', value: \
                      'duplicate' (truncated) series: 'a' (err-mimir-label-value-too-long). {adjust}"
                 ),
-                Sample(Other),
+                Sample(Labels),
             ),
             (
                 429,
@@ -179,7 +218,7 @@ mod tests {
                     "the request has been rejected because the tenant exceeded the active series limit, set to 5. 1 series \
                      were rejected from this request of a total of 9 (err-mimir-max-active-series). {adjust}"
                 ),
-                SeriesLimit,
+                Sample(SeriesLimit),
             ),
             // Mimir's ingesters
             (
@@ -192,7 +231,7 @@ mod tests {
             (
                 400,
                 "user=a: per-user series limit of 5 exceeded (err-mimir-max-series-per-user). To adjust",
-                SeriesLimit,
+                Sample(SeriesLimit),
             ),
             // Cortex
             (400, "sample invalid metric name: \"mail.queue.too-old\"", Name),
@@ -211,32 +250,37 @@ mod tests {
                 "maxFailure (quorum) on a given error family, addr=127.0.0.1:19195 state=ACTIVE zone=, rpc error: code = \
                  Code(400) desc = user=fake: err: out of bounds. timestamp=2026-12-18T08:51:58.432Z, \
                  tsdbHeadMaxTimestamp=2026-12-22T08:51:58.432Z, series={__name__=\"a\"}",
-                Sample(TooOld),
+                AllTooOld,
             ),
             (400, "timestamp too old: 1 metric: \"a\"", Sample(TooOld)),
             (400, "timestamp too new: 1 metric: \"a\"", Sample(InFuture)),
             (
                 400,
                 "label value too long for metric (actual: 3, limit: 2) metric: \"a\" label name: \"l\"",
-                Sample(Other),
+                Sample(Labels),
             ),
-            (400, "series has too many labels (actual: 31, limit: 30) series: 'out of order'", Sample(Other)),
+            (
+                400,
+                "series has too many labels (actual: 31, limit: 30) series: 'out of order'",
+                Sample(Labels),
+            ),
             (
                 400,
                 "maxFailure (quorum) on a given error family, addr=127.0.0.1:19195 state=ACTIVE zone=, rpc error: code = \
                  Code(400) desc = user=fake: per-user series limit of 3 exceeded, please contact administrator to raise it \
                  (local limit: 3 global limit: 0 actual local limit: 3)",
-                SeriesLimit,
+                Sample(SeriesLimit),
             ),
             (
                 400,
                 "user=fake: per-metric series limit of 5 exceeded for metric a, please contact",
-                SeriesLimit,
+                Sample(SeriesLimit),
             ),
-            (202, "replicas did not match, rejecting sample: replica=a, elected=b", Sample(Duplicate)),
+            (500, "native histograms are disabled", Sample(Histograms)),
         ];
         for (status, text, meaning) in known {
-            assert_eq!(Meaning::of(StatusCode::from_u16(status).unwrap(), text), Some(meaning), "{text}");
+            let found = Meaning::of(StatusCode::from_u16(status).unwrap(), text);
+            assert_eq!(found.map(|(meaning, _)| meaning), Some(meaning), "{text}");
         }
     }
 

@@ -1,201 +1,153 @@
-//! Keeps the things that one session with a database passes on to the next.
+//! Everything that a link has learned about its database. It outlives the sessions.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
+use foldhash::{HashMap, HashSet};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep_until};
 
-use super::receipt::Look;
-use super::suspects::Suspects;
-use crate::batch::Batch;
+use super::client::Doubt;
+use super::search::Suspects;
+use crate::window::Window;
 
-/// Beyond so many lines, some belong to batches that never came again.
-const LINES_MAX: usize = 1_000_000;
-/// The most kinds of receipts. A server with more has something new in each of them.
-const LOOKS_MAX: usize = 100;
-
+/// A set with more samples or series than this is emptied. That costs only requests, or counts a refusal twice.
+const SET_MAX: usize = 1 << 19;
+/// A request may have batches of this weight even if the window is smaller.
+const REQUEST_BYTES_MIN: usize = 256 * 1024;
 /// The time between two requests after the database has refused one as too many. It doubles with each such answer, and
-/// halves with each answer about samples.
+/// halves with each success.
 const GAP_MIN: Duration = Duration::from_millis(50);
 const GAP_MAX: Duration = Duration::from_secs(1);
 
 /// All sessions of a link share it.
 #[derive(Debug, Clone, Default)]
-pub struct LinkMemory(Arc<Mutex<Remembered>>);
+pub struct LinkMemory(Arc<Mutex<Known>>);
 
-#[derive(Debug, Default)]
-struct Remembered {
-    address: Option<SocketAddr>,
-    /// The database wants no request before.
-    pause_until: Option<Instant>,
-    /// The time between two requests.
-    gap: Duration,
-    samples: Known,
-    last_taken: Option<String>,
-    /// How the receipts of this database look.
-    looks: HashSet<Look>,
-    /// Whether the database takes no dotted names.
-    needs_plain_names: bool,
-    /// When an error ended a session for the first time since the last receipt.
-    failed_at: Option<Instant>,
-}
-
-/// The things that are known about samples which may come again.
 #[derive(Debug, Default)]
 pub(super) struct Known {
-    pub(super) answered: Answered,
-    pub(super) put_off: PutOff,
+    pub(super) address: Option<SocketAddr>,
+    /// How far the clock of the database is ahead of ours, if it tells its time.
+    pub(super) ahead_ms: Option<i64>,
+    pub(super) takes_version_2: bool,
+    pub(super) needs_plain_names: bool,
+    /// The page on which a Prometheus tells of its log, and when it is read next.
+    pub(super) log_page: Option<(String, Instant)>,
+    pub(super) window: Window,
+    /// The size of the smallest request that was too large.
+    too_large: Option<usize>,
+    /// When the next request may leave, and the time until the one after it.
+    next_at: Option<Instant>,
+    gap: Duration,
+    /// By the hash of a tenant: when the database last took samples of it. `None` while it refuses the tenant.
+    pub(super) tenants: HashMap<u64, Option<Instant>>,
+    /// The sender of the last search that was fruitless, and when that ended.
+    pub(super) fruitless: Option<(u64, Instant)>,
+    /// Since when the job that begins with a batch fails.
+    pub(super) failing: HashMap<u64, Instant>,
     pub(super) suspects: Suspects,
-}
-
-/// Lines for which the database has answered, although their batches have no receipt. They come again, and need no
-/// further request. Each is a hash.
-#[derive(Debug, Default)]
-pub(super) struct Answered(pub(super) HashSet<u64>);
-
-/// The lines that the database did not take of batches that were put off. Only these need a request once the batch comes
-/// again. Batches and lines are hashes.
-#[derive(Debug, Default)]
-pub(super) struct PutOff {
-    batches: HashMap<u64, Arc<HashSet<u64>>>,
-    lines: usize,
+    /// Samples that the database has, although their batches come again.
+    pub(super) taken: HashSet<u64>,
+    /// Requests without an answer.
+    pub(super) doubts: Vec<Doubt>,
+    /// Samples whose refusal is counted.
+    counted: HashSet<u64>,
 }
 
 impl LinkMemory {
-    pub(super) fn connected_to(&self, address: SocketAddr) {
-        self.0.lock().address = Some(address);
+    pub(super) fn lock(&self) -> MutexGuard<'_, Known> {
+        self.0.lock()
     }
 
     /// The address of the latest connection.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.0.lock().address
+        self.lock().address
     }
 
-    pub(super) fn begin_pause(&self, pause: Duration) {
-        self.0.lock().pause_until = Some(Instant::now() + pause);
+    /// The weight of the batches that one request may have. The next request gathers in the other half of the window.
+    pub(super) fn request_bytes(&self) -> usize {
+        let known = self.lock();
+        (known.window.bytes() / 2).max(REQUEST_BYTES_MIN).min(known.too_large.unwrap_or(usize::MAX) / 2)
     }
 
-    /// Completes once the database wants requests again.
-    pub async fn end_of_pause(&self) {
-        let until = self.0.lock().pause_until;
-        if let Some(until) = until {
-            sleep_until(until).await;
-        }
+    pub(super) fn too_large(&self, bytes: usize) {
+        let smallest = &mut self.lock().too_large;
+        *smallest = Some(bytes.max(REQUEST_BYTES_MIN).min(smallest.unwrap_or(usize::MAX)));
     }
 
     /// Completes once the next request may leave.
-    pub(super) async fn end_of_gap(&self) {
-        let gap = self.0.lock().gap;
-        if !gap.is_zero() {
-            sleep(gap).await;
+    pub(super) async fn turn(&self) {
+        let at = {
+            let mut known = self.lock();
+            let at = known.next_at.filter(|at| *at > Instant::now());
+            known.next_at = Some(at.unwrap_or_else(Instant::now) + known.gap);
+            at
+        };
+        if let Some(at) = at {
+            sleep_until(at).await;
         }
     }
 
-    /// The database has refused a request as too many.
-    pub(super) fn widen_gap(&self) {
-        let mut remembered = self.0.lock();
-        remembered.gap = (remembered.gap * 2).clamp(GAP_MIN, GAP_MAX);
+    /// The database has refused a request as too many, and may have asked for a `pause`.
+    pub(super) fn slow_down(&self, pause: Option<Duration>) {
+        let mut known = self.lock();
+        known.gap = (known.gap * 2).clamp(GAP_MIN, GAP_MAX);
+        known.next_at = known.next_at.max(Some(Instant::now() + pause.unwrap_or(known.gap)));
     }
 
-    /// The database has taken or refused the samples of a request.
-    pub(super) fn narrow_gap(&self) {
-        let mut remembered = self.0.lock();
-        remembered.gap = if remembered.gap > GAP_MIN { remembered.gap / 2 } else { Duration::ZERO };
-    }
-
-    /// Takes over the things of the last session: the known samples, and the last line that the database took.
-    pub(super) fn take(&self) -> (Known, Option<String>) {
-        let mut remembered = self.0.lock();
-        (std::mem::take(&mut remembered.samples), remembered.last_taken.take())
-    }
-
-    /// Keeps them for the next session.
-    pub(super) fn keep(&self, samples: Known, last_taken: Option<String>) {
-        let mut remembered = self.0.lock();
-        remembered.samples = samples;
-        if remembered.samples.answered.0.len() > LINES_MAX {
-            remembered.samples.answered = Answered::default();
+    /// Notes how a job has ended that begins with the batch `key`.
+    pub(super) fn note_job(&self, key: u64, has_answers: bool) {
+        let mut known = self.lock();
+        if has_answers {
+            known.gap = if known.gap > GAP_MIN { known.gap / 2 } else { Duration::ZERO };
+            known.failing.remove(&key);
+        } else if known.failing.len() < SET_MAX {
+            known.failing.entry(key).or_insert_with(Instant::now);
         }
-        remembered.last_taken = last_taken;
-    }
-
-    /// Whether a receipt of this database has looked so before.
-    pub(super) fn has_seen(&self, look: &Look) -> bool {
-        self.0.lock().looks.contains(look)
-    }
-
-    pub(super) fn has_seen_receipts(&self) -> bool {
-        !self.0.lock().looks.is_empty()
-    }
-
-    /// Notes how a receipt of this database looks.
-    pub(super) fn saw(&self, look: Look) {
-        let mut remembered = self.0.lock();
-        if remembered.looks.len() < LOOKS_MAX {
-            remembered.looks.insert(look);
-        }
-    }
-
-    pub(super) fn needs_plain_names(&self) -> bool {
-        self.0.lock().needs_plain_names
     }
 
     /// Notes that the database takes no dotted names. This holds until the node starts again, so that a series keeps its
     /// name.
     pub(super) fn use_plain_names(&self) {
-        self.0.lock().needs_plain_names = true;
+        if !std::mem::replace(&mut self.lock().needs_plain_names, true) {
+            tracing::info!("the database takes no dotted names, so it gets `_` in place of dots");
+        }
     }
 
-    /// Whether errors have ended all sessions for so long.
-    pub(super) fn has_failed_for(&self, time: Duration) -> bool {
-        self.0.lock().failed_at.is_some_and(|since| since.elapsed() >= time)
+    pub(super) fn note_tenant(&self, tenant: u64, taken_at: Option<Instant>) {
+        let tenants = &mut self.lock().tenants;
+        if tenants.len() > SET_MAX {
+            tenants.clear();
+        }
+        tenants.insert(tenant, taken_at);
     }
 
-    pub(super) fn failed(&self) {
-        self.0.lock().failed_at.get_or_insert_with(Instant::now);
+    pub(super) fn refuses_tenant(&self, tenant: u64) -> bool {
+        self.lock().tenants.get(&tenant) == Some(&None)
     }
 
-    pub(super) fn worked(&self) {
-        self.0.lock().failed_at = None;
+    pub(super) fn suspect(&self, series: &Suspects) {
+        let suspects = &mut self.lock().suspects;
+        if suspects.len() > SET_MAX {
+            suspects.clear();
+        }
+        suspects.extend(series);
+    }
+
+    pub(super) fn taken(&self, samples: impl IntoIterator<Item = u64>) {
+        bounded(&mut self.lock().taken).extend(samples);
+    }
+
+    /// Whether the refusal of this sample is its first.
+    pub(super) fn counts(&self, sample: u64) -> bool {
+        bounded(&mut self.lock().counted).insert(sample)
     }
 }
 
-pub(super) fn hash(value: &(impl Hash + ?Sized)) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
-}
-
-impl PutOff {
-    /// The lines of a part that the database has not taken. `None` if the part was not put off.
-    pub(super) fn lines(&self, body: &Bytes) -> Option<Arc<HashSet<u64>>> {
-        if self.batches.is_empty() { None } else { self.batches.get(&hash(body)).cloned() }
+fn bounded(set: &mut HashSet<u64>) -> &mut HashSet<u64> {
+    if set.len() > SET_MAX {
+        set.clear();
     }
-
-    /// Notes the lines of a batch that the database has not taken.
-    pub(super) fn insert(&mut self, batch: &Batch, lines: HashSet<u64>) {
-        self.remove(batch);
-        if self.lines + lines.len() > LINES_MAX {
-            *self = Self::default();
-        }
-        self.lines += lines.len();
-        let lines = Arc::new(lines);
-        self.batches.extend(batch.parts.iter().map(|part| (hash(&part.body), Arc::clone(&lines))));
-    }
-
-    /// Forgets a batch, because the database has all of it.
-    pub(super) fn remove(&mut self, batch: &Batch) {
-        if self.batches.is_empty() {
-            return;
-        }
-        for part in &batch.parts {
-            let lines = self.batches.remove(&hash(&part.body));
-            self.lines -= lines.and_then(Arc::into_inner).map_or(0, |lines| lines.len());
-        }
-    }
+    set
 }

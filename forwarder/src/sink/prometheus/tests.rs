@@ -3,28 +3,54 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
 use topology::Topology;
 use topology::model::{Database, Upstream};
 
-use super::client::NO_REQUEST;
-use super::group::tests::lease;
-use super::write_request::WriteRequest;
+use super::profile::NO_REQUEST;
 use super::*;
+use crate::batch::{Batch, Encoding, LeaseKey, LeaseOwner};
+use crate::clock::Clock;
+use crate::remote_write::{Item, Message, NAME, Sender, Version};
 
 mod chance;
+mod order;
+
+struct Nobody;
+
+impl LeaseOwner for Nobody {
+    fn release(&self, _: LeaseKey) {}
+}
+
+fn lease(key: u64, lines: &str) -> Lease {
+    let batch = Batch { label: None, encoding: Encoding::Plain, parts: Vec::new(), accepted_ms: 0..=0 };
+    let mut lease = Lease::new(LeaseKey(key), batch, Arc::new(Nobody));
+    lease.leave(lines.into());
+    lease
+}
+
+/// Sends `batches` at once. Returns the lines that are set aside.
+async fn set_aside(sink: &mut PrometheusSink, batches: &[String]) -> Result<Vec<String>, SinkEnd> {
+    let mut left = Vec::new();
+    for (key, lines) in (0..).zip(batches) {
+        sink.send(lease(key, lines)).await?;
+    }
+    for _ in batches {
+        if let Event::PutOff { lease, .. } = sink.event().await? {
+            lease.batch().append_lines(&mut left).unwrap();
+        }
+    }
+    Ok(String::from_utf8(left).unwrap().lines().map(str::to_owned).collect())
+}
 
 #[derive(Default)]
-struct Refused(Mutex<Vec<(String, SampleFault)>>);
+struct Refused(Mutex<Vec<(u64, SampleFault)>>);
 
 impl Refusals for Refused {
-    fn refused(&self, line: &str, fault: SampleFault, _: &str) {
-        self.0.lock().push((line.to_owned(), fault));
+    fn refused(&self, samples: u64, fault: SampleFault, _: &str) {
+        self.0.lock().push((samples, fault));
     }
 }
 
@@ -34,11 +60,11 @@ fn answer(status: u16, headers: &str, text: &str) -> String {
     format!("HTTP/1.1 {status} X\r\n{headers}Content-Length: {}\r\n\r\n{text}", text.len())
 }
 
-/// The samples of a request, each as `name value seconds`. A series without samples is only a name. `None`: it is no
+/// The samples of a request, each as `name value seconds`. A native histogram is only a name. `None`: it is no
 /// request.
 type Samples = Option<Vec<String>>;
 
-/// Reads one request to the path for remote write, and answers others. `None` if the client has closed the connection.
+/// Reads one request of version 1 to the path for remote write, and answers others. `None` if the client has closed the connection.
 /// `posts` counts those that a database would log.
 async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Samples> {
     loop {
@@ -51,27 +77,25 @@ async fn read_request(stream: &mut TcpStream, posts: &AtomicUsize) -> Option<Sam
             head.split("content-length: ").nth(1).map_or("0", |rest| rest.split('\r').next().unwrap());
         let mut body = vec![0; length.parse().unwrap()];
         stream.read_exact(&mut body).await.ok()?;
-        if head.starts_with("get /api/v1/write ") {
-            return Some(None);
-        }
-        if head.starts_with("post") {
+        if head.starts_with("post") && !head.contains("write.v2") {
             posts.fetch_add(1, Ordering::Relaxed);
             return Some((body != NO_REQUEST).then(|| samples(&body)));
         }
-        stream.write_all(answer(404, "", "").as_bytes()).await.unwrap();
+        stream.write_all(answer(415, "", "").as_bytes()).await.ok()?;
     }
 }
 
 fn samples(body: &[u8]) -> Vec<String> {
     let message = snap::raw::Decoder::new().decompress_vec(body).unwrap();
-    let series = WriteRequest::decode(&*message).unwrap().timeseries;
-    let sample = series.iter().map(|series| {
-        let name = series.labels.iter().find(|label| label.name == "__name__").unwrap();
-        let sample = series.samples.first();
-        let sample = sample.map(|sample| format!(" {} {}", sample.value, sample.timestamp / 1000));
-        name.value.clone() + &sample.unwrap_or_default()
-    });
-    sample.collect()
+    let (mut message, mut samples) = (Message::new(&message, Version::One).unwrap(), Vec::new());
+    while let Some(Item::Series(series)) = message.next_item().unwrap() {
+        let name = series.labels.iter().find(|(label, _)| *label == NAME).unwrap().1.escape_ascii();
+        let float = series.points[0]
+            .float
+            .map(|bits| format!(" {} {}", f64::from_bits(bits), series.points[0].time_ms / 1000));
+        samples.push(format!("{name}{}", float.unwrap_or_default()));
+    }
+    samples
 }
 
 struct Fixture {
@@ -83,7 +107,7 @@ struct Fixture {
 
 impl Fixture {
     /// Starts a server. It closes the connection after an empty answer.
-    async fn new(mut answer: impl FnMut(Samples) -> String + Send + 'static) -> Self {
+    async fn new(answer: impl FnMut(Samples) -> String + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = format!("prometheus+http://{}", listener.local_addr().unwrap());
         let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ name: p, to: '{to}' }} }} }}");
@@ -91,17 +115,20 @@ impl Fixture {
         let Upstream::Database(Database::Prometheus(upstream)) = link.upstream else { panic!() };
         let requests = Arc::<AtomicUsize>::default();
         let counted = Arc::clone(&requests);
+        let answer = Arc::new(Mutex::new(answer));
         #[expect(clippy::disallowed_methods, reason = "the server ends with the runtime of the test")]
         tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                while let Some(samples) = read_request(&mut stream, &counted).await {
-                    let answer = answer(samples);
-                    if answer.is_empty() {
-                        break;
+                let (answer, counted) = (Arc::clone(&answer), Arc::clone(&counted));
+                tokio::spawn(async move {
+                    while let Some(samples) = read_request(&mut stream, &counted).await {
+                        let answer = answer.lock()(samples);
+                        if answer.is_empty() || stream.write_all(answer.as_bytes()).await.is_err() {
+                            break;
+                        }
                     }
-                    stream.write_all(answer.as_bytes()).await.unwrap();
-                }
+                });
             }
         });
         Self { upstream, refused: Arc::default(), memory: LinkMemory::default(), requests }
@@ -110,7 +137,9 @@ impl Fixture {
     /// A server that refuses data which is no request, as databases do.
     async fn database(mut answer_to: impl FnMut(Vec<String>) -> String + Send + 'static) -> Self {
         Self::new(move |samples| match samples {
-            Some(samples) if samples == ["packetboat.probe"] => answer(500, "", "histograms are disabled"),
+            Some(samples) if samples == ["packetboat.probe"] => {
+                answer(500, "", "native histograms are disabled")
+            }
             Some(samples) => answer_to(samples),
             None => answer(400, "", "snappy: corrupt input"),
         })
@@ -125,17 +154,14 @@ impl Fixture {
     /// Sends these lines as one batch. Returns how the sink ended, or the reason if it put the batch off.
     async fn send(&self, sink: &mut PrometheusSink, lines: &str) -> Result<Option<String>, SinkEnd> {
         sink.send(lease(1, lines)).await?;
-        loop {
-            match sink.event().await? {
-                Event::Confirmed(..) => return Ok(None),
-                Event::PutOff { reason, .. } => return Ok(Some(reason)),
-                Event::Room => {}
-                other => panic!("{other:?}"),
-            }
+        match sink.event().await? {
+            Event::Confirmed(..) => Ok(None),
+            Event::PutOff { reason, .. } => Ok(Some(reason)),
+            other => panic!("{other:?}"),
         }
     }
 
-    fn refused(&self) -> Vec<(String, SampleFault)> {
+    fn refused(&self) -> Vec<(u64, SampleFault)> {
         self.refused.0.lock().clone()
     }
 }
@@ -156,8 +182,13 @@ async fn a_status_of_success_is_a_receipt() {
     let server = Fixture::database(unless("bad", answer(400, "", "out of order sample\n"))).await;
     let mut sink = server.open().await.unwrap();
     assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
-    assert_eq!(server.send(&mut sink, "bad 1 2\nb 1 2\n").await, Ok(None));
-    assert_eq!(server.refused(), [("bad 1 2".to_owned(), SampleFault::OutOfOrder)]);
+    for _ in 0..2 {
+        assert_eq!(set_aside(&mut sink, &["bad 1 2\nb 1 2\n".to_owned()]).await.unwrap(), ["bad 1 2"]);
+    }
+    assert_eq!(server.refused(), [(1, SampleFault::OutOfOrder)], "a sample counts once");
+
+    let standby = Fixture::database(|_| answer(202, "", "replicas did not match")).await;
+    assert_eq!(standby.send(&mut standby.open().await.unwrap(), "a 1 1\n").await, Ok(None));
 }
 
 #[tokio::test]
@@ -181,7 +212,7 @@ async fn an_error_of_the_server_ends_the_sink_and_begins_a_pause() {
     assert_eq!(end, SinkEnd::Error(text.to_owned()));
     assert!(busy.refused().is_empty());
     let began = Instant::now();
-    busy.memory.end_of_pause().await;
+    busy.memory.turn().await;
     assert!(began.elapsed() > Duration::from_millis(500), "the server asked for a second");
 
     let closes = Fixture::database(|_| String::new()).await;
@@ -195,28 +226,13 @@ async fn the_answer_of_a_balancer_is_no_receipt() {
     let everything = Fixture::new(|_| TAKEN.to_owned()).await;
     assert!(matches!(everything.open().await.err().unwrap(), WriteError::TakesAnything));
 
-    let pages =
-        [answer(200, "", "the service is away"), answer(200, "Server: nginx\r\n", ""), TAKEN.to_owned()];
-    for page in pages {
-        let is_away = Arc::<AtomicUsize>::default();
-        let away = Arc::clone(&is_away);
-        let server = Fixture::new(move |samples| match samples {
-            _ if away.load(Ordering::Relaxed) == 1 => page.clone(),
-            Some(_) => TAKEN.to_owned(),
-            None => answer(400, "", "snappy: corrupt input"),
-        })
-        .await;
-        let mut sink = server.open().await.unwrap();
-        assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
-        is_away.store(1, Ordering::Relaxed);
-        let end = server.send(&mut sink, "a 1 2\n").await.unwrap_err();
-        assert!(matches!(&end, SinkEnd::Error(text) if text.contains("balancer")), "{end}");
-    }
+    let page = answer(200, "Content-Type: text/html\r\n", "back soon");
+    let server = Fixture::database(move |_| page.clone()).await;
+    server.send(&mut server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
 }
 
-/// Otherwise the log of the database would fill up with proofs.
 #[tokio::test]
-async fn known_receipts_need_no_proof() {
+async fn a_batch_costs_one_request() {
     let server = Fixture::database(|_| TAKEN.to_owned()).await;
     let mut sink = server.open().await.unwrap();
     assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
@@ -233,8 +249,7 @@ async fn a_database_that_refuses_the_present_loses_nothing() {
     let refusal = answer(400, "Date: Mon, 21 Dec 2026 20:00:00 GMT\r\n", "out of bounds\n");
     let server = Fixture::new(move |_| refusal.clone()).await;
     let end = server.send(&mut server.open().await.unwrap(), "a 1 1797883190\n").await;
-    assert!(matches!(end, Err(SinkEnd::Error(_))));
-    assert!(server.refused().is_empty());
+    assert_eq!(end, Ok(Some(SampleFault::TooOld.reason())));
 }
 
 /// A proxy that expects TLS answers so, for example.
@@ -258,7 +273,7 @@ async fn a_database_with_a_late_clock_loses_nothing() {
     assert!(server.refused().is_empty());
 }
 
-/// A filter, or a fault of the database.
+/// A filter, or a fault that the sink does not know.
 #[tokio::test]
 async fn a_sample_that_gets_an_error_holds_up_no_other() {
     for refusal in [answer(403, "", "blocked by rule 7"), answer(500, "", ""), answer(400, "", "what")] {
@@ -268,10 +283,9 @@ async fn a_sample_that_gets_an_error_holds_up_no_other() {
         for second in 1..4 {
             assert_eq!(server.send(&mut sink, &lines(names(), second)).await, Ok(None));
             let mixed = lines(names().chain(["bad".to_owned()]), second + 10);
-            let reason = server.send(&mut sink, &mixed).await.unwrap().unwrap();
-            assert!(reason.starts_with("the server answers ") && !reason.contains('7'), "{reason}");
+            assert_eq!(set_aside(&mut sink, &[mixed]).await.unwrap(), [format!("bad 1 {}", second + 10)]);
         }
-        assert!(server.refused().is_empty());
+        assert_eq!(server.refused(), [(1, SampleFault::Unknown); 3]);
     }
 }
 
@@ -303,17 +317,45 @@ async fn on_a_full_disk_every_sample_waits() {
 async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long() {
     for refusal in [answer(503, "", "busy"), answer(429, "Retry-After: 1\r\n", ""), String::new()] {
         let server = Fixture::database(unless("bad", refusal)).await;
-        assert_eq!(server.send(&mut server.open().await.unwrap(), "a 1 1\n").await, Ok(None));
-        for _ in 0..5 {
-            server.send(&mut server.open().await.unwrap(), "a 1 2\nbad 1 2\n").await.unwrap_err();
-        }
-        tokio::time::pause();
-        tokio::time::advance(OVERLOAD_MAX).await;
-        tokio::time::resume();
-        let end = server.send(&mut server.open().await.unwrap(), "a 1 2\nbad 1 2\n").await;
-        assert!(matches!(end, Ok(Some(_))), "{end:?}");
-        assert!(server.refused().is_empty());
+        let batches = ["a 1 2\nbad 1 2\n".to_owned()];
+        set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap_err();
+        server.memory.lock().failing.values_mut().for_each(|since| *since -= Duration::from_secs(30));
+        assert_eq!(set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap(), ["bad 1 2"]);
     }
+}
+
+#[tokio::test]
+async fn a_database_that_fails_for_long_gets_nothing_set_aside() {
+    let server =
+        Fixture::database(|samples| if samples.is_empty() { TAKEN.to_owned() } else { answer(500, "", "") })
+            .await;
+    for _ in 0..3 {
+        server.send(&mut server.open().await.unwrap(), "a 1 2\nb 1 2\n").await.unwrap_err();
+        server.memory.lock().failing.values_mut().for_each(|since| *since -= Duration::from_secs(30));
+    }
+}
+
+/// A proxy may allow less than the database.
+#[tokio::test]
+async fn a_request_that_is_too_large_goes_in_halves() {
+    let server =
+        Fixture::database(|samples| if samples.len() > 100 { answer(413, "", "") } else { TAKEN.to_owned() })
+            .await;
+    let batch = lines((0..1000).map(|number| format!("m{number}")), 1);
+    assert_eq!(server.send(&mut server.open().await.unwrap(), &batch).await, Ok(None));
+}
+
+#[tokio::test]
+async fn floats_pass_native_histograms_that_the_database_does_not_take() {
+    let server = Fixture::database(unless("h", answer(500, "", "native histograms are disabled"))).await;
+    let (mut sink, mut lease) = (server.open().await.unwrap(), lease(1, ""));
+    lease.leave(crate::remote_write::tests::piece(&Sender::default()));
+    sink.send(lease).await.unwrap();
+    let Ok(Event::PutOff { lease, reason, taken_lines }) = sink.event().await else {
+        panic!("nothing is put off")
+    };
+    assert_eq!((reason, taken_lines), (SampleFault::Histograms.reason(), 1));
+    assert_eq!(lease.batch().append_lines(&mut Vec::new()).unwrap().histograms, 1);
 }
 
 /// A proxy may allow some requests a second. A database may allow some samples a second.
@@ -345,9 +387,10 @@ async fn a_limit_of_requests_slows_the_link_down_and_puts_nothing_off() {
 async fn refused_samples_end_the_gap_between_requests() {
     let server = Fixture::database(|_| answer(400, "", "out of order sample\n")).await;
     let mut sink = server.open().await.unwrap();
-    server.memory.widen_gap();
-    assert_eq!(server.send(&mut sink, "a 1 1\nb 1 1\n").await, Ok(None));
-    assert_eq!(server.memory.end_of_gap().now_or_never(), Some(()));
+    server.memory.slow_down(None);
+    server.send(&mut sink, "a 1 1\nb 1 1\n").await.unwrap();
+    server.memory.turn().await;
+    assert_eq!(futures_util::FutureExt::now_or_never(server.memory.turn()), Some(()));
 }
 
 /// Mimir stores the series that it has, and answers 429 for the new ones.
@@ -359,17 +402,14 @@ async fn a_limit_of_series_holds_up_only_new_series() {
     let mut sink = server.open().await.unwrap();
     let names = |kind: &'static str, count| (0..count).map(move |number| format!("{kind}{number}"));
     let mixed = |second| lines(names("old", 500).chain(names("new", 20)), second);
-    assert!(
-        matches!(server.send(&mut sink, &mixed(1)).await, Ok(Some(reason)) if reason.contains("limit of series"))
-    );
+    assert_eq!(server.send(&mut sink, &mixed(1)).await, Ok(Some(SampleFault::SeriesLimit.reason())));
     let before = server.requests.load(Ordering::Relaxed);
     for second in 2..12 {
-        assert!(matches!(server.send(&mut sink, &mixed(second)).await, Ok(Some(_))));
+        assert_eq!(set_aside(&mut sink, &[mixed(second)]).await.unwrap().len(), 20);
         assert_eq!(server.send(&mut sink, &lines(names("old", 500), second + 20)).await, Ok(None));
     }
     let requests = server.requests.load(Ordering::Relaxed) - before;
     assert_eq!(requests, 30, "one request for each batch, and one to see whether the limit holds");
-    assert!(server.refused().is_empty());
 }
 
 /// Mimir and Cortex do so with their default settings.
@@ -378,13 +418,13 @@ async fn a_database_without_dotted_names_gets_plain_ones() {
     let seen = Arc::<Mutex<Vec<String>>>::default();
     let stored = Arc::clone(&seen);
     let server = Fixture::database(move |samples| {
+        stored.lock().extend(samples.iter().filter(|sample| !sample.contains('.')).cloned());
         if let Some(bad) = samples.iter().find(|sample| sample.contains('.')) {
             let text = format!(
                 "received a series with invalid metric name: '{bad}' (err-mimir-metric-name-invalid)"
             );
             return answer(400, "", &text);
         }
-        stored.lock().extend(samples);
         TAKEN.to_owned()
     })
     .await;

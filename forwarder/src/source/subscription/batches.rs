@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -16,16 +15,11 @@ use super::checker::CheckedMessage;
 use crate::batch::{Batch, FRESH_PER_BACKLOG, Lane, Lease, LeaseKey, LeaseOwner};
 use crate::source::{RestRule, Resting};
 
-/// A batch that the next hop takes only in part may rest until it has been here for this long. A longer rest would end the
-/// session and return the message. Some brokers drop a message that came back too often.
-const REST_MAX: Duration = Duration::from_secs(10 * 60);
-
 /// A batch, and where it belongs.
 struct Unanswered {
     message: MessageKey,
     lane: Lane,
     batch: Batch,
-    came_at: Instant,
     /// Whether its first lease is the last one that the message waits for.
     ends_message: bool,
 }
@@ -39,8 +33,6 @@ pub(super) struct Batches {
     leased: HashMap<LeaseKey, Unanswered>,
     /// Batches that may be at fault.
     resting: Resting<()>,
-    /// If more batches rested, their messages would hold up the others.
-    resting_max: usize,
     /// Fresh lines since the last batch of the backlog.
     fresh_lines: u64,
     next_key: u64,
@@ -68,14 +60,13 @@ impl LeaseOwner for ReturnedLeases {
 }
 
 impl Batches {
-    pub(super) fn new(fresh_first: bool, prefetch: u16) -> Self {
+    pub(super) fn new(fresh_first: bool) -> Self {
         let rule = if fresh_first { RestRule::LINK } else { RestRule::IN_ORDER };
         Self {
             fresh_first,
             waiting: Default::default(),
             leased: HashMap::new(),
             resting: Resting::new(rule),
-            resting_max: usize::from(prefetch / 2),
             fresh_lines: 0,
             next_key: 0,
             returned: Arc::default(),
@@ -90,9 +81,8 @@ impl Batches {
             let lane = label.map_or(Lane::Fresh, |label| label.lane);
             let key = LeaseKey(self.next_key);
             self.next_key += 1;
-            let came_at = Instant::now();
             let ends_message = number == last;
-            self.wait(key, Unanswered { message, lane, batch, came_at, ends_message });
+            self.wait(key, Unanswered { message, lane, batch, ends_message });
         }
     }
 
@@ -121,12 +111,6 @@ impl Batches {
     pub(super) fn has_leases(&mut self, now: Instant) -> bool {
         self.take_back(now);
         self.leased.len() > self.resting.len()
-    }
-
-    /// Whether a leased batch may rest although the next hop may never take the whole of it.
-    pub(super) fn may_rest(&self, key: LeaseKey, now: Instant) -> bool {
-        let is_new = self.leased.get(&key).is_some_and(|batch| now < batch.came_at + REST_MAX);
-        is_new && self.resting.len() < self.resting_max
     }
 
     /// Lets a leased batch rest. If too many rest already, it is leased again at once.

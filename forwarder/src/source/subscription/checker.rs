@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use super::{Answer, BadLines, Inspect, MessageKey};
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
+use crate::remote_write;
 use crate::stomp::Message;
 use crate::wire::{self, Decoded, OtherMeshes, WireError};
 
@@ -119,6 +120,10 @@ impl<I: Inspect> MessageChecker<I> {
         let inspected = self.inspect.inspect(lines, &self.sender_of(message), decoded.is_some());
         let good = match labelled {
             Some(batch) if inspected.lines == lines => vec![batch],
+            Some(mut batch) if remote_write::is_request(&inspected.lines) => {
+                batch.replace(inspected.lines.into(), true);
+                vec![batch]
+            }
             _ => batches(inspected.lines, self.clock.now_ms()),
         };
         Outcome::Taken(good, inspected.bad_lines)

@@ -79,7 +79,7 @@ fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
             credentials: Ok(Credentials::none()),
             tls: Ok(None),
             prefer_first: Ok(None),
-            pacing: Ok(Pacing { fresh_first: true, max_rate: None }),
+            pacing: Ok(Pacing { fresh_first: true, is_order_given: false, max_rate: None }),
             section: None,
         });
     };

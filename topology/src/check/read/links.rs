@@ -43,8 +43,9 @@ pub(crate) const KEYS: &[Key] = &[
     PREFER_FIRST,
     Key::new(
         "encoding",
-        Shape::Choice(&["plain", "zstd"]),
-        "`zstd` compresses, for Packetboat nodes only. It is the default to agents.",
+        Shape::Choice(&["plain", "zstd", "remote_write"]),
+        "`zstd` compresses, for Packetboat nodes only. It is the default to agents. `remote_write` also carries native histograms, \
+         exemplars and metadata through a broker.",
     ),
     MAX_SIZE,
     WHEN_FULL,
@@ -343,7 +344,11 @@ fn carried(at: &Value<'_>, queues: &[Queue]) -> Checked<String> {
 }
 
 fn encoding(at: &Value<'_>) -> Checked<Encoding> {
-    at.choice(&[("plain", Encoding::Plain), ("zstd", Encoding::Zstd)])
+    at.choice(&[
+        ("plain", Encoding::Plain),
+        ("zstd", Encoding::Zstd),
+        ("remote_write", Encoding::RemoteWrite),
+    ])
 }
 
 /// The name of the backlogs that wait for subscribers of an agent.

@@ -10,7 +10,7 @@ use crate::model::Pacing;
 pub(crate) const FRESH_FIRST: Key = Key::new(
     "fresh_first",
     Shape::Flag,
-    "Whether fresh metrics go ahead of the backlog, by default true. `false` keeps strict order.",
+    "Whether fresh metrics go ahead of the backlog, by default true except on the way to Prometheus. `false` keeps strict order.",
 );
 pub(crate) const MAX_RATE: Key =
     Key::new("max_rate", Shape::Text, "Maximum number of metrics per second, such as 50000/s.");
@@ -19,7 +19,11 @@ pub(crate) const MAX_RATE: Key =
 pub(crate) fn read(section: &Section<'_>) -> Checked<Pacing> {
     let fresh_first = section.read("fresh_first", Value::flag);
     let max_rate = section.read("max_rate", |at| at.parse(measures::rate));
-    Ok(Pacing { fresh_first: fresh_first?.unwrap_or(true), max_rate: max_rate? })
+    Ok(Pacing {
+        fresh_first: fresh_first?.unwrap_or(true),
+        is_order_given: fresh_first?.is_some(),
+        max_rate: max_rate?,
+    })
 }
 
 #[cfg(test)]
@@ -32,10 +36,10 @@ mod tests {
     #[test]
     fn links_send_fresh_metrics_first_and_without_a_limit() {
         let pacing = |more| agent(&format!("forward: {{ to: eu{more} }}")).forward.remove(0).pacing;
-        assert_eq!(pacing(""), Pacing { fresh_first: true, max_rate: None });
+        assert_eq!(pacing(""), Pacing { fresh_first: true, is_order_given: false, max_rate: None });
         assert_eq!(
             pacing(", fresh_first: false, max_rate: 50000/s"),
-            Pacing { fresh_first: false, max_rate: Some(50_000) }
+            Pacing { fresh_first: false, is_order_given: true, max_rate: Some(50_000) }
         );
         assert_eq!(agent("collect: { from: eu, max_rate: 100/s }").collect[0].pacing.max_rate, Some(100));
     }

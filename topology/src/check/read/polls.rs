@@ -22,6 +22,11 @@ const KEYS: &[Key] = &[
         "The names of the metrics. The default for munin is servers.{host}.{category}.{plugin}.{field}. Those of exporters \
          have tags by default.",
     ),
+    Key::new(
+        "job",
+        Shape::Text,
+        "The label `job` of the exporters. With it, their series end with stale markers, as in Prometheus.",
+    ),
     Key::new("rate", Shape::Flag, "Whether the counters of munin become rates per second, by default false."),
     Key::new(
         "tls",
@@ -102,7 +107,7 @@ fn entry(at: &Value<'_>, taken: &mut Taken) -> Checked<Vec<Poll>> {
 }
 
 fn munin<'c>(section: &Section<'c>, nodes: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
-    if let Some(at) = ["tls", "login", "passcode_file"].into_iter().find_map(|key| section.get(key)) {
+    if let Some(at) = ["job", "tls", "login", "passcode_file"].into_iter().find_map(|key| section.get(key)) {
         return Err(at.fault("has no effect on munin-nodes", "remove the key"));
     }
     let name = match section.get("name") {
@@ -122,6 +127,10 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
         return Err(at.fault("has no effect on exporters", "remove the key, and use perSecond() in Graphite"));
     }
     let name = section.read("name", |at| at.parse(name_templates::prometheus))?;
+    let job = section.read("job", |at| at.text().map(str::to_owned))?;
+    if let Some(at) = section.get("job").filter(|_| name.is_some()) {
+        return Err(at.fault("has no effect beside `name`", "remove one of the two"));
+    }
     let tls = section.read("tls", tls::client)?;
     let (login, passcode_file) = Credentials::read(section)?.for_http(section)?;
     let urls = urls.one_or_more("list the exporters, such as [web1:9100, web2:9100]")?;
@@ -131,6 +140,7 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
         let exporter = Exporter {
             instance: format!("{}{path}", url.endpoint),
             url,
+            job: job.clone(),
             name: name.clone(),
             tls: tls.clone().unwrap_or_default(),
             login: login.clone(),

@@ -250,7 +250,7 @@ mod tests {
         );
         check_agent(
             "forward: { to: eu, encoding: gzip }",
-            "line 4: agents.a.forward.encoding: `gzip` is not a valid value; write `plain` or `zstd`",
+            "line 4: agents.a.forward.encoding: `gzip` is not a valid value; write `plain` or `zstd` or `remote_write`",
         );
         check_agent(
             "forward: { name: g, to: graphite://g, confirm: fin }",

@@ -13,6 +13,8 @@ const METRIC: &str = "metric";
 const PORT: &str = "port";
 /// The tag and the placeholder for the name of the exporter.
 const INSTANCE: &str = "instance";
+/// The tag for the `job` of the poll.
+const JOB: &str = "job";
 /// The placeholder for the values of all labels that the template does not name.
 const OTHER_LABELS: &str = "labels";
 /// A longer name leaves no room for value and time in a line.
@@ -54,9 +56,12 @@ fn write_tagged(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &m
         line.truncate(start);
         line.push_str(metric);
         write_tag(INSTANCE, (INSTANCE, &exporter.instance), keep, line);
+        if let Some(job) = &exporter.job {
+            write_tag(JOB, (JOB, job), keep, line);
+        }
         for (label, value) in labels.0.iter().filter(|(_, value)| !value.is_empty()) {
             match *label {
-                INSTANCE => {
+                _ if *label == INSTANCE || *label == JOB && exporter.job.is_some() => {
                     let exported = exported(label, labels);
                     write_tag(&exported, (&exported, value), keep, line);
                 }

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 
+use forwarder::exporter_label::sample::write_sample;
 use topology::model::Exporter;
 use topology::text::{SAVE_AS_UTF8, Visible, is_utf16, without_mark};
 
@@ -21,6 +22,9 @@ const LINE_BYTES_MAX: usize = 32 * 1024;
 const SHOWN_BYTES: usize = 60;
 /// The memory for each remembered name, also while the set grows.
 const NAME_BYTES: usize = 32;
+
+/// The bits with which Prometheus marks the end of a series.
+const STALE: u64 = 0x7ff0_0000_0000_0002;
 
 /// Reads one page.
 #[derive(Debug)]
@@ -42,6 +46,26 @@ pub(super) struct Samples<'a> {
     taken: HashSet<u64>,
     hasher: RandomState,
     memory: Share,
+    present: Present,
+}
+
+/// The series of a page that get a stale marker once a later page lacks them.
+#[derive(Debug)]
+pub(super) struct Present {
+    names: HashSet<Box<str>>,
+    bytes: usize,
+    memory: Share,
+}
+
+impl Present {
+    /// Remembers a name, as long as the polls have memory left.
+    fn add(&mut self, name: &str) {
+        let bytes = self.bytes + name.len() + 2 * NAME_BYTES;
+        if self.memory.resize(bytes.next_multiple_of(16 * 1024)) {
+            self.names.insert(name.into());
+            self.bytes = bytes;
+        }
+    }
 }
 
 /// A line that is left out.
@@ -73,6 +97,7 @@ impl<'a> Samples<'a> {
             taken: HashSet::new(),
             hasher: RandomState::new(),
             memory: Greedy::Exporters.share(memory),
+            present: Present { names: HashSet::new(), bytes: 0, memory: Greedy::Exporters.share(memory) },
         }
     }
 
@@ -110,6 +135,16 @@ impl<'a> Samples<'a> {
         self.taken.contains(&self.hasher.hash_one((name, self.due_seconds)))
     }
 
+    /// Appends a stale marker for each series of the page `before` that this one lacks. Returns the series of this one.
+    pub(super) fn mark_stale(self, before: Option<Present>, lines: &mut String) -> Present {
+        let names = before.iter().flat_map(|before| &before.names);
+        for name in names.filter(|name| !self.has(name) && !self.present.names.contains(*name)) {
+            lines.push_str(name);
+            write_sample(f64::from_bits(STALE), self.due_seconds * 1000, lines);
+        }
+        self.present
+    }
+
     /// The size of the finished lines.
     pub(super) fn waiting_bytes(&self) -> usize {
         self.lines.len()
@@ -133,7 +168,7 @@ impl<'a> Samples<'a> {
         let text = String::from_utf8_lossy(content);
         let Sample { name, labels, value, timestamp_ms } = match text::read(&text) {
             Ok(None) => return Ok(()),
-            Ok(Some(sample)) if line.len() <= LINE_BYTES_MAX => sample,
+            Ok(Some(sample)) if line.len() <= LINE_BYTES_MAX && !self.has_label_twice(&sample) => sample,
             _ if is_utf16(line) => return Err(PageFault::Utf16),
             _ => return Err(PageFault::NoSample(number, shown(content))),
         };
@@ -142,18 +177,33 @@ impl<'a> Samples<'a> {
             return Err(PageFault::NotUtf8(number, shown(content)));
         }
         // Graphite cannot store NaN and infinite values.
-        if !value.parse().is_ok_and(f64::is_finite) {
+        let (has_job, number_value) = (self.exporter.job.is_some(), value.parse::<f64>());
+        let Some(float) = number_value.ok().filter(|float| has_job || float.is_finite()) else {
             return Ok(());
-        }
+        };
         let (start, seconds) =
             (self.lines.len(), timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000)));
         names::write(self.exporter, name, &labels, &mut self.lines);
         if !self.is_new(self.hasher.hash_one((&self.lines[start..], seconds))) {
             return Err(PageFault::SameName(number, self.lines.split_off(start)));
         }
-        // Writing into a String cannot fail.
-        _ = writeln!(self.lines, " {value} {seconds}");
+        if !has_job {
+            // Writing into a String cannot fail.
+            _ = writeln!(self.lines, " {value} {seconds}");
+            return Ok(());
+        }
+        // As in Prometheus, a sample with a time of its own gets no stale marker.
+        if timestamp_ms.is_none() {
+            self.present.add(&self.lines[start..]);
+        }
+        write_sample(float, timestamp_ms.unwrap_or(seconds * 1000), &mut self.lines);
         Ok(())
+    }
+
+    /// Whether Prometheus would refuse a sample of a job for a label that it has twice.
+    fn has_label_twice(&self, Sample { labels, .. }: &Sample<'_>) -> bool {
+        let mut seen = HashSet::new();
+        self.exporter.job.is_some() && !labels.0.iter().all(|(label, _)| seen.insert(*label))
     }
 
     /// Remembers a name, as long as the polls have memory left.

@@ -308,10 +308,10 @@ async fn a_damaged_batch_is_refused() {
             assert!(heard.contains(says), "{heard}");
         }
         let mut node = rig.node().await;
-        let later = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace("-wire:1", "-wire:2");
+        let later = sent(&batch("web", 1, &["web"], "a 1 1700000001\n"), "1").replace("-wire:1", "-wire:3");
         node.say(&later).await;
         let heard = node.hears_the_end().await;
-        assert!(error_text(&heard).contains("wire version `2` is unknown here"), "{heard}");
+        assert!(error_text(&heard).contains("wire version `3` is unknown here"), "{heard}");
         assert_eq!(rig.report().await.accepted.lines, 0);
         rig.stop();
     })

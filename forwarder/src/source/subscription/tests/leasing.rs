@@ -87,7 +87,7 @@ async fn a_bad_line_that_cannot_be_kept_yet_holds_up_its_own_message_only() {
 #[tokio::test]
 async fn large_messages_that_wait_for_room_or_for_an_update_do_not_stop_the_others() {
     let large = "a 1 1 ".repeat(700_000) + "\n";
-    let later = ("packetboat-wire:2\n", large.clone());
+    let later = ("packetboat-wire:3\n", large.clone());
     let bad = ("", large + "bad\n");
     for (headers, body) in [later, bad] {
         let keeper = LineKeeper { room: Some(Arc::default()), ..LineKeeper::default() };
@@ -113,7 +113,7 @@ async fn large_messages_that_wait_for_room_or_for_an_update_do_not_stop_the_othe
 fn part(seq: u64, raw: &str, encoding: Encoding) -> Part {
     let body = match encoding {
         Encoding::Plain => raw.to_owned().into_bytes(),
-        Encoding::Zstd => zstd::bulk::compress(raw.as_bytes(), 1).unwrap(),
+        _ => zstd::bulk::compress(raw.as_bytes(), 1).unwrap(),
     };
     Part { seq, lines: 2, raw_bytes: u32::try_from(raw.len()).unwrap(), body: body.into(), plain: None }
 }
@@ -544,24 +544,17 @@ async fn an_upstream_that_exceeds_the_prefetch_is_slowed() {
     .await;
 }
 
-/// The database takes only a part of each batch. The messages would fill the prefetch, and come back too often.
+/// The message would otherwise stay in the prefetch, and come back too often.
 #[tokio::test(start_paused = true)]
-async fn batches_that_are_put_off_again_and_again_become_dead_letters() {
+async fn a_batch_that_is_put_off_is_kept_before_its_message_is_acknowledged() {
     let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
     beside(driver, async {
         peer.frame().await.unwrap();
-        for id in 1..=5 {
-            peer.say(message(id, "", b"a 1 1")).await;
-            let lease = subscription.lease().await.unwrap();
-            subscription.put_off(lease, "full").await.unwrap();
-        }
-        assert_eq!(acked(&mut peer).await, "a\\c5", "half of the prefetch rests");
-        let begin = Instant::now();
-        while keeper.reasons().len() < 5 {
-            let lease = subscription.lease().await.unwrap();
-            subscription.put_off(lease, "full").await.unwrap();
-        }
-        assert!(begin.elapsed() > HOLD_MAX / 2 && begin.elapsed() < HOLD_MAX);
+        peer.say(message(1, "", b"a 1 1")).await;
+        let lease = subscription.lease().await.unwrap();
+        subscription.put_off(lease, "full").await.unwrap();
+        assert_eq!(keeper.reasons(), ["full"]);
+        assert_eq!(acked(&mut peer).await, "a\\c1");
     })
     .await;
 }

@@ -1,0 +1,89 @@
+//! Reads the headers and the address of a request: how its body is encoded, and what tells its sender from others.
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, header};
+use forwarder::remote_write::{Label, TENANT_BYTES_MAX, TENANT_HEADERS, Version};
+use percent_encoding::percent_decode_str;
+
+use super::WriteError;
+
+/// The compression of a body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Compression {
+    Snappy,
+    /// vmagent prefers it.
+    Zstd,
+}
+
+#[derive(Debug)]
+pub(super) struct Head {
+    pub(super) version: Version,
+    pub(super) compression: Compression,
+    /// See [`forwarder::remote_write::Sender::tenant`].
+    pub(super) tenant: Vec<Vec<u8>>,
+    /// Labels for all series, from `extra_label=NAME=VALUE` in the address, as VictoriaMetrics takes them.
+    extra_labels: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Head {
+    pub(super) fn read(Parts { headers, uri, .. }: &Parts) -> Result<Self, WriteError> {
+        let compression = match headers
+            .get(header::CONTENT_ENCODING)
+            .map(|it| it.as_bytes().to_ascii_lowercase())
+            .as_deref()
+        {
+            None | Some(b"snappy") => Compression::Snappy,
+            Some(b"zstd") => Compression::Zstd,
+            Some(_) => return Err(WriteError::Encoding),
+        };
+        let value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
+        let mut tenant = Vec::from(TENANT_HEADERS.map(value));
+        while tenant.pop_if(|value| value.is_empty()).is_some() {}
+        if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
+            return Err(WriteError::Tenant);
+        }
+        let extra =
+            uri.query().unwrap_or_default().split('&').filter_map(|it| it.strip_prefix("extra_label="));
+        let extra_labels = extra.map(extra_label).collect::<Option<_>>().ok_or(WriteError::ExtraLabel)?;
+        Ok(Self { version: version(headers)?, compression, tenant, extra_labels })
+    }
+
+    /// Adds the extra labels to the sorted `labels` of a series. They replace those of the same names.
+    pub(super) fn add_labels<'a>(&'a self, labels: &mut Vec<Label<'a>>) {
+        for (name, value) in &self.extra_labels {
+            labels.retain(|(known, _)| known != name);
+            if !value.is_empty() {
+                labels.insert(labels.partition_point(|(known, _)| *known < &name[..]), (name, value));
+            }
+        }
+    }
+}
+
+fn extra_label(text: &str) -> Option<(Vec<u8>, Vec<u8>)> {
+    let text = text.replace('+', " ");
+    let text = percent_decode_str(&text).decode_utf8().ok()?;
+    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty())?;
+    Some((name.into(), value.into()))
+}
+
+/// The version that the headers name. Senders of version 1 may leave the header out.
+fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
+    let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(Version::One) };
+    let mut parts = content_type.to_str().unwrap_or_default().split(';').map(str::trim);
+    if !parts.next().is_some_and(|it| it.eq_ignore_ascii_case("application/x-protobuf")) {
+        return Err(WriteError::ContentType);
+    }
+    let proto = parts.filter_map(|it| it.split_once('=')).find(|(key, _)| key.eq_ignore_ascii_case("proto"));
+    match proto.map(|(_, name)| name.trim_matches('"')) {
+        None | Some("prometheus.WriteRequest") => Ok(Version::One),
+        Some("io.prometheus.write.v2.Request") => Ok(Version::Two),
+        Some(_) => Err(WriteError::ContentType),
+    }
+}
+
+/// The labels of a first series by which a database tells the replicas of a pair apart. Mimir judges a whole request by them.
+pub(super) fn replica<'a>(labels: &[Label<'a>]) -> Vec<Label<'a>> {
+    let is_replica = |(name, _): &Label<'_>| name.strip_suffix(b"__").unwrap_or(name).ends_with(b"replica");
+    let has_replica = labels.iter().any(is_replica);
+    labels.iter().filter(|it| has_replica && (is_replica(it) || it.0 == b"cluster")).copied().collect()
+}

@@ -1,0 +1,202 @@
+//! Checks the series of a request of remote write, applies rights and rules, and cuts them into pieces for their links. Pure.
+//!
+//! Each node does so with a request, as it checks the lines of a batch. A piece that passes unchanged comes out as it went in.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use forwarder::exporter_label::sample::write_sample;
+use forwarder::remote_write::{
+    Cutter, Item, Label, Message, MessageError, NAME, Piece, Point, Sender, Series, Version, labels_of,
+};
+use topology::model::Ruling;
+
+use crate::ingest::route::Router;
+use crate::line::{Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+use crate::users::Rights;
+
+/// The most bytes of all labels of a series.
+const LABELS_BYTES_MAX: usize = 16 * 1024;
+/// A series that is refused for its labels is quoted with so many bytes of each name and value.
+const QUOTED_BYTES: usize = 100;
+
+/// The things that a request has brought, before the rules.
+#[derive(Debug, Default)]
+pub(crate) struct Taken {
+    pub(crate) floats: u64,
+    pub(crate) histograms: u64,
+    pub(crate) exemplars: u64,
+    /// The name of one of its series.
+    pub(crate) example: String,
+    /// The samples that are refused.
+    pub(crate) refused: Checked,
+    /// How many of them a rule has broken.
+    pub(crate) broken: u64,
+}
+
+/// Sorts the series of one request.
+pub(crate) struct Sorter<'a> {
+    router: &'a Router,
+    queue: usize,
+    rights: &'a Rights,
+    sender: Sender,
+    /// By the number of their link set.
+    cutters: BTreeMap<usize, Cutter>,
+    pub(crate) taken: Taken,
+}
+
+impl<'a> Sorter<'a> {
+    pub(crate) fn new(router: &'a Router, queue: usize, rights: &'a Rights, sender: Sender) -> Self {
+        Self { router, queue, rights, sender, cutters: BTreeMap::new(), taken: Taken::default() }
+    }
+
+    /// Sorts a `piece` that a node has made. Returns the pieces with their link sets.
+    pub(crate) fn sort(
+        router: &'a Router,
+        queue: usize,
+        rights: &'a Rights,
+        piece: &[u8],
+    ) -> Result<(Vec<(usize, Piece)>, Taken), MessageError> {
+        let (sender, message) = Sender::of(piece)?;
+        let (mut sorter, mut message) =
+            (Self::new(router, queue, rights, sender), Message::new(message, Version::One)?);
+        while let Some(item) = message.next_item()? {
+            sorter.add(item);
+        }
+        Ok((sorter.pieces(true), sorter.taken))
+    }
+
+    pub(crate) fn add(&mut self, item: Item<'_>) {
+        match item {
+            Item::Series(series) => self.add_series(series),
+            Item::Family { name, bytes } => {
+                if self.rights.allows_name(name) && self.router.rules().rule_on(name, 0) != Ruling::Dropped {
+                    self.cutter(name).add_family(bytes);
+                }
+            }
+        }
+    }
+
+    fn add_series(&mut self, mut series: Series<'_>) {
+        if series.labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
+            > LABELS_BYTES_MAX
+        {
+            return self.refuse(Reason::TooLong, &quote(&series.labels), &series.points);
+        }
+        let Some(name) = series.name() else {
+            return self.refuse(Reason::Name, &quote(&series.labels), &series.points);
+        };
+        if !self.rights.allows_name(name.as_bytes()) {
+            return self.refuse(Reason::NotAllowed, &name, &series.points);
+        }
+        let is_timeless =
+            |it: &mut Point<'_>| !(TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&it.time_ms.div_euclid(1000));
+        let timeless = Vec::from_iter(series.points.extract_if(.., is_timeless));
+        self.refuse(Reason::Timestamp, &name, &timeless);
+        let floats = series.points.iter().filter(|it| it.float.is_some()).count() as u64;
+        self.taken.floats += floats;
+        self.taken.histograms += series.points.len() as u64 - floats;
+        self.taken.exemplars += series.exemplars() as u64;
+        if self.taken.example.is_empty() {
+            self.taken.example.clone_from(&name);
+        }
+        match self.router.rules().rule_on(name.as_bytes(), series.points.len() as u64) {
+            Ruling::Dropped => {}
+            Ruling::Passed(Cow::Borrowed(same)) if same == name.as_bytes() => self.keep(&series, &name),
+            Ruling::Passed(new) => self.rename(series, &name, &String::from_utf8_lossy(&new)),
+        }
+    }
+
+    fn rename(&mut self, series: Series<'_>, old: &str, new: &str) {
+        let labels = labels_of(new, &[]);
+        let series = series.with_labels(&labels);
+        match series.name().filter(|_| !new.is_empty() && !new.starts_with(';')) {
+            Some(name) => self.keep(&series, &name),
+            None => {
+                self.taken.broken += series.points.len() as u64;
+                self.refuse(Reason::Name, old, &series.points);
+            }
+        }
+    }
+
+    fn keep(&mut self, series: &Series<'_>, name: &str) {
+        let too_large = self.cutter(name.as_bytes()).add(series, name.len());
+        self.refuse(Reason::TooLong, name, &too_large);
+    }
+
+    fn cutter(&mut self, name: &[u8]) -> &mut Cutter {
+        self.cutters
+            .entry(self.router.link_set(self.queue, name))
+            .or_insert_with(|| Cutter::new(&self.sender))
+    }
+
+    fn refuse(&mut self, reason: Reason, name: &str, points: &[Point<'_>]) {
+        for point in points {
+            let mut line = String::new();
+            if self.taken.refused.refused.len() < REFUSED_KEPT_MAX {
+                line.push_str(name);
+                write_sample(point.float.map_or(f64::NAN, f64::from_bits), point.time_ms, &mut line);
+            }
+            self.taken.refused.refuse(reason, line.trim_end().as_bytes());
+        }
+    }
+
+    /// Takes out the pieces that are full, each with its link set. At the end of the request, these are all.
+    pub(crate) fn pieces(&mut self, is_end: bool) -> Vec<(usize, Piece)> {
+        let mut pieces = Vec::new();
+        for (&link_set, cutter) in &mut self.cutters {
+            if is_end {
+                cutter.close();
+            }
+            pieces.extend(cutter.take().into_iter().map(|piece| (link_set, piece)));
+        }
+        pieces
+    }
+}
+
+/// Shows the labels of a series that is refused, so that its sender can find it.
+fn quote(labels: &[Label<'_>]) -> String {
+    let short = |bytes: &[u8]| {
+        let shown = bytes[..bytes.len().min(QUOTED_BYTES)].escape_ascii();
+        format!("{shown}{}", if bytes.len() > QUOTED_BYTES { "..." } else { "" })
+    };
+    let name = labels.iter().filter(|(name, _)| *name == NAME).map(|(_, value)| short(value));
+    let others = labels.iter().filter(|(name, _)| *name != NAME).take(QUOTED_BYTES);
+    name.take(1).chain(others.map(|(name, value)| format!(";{}={}", short(name), short(value)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sorts one series with a sample at this time. Returns the reasons of the refusals.
+    fn refused(labels: &[Label<'_>], time_ms: i64) -> Vec<Reason> {
+        let mut message = vec![0x0a, 13, 0x12, 11, 0x10];
+        message.extend(
+            (0..10).map(|at| {
+                (time_ms.cast_unsigned() >> (7 * at) & 0x7f).to_le_bytes()[0] | u8::from(at < 9) << 7
+            }),
+        );
+        let Ok(Some(Item::Series(mut series))) = Message::new(&message, Version::One).unwrap().next_item()
+        else {
+            panic!()
+        };
+        series.labels = labels.into();
+        let (router, rights) = (Router::to_one_link(), Rights::of_everybody());
+        let mut sorter = Sorter::new(&router, 0, &rights, Sender::default());
+        sorter.add(Item::Series(series));
+        assert_eq!(sorter.pieces(true).len() + sorter.taken.refused.refused.len(), 1);
+        sorter.taken.refused.refused.iter().map(|it| it.reason).collect()
+    }
+
+    #[test]
+    fn a_sample_that_no_database_takes_is_refused() {
+        const TIME_MS: i64 = 1_700_000_000_001;
+        assert_eq!(refused(&[(NAME, b"a"), (b"b", &[b' '; 16_000])], TIME_MS), []);
+        assert_eq!(refused(&[(NAME, b"a"), (b"b", &[b'x'; 17_000])], TIME_MS), [Reason::TooLong]);
+        assert_eq!(refused(&[(b"a", b"b")], TIME_MS), [Reason::Name]);
+        for time_ms in [i64::MIN, -1000, 0, 1_700_000_000, i64::MAX] {
+            assert_eq!(refused(&[(NAME, b"a")], time_ms), [Reason::Timestamp]);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Requests of Prometheus remote write, as nodes keep them. Pure.
+//!
+//! A request is cut into pieces of the size of a batch. The content of such a batch is a zero byte, with which no line
+//! begins, then the [`Sender`], then a message of version 1.0. Each field of that message is an [`Entry`] with at most one
+//! sample, as a line has. So pieces are joined and split by copying bytes. Two further fields of a series hold the
+//! metadata and the start time of version 2.0.
+//!
+//! A piece becomes lines only for a reader that knows nothing else. Those lines fit into one batch, too.
+
+mod cutter;
+pub(crate) mod lines;
+mod message;
+pub(crate) mod protobuf;
+mod series;
+#[cfg(test)]
+pub(crate) mod tests;
+mod writer;
+
+use std::ops::AddAssign;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use hyper::header::HeaderValue;
+use prost::Message as _;
+
+pub use self::cutter::{Cutter, Piece};
+pub use self::lines::labels_of;
+pub use self::message::{Item, Message, MessageError};
+pub use self::protobuf::Malformed;
+use self::protobuf::{Fields, Value};
+pub use self::series::{Label, NAME, Point, Series};
+pub(crate) use self::writer::Writer;
+
+/// The first byte of a piece, and of its compressed form.
+pub(crate) const MARK: u8 = 0;
+/// The headers that name a tenant: for Mimir and Cortex, for Thanos, and for VictoriaMetrics.
+pub const TENANT_HEADERS: [&str; 4] = ["x-scope-orgid", "thanos-tenant", "accountid", "projectid"];
+/// The longest value of such a header. Mimir allows 150 bytes for one tenant.
+pub const TENANT_BYTES_MAX: usize = 512;
+
+/// The version of the protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Version {
+    /// 1.0
+    One,
+    /// 2.0
+    Two,
+}
+
+/// Everything of a request besides its message. Only pieces of equal senders may share a request.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Sender {
+    /// Tells programs apart, also the two replicas of a pair.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Whether it writes version 2.0.
+    #[prost(bool, tag = "2")]
+    pub is_version_2: bool,
+    /// The values of the [`TENANT_HEADERS`], each empty if it is absent. The list ends with the last one that is there.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub tenant: Vec<Vec<u8>>,
+}
+
+impl Sender {
+    /// The beginning of each of its pieces.
+    pub(crate) fn head(&self) -> Vec<u8> {
+        [&[MARK][..], &self.encode_length_delimited_to_vec()].concat()
+    }
+
+    /// Splits a piece into its sender and its message.
+    pub fn of(piece: &[u8]) -> Result<(Self, &[u8]), Malformed> {
+        let mut rest = piece.strip_prefix(&[MARK]).ok_or(Malformed)?;
+        let sender = Self::decode_length_delimited(&mut rest).map_err(|_| Malformed)?;
+        let fits_header =
+            |text: &Vec<u8>| text.len() <= TENANT_BYTES_MAX && HeaderValue::from_bytes(text).is_ok();
+        let is_valid = sender.tenant.len() <= TENANT_HEADERS.len() && sender.tenant.iter().all(fits_header);
+        if is_valid { Ok((sender, rest)) } else { Err(Malformed) }
+    }
+
+    pub(crate) fn to_header(&self) -> String {
+        BASE64_URL_SAFE_NO_PAD.encode(self.encode_to_vec())
+    }
+
+    pub(crate) fn from_header(text: &str) -> Option<Self> {
+        Self::decode(&*BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok()
+    }
+}
+
+/// Whether the decoded `content` of a batch is a piece of a request, and not lines.
+pub fn is_request(content: &[u8]) -> bool {
+    content.first() == Some(&MARK)
+}
+
+/// The parts of requests that no line can carry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LeftOut {
+    /// Native histograms.
+    pub histograms: u64,
+    /// Exemplars.
+    pub exemplars: u64,
+    /// Types, help texts and units.
+    pub metadata: u64,
+    /// Samples whose labels are too long for a line.
+    pub long_samples: u64,
+}
+
+impl AddAssign for LeftOut {
+    fn add_assign(&mut self, more: Self) {
+        self.histograms += more.histograms;
+        self.exemplars += more.exemplars;
+        self.metadata += more.metadata;
+        self.long_samples += more.long_samples;
+    }
+}
+
+/// The kind of an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Float,
+    Histogram,
+    /// A native histogram whose counts are floats.
+    FloatHistogram,
+    /// Only exemplars or metadata.
+    Note,
+}
+
+/// One field of the message of a piece.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Entry<'a> {
+    /// The whole field.
+    pub(crate) bytes: &'a [u8],
+    /// These bytes are the same in all entries of a series.
+    pub(crate) labels: &'a [u8],
+    pub(crate) kind: Kind,
+    /// In ms since the Unix epoch. 0 for a note.
+    pub(crate) time_ms: i64,
+}
+
+/// The entries of the `message` of a piece.
+pub(crate) fn entries(message: &[u8]) -> Result<Vec<Entry<'_>>, Malformed> {
+    let (mut fields, mut entries) = (Fields(message), Vec::new());
+    loop {
+        let before = fields.0;
+        let Some((number, value)) = fields.next()? else { return Ok(entries) };
+        let (bytes, inside) = (&before[..before.len() - fields.0.len()], value.bytes()?);
+        let mut entry = Entry { bytes, labels: inside, kind: Kind::Note, time_ms: 0 };
+        let mut series = Fields(if number == 1 { inside } else { &[] });
+        while let Some((number, Value::Bytes(bytes))) = series.next()? {
+            match number {
+                1 => entry.labels = &inside[..inside.len() - series.0.len()],
+                2 | 4 => {
+                    entry.kind = match (number, Fields(bytes).next()?) {
+                        (2, _) => Kind::Float,
+                        (_, Some((2, _))) => Kind::FloatHistogram,
+                        _ => Kind::Histogram,
+                    };
+                    entry.time_ms = Point::read(number == 4, bytes)?.time_ms;
+                }
+                _ => break,
+            }
+        }
+        entries.push(entry);
+    }
+}
+
+/// Whether every database takes the names in `entry`.
+pub(crate) fn has_plain_names(entry: &[u8]) -> bool {
+    !matches!(Item::of_entry(entry), Ok(Item::Series(series)) if lines::plain_labels(&series.labels).is_some())
+}
+
+/// The name of the first series of a piece, as a line has it. `None` if `content` is no piece.
+pub fn first_name(content: &[u8]) -> Option<String> {
+    match Item::of_entry(Sender::of(content).ok()?.1) {
+        Ok(Item::Series(series)) => series.name(),
+        _ => Some(String::new()),
+    }
+}
+
+/// The lines of a piece, each ended by LF.
+pub fn to_lines(piece: &[u8]) -> Result<(Vec<u8>, LeftOut), Malformed> {
+    let (mut text, mut left_out) = (String::new(), LeftOut::default());
+    for entry in entries(Sender::of(piece)?.1)? {
+        left_out += lines::write(&Item::of_entry(entry.bytes)?, &mut text)?;
+    }
+    Ok((text.into_bytes(), left_out))
+}
+
+/// The piece that [`to_lines`] has made these `lines` of, without the parts that it has left out.
+pub(crate) fn from_lines(sender: &Sender, lines: &[u8]) -> Result<Vec<u8>, Malformed> {
+    let mut piece = sender.head();
+    lines::read(lines, &[], &mut piece)?;
+    Ok(piece)
+}
+
+/// The content of all `pieces` of one sender as one piece. Empty if there are none.
+pub fn join(pieces: impl Iterator<Item = Piece>) -> Vec<u8> {
+    let mut pieces = pieces.map(|piece| piece.content);
+    let mut joined = pieces.next().unwrap_or_default();
+    pieces.for_each(|piece| joined.extend(Sender::of(&piece).map_or(&[][..], |(_, message)| message)));
+    joined
+}
+
+/// The entries of a piece that `is_kept` selects by their numbers, as a piece.
+pub(crate) fn select(piece: &[u8], is_kept: impl Fn(usize) -> bool) -> Result<Vec<u8>, Malformed> {
+    let (sender, message) = Sender::of(piece)?;
+    let mut kept = sender.head();
+    for (_, entry) in entries(message)?.iter().enumerate().filter(|(number, _)| is_kept(*number)) {
+        kept.extend_from_slice(entry.bytes);
+    }
+    Ok(kept)
+}
+
+/// The entries of a piece whose names, as lines have them, `is_kept` selects. `None` if there are none.
+pub fn select_by_name(piece: &[u8], is_kept: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let is_kept = |entry: &Entry<'_>| match Item::of_entry(entry.bytes) {
+        Ok(Item::Series(series)) => series.name().is_some_and(|name| is_kept(name.as_bytes())),
+        Ok(Item::Family { name, .. }) => is_kept(name),
+        Err(Malformed) => false,
+    };
+    let kept: Vec<bool> = entries(Sender::of(piece).ok()?.1).ok()?.iter().map(is_kept).collect();
+    select(piece, |number| kept[number]).ok().filter(|_| kept.contains(&true))
+}

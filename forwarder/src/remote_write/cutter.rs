@@ -1,0 +1,113 @@
+//! Cuts the series of one sender into pieces of the size of a batch.
+
+use super::lines::line_bytes_max;
+use super::protobuf::put_bytes;
+use super::{Kind, Malformed, Point, Sender, Series, entries};
+use crate::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
+
+/// The content of one batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Piece {
+    /// See [`super`].
+    pub content: Vec<u8>,
+    samples: u32,
+    /// The first and the last time of its samples, in ms since the Unix epoch.
+    times_ms: Option<(i64, i64)>,
+    /// The most bytes that its lines would have.
+    lines_bytes: usize,
+}
+
+impl Piece {
+    fn new(content: Vec<u8>) -> Self {
+        Self { content, samples: 0, times_ms: None, lines_bytes: 0 }
+    }
+
+    /// Measures the content of a batch that is a piece.
+    pub fn read(content: &[u8]) -> Result<Self, Malformed> {
+        let mut piece = Self::new(Vec::new());
+        for entry in entries(Sender::of(content)?.1)?.iter().filter(|entry| entry.kind != Kind::Note) {
+            piece.count(entry.time_ms);
+        }
+        Ok(piece)
+    }
+
+    /// The metrics that it counts as: its samples. A piece with only exemplars or metadata counts as one.
+    pub fn metrics(&self) -> u32 {
+        self.samples.max(1)
+    }
+
+    /// The first and the last time of its samples, in seconds since the Unix epoch.
+    pub fn timestamps(&self) -> Option<(i64, i64)> {
+        self.times_ms.map(|(first, last)| (first.div_euclid(1000), last.div_euclid(1000)))
+    }
+
+    fn count(&mut self, time_ms: i64) {
+        let (first, last) = self.times_ms.unwrap_or((time_ms, time_ms));
+        self.times_ms = Some((first.min(time_ms), last.max(time_ms)));
+        self.samples += 1;
+    }
+}
+
+/// Fills one piece after the other.
+#[derive(Debug)]
+pub struct Cutter {
+    head: Vec<u8>,
+    open: Piece,
+    full: Vec<Piece>,
+    entry: Vec<u8>,
+}
+
+impl Cutter {
+    /// Begins the first piece of `sender`.
+    pub fn new(sender: &Sender) -> Self {
+        Self { head: sender.head(), open: Piece::new(sender.head()), full: Vec::new(), entry: Vec::new() }
+    }
+
+    /// Adds a series whose [name](Series::name) has so many bytes. Returns the samples that are too large for any piece.
+    pub fn add<'a>(&mut self, series: &Series<'a>, name_bytes: usize) -> Vec<Point<'a>> {
+        let mut too_large = Vec::new();
+        for (point, exemplars) in series.entries() {
+            self.entry.clear();
+            series.write((point, exemplars), None, &mut self.entry);
+            let has_line = point.is_some_and(|point| point.float.is_some());
+            match (self.put(if has_line { line_bytes_max(name_bytes) } else { 0 }), point) {
+                (true, Some(point)) => self.open.count(point.time_ms),
+                (false, Some(point)) => too_large.push(*point),
+                (_, None) => {}
+            }
+        }
+        too_large
+    }
+
+    /// Adds the metadata of a family, unless it is too large for any piece.
+    pub fn add_family(&mut self, bytes: &[u8]) {
+        self.entry.clear();
+        put_bytes(3, bytes, &mut self.entry);
+        self.put(0);
+    }
+
+    fn put(&mut self, line_bytes: usize) -> bool {
+        if self.head.len() + self.entry.len() > BATCH_RAW_BYTES_MAX {
+            return false;
+        }
+        let bytes = (self.open.content.len() + self.entry.len()).max(self.open.lines_bytes + line_bytes);
+        if bytes > BATCH_RAW_BYTES_MAX || self.open.samples == BATCH_LINES_MAX {
+            self.close();
+        }
+        self.open.content.extend_from_slice(&self.entry);
+        self.open.lines_bytes += line_bytes;
+        true
+    }
+
+    /// Ends the open piece.
+    pub fn close(&mut self) {
+        if self.open.content.len() > self.head.len() {
+            self.full.push(std::mem::replace(&mut self.open, Piece::new(self.head.clone())));
+        }
+    }
+
+    /// Takes out the pieces that have ended.
+    pub fn take(&mut self) -> Vec<Piece> {
+        std::mem::take(&mut self.full)
+    }
+}

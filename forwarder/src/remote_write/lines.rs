@@ -1,0 +1,142 @@
+//! Makes lines of entries, and entries of lines. [`exporter_label::sample`] describes such a line.
+
+use std::borrow::Cow;
+
+use topology::model::{self, LabelTemplate};
+
+use super::protobuf::{put_fixed64, put_number};
+use super::{Item, Label, LeftOut, Malformed, NAME, Point, Series};
+use crate::batch::LINE_BYTES_MAX;
+use crate::exporter_label;
+use crate::exporter_label::sample::{split_value, write_sample};
+
+/// The most bytes of a line behind the name of its series.
+const SAMPLE_BYTES_MAX: usize = 56;
+const NAME_TEXT: &str = "__name__";
+
+/// The most bytes that a line takes whose series has a name of so many bytes.
+pub(super) fn line_bytes_max(name_bytes: usize) -> usize {
+    (name_bytes + SAMPLE_BYTES_MAX).min(LINE_BYTES_MAX + 1)
+}
+
+/// Appends a line for each float of `item`. Returns the parts that have none.
+pub(super) fn write(item: &Item<'_>, text: &mut String) -> Result<LeftOut, Malformed> {
+    let Item::Series(series) = item else { return Ok(LeftOut { metadata: 1, ..LeftOut::default() }) };
+    let (exemplars, metadata) = (series.exemplars.len() as u64, u64::from(series.metadata.is_some()));
+    let mut left_out = LeftOut { exemplars, metadata, ..LeftOut::default() };
+    let name = series.name().ok_or(Malformed)?;
+    for point in &series.points {
+        let Some(bits) = point.float else {
+            left_out.histograms += 1;
+            continue;
+        };
+        let start = text.len();
+        text.push_str(&name);
+        write_sample(f64::from_bits(bits), point.time_ms, text);
+        if text.len() - start > LINE_BYTES_MAX + 1 {
+            text.truncate(start);
+            left_out.long_samples += 1;
+        }
+    }
+    Ok(left_out)
+}
+
+/// Appends an entry for each of the stored `lines`. `templates` make labels from dotted names.
+pub(crate) fn read(
+    lines: &[u8],
+    templates: &[LabelTemplate],
+    entries: &mut Vec<u8>,
+) -> Result<(), Malformed> {
+    let mut bytes = Vec::new();
+    for line in str::from_utf8(lines).map_err(|_| Malformed)?.lines() {
+        let (name, value, time_ms) = fields(line).ok_or(Malformed)?;
+        bytes.clear();
+        // Also a value of 0 is written, because -0 would count as the default and arrive as 0.
+        put_fixed64(1, value.to_bits(), &mut bytes);
+        put_number(2, time_ms.cast_unsigned(), &mut bytes);
+        let point = Point { float: Some(value.to_bits()), time_ms, bytes: &bytes };
+        let labels = labels_of(name, templates);
+        Series::default().with_labels(&labels).write((Some(&point), &[]), None, entries);
+    }
+    Ok(())
+}
+
+/// The name of a line's series, its value, and its time in ms since the Unix epoch.
+fn fields(line: &str) -> Option<(&str, f64, i64)> {
+    let (rest, time) = line.rsplit_once(' ')?;
+    let (name, value) = rest.rsplit_once(' ')?;
+    let (name, value) = split_value(name).or_else(|| Some((name, value.parse().ok()?)))?;
+    let (seconds, fraction) = time.split_once('.').unwrap_or((time, ""));
+    let digits = fraction.chars().chain(['0'; 3]).take(3);
+    let ms = digits.into_iter().try_fold(0, |ms, digit| Some(ms * 10 + i64::from(digit.to_digit(10)?)))?;
+    Some((name, value, i64::from(seconds.parse::<u32>().ok()?) * 1000 + ms))
+}
+
+/// The labels of a series, in the order of their names. Graphite's tags (`name;tag=value`) become labels. A tag with the
+/// name of a label from the path gets a prefix, as in Prometheus. No tag decides the name of the series.
+///
+/// Names that came by remote write stay as they were sent.
+pub fn labels_of(name: &str, templates: &[LabelTemplate]) -> Vec<(String, String)> {
+    let mut parts = name.split(';').peekable();
+    let path = parts.next().unwrap_or_default();
+    let is_verbatim = parts.next_if(|tag| exporter_label::is_verbatim(tag)).is_some();
+    let path = if is_verbatim { exporter_label::sample::decoded_path(path) } else { path.into() };
+    let mapped = templates.iter().filter(|_| !is_verbatim).find_map(|template| template.read(&path));
+    let model::Series { name, labels: of_path } =
+        mapped.unwrap_or_else(|| model::Series { name: path.to_string(), labels: Vec::new() });
+    let tags = exporter_label::labels(parts).map(|(tag, value)| {
+        let name = match if is_verbatim { exporter_label::decoded(tag) } else { tag.into() } {
+            tag if !is_verbatim || tag.is_empty() || exporter_label::is_like_name(&tag) => label_name(tag),
+            tag => tag,
+        };
+        let is_taken = of_path.iter().any(|(label, _)| *label == name);
+        (if is_taken { format!("exported_{name}") } else { name.into_owned() }, value.into_owned())
+    });
+    let of_path = of_path.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+    with_name(name, of_path.chain(tags))
+}
+
+/// The same `labels` with names that every database takes. `None` if they have those already.
+pub(crate) fn plain_labels(labels: &[Label<'_>]) -> Option<Vec<(String, String)>> {
+    let text = |bytes| String::from_utf8_lossy(bytes);
+    let is_plain = |&(label, value): &Label<'_>| match label {
+        NAME => exporter_label::sample::is_classic(value, b"_:"),
+        _ => exporter_label::sample::is_classic(label, b"_"),
+    };
+    if labels.iter().all(is_plain) {
+        return None;
+    }
+    let name = text(labels.iter().find(|(label, _)| *label == NAME)?.1);
+    let name = LabelTemplate::whole_name().read(&name)?.name;
+    let others = labels.iter().filter(|(label, _)| *label != NAME);
+    Some(with_name(name, others.map(|&(label, value)| (label_name(text(label)).into(), text(value).into()))))
+}
+
+fn with_name(name: String, others: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
+    let mut labels: Vec<_> = others.filter(|(_, value)| !value.is_empty()).collect();
+    // Prometheus drops a series without a name.
+    labels.push((NAME_TEXT.to_owned(), if name.is_empty() { "_".to_owned() } else { name }));
+    labels.sort_unstable();
+    // A series with one label twice would be refused.
+    labels.dedup_by(|later, earlier| later.0 == earlier.0);
+    labels
+}
+
+/// The name of a label in letters, digits and `_`, without a digit at the beginning. It is never that of the series' name.
+fn label_name(name: Cow<'_, str>) -> Cow<'_, str> {
+    let is_unfit = |char: char| !char.is_ascii_alphanumeric() && char != '_';
+    let name = if name.contains(is_unfit) { name.replace(is_unfit, "_").into() } else { name };
+    let begins_well = name.starts_with(|char: char| !char.is_ascii_digit()) && name != NAME_TEXT;
+    if begins_well { name } else { format!("_{name}").into() }
+}
+
+impl<'a> Series<'a> {
+    /// The same series with other `labels`, which are in the order of their names.
+    #[must_use]
+    pub fn with_labels(self, labels: &'a [(String, String)]) -> Self {
+        Self {
+            labels: labels.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).collect(),
+            ..self
+        }
+    }
+}

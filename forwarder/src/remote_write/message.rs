@@ -1,0 +1,118 @@
+//! Reads a message of remote write 1.0 or 2.0.
+
+use super::Version;
+use super::protobuf::{Fields, Malformed};
+use super::series::{Series, Unread};
+
+/// The most symbols in a message of version 2.
+const SYMBOLS_MAX: usize = 1 << 19;
+/// The most bytes of all entries of a message. Samples repeat the labels of their series, and series repeat symbols. So a
+/// small message could stand for many gigabytes.
+const ENTRIES_BYTES_MAX: usize = 128 << 20;
+
+/// Why no part of a message is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum MessageError {
+    /// Its structure is wrong.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// It has the fields of the other version.
+    #[error("the message is of another version of remote write than its Content-Type says")]
+    OtherVersion,
+    /// It would take too much memory.
+    #[error(
+        "the request has more than {} MiB of samples with their labels, or too many symbols or samples of one series; \
+         lower `max_samples_per_send`",
+        ENTRIES_BYTES_MAX >> 20
+    )]
+    TooLarge,
+}
+
+impl From<Unread> for MessageError {
+    fn from(unread: Unread) -> Self {
+        match unread {
+            Unread::Malformed => Malformed.into(),
+            Unread::TooLarge => Self::TooLarge,
+        }
+    }
+}
+
+/// A part of a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Item<'a> {
+    /// A series.
+    Series(Series<'a>),
+    /// The metadata of all series with one name, in version 1.
+    Family {
+        /// That name.
+        name: &'a [u8],
+        /// The metadata as it came.
+        bytes: &'a [u8],
+    },
+}
+
+impl<'a> Item<'a> {
+    pub(super) fn of_entry(entry: &'a [u8]) -> Result<Self, Malformed> {
+        Message::new(entry, Version::One).and_then(|mut it| it.next_item()).ok().flatten().ok_or(Malformed)
+    }
+
+    fn family(bytes: &'a [u8]) -> Result<Self, Malformed> {
+        let (mut fields, mut name) = (Fields(bytes), &[][..]);
+        while let Some((number, value)) = fields.next()? {
+            if number == 2 {
+                name = value.bytes()?;
+            }
+        }
+        Ok(Self::Family { name, bytes })
+    }
+}
+
+/// A message, and the place up to which it was read.
+#[derive(Debug)]
+pub struct Message<'a> {
+    symbols: Option<Vec<&'a [u8]>>,
+    rest: Fields<'a>,
+    entries_bytes: usize,
+}
+
+impl<'a> Message<'a> {
+    /// The most memory that [`Message::new`] takes for a message of so many bytes.
+    pub fn memory_for(bytes: usize) -> usize {
+        bytes.min(SYMBOLS_MAX) * size_of::<&[u8]>()
+    }
+
+    /// Begins to read. The symbols of version 2 may come last, so it looks for them first.
+    pub fn new(bytes: &'a [u8], version: Version) -> Result<Self, MessageError> {
+        let (mut symbols, mut fields) = ((version == Version::Two).then(Vec::new), Fields(bytes));
+        while let Some(symbols) = &mut symbols
+            && let Some((number, value)) = fields.next()?
+        {
+            match number {
+                4 if symbols.len() == SYMBOLS_MAX => return Err(MessageError::TooLarge),
+                4 => symbols.push(value.bytes()?),
+                _ => {}
+            }
+        }
+        Ok(Self { symbols, rest: Fields(bytes), entries_bytes: 0 })
+    }
+
+    /// Reads the next part. `None` at the end.
+    pub fn next_item(&mut self) -> Result<Option<Item<'a>>, MessageError> {
+        while let Some((number, value)) = self.rest.next()? {
+            match (self.symbols.as_deref(), number) {
+                (symbols @ None, 1) | (symbols @ Some(_), 5) => {
+                    let series = Series::read(value.bytes()?, symbols)?;
+                    self.entries_bytes = self.entries_bytes.saturating_add(series.entries_bytes());
+                    if self.entries_bytes > ENTRIES_BYTES_MAX {
+                        return Err(MessageError::TooLarge);
+                    }
+                    return Ok(Some(Item::Series(series)));
+                }
+                (None, 3) => return Ok(Some(Item::family(value.bytes()?)?)),
+                (None, 5) | (Some(_), 1) => return Err(MessageError::OtherVersion),
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,103 @@
+//! Reads and writes the fields of a protobuf message, without copying them. A generated decoder would build the whole
+//! message in memory, and two bytes of a hostile one can become a hundred there.
+
+/// The bytes are no protobuf message of the expected kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the body is no message of remote write")]
+pub struct Malformed;
+
+/// The value of a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Value<'a> {
+    Varint(u64),
+    Fixed64(u64),
+    Bytes(&'a [u8]),
+    Fixed32,
+}
+
+/// The remaining fields of a message.
+#[derive(Debug, Clone)]
+pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
+
+impl<'a> Fields<'a> {
+    /// The number and the value of the next field.
+    pub(crate) fn next(&mut self) -> Result<Option<(u64, Value<'a>)>, Malformed> {
+        if self.0.is_empty() {
+            return Ok(None);
+        }
+        let key = varint(&mut self.0)?;
+        let value = match key & 7 {
+            0 => Value::Varint(varint(&mut self.0)?),
+            1 => Value::Fixed64(u64::from_le_bytes(self.take(8)?.try_into().map_err(|_| Malformed)?)),
+            2 => {
+                let length = varint(&mut self.0)?;
+                Value::Bytes(self.take(length)?)
+            }
+            5 => self.take(4).map(|_| Value::Fixed32)?,
+            _ => return Err(Malformed),
+        };
+        Ok(Some((key >> 3, value)))
+    }
+
+    fn take(&mut self, bytes: u64) -> Result<&'a [u8], Malformed> {
+        self.0.split_off(..usize::try_from(bytes).map_err(|_| Malformed)?).ok_or(Malformed)
+    }
+}
+
+impl<'a> Value<'a> {
+    /// The content of a text or of a nested message.
+    pub(crate) fn bytes(self) -> Result<&'a [u8], Malformed> {
+        if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(Malformed) }
+    }
+}
+
+/// Takes a number off the front of `bytes`.
+pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
+    let mut number = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = *bytes.split_off_first().ok_or(Malformed)?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok(number);
+        }
+    }
+    Err(Malformed)
+}
+
+pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+/// Appends a field with a number, unless that is the default.
+pub(crate) fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
+    if number != 0 {
+        out.push(field << 3);
+        put_varint(number, out);
+    }
+}
+
+pub(crate) fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
+    out.push(field << 3 | 1);
+    out.extend(bits.to_le_bytes());
+}
+
+pub(crate) fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
+    out.push(field << 3 | 2);
+    put_varint(bytes.len() as u64, out);
+    out.extend_from_slice(bytes);
+}
+
+/// Appends a field with the bytes that `write` appends.
+pub(crate) fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    out.push(field << 3 | 2);
+    let start = out.len();
+    write(out);
+    let end = out.len();
+    put_varint((end - start) as u64, out);
+    let length_bytes = out.len() - end;
+    out[start..].rotate_right(length_bytes);
+}

@@ -1,0 +1,239 @@
+//! Messages of both versions on their way into pieces, and out again.
+
+use proptest::prelude::*;
+use topology::model::LabelTemplate;
+
+use super::protobuf::{put_bytes, put_fixed64, put_number};
+use super::*;
+use crate::batch::BATCH_RAW_BYTES_MAX;
+
+const TIME_MS: i64 = 1_700_000_000_001;
+
+fn field(number: u8, content: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    put_bytes(number, content, &mut bytes);
+    bytes
+}
+
+fn sample(value: f64, time_ms: i64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    put_fixed64(1, value.to_bits(), &mut bytes);
+    put_number(2, time_ms.cast_unsigned(), &mut bytes);
+    field(2, &bytes)
+}
+
+fn histogram(number: u8, time_ms: i64) -> Vec<u8> {
+    let mut bytes = vec![8, 7];
+    put_number(15, time_ms.cast_unsigned(), &mut bytes);
+    field(number, &bytes)
+}
+
+fn label_fields(labels: &[Label<'_>]) -> Vec<u8> {
+    labels.iter().flat_map(|(name, value)| field(1, &[field(1, name), field(2, value)].concat())).collect()
+}
+
+/// A message of version 1 with one series, which has these further fields.
+fn series(labels: &[Label<'_>], rest: &[u8]) -> Vec<u8> {
+    field(1, &[&label_fields(labels), rest].concat())
+}
+
+fn items(message: &[u8], version: Version) -> Result<Vec<Item<'_>>, MessageError> {
+    let mut message = Message::new(message, version)?;
+    std::iter::from_fn(|| message.next_item().transpose()).collect()
+}
+
+fn cut(message: &[u8], version: Version) -> Result<Vec<Piece>, MessageError> {
+    let mut cutter = Cutter::new(&Sender { is_version_2: version == Version::Two, ..Sender::default() });
+    for item in items(message, version)? {
+        match item {
+            Item::Series(series) => drop(series.name().map(|name| cutter.add(&series, name.len()))),
+            Item::Family { bytes, .. } => cutter.add_family(bytes),
+        }
+    }
+    cutter.close();
+    Ok(cutter.take())
+}
+
+/// The message that a database gets for a piece.
+fn written(piece: &[u8], version: Version, has_plain_names: bool) -> Vec<u8> {
+    let (sender, message) = Sender::of(piece).unwrap();
+    let mut writer = Writer::new(&sender, version, has_plain_names);
+    entries(message).unwrap().iter().for_each(|entry| writer.add(entry.bytes).unwrap());
+    snap::raw::Decoder::new().decompress_vec(&writer.finish()).unwrap()
+}
+
+/// A piece with a native histogram and a float, each of a series of its own.
+pub(crate) fn piece(sender: &Sender) -> Vec<u8> {
+    let message =
+        [series(&[(NAME, b"h")], &histogram(4, TIME_MS)), series(&[(NAME, b"f")], &sample(1.5, TIME_MS))];
+    [sender.head(), message.concat()].concat()
+}
+
+/// One series in both versions: two floats, a histogram, an exemplar and metadata.
+fn both_versions() -> [Vec<u8>; 2] {
+    let samples = [sample(1.5, TIME_MS), sample(1e300, TIME_MS + 999)].concat();
+    let labels: [Label<'_>; 4] = [(b"b", b"2"), (b"empty", b""), (NAME, b"up"), (b"A", b"2")];
+    let rest = [samples.clone(), field(3, &label_fields(&[(b"b", b"up")])), histogram(4, TIME_MS + 2000)];
+    let family = [field(2, b"up"), vec![8, 1], field(4, b"A"), field(5, b"")].concat();
+    let one = [series(&labels, &rest.concat()), field(3, &family)].concat();
+    let rest =
+        [samples, field(4, &field(1, &[4, 2])), histogram(3, TIME_MS + 2000), field(5, &[8, 1, 24, 3])];
+    let symbols = ["", "__name__", "up", "A", "b", "2", "empty"].map(|symbol| field(4, symbol.as_bytes()));
+    let two = [field(5, &[field(1, &[4, 5, 6, 0, 1, 2, 3, 5]), rest.concat()].concat()), symbols.concat()];
+    [one, two.concat()]
+}
+
+#[test]
+fn both_versions_give_the_same_lines() {
+    let [one, two] = both_versions();
+    for (bytes, version, other, metadata) in
+        [(one, Version::One, Version::Two, 1), (two, Version::Two, Version::One, 3)]
+    {
+        let [piece] = &cut(&bytes, version).unwrap()[..] else { panic!() };
+        let (lines, left_out) = to_lines(&piece.content).unwrap();
+        assert_eq!(lines, b"up;A=2;b=2 1.5 1700000000.001\nup;A=2;b=2 1e300 1700000001.000\n");
+        assert_eq!(left_out, LeftOut { histograms: 1, exemplars: 1, metadata, long_samples: 0 });
+        assert_eq!((piece.metrics(), piece.timestamps()), (3, Some((1_700_000_000, 1_700_000_002))));
+        assert_eq!(cut(&bytes, other), Err(MessageError::OtherVersion));
+    }
+}
+
+#[test]
+fn a_database_gets_everything_in_either_version() {
+    let [one, two] = both_versions();
+    let piece = |bytes: &[u8], version| cut(bytes, version).unwrap().remove(0).content;
+    let (one, two) = (piece(&one, Version::One), piece(&two, Version::Two));
+    assert_eq!(piece(&written(&one, Version::One, false), Version::One), one);
+    assert_eq!(piece(&written(&two, Version::Two, false), Version::Two), two);
+    assert_eq!(piece(&written(&two, Version::One, false), Version::One), one);
+}
+
+#[test]
+fn a_piece_and_its_lines_both_fit_into_a_batch() {
+    // A blank takes four bytes in a line.
+    for (value, samples) in [(&[b'x'; 5][..], 2500), (&[b' '; 500], 100), (&[b'x'; 9000], 30)] {
+        let pieces = cut(
+            &series(&[(NAME, b"a"), (b"b", value)], &sample(-f64::MAX, TIME_MS).repeat(samples)),
+            Version::One,
+        );
+        let pieces = pieces.unwrap();
+        assert_eq!(pieces.iter().map(Piece::metrics).sum::<u32>() as usize, samples);
+        for piece in pieces {
+            assert!(
+                piece.content.len().max(to_lines(&piece.content).unwrap().0.len()) <= BATCH_RAW_BYTES_MAX
+            );
+            assert_eq!(cut(Sender::of(&piece.content).unwrap().1, Version::One).unwrap(), [piece]);
+        }
+    }
+}
+
+#[test]
+fn a_small_message_may_not_stand_for_too_many_entries() {
+    let too_large = |bytes: &[u8], version| assert_eq!(items(bytes, version), Err(MessageError::TooLarge));
+    too_large(&series(&[(NAME, &[b'x'; 4000])], &field(2, b"").repeat(40_000)), Version::One);
+    too_large(&[field(4, &[b'x'; 4000]), field(5, &field(1, &[0, 0])).repeat(40_000)].concat(), Version::Two);
+    too_large(&field(4, b"").repeat((1 << 19) + 1), Version::Two);
+    too_large(&[field(4, b""), field(5, &field(1, &vec![0; 1 << 19]))].concat(), Version::Two);
+}
+
+#[test]
+fn labels_must_be_pairs_of_known_symbols() {
+    for labels in [&[0][..], &[0, 1]] {
+        let bytes = [field(4, b""), field(5, &field(1, labels))].concat();
+        assert_eq!(items(&bytes, Version::Two), Err(Malformed.into()));
+    }
+}
+
+#[test]
+fn a_series_that_no_prometheus_takes_has_no_name() {
+    let wrong: [&[Label<'_>]; 6] = [
+        &[(NAME, b"a"), ("ä~name..".as_bytes(), b"b")],
+        &[(b"a", b"b")],
+        &[(NAME, b"a"), (NAME, b"b")],
+        &[(NAME, b"a"), (b"b", b"1"), (b"b", b"2")],
+        &[(NAME, b"a"), (b"", b"1")],
+        &[(NAME, b"a"), (b"b", b"\xff")],
+    ];
+    for labels in wrong {
+        assert!(matches!(Item::of_entry(&series(labels, b"")), Ok(Item::Series(it)) if it.name().is_none()));
+    }
+}
+
+fn shown(labels: &[(String, String)]) -> String {
+    labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn tags_become_labels_and_a_dotted_name_stays() {
+    for (name, expected) in [
+        ("servers.web1.cpu", "__name__=servers.web1.cpu"),
+        ("cpu;mode=idle;host=web1:9100;a=b=c", "__name__=cpu a=b=c host=web1:9100 mode=idle"),
+        ("cpu;exported_name=|name=a%20b;exported_name=a_b", "__name__=cpu name=a b"),
+        ("cpu;empty=;none;a.b=1;a_b=2;1st=3;__name__=4", "_1st=3 ___name__=4 __name__=cpu a_b=1"),
+        ("web_hits;--name--=billing", "___name__=billing __name__=web_hits"),
+        ("web_%73ecret;packetboat%verbatim=|1", "__name__=web_%73ecret"),
+    ] {
+        assert_eq!(shown(&labels_of(name, &[])), expected);
+    }
+    assert_eq!(shown(&labels_of("a.b", &[LabelTemplate::whole_name()])), "__name__=a_b");
+}
+
+#[test]
+fn a_database_that_takes_only_plain_names_gets_them() {
+    let labels: [Label<'_>; 3] = [(b"--name--", b"a"), (NAME, b"a.b c"), (b"d.e f", b"g h")];
+    assert_eq!(shown(&lines::plain_labels(&labels).unwrap()), "___name__=a __name__=a_b_c d_e_f=g h");
+}
+
+#[test]
+fn a_line_is_a_sample() {
+    for (line, time_ms) in
+        [("a -.5 1700000000", 0), ("a -5e-1 1700000000.25", 250), ("a -0.5 1700000000.1239", 123)]
+    {
+        let expected = series(&[(NAME, b"a")], &sample(-0.5, 1_700_000_000_000 + time_ms));
+        assert_eq!(
+            from_lines(&Sender::default(), line.as_bytes()),
+            Ok([Sender::default().head(), expected].concat())
+        );
+    }
+    assert_eq!(from_lines(&Sender::default(), b"a 1"), Err(Malformed));
+}
+
+proptest! {
+    /// Prometheus drops a series without a word if its labels are not valid.
+    #[test]
+    fn every_name_has_valid_labels_and_no_tag_decides_the_name(name in "\\PC{0,30}|[a.;=_1~é]{0,30}|z;[-_é]{2}name[-_.]{2}=a") {
+        let labels = labels_of(&name, &[]);
+        prop_assert!(labels.windows(2).all(|pair| pair[0].0 < pair[1].0), "{:?}", labels);
+        let is_valid = |label: &str| !label.is_empty() && crate::exporter_label::sample::is_classic(label.as_bytes(), b"_");
+        prop_assert!(labels.iter().all(|(label, value)| is_valid(label) && !value.is_empty()), "{:?}", labels);
+        let path = name.split(';').next().filter(|path| !path.is_empty()).unwrap_or("_");
+        prop_assert!(labels.contains(&("__name__".to_owned(), path.to_owned())));
+    }
+
+    #[test]
+    fn a_sample_is_the_same_after_it_was_a_line(
+        name in "(?s).{1,9}|[a.;=%| ]{1,5}|[a-z]{1,3}",
+        tags in prop::collection::btree_map("(?s).{1,5}|(exported_){0,2}name|[a;=%]{1,2}", "(?s).{1,5}|[|=~a; %]{1,5}", 0..5),
+        bits in prop_oneof![any::<u64>(), any::<u64>().prop_map(|it| it | 0x7ff << 52), Just(1 << 63), Just(0x7ff << 52)],
+    ) {
+        let labels = tags.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())).chain([(NAME, name.as_bytes())]);
+        let message = series(&Vec::from_iter(labels), &sample(f64::from_bits(bits), TIME_MS));
+        let piece = cut(&message, Version::One).unwrap().remove(0).content;
+        prop_assert_eq!(from_lines(&Sender::default(), &to_lines(&piece).unwrap().0), Ok(piece));
+    }
+
+    #[test]
+    fn a_damaged_message_gives_an_error_or_valid_pieces(changes in prop::collection::vec((any::<usize>(), 0..50_u8), 1..4)) {
+        for (mut bytes, version) in both_versions().into_iter().zip([Version::One, Version::Two]) {
+            for (place, byte) in &changes {
+                let place = place % bytes.len();
+                bytes[place] = *byte;
+            }
+            for piece in cut(&bytes, version).unwrap_or_default() {
+                prop_assert_eq!(Piece::read(&piece.content).map(|it| it.metrics()), Ok(piece.metrics()));
+                to_lines(&piece.content).unwrap();
+                written(&piece.content, version, true);
+            }
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Writes entries as the message that a database gets.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+use foldhash::HashMap;
+
+use super::lines::plain_labels;
+use super::protobuf::{put_bytes, put_nested, put_number};
+use super::{Item, Malformed, NAME, Point, Sender, Series, Version};
+
+/// A message that is being written.
+pub(crate) struct Writer {
+    version: Version,
+    /// Whether the entries are in the form of the message already.
+    copies: bool,
+    has_plain_names: bool,
+    series: Vec<u8>,
+    symbols: HashMap<Vec<u8>, u64>,
+    /// The names whose metadata the message has, in version 1.
+    families: HashSet<Vec<u8>>,
+    /// The symbols or the metadata.
+    others: Vec<u8>,
+}
+
+impl Writer {
+    /// For entries of `sender`. With `has_plain_names`, names keep only the characters that every database takes.
+    pub(crate) fn new(sender: &Sender, version: Version, has_plain_names: bool) -> Self {
+        let (series, symbols, families, others) = Default::default();
+        let copies = version == Version::One && !sender.is_version_2 && !has_plain_names;
+        let mut writer = Self { version, copies, has_plain_names, series, symbols, families, others };
+        if version == Version::Two {
+            // The specification wants the empty text first.
+            number(b"", &mut writer.symbols, &mut writer.others);
+        }
+        writer
+    }
+
+    pub(crate) fn add(&mut self, entry: &[u8]) -> Result<(), Malformed> {
+        if self.copies {
+            self.series.extend_from_slice(entry);
+            return Ok(());
+        }
+        match Item::of_entry(entry)? {
+            Item::Series(series) => match plain_labels(&series.labels).filter(|_| self.has_plain_names) {
+                Some(labels) => self.add_series(series.with_labels(&labels)),
+                None => self.add_series(series),
+            },
+            Item::Family { .. } if self.version == Version::One => self.others.extend_from_slice(entry),
+            Item::Family { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn add_series(&mut self, mut series: Series<'_>) {
+        if self.version == Version::Two {
+            let mut symbol = |text: &[u8]| number(text, &mut self.symbols, &mut self.others);
+            return series
+                .entries()
+                .for_each(|entry| series.write(entry, Some(&mut symbol), &mut self.series));
+        }
+        let name = series.labels.iter().find(|(label, _)| *label == NAME).map_or(&[][..], |(_, name)| name);
+        if let Some(metadata) = series.metadata.take()
+            && self.families.insert(name.to_vec())
+        {
+            put_nested(3, &mut self.others, |out| {
+                put_bytes(2, name, out);
+                metadata.write(&mut None, out);
+            });
+        }
+        series.start_ms = 0;
+        series.entries().for_each(|entry| series.write(entry, None, &mut self.series));
+    }
+
+    /// The body of the request. Its fields are in the order of their numbers, as some readers expect.
+    pub(crate) fn finish(mut self) -> Bytes {
+        if self.version == Version::Two {
+            std::mem::swap(&mut self.series, &mut self.others);
+        }
+        self.series.append(&mut self.others);
+        compress(&self.series)
+    }
+
+    /// The body of a request that no database stores: a histogram that says to have a bucket, and has none. Prometheus refuses
+    /// it, unless it drops series with such a `name`.
+    pub(crate) fn broken(name: &str, time_ms: i64) -> Bytes {
+        let (mut bytes, mut message) = (Vec::new(), Vec::new());
+        put_nested(11, &mut bytes, |span| put_number(2, 1, span));
+        put_number(15, time_ms.cast_unsigned(), &mut bytes);
+        // VictoriaMetrics and an agent do not check histograms. They drop a label that is so long.
+        let labels = vec![(NAME, name.as_bytes()), (b"probe", &[b'x'; 17_000])];
+        let point = Point { float: None, time_ms, bytes: &bytes };
+        Series { labels, ..Series::default() }.write((Some(&point), &[]), None, &mut message);
+        compress(&message)
+    }
+}
+
+fn compress(message: &[u8]) -> Bytes {
+    // Only a message of more than 4 GiB fails.
+    snap::raw::Encoder::new().compress_vec(message).unwrap_or_default().into()
+}
+
+/// The number of a symbol. A new one is appended to `written`.
+fn number(text: &[u8], symbols: &mut HashMap<Vec<u8>, u64>, written: &mut Vec<u8>) -> u64 {
+    if let Some(&number) = symbols.get(text) {
+        return number;
+    }
+    put_bytes(4, text, written);
+    symbols.insert(text.to_vec(), symbols.len() as u64);
+    symbols.len() as u64 - 1
+}

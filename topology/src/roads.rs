@@ -1,0 +1,113 @@
+//! Finds the links over which metrics travel to a database that takes remote write.
+//!
+//! Prometheus refuses a sample that is older than the last one of its series. So on such a road, fresh metrics must not pass a
+//! backlog.
+
+use std::collections::{HashMap, HashSet};
+
+use crate::model::{Database, Mesh, Upstream};
+
+/// The nodes of a mesh by their places on the roads.
+pub(crate) struct Roads {
+    /// Nodes that take remote write, or get metrics from one that does.
+    after_listener: HashSet<String>,
+    /// Nodes whose metrics reach such a database, and nodes whose metrics reach a Graphite.
+    before_prometheus: HashSet<String>,
+    before_graphite: HashSet<String>,
+}
+
+impl Roads {
+    pub(crate) fn of(mesh: &Mesh) -> Self {
+        let (mut hops, mut listeners, mut writers) = (Vec::new(), Vec::new(), Vec::new());
+        for agent in &mesh.agents {
+            let name = &*agent.name;
+            listeners.extend(agent.listen.remote_write.or(agent.listen.remote_write_tls).map(|_| name));
+            hops.extend(agent.collect.iter().map(|collect| (&*collect.from, name)));
+            for link in &agent.forward {
+                hops.extend(link.to.iter().map(|to| (name, &**to)));
+                if let Upstream::Database(database) = &link.upstream {
+                    writers.push((name, database));
+                }
+            }
+        }
+        for consumer in &mesh.consumers {
+            hops.push((&*consumer.from, &*consumer.name));
+            writers.push((&*consumer.name, &consumer.database));
+        }
+        let before = |is_graphite: bool| {
+            let last = writers.iter().filter(|(_, it)| matches!(it, Database::Graphite(_)) == is_graphite);
+            reached(last.map(|(name, _)| *name).collect(), hops.iter().map(|&(from, to)| (to, from)))
+        };
+        let after_listener = reached(listeners, hops.iter().copied());
+        Self { after_listener, before_prometheus: before(false), before_graphite: before(true) }
+    }
+
+    /// Whether requests of remote write travel from one node to another, and then into such a database.
+    pub(crate) fn carries_requests(&self, from: &str, to: &str) -> bool {
+        self.after_listener.contains(from) && self.before_prometheus.contains(to)
+    }
+
+    /// Whether the metrics from one node to another must keep their order. Requests keep it also if the topology does not
+    /// tell where they end.
+    fn needs_order(&self, from: &str, to: &str) -> bool {
+        self.before_prometheus.contains(to)
+            || self.after_listener.contains(from) && !self.before_graphite.contains(to)
+    }
+}
+
+/// Lets each link on such a road keep the order, unless its `fresh_first` says otherwise.
+pub(crate) fn keep_order(mesh: &mut Mesh) {
+    let roads = Roads::of(mesh);
+    for agent in &mut mesh.agents {
+        let name = &agent.name;
+        let links =
+            agent.forward.iter_mut().filter(|link| link.to.iter().any(|to| roads.needs_order(name, to)));
+        let collects = agent.collect.iter_mut().filter(|collect| roads.needs_order(&collect.from, name));
+        for pacing in links.map(|it| &mut it.pacing).chain(collects.map(|it| &mut it.pacing)) {
+            pacing.fresh_first &= pacing.is_order_given;
+        }
+    }
+}
+
+/// The nodes `to_see`, and all nodes that `steps` lead to from there.
+fn reached<'m>(mut to_see: Vec<&'m str>, steps: impl Iterator<Item = (&'m str, &'m str)>) -> HashSet<String> {
+    let mut seen = HashSet::new();
+    if to_see.is_empty() {
+        return seen;
+    }
+    let mut next = HashMap::<_, Vec<_>>::new();
+    steps.for_each(|(from, to)| next.entry(from).or_default().push(to));
+    while let Some(node) = to_see.pop() {
+        seen.insert(node.to_owned());
+        to_see.extend(next.remove(node).unwrap_or_default());
+    }
+    seen
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Topology;
+
+    #[test]
+    fn the_way_to_prometheus_keeps_the_order_without_a_key() {
+        let fresh_first = |listen: &str, order: &str, last: &str| {
+            let text = format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents:
+  site: {{ host: s, listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ to: eu{order} }} }}
+  hub: {{ host: h, collect: {{ from: eu{order} }}, {last} }}"
+            );
+            let agents = Topology::parse(&text).unwrap().agents;
+            [agents[0].forward[0].pacing.fresh_first, agents[1].collect[0].pacing.fresh_first]
+        };
+        let (prometheus, graphite) = (
+            "forward: { name: db, to: 'prometheus+http://db' }",
+            "forward: { name: db, to: 'graphite://db' }",
+        );
+        assert_eq!(fresh_first("remote_write", "", prometheus), [false; 2]);
+        assert_eq!(fresh_first("post", "", prometheus), [false; 2]);
+        assert_eq!(fresh_first("post", ", fresh_first: true", prometheus), [true; 2]);
+        assert_eq!(fresh_first("remote_write", "", graphite), [true; 2]);
+        assert_eq!(fresh_first("remote_write", "", "region: eu"), [false; 2]);
+        assert_eq!(fresh_first("post", "", "region: eu"), [true; 2]);
+    }
+}

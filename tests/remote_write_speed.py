@@ -166,7 +166,7 @@ def deliver(relay, stored, samples, distance):
     """Returns the samples a second from the start of the relay, and its requests."""
     with tempfile.TemporaryDirectory() as name:
         folder, distance.to = Path(name), free_port()
-        shutil.copytree(stored / "data", folder / "data")
+        shutil.copytree(stored / "data", folder / "data", ignore=shutil.ignore_patterns("*.sock"))
         with prometheus(folder, distance.to):
             began, arrived = time.monotonic(), 0
             with relay(folder, free_port(), distance.port):

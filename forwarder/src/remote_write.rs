@@ -1,8 +1,8 @@
 //! Requests of Prometheus remote write, as nodes keep them. Pure.
 //!
 //! A request is cut into pieces of the size of a batch. The content of such a batch is a zero byte, with which no line
-//! begins, then the [`Sender`], then a message of version 1.0. Each field of that message is an [`Entry`] with at most one
-//! sample, as a line has. So pieces are joined and split by copying bytes. Two further fields of a series hold the
+//! begins, then the [`Sender`], then a message of version 1.0. Each field of that message is an entry with at most
+//! one sample, as a line has. So pieces are joined and split by copying bytes. Two further fields of a series hold the
 //! metadata and the start time of version 2.0.
 //!
 //! A piece becomes lines only for a reader that knows nothing else. Those lines fit into one batch, too.

@@ -51,6 +51,9 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
         (Reason::Name, [name, ..]) if name.starts_with(MARK_IN_LATIN1.as_bytes()) => {
             "a program has read a byte-order mark as Latin-1; let it read UTF-8"
         }
+        (Reason::Name, [name, ..]) if name.contains(&b';') && name.iter().all(u8::is_ascii_graphic) => {
+            "a series needs a name, each label only once, and no other label that looks like __name__"
+        }
         (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
             "this looks like JSON, YAML or a comment; a metric has a name, a value and a time"
         }
@@ -103,6 +106,12 @@ mod tests {
         ] {
             assert!(matches!(hints(line)[..], [hint] if hint.contains(cause)), "{cause}: {:?}", hints(line));
         }
+    }
+
+    #[test]
+    fn a_refused_series_gets_a_hint_on_its_labels() {
+        let hint = hint(Reason::Name.as_str(), b"web_hits;--name--=billing_total 666 1700000000");
+        assert!(hint.is_some_and(|hint| hint.contains("looks like __name__")), "{hint:?}");
     }
 
     #[test]

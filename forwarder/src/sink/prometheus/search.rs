@@ -23,6 +23,8 @@ const CUTS_MAX: (u32, u32) = (20, 100);
 const LASTING_CUTS_MAX: (u32, u32) = (128, 256);
 /// A part that is too old loses this share of its age.
 const AGE_SHARE: i64 = 8;
+/// Prometheus takes the samples of the last hour even without a window.
+const HOUR_MS: i64 = 3_600_000;
 /// A part that may repeat an earlier request is cut into so many.
 const REPEAT_CUTS: usize = 8;
 
@@ -144,8 +146,7 @@ impl Search {
             // The database has the others, and no search would find so many.
             return self.refuse(part, fault);
         }
-        let old_until_ms =
-            part[0].time_ms.saturating_add(now_ms.saturating_sub(part[0].time_ms).max(0) / AGE_SHARE);
+        let old_until_ms = old_until_ms(part[0].time_ms, now_ms);
         let (first, rest): (Vec<_>, Vec<_>) = match fault {
             TooOld => part.iter().partition(|it| it.kind != Kind::Note && it.time_ms <= old_until_ms),
             Histograms => part.iter().partition(|it| !matches!(it.kind, Kind::Float | Kind::Note)),
@@ -295,10 +296,29 @@ impl Search {
     }
 }
 
+/// The latest time that counts as too old together with `oldest_ms`. No request can find the exact limit, because a later
+/// sample that the database takes makes the earlier ones out of order.
+fn old_until_ms(oldest_ms: i64, now_ms: i64) -> i64 {
+    let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
+    let until_ms = oldest_ms.saturating_add(age_ms / AGE_SHARE);
+    if age_ms >= HOUR_MS { until_ms.min(now_ms - HOUR_MS) } else { until_ms }
+}
+
 fn order(point: &Point) -> (bool, i64) {
     (point.kind == Kind::Note, point.time_ms)
 }
 
 fn samples<'a>(points: impl IntoIterator<Item = &'a Point>) -> u64 {
     points.into_iter().filter(|it| it.kind != Kind::Note).count() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_sample_of_the_last_hour_is_given_up_with_an_older_one() {
+        let minutes_left = |age: i64| -old_until_ms(-age * 60_000, 0) / 60_000;
+        assert_eq!([160, 68, 64, 60, 40].map(minutes_left), [140, 60, 60, 60, 35]);
+    }
 }

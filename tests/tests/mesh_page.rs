@@ -132,6 +132,14 @@ fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
     sees(&agent, "both alarms", |mesh| {
         ["disk alarm on", "memory alarm on"].iter().all(|alarm| mesh["problems"].to_string().contains(alarm))
     });
+
+    // RabbitMQ's own image has this setting. The list of nodes then has no fields for alarms.
+    let no_figures = "application:set_env(rabbitmq_management_agent, disable_metrics_collector, true)";
+    broker.control(&["eval", &format!("{no_figures}, vm_memory_monitor:set_vm_memory_high_watermark(0.9).")]);
+    sees(&agent, "only the disk alarm", |mesh| {
+        let problems = mesh["problems"].to_string();
+        problems.contains("disk alarm on") && !problems.contains("memory alarm on")
+    });
 }
 
 #[test]

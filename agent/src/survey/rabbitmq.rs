@@ -16,24 +16,39 @@ use super::fetch::{Cause, NoAnswer};
 const QUEUES_MAX: usize = 32;
 /// The answers have a few short fields for each host of a cluster.
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+/// This page has the status 503 during an alarm.
+const ALARMS: &str = "health/checks/alarms";
 
 /// The state of a RabbitMQ.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BrokerState {
     pub(super) hosts: Vec<BrokerHost>,
+    pub(super) alarms: Vec<Alarm>,
     /// The queues of the mesh that exist.
     pub(super) queues: Vec<QueueState>,
 }
 
-/// One node of its cluster. A node that does not run tells no alarms.
+/// One node of its cluster.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct BrokerHost {
     pub(super) name: String,
     pub(super) running: Option<bool>,
-    #[serde(default)]
-    pub(super) mem_alarm: bool,
-    #[serde(default)]
-    pub(super) disk_free_alarm: bool,
+}
+
+/// A node that is short of a resource.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Alarm {
+    pub(super) node: String,
+    /// Such as `disk space` or `memory`.
+    pub(super) resource: String,
+}
+
+/// The answer of the check for alarms. Unlike the list of nodes, it has them also with `disable_metrics_collector`.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "status", rename_all = "snake_case")]
+enum Health {
+    Ok,
+    Failed { alarms: Vec<Alarm> },
 }
 
 /// A queue. RabbitMQ has no figures for it in its first seconds, or while its node is down.
@@ -79,9 +94,16 @@ pub(super) async fn ask(
 impl Api<'_> {
     async fn state(&self, broker: &ListedBroker) -> Result<BrokerState, NoAnswer> {
         let denied = "Write its passcode into `passcode_file`, and give it the tag: `rabbitmqctl set_user_tags LOGIN monitoring`";
-        let hosts = self.get("nodes?columns=name,running,mem_alarm,disk_free_alarm", denied).await?;
+        let hosts = self.get("nodes?columns=name,running", denied).await?;
         let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; correct `urls` of `management`"))?;
-        let mut state = BrokerState { hosts, queues: Vec::new() };
+        let alarms = match self.get(ALARMS, denied).await? {
+            Some(Health::Ok) => Vec::new(),
+            Some(Health::Failed { alarms }) => alarms,
+            None => {
+                return Err(self.wrong(&format!("has no /api/{ALARMS}; it needs RabbitMQ 3.8.10 or later")));
+            }
+        };
+        let mut state = BrokerState { hosts, alarms, queues: Vec::new() };
         let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let vhost = &broker.vhost;
         let denied =
@@ -105,8 +127,12 @@ impl Api<'_> {
     async fn get<T: DeserializeOwned>(&self, path: &str, denied: &str) -> Result<Option<T>, NoAnswer> {
         let url: Uri =
             format!("{}/api/{path}", self.url).parse().map_err(|_| self.wrong("is no valid address"))?;
+        let has_page: fn(StatusCode) -> bool = match path {
+            ALARMS => |status| status.is_success() || status == StatusCode::SERVICE_UNAVAILABLE,
+            _ => |status| status.is_success(),
+        };
         let text = async {
-            let page = Box::pin(Page::open(&url, self.headers, self.limit, self.tls)).await?;
+            let page = Box::pin(Page::open_if(has_page, &url, self.headers, self.limit, self.tls)).await?;
             page.text(ANSWER_BYTES_MAX, Duration::ZERO).await
         };
         match text.await {
@@ -117,14 +143,20 @@ impl Api<'_> {
             Err(GetError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => {
                 Err(self.wrong(&format!("refuses the login of `management`. {denied}")))
             }
-            Err(error @ (GetError::Http(_) | GetError::Silent(_))) => {
-                Err(NoAnswer { cause: Cause::Unreached, text: format!("cannot read {}: {error}", self.url) })
-            }
-            Err(error) => Err(self.wrong(&format!("fails: {error}"))),
+            Err(error @ (GetError::Http(_) | GetError::Silent(_))) => Err(NoAnswer {
+                cause: Cause::Unreached,
+                text: format!("cannot read {}: {}", self.url, no_command(&error.to_string())),
+            }),
+            Err(error) => Err(self.wrong(&format!("fails: {}", no_command(&error.to_string())))),
         }
     }
 
     fn wrong(&self, what: &str) -> NoAnswer {
         NoAnswer { cause: Cause::Wrong, text: format!("{} {what}", self.url) }
     }
+}
+
+/// Makes a `text` of the API harmless. The pages offer everything between backticks as a command to copy.
+pub(super) fn no_command(text: &str) -> String {
+    text.replace('`', "'")
 }

@@ -66,8 +66,19 @@ impl Page {
         limit: Duration,
         tls: &TlsOnce,
     ) -> Result<Self, GetError> {
+        Self::open_if(|status| status.is_success(), url, headers, limit, tls).await
+    }
+
+    /// Does the same for an answer with any status that `has_page`.
+    pub async fn open_if(
+        has_page: fn(StatusCode) -> bool,
+        url: &Uri,
+        headers: &[(&'static str, String)],
+        limit: Duration,
+        tls: &TlsOnce,
+    ) -> Result<Self, GetError> {
         let deadline = Instant::now() + limit;
-        let asked = timeout_at(deadline, ask(url, headers, limit, tls)).await;
+        let asked = timeout_at(deadline, ask(has_page, url, headers, limit, tls)).await;
         let (connection, body) = asked.map_err(|_| GetError::Silent(Rounded(limit)))??;
         if body.size_hint().lower() > ANSWER_BYTES_MAX as u64 {
             return Err(GetError::TooLong(ANSWER_BYTES_MAX));
@@ -117,6 +128,7 @@ fn is_tls(url: &Uri) -> bool {
 }
 
 async fn ask(
+    has_page: fn(StatusCode) -> bool,
     url: &Uri,
     headers: &[(&'static str, String)],
     limit: Duration,
@@ -137,7 +149,7 @@ async fn ask(
         let place = place.as_bytes().split(|byte| *byte == b'?').next().unwrap_or_default();
         return Err(GetError::Moved(Visible(place).to_string()));
     }
-    if !response.status().is_success() {
+    if !has_page(response.status()) {
         return Err(GetError::Status(response.status(), reason(&mut connection, response).await));
     }
     Ok((connection, response.into_body()))

@@ -10,10 +10,13 @@ use crate::figures::grouped;
 use crate::status::problems::Severity;
 use crate::survey::digest::{LinkFigures, cut};
 use crate::survey::fetch::Cause;
-use crate::survey::rabbitmq::{BrokerHost, QueueState};
+use crate::survey::rabbitmq::{QueueState, no_command};
 use crate::survey::seen::Seen;
 
 const HOST_CHARS_MAX: usize = 128;
+/// The resources whose alarms stop the publishers of a RabbitMQ, with their remedies.
+const ALARMS: [(&str, &str); 2] =
+    [("disk", "Make room on its disk"), ("memory", "Drain its queues, or give it more memory")];
 
 /// The links that lead to a broker, each with its node.
 type Links<'a> = Vec<(&'a NodeShown, &'a LinkFigures)>;
@@ -100,33 +103,25 @@ fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'
     if shown.level >= Level::Unknown {
         shown.is(Level::Ok, "ok", String::new());
     }
-    let hosts = |has_it: fn(&BrokerHost) -> bool| {
-        let hosts = state.hosts.iter().filter(|host| has_it(host));
-        let names: Vec<_> = hosts.map(|host| cut(&host.name, HOST_CHARS_MAX).replace('`', "'")).collect();
+    let hosts = |names: Vec<&str>| {
+        let names: Vec<_> = names.into_iter().map(|name| no_command(&cut(name, HOST_CHARS_MAX))).collect();
         (!names.is_empty()).then(|| named(&names))
     };
-    let alarm = |kind: &str, hosts: String, remedy: &str| {
+    let alarm = |(resource, remedy): (&str, &str)| {
+        let alarms = state.alarms.iter().filter(|alarm| alarm.resource.starts_with(resource));
+        let hosts = hosts(alarms.map(|alarm| &*alarm.node).collect())?;
         let remedy = format!(
             "{remedy}; `rabbitmq-diagnostics status` shows the limit. The metrics wait at the agents"
         );
-        problem(
-            Reach::Queue,
-            Severity::Critical,
-            format!("{kind} alarm on {hosts}: it takes no metrics"),
-            remedy,
-        )
+        let text = format!("{resource} alarm on {hosts}: it takes no metrics");
+        Some(problem(Reach::Queue, Severity::Critical, text, remedy))
     };
-    let stopped = |hosts| {
+    let stopped = state.hosts.iter().filter(|host| host.running == Some(false));
+    let stopped = hosts(stopped.map(|host| &*host.name).collect()).map(|hosts| {
         let remedy = "Start it there: `systemctl start rabbitmq-server`".to_owned();
         problem(Reach::Node, Severity::Warning, format!("the cluster runs without {hosts}"), remedy)
-    };
-    let found = [
-        hosts(|host| host.disk_free_alarm).map(|hosts| alarm("disk", hosts, "Make room on its disk")),
-        hosts(|host| host.mem_alarm)
-            .map(|hosts| alarm("memory", hosts, "Drain its queues, or give it more memory")),
-        hosts(|host| host.running == Some(false)).map(stopped),
-    ];
-    found.into_iter().flatten().collect()
+    });
+    ALARMS.into_iter().filter_map(alarm).chain(stopped).collect()
 }
 
 /// The queues of brokers and agents from which nobody takes the metrics.

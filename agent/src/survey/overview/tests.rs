@@ -7,7 +7,7 @@ use topology::model::Roster;
 use super::*;
 use crate::survey::Sightings;
 use crate::survey::fetch::NoAnswer;
-use crate::survey::rabbitmq::{BrokerHost, BrokerState};
+use crate::survey::rabbitmq::{Alarm, BrokerHost, BrokerState};
 
 const NOW_MS: i64 = 1_797_490_920_000;
 const MINUTE_MS: i64 = 60_000;
@@ -60,6 +60,7 @@ fn queue(messages: u64, consumers: u64) -> BrokerState {
     let name = "/queue/graphite".to_owned();
     BrokerState {
         hosts: Vec::new(),
+        alarms: Vec::new(),
         queues: vec![QueueState { name, messages: Some(messages), consumers: Some(consumers) }],
     }
 }
@@ -170,16 +171,14 @@ fn the_broker_tells_of_consumers_that_cannot_be_asked() {
     check(queue(5, 1), &[unknown]);
     check(queue(0, 0), &[unknown]);
     check(queue(5, 0), &["mq has no consumer: nobody drains /queue/graphite; 5 messages wait", critical]);
-    let hosts = vec![
-        BrokerHost { name: "a".to_owned(), running: Some(false), ..BrokerHost::default() },
-        BrokerHost { name: "b".to_owned(), disk_free_alarm: true, ..BrokerHost::default() },
-    ];
+    let hosts = vec![BrokerHost { name: "a".to_owned(), running: Some(false) }];
+    let alarms = vec![Alarm { node: "`b`".to_owned(), resource: "disk space".to_owned() }];
     let expected = [
-        "broker mq: disk alarm on b: it takes no metrics",
+        "broker mq: disk alarm on 'b': it takes no metrics",
         "broker mq: the cluster runs without a",
         critical,
     ];
-    check(BrokerState { hosts, ..queue(0, 2) }, &expected);
+    check(BrokerState { hosts, alarms, ..queue(0, 2) }, &expected);
 }
 
 #[test]

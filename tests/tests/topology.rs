@@ -102,6 +102,25 @@ fn the_rules_for_nftables_allow_what_the_mesh_needs() {
 
 /// The validator that editors and CI use.
 #[test]
+fn each_question_takes_its_file_with_and_without_the_flag() {
+    let scratch = Scratch::new("one-way");
+    let text = "mesh: m\nagents: { a: { host: a.example.net, forward: eu } }\nbrokers: { eu: { urls: [stomp://mq.example.net] } }";
+    let file = scratch.write("topology.yaml", text).display().to_string();
+    for words in [
+        &["check"][..],
+        &["flows"],
+        &["graph"],
+        &["route", "web.load"],
+        &["targets", "--on", "a.example.net"],
+    ] {
+        let answer = topology(&[words, &["-t", &file]].concat());
+        assert!(answer.0 == Some(0) && !answer.1.is_empty(), "{words:?}: {answer:?}");
+        assert_eq!(topology(&[words, &[&file]].concat()), answer, "{words:?}");
+        assert_eq!(topology(&[words, &[&file, "-t", &file]].concat()).0, Some(2), "{words:?}");
+    }
+}
+
+#[test]
 fn every_shipped_topology_fits_the_json_schema() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let shipped = fs::read_to_string(root.join("deploy/topology.yaml")).unwrap();

@@ -10,7 +10,7 @@ mod route;
 mod targets;
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 
@@ -33,26 +33,34 @@ pub(super) enum TopologyCommand {
     /// List the nodes for Prometheus' file discovery
     Targets(targets::TargetsArguments),
     /// Draw the mesh as SVG
-    Graph(GraphArguments),
+    Graph(TopologyFile),
     /// Print the JSON Schema of topology files, for editors
     Schema,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArguments {
-    /// The topology file
-    #[arg(default_value = TOPOLOGY)]
-    file: PathBuf,
+    #[command(flatten)]
+    topology: TopologyFile,
     /// Also check whether this agent or consumer can run here: its files, its ports, its disk, and its upstreams
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct GraphArguments {
+pub(super) struct TopologyFile {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     topology: PathBuf,
+    /// The same as -t FILE
+    #[arg(default_value = TOPOLOGY, conflicts_with = "topology")]
+    file: PathBuf,
+}
+
+impl TopologyFile {
+    fn path(&self) -> &Path {
+        if self.file == Path::new(TOPOLOGY) { &self.topology } else { &self.file }
+    }
 }
 
 pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
@@ -64,15 +72,16 @@ pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
         TopologyCommand::Plan(arguments) => plan::run(arguments),
         TopologyCommand::Flows(arguments) => flows::run(arguments),
         TopologyCommand::Targets(arguments) => targets::run(arguments),
-        TopologyCommand::Graph(arguments) => {
-            let mesh = load(&arguments.topology)?;
+        TopologyCommand::Graph(topology) => {
+            let mesh = load(topology.path())?;
             Ok(io::stdout().write_all(::topology::graph::svg(&mesh).as_bytes())?)
         }
         TopologyCommand::Schema => Ok(writeln!(io::stdout(), "{:#}", ::topology::schema::schema())?),
     }
 }
 
-fn check(CheckArguments { file, node }: &CheckArguments) -> Result<(), Failure> {
+fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failure> {
+    let file = topology.path();
     let mesh = load(file)?;
     let node = node.as_ref().map(|name| host::Node::find(&mesh, name)).transpose();
     let node = node.map_err(|missing| Failure::wrong_node(file, &missing))?;

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::net::{IpAddr, ToSocketAddrs};
-use std::path::PathBuf;
 
 use ::topology::flows::Flow;
 use clap::{Args, ValueEnum};
 
-use crate::cli::{Failure, TOPOLOGY, load};
+use crate::cli::topology::TopologyFile;
+use crate::cli::{Failure, load};
 
 /// nftables accepts no longer comment.
 const COMMENT_BYTES_MAX: usize = 127;
@@ -18,9 +18,8 @@ pub(in crate::cli) struct FlowsArguments {
     /// The form of the list. `nftables` looks up the addresses of all hosts
     #[arg(long, value_enum, default_value = "table")]
     format: Format,
-    /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
-    topology: PathBuf,
+    #[command(flatten)]
+    topology: TopologyFile,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -31,7 +30,7 @@ enum Format {
 }
 
 pub(super) fn run(arguments: &FlowsArguments) -> Result<(), Failure> {
-    let mesh = load(&arguments.topology)?;
+    let mesh = load(arguments.topology.path())?;
     let (flows, mut out) = (mesh.flows(), io::BufWriter::new(io::stdout().lock()));
     match arguments.format {
         Format::Table => table(&mut out, &flows)?,

@@ -1,17 +1,19 @@
 //! `packetboat topology route`: shows where a metric goes, link by link.
 
 use std::io::{self, BufRead, Write};
-use std::path::PathBuf;
 
 use ::topology::model::Mesh;
 use ::topology::route::{Hop, Hops, Outcome, Route, Ruled, Stop, Way};
+use ::topology::text::without_mark;
 use anyhow::{Context, anyhow};
 use clap::Args;
+use forwarder::Clock;
 
 use crate::cli::one_line::OneLine;
-use crate::cli::{Failure, TOPOLOGY, load};
+use crate::cli::topology::TopologyFile;
+use crate::cli::{Failure, load};
 use crate::line;
-use crate::line::{Checked, TIMESTAMP_MIN};
+use crate::line::Checked;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RouteArguments {
@@ -25,16 +27,18 @@ pub(in crate::cli) struct RouteArguments {
     /// The queue that the metric is sent to; by default, the default queue of the topology
     #[arg(long)]
     queue: Option<String>,
-    /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
-    topology: PathBuf,
+    #[command(flatten)]
+    topology: TopologyFile,
 }
 
 pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
-    let mesh = load(&arguments.topology)?;
+    let mesh = load(arguments.topology.path())?;
     let agents = match &arguments.from {
         Some(name) => {
-            vec![mesh.agent(name).map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?]
+            vec![
+                mesh.agent(name)
+                    .map_err(|missing| Failure::wrong_node(arguments.topology.path(), &missing))?,
+            ]
         }
         None => mesh.agents.iter().collect(),
     };
@@ -43,17 +47,19 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
     let route =
         |name: &str| hops.route(agents.iter().map(|agent| Stop::Queue { node: &agent.name, queue }), name);
     if arguments.name == "-" {
-        for (number, line) in io::stdin().lock().lines().enumerate() {
-            let line = line.with_context(|| format!("cannot read line {} of standard input", number + 1))?;
-            if let Some(name) = line.split_whitespace().next() {
-                let route = is_metric_name(name).then(|| route(name));
-                writeln!(out, "{}", fields(name, route.as_ref()))?;
+        for line in io::stdin().lock().split(b'\n') {
+            let line = line.context("cannot read standard input")?;
+            let line = without_mark(&line).trim_ascii();
+            match accepted_name(line) {
+                Some(name) => writeln!(out, "{}", fields(&name, Some(&route(&name))))?,
+                None if line.is_empty() => {}
+                None => writeln!(out, "{}", fields(&String::from_utf8_lossy(line), None))?,
             }
         }
         return Ok(());
     }
     let name = &*arguments.name;
-    if !is_metric_name(name) {
+    if accepted_name(name.as_bytes()).as_deref() != Some(name) {
         let name = OneLine(name);
         return Err(anyhow!(
             "`{name}` is not the name of a metric; write one without blanks and control characters"
@@ -73,14 +79,15 @@ fn queue<'m>(mesh: &'m Mesh, asked: Option<&str>) -> anyhow::Result<&'m str> {
     })
 }
 
-/// Whether an agent accepts metrics with this name.
-fn is_metric_name(name: &str) -> bool {
+/// The name under which an agent accepts `line`, which is a name or a whole metric.
+fn accepted_name(line: &[u8]) -> Option<String> {
+    let rest: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
     let mut checked = Checked::default();
-    line::check(format!("{name} 0 {TIMESTAMP_MIN}\n").as_bytes(), TIMESTAMP_MIN, &mut checked);
-    checked.count() == 1 && !name.contains(char::is_whitespace)
+    line::check(&[line, rest].concat(), Clock::system().now_ms() / 1000, &mut checked);
+    checked.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
 }
 
-/// The answer for scripts. There is no route if every agent refuses the name.
+/// The answer for scripts. There is no route if every agent refuses the line.
 fn fields(name: &str, route: Option<&Route<'_>>) -> String {
     let outcome = match route.map_or(Outcome::Refused, Route::outcome) {
         Outcome::Arrives => "arrives",
@@ -161,6 +168,16 @@ mod tests {
 
     use super::*;
     use crate::links::backlogs::{Backlogs, DrainedBy};
+
+    #[test]
+    fn a_whole_metric_is_judged_as_a_whole() {
+        for line in ["web.load", "web.load 1", "web.load\t1 1700000000"] {
+            assert_eq!(accepted_name(line.as_bytes()).as_deref(), Some("web.load"), "{line}");
+        }
+        for line in [&b"web load"[..], b"web load 1 1700000000", b"web.load 1,5", b"caf\xe9", b""] {
+            assert_eq!(accepted_name(line), None, "{line:?}");
+        }
+    }
 
     /// The answer must be that of the router which a running agent uses.
     #[test]

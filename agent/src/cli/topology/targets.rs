@@ -12,13 +12,13 @@ use clap::Args;
 use serde::Serialize;
 
 use super::{file, host};
-use crate::cli::{Failure, TOPOLOGY, load};
+use crate::cli::topology::TopologyFile;
+use crate::cli::{Failure, load};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct TargetsArguments {
-    /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
-    topology: PathBuf,
+    #[command(flatten)]
+    topology: TopologyFile,
     /// Replace this file in one step, instead of printing the list
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -49,10 +49,10 @@ fn parse_address(text: &str) -> Result<(String, HttpUrl), String> {
 }
 
 pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
-    let mesh = load(&arguments.topology)?;
+    let mesh = load(arguments.topology.path())?;
     for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
         host::Node::find(&mesh, name)
-            .map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
+            .map_err(|missing| Failure::wrong_node(arguments.topology.path(), &missing))?;
     }
     let text = serde_json::to_string_pretty(&groups(&mesh, arguments)?)? + "\n";
     match &arguments.output {

@@ -33,7 +33,7 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new("limits", Shape::Map(limits::KEYS), "Limits on the clients."),
     rules::RULES,
     Key::new("spool", Shape::Map(spools::KEYS), "Where metrics wait until the next hop has confirmed them."),
-    Key::new("forward", links::SHAPE, "The next hop: one link or a list of links."),
+    Key::new("forward", links::SHAPE, "The next hop: an agent or a broker, one link, or a list of them."),
     Key::new("collect", collects::SHAPE, "The agents and brokers to fetch metrics from."),
     Key::new("poll", polls::SHAPE, "The munin-nodes and exporters to ask for their metrics."),
     Key::new("serve", Shape::Flag, "Keep a backlog for subscribers that are not in this file."),

@@ -62,8 +62,12 @@ pub(crate) const KEYS: &[Key] = &[
         "Keep what the next hop has confirmed, so that it can be sent again.",
     ),
 ];
-/// One link or a list of links.
-pub(crate) const SHAPE: Shape = Shape::AnyOf(&[Shape::Map(KEYS), Shape::List(&Shape::Map(KEYS))]);
+/// A next hop, a map, or a list of them.
+pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
+    Shape::Text,
+    Shape::Map(KEYS),
+    Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
+]);
 /// The name of a ring that has none.
 pub(crate) const RING: &str = "graphite";
 const TO_FIX: &str = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
@@ -112,7 +116,7 @@ pub(crate) enum Target<'c> {
 
 impl<'c> LinkDraft<'c> {
     pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<LinkDraft<'c>> {
-        let section = Section::open(at.clone(), KEYS)?;
+        let section = Section::open_or_short(at.clone(), KEYS, "to")?;
         let target = match (section.get("graphite"), section.get("to")) {
             (Some(at), None) if matches!(at.node(), Node::Map(_)) => rings::read(at).map(Target::Ring),
             (Some(at), None) => Err(at.fault("is no map with a `ring`", RING_FIX)),

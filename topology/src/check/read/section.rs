@@ -7,6 +7,7 @@ use super::fault_list::{Checked, Reported};
 use super::shape::Key;
 use super::value::Value;
 use crate::names::{closest, plain};
+use crate::yaml::Node;
 
 /// Keys that people use to put a secret into the topology.
 const SECRETS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
@@ -29,6 +30,14 @@ impl<'c> Section<'c> {
             unknown(key, value, known);
         }
         Ok(Section { at, entries })
+    }
+
+    /// Like [`Section::open`], but a text stands for a map that has it as the value of `key`.
+    pub(crate) fn open_or_short(at: Value<'c>, known: &[Key], key: &'c str) -> Checked<Section<'c>> {
+        match at.node() {
+            Node::Text(_) => Ok(Section { entries: vec![(key, at.clone())], at }),
+            _ => Self::open(at, known),
+        }
     }
 
     /// The map itself.

@@ -68,7 +68,7 @@ pub(crate) struct Status {
     pub(crate) inputs: Vec<InputShown>,
     /// The producers that have sent most in the last minutes, the largest first.
     pub(crate) producers: Vec<ProducerShown>,
-    /// The rules that drop or rename, in their order.
+    /// The ten rules that have dropped or renamed most metrics, in their order.
     pub(crate) rules: Vec<RuleShown>,
     /// Since when the agent takes no new metrics, because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<i64>,

@@ -5,12 +5,17 @@
 
 mod untouched;
 
+use std::cmp::Reverse;
+
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 
 use crate::line::{Checked, Revision};
 use untouched::Untouched;
+
+/// A status lists so many rules. `/metrics` has all.
+const BUSIEST_MAX: usize = 10;
 
 /// The rules of one node.
 #[derive(Debug, Default)]
@@ -87,6 +92,15 @@ impl Rules {
         let taken = self.state.as_ref().map(|state| state.lock().taken.clone()).unwrap_or_default();
         self.rules.iter().zip(taken).filter_map(shown).collect()
     }
+
+    /// Those of them that have taken most metrics, in their order.
+    pub(crate) fn busiest(&self) -> Vec<RuleShown> {
+        let mut rules = Vec::from_iter(self.shown().into_iter().enumerate());
+        rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
+        rules.truncate(BUSIEST_MAX);
+        rules.sort_by_key(|(place, _)| *place);
+        rules.into_iter().map(|(_, rule)| rule).collect()
+    }
 }
 
 impl State {
@@ -137,6 +151,17 @@ mod tests {
         check(lines.as_bytes(), 1_700_000_000, &mut checked);
         rules.apply(&mut checked);
         checked
+    }
+
+    #[test]
+    fn a_status_lists_the_ten_rules_that_have_taken_most() {
+        let rules = rules(&format!(
+            "[{}]",
+            Vec::from_iter((0..50).map(|it| format!("{{ drop: m{it} }}"))).join(", ")
+        ));
+        applied(&rules, "m40 1\nm30 1\nm40 1\n");
+        let counts = Vec::from_iter(rules.busiest().iter().map(|it| it.metrics));
+        assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 0, 1, 2]);
     }
 
     #[test]

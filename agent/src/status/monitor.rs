@@ -325,7 +325,7 @@ impl Monitor {
             inputs: self.0.memory.recent().inputs.shown(now_ms),
             clocks: self.0.watched.neighbours.clocks().shown(now),
             producers: self.0.watched.producers.shown(now.steady_ms()),
-            rules: self.0.watched.rules.shown(),
+            rules: self.0.watched.rules.busiest(),
             draining_since_ms: self.0.watched.draining_since_ms,
             stale_topology,
             locked_out_users: self.0.watched.users.locked_out(),

@@ -6,6 +6,7 @@
 
 use std::io::{self, Write};
 
+use foldhash::HashMap;
 use forwarder::exporter_label::sample::Shortest;
 
 use super::MESSAGE_BYTES_MAX;
@@ -14,6 +15,8 @@ use super::MESSAGE_BYTES_MAX;
 const LINES_BYTES_MAX: usize = 4 << 20;
 /// The most lists and tuples of one message. A metric has two, and takes at least eight bytes.
 const SEQUENCES_MAX: usize = MESSAGE_BYTES_MAX / 4;
+/// The most remembered values of one message. A metric has three, and then takes at least twelve bytes.
+const MEMO_MAX: usize = MESSAGE_BYTES_MAX / 3;
 
 /// Why a client's message is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -94,8 +97,8 @@ struct Machine<'p> {
     stack: Vec<Value>,
     /// The heights of the stack at which open sequences begin.
     marks: Vec<usize>,
-    /// The remembered values. A key is an index, because picklers number their keys in order.
-    memo: Vec<Option<Value>>,
+    /// The remembered values. The sender chooses their keys.
+    memo: HashMap<u32, Value>,
     texts: Vec<u8>,
     sequences: Vec<Vec<Value>>,
 }
@@ -119,7 +122,7 @@ impl<'p> Machine<'p> {
                 put @ (b'p' | b'q' | b'r') => self.memo_key(put).and_then(|key| self.remember(key))?,
                 get @ (b'g' | b'h' | b'j') => {
                     let key = self.memo_key(get)?;
-                    self.stack.push(self.memo.get(key).copied().flatten().ok_or(Refusal::Damaged)?);
+                    self.stack.push(*self.memo.get(&small(key)?).ok_or(Refusal::Damaged)?);
                 }
                 scalar => {
                     let start = small(self.texts.len())?;
@@ -212,11 +215,10 @@ impl<'p> Machine<'p> {
 
     /// Puts the top value into the memo.
     fn remember(&mut self, key: usize) -> Result<(), Refusal> {
-        if key > MESSAGE_BYTES_MAX {
+        if key > MESSAGE_BYTES_MAX || self.memo.len() == MEMO_MAX {
             return Err(Refusal::Damaged);
         }
-        self.memo.resize(self.memo.len().max(key + 1), None);
-        self.memo[key] = Some(self.top()?);
+        self.memo.insert(small(key)?, self.top()?);
         Ok(())
     }
 
@@ -392,6 +394,16 @@ mod tests {
         ] {
             assert_eq!(lines(pickle), Err(refusal));
         }
+    }
+
+    #[test]
+    fn a_high_key_costs_no_more_memory_than_a_low_one() {
+        let memo = |pickle| {
+            let mut machine = Machine { rest: pickle, ..Machine::default() };
+            machine.run().unwrap();
+            machine.memo.capacity()
+        };
+        assert_eq!(memo(&b"]r\0\0\x10\0j\0\0\x10\0."[..]), memo(b"]q\0h\0."));
     }
 
     #[test]

@@ -8,14 +8,13 @@
 //!   `0x1f`, and also `inf`, `1_000` and digits of other scripts, which carbon would take.
 //! - A line with the value `nan` is dropped, as carbon does, and counted. collectd writes it for a sensor
 //!   without a value. It is neither stored nor refused.
-//! - The timestamp is in seconds, with or without a fraction, from 0 to [`TIMESTAMP_MAX`]. If it is
-//!   absent or `-1`, the line gets the time of acceptance. Milliseconds are refused, because
-//!   whisper could not store them.
+//! - The timestamp is a number of seconds from 0 to [`TIMESTAMP_MAX`], written like a value. If it is absent or `-1`, the
+//!   line gets the time of acceptance. Milliseconds are refused, because whisper could not store them.
 //! - The line is at most [`LINE_BYTES_MAX`] long, as received and as stored.
 //!
 //! One CR before the LF is dropped. A line with only blanks is ignored. A stored line is
-//! `name value timestamp` LF, with single blanks. Its fields stay byte for byte as they came, so checking a
-//! stored line again yields the same bytes.
+//! `name value timestamp` LF, with single blanks. Its fields stay byte for byte as they came. Only a timestamp such as
+//! `1.7e9` is written out, because released nodes take no other form. Checking a stored line again yields the same bytes.
 //!
 //! The lines of producers are also checked for the usual `slips`, such as a missing value or a time before 2000. The lines
 //! of other nodes are not: they have a receipt, perhaps from a version that knew fewer slips. Every client that
@@ -32,6 +31,7 @@ mod sender;
 mod slips;
 pub(crate) mod unfinished;
 
+use std::borrow::Cow;
 use std::io::Write;
 
 use memchr::memchr;
@@ -256,8 +256,8 @@ fn fields(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
 struct LineFields<'a> {
     name: &'a [u8],
     value: &'a [u8],
-    /// As it came. `None`: it is absent or `-1`, and `seconds` is stored.
-    timestamp: Option<&'a [u8]>,
+    /// As it is stored. `None`: it is absent or `-1`, and `seconds` is stored.
+    timestamp: Option<Cow<'a, [u8]>>,
     /// In whole seconds.
     seconds: i64,
 }
@@ -278,13 +278,18 @@ fn parse<'a>(
     if !is_finite_decimal(value) {
         return Err(if is_nan(value) { Reason::Nan } else { Reason::Value });
     }
-    match timestamp {
-        None | Some(b"-1") => Ok(LineFields { name, value, timestamp: None, seconds: now_seconds }),
-        Some(written) => {
-            let seconds = whole_seconds(written).ok_or(Reason::Timestamp)?;
-            Ok(LineFields { name, value, timestamp: Some(written), seconds })
-        }
+    let timestamp = timestamp.map(written_out).filter(|written| **written != *b"-1");
+    let seconds = timestamp.as_deref().map_or(Some(now_seconds), whole_seconds).ok_or(Reason::Timestamp)?;
+    Ok(LineFields { name, value, timestamp, seconds })
+}
+
+/// Writes a `timestamp` with plain digits. Java writes `1.797524628E9` for a double, and Python `-1.0` for a float.
+fn written_out(timestamp: &[u8]) -> Cow<'_, [u8]> {
+    if timestamp == b"-1" || whole_seconds(timestamp).is_some() {
+        return timestamp.into();
     }
+    let number = str::from_utf8(timestamp).ok().and_then(|text| text.parse::<f64>().ok());
+    number.map_or(timestamp.into(), |number| number.to_string().into_bytes().into())
 }
 
 fn is_name(name: &[u8]) -> bool {
@@ -338,7 +343,7 @@ fn store(good: &LineFields<'_>, content: &[u8], into: &mut Checked) {
     into.lines.push(b' ');
     into.lines.extend_from_slice(good.value);
     into.lines.push(b' ');
-    match good.timestamp {
+    match &good.timestamp {
         Some(timestamp) => into.lines.extend_from_slice(timestamp),
         #[expect(clippy::let_underscore_must_use, reason = "writing into a Vec cannot fail")]
         None => {

@@ -39,6 +39,44 @@ pub fn is_invisible(char: char) -> bool {
             | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
+/// Whether `text` has an invisible character beyond ASCII that does not belong to its spelling.
+pub fn has_stray_invisible(text: &str) -> bool {
+    let mut last_visible = ' ';
+    text.char_indices().any(|(at, char)| {
+        if char.is_ascii() || !is_invisible(char) {
+            last_visible = char;
+            return false;
+        }
+        !belongs_between(last_visible, char, text[at..].chars().nth(1).unwrap_or(' '))
+    })
+}
+
+/// Whether a script or an emoji needs the `invisible` character in this place.
+fn belongs_between(before: char, invisible: char, after: char) -> bool {
+    // Latin, Greek, Cyrillic and Armenian come before this, and need none.
+    let is_shaped = |char: char| char >= '\u{590}';
+    let is_right_to_left = |char| ('\u{590}'..='\u{8ff}').contains(&char);
+    match invisible {
+        // Persian puts it before an ending, also that of a Latin word.
+        '\u{200c}' => is_shaped(before) || is_right_to_left(after),
+        // The form of an emoji, also of a digit on a key.
+        '\u{fe0e}' | '\u{fe0f}' => is_shaped(before) || matches!(before, '©' | '®') || after == '\u{20e3}',
+        // Joiners, other forms of a letter, and the tags of a flag.
+        '\u{200d}'
+        | '\u{34f}'
+        | '\u{180b}'..='\u{180f}'
+        | '\u{fe00}'..='\u{fe0d}'
+        | '\u{e0020}'..='\u{e01ef}' => is_shaped(before),
+        // Thai, Lao, Burmese and Khmer part their words with it.
+        '\u{200b}' => {
+            matches!(before, '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}')
+        }
+        // The direction of the text.
+        '\u{200e}' | '\u{200f}' | '\u{61c}' => is_right_to_left(before) || is_right_to_left(after),
+        _ => false,
+    }
+}
+
 /// Shows bytes of a stranger so that a reader sees each of them: `a\u{200b}b`, `caf\xe9`, `\r`.
 #[derive(Debug, Clone, Copy)]
 pub struct Visible<'a>(pub &'a [u8]);
@@ -72,6 +110,37 @@ mod tests {
         assert_eq!(shown("größe \"a\\b\" 温度".as_bytes()), "größe \"a\\b\" 温度");
         assert_eq!(shown(b"caf\xe9\r\x1b[2J\0"), r"caf\xe9\r\u{1b}[2J\u{0}");
         assert_eq!(shown("\u{feff}a\u{a0}\u{202e}\u{3164}".as_bytes()), r"\u{feff}a\u{a0}\u{202e}\u{3164}");
+    }
+
+    #[test]
+    fn an_invisible_character_may_belong_to_the_spelling() {
+        for text in [
+            "❤\u{fe0f}",
+            "©\u{fe0f}",
+            "1\u{fe0f}\u{20e3}",
+            "🏳\u{fe0f}\u{200d}🌈",
+            "🏴\u{e0067}\u{e0062}\u{e0073}\u{e0063}\u{e0074}\u{e007f}",
+            "درخواست\u{200c}ها",
+            "CPU\u{200c}ها",
+            "ශ්\u{200d}රී",
+            "葛\u{e0100}",
+            "ภาษา\u{200b}ไทย",
+            "שרת\u{200f}1",
+        ] {
+            assert!(!has_stray_invisible(text), "{text:?}");
+        }
+        for text in [
+            "a\u{fe0f}",
+            "\u{200d}❤",
+            "é\u{200c}b",
+            "温\u{200b}度",
+            "❤\u{202e}",
+            "❤\u{feff}",
+            "ها\u{a0}",
+            "a\u{200e}",
+        ] {
+            assert!(has_stray_invisible(text), "{text:?}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The usual slips of producers. Carbon can read such a line, and would store something that nobody has meant.
 
-use topology::text::{is_invisible, without_mark};
+use topology::text::{has_stray_invisible, without_mark};
 
 use super::{LineFields, Reason, TIMESTAMP_MIN, is_finite_decimal, whole_seconds};
 
@@ -34,10 +34,7 @@ pub(super) fn find(
 }
 
 pub(super) fn has_invisible(text: &[u8]) -> bool {
-    !text.is_ascii()
-        && text
-            .utf8_chunks()
-            .any(|chunk| chunk.valid().contains(|it: char| !it.is_ascii() && is_invisible(it)))
+    !text.is_ascii() && text.utf8_chunks().any(|chunk| has_stray_invisible(chunk.valid()))
 }
 
 /// Whether the name begins a comment or a quoted text, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
@@ -158,6 +155,8 @@ mod tests {
             ("10.0.0.1 3", "10.0.0.1 3 1700000000"),
             ("_a 3 1700000000", "_a 3 1700000000"),
             ("температура 3", "температура 3 1700000000"),
+            ("likes.❤\u{fe0f} 3", "likes.❤\u{fe0f} 3 1700000000"),
+            ("درخواست\u{200c}ها 3", "درخواست\u{200c}ها 3 1700000000"),
         ] {
             assert_eq!(verdict(line), Ok(format!("{stored}\n")));
         }

@@ -54,7 +54,11 @@ fn finite_decimal(value: &[u8]) -> Option<&str> {
 }
 
 fn seconds(timestamp: &[u8]) -> Option<(String, i64)> {
-    let timestamp = std::str::from_utf8(timestamp).ok()?;
+    let timestamp = finite_decimal(timestamp)?;
+    plain_seconds(timestamp).or_else(|| plain_seconds(&timestamp.parse::<f64>().unwrap().to_string()))
+}
+
+fn plain_seconds(timestamp: &str) -> Option<(String, i64)> {
     if timestamp == "-1" {
         return Some((NOW.to_string(), NOW));
     }
@@ -108,6 +112,12 @@ fn lines_that_pass_are_stored_with_single_blanks_and_a_timestamp() {
         ("a.b 1 -1\n", "a.b 1 1700000000\n"),
         ("a.b 1 1700000001.75\n", "a.b 1 1700000001.75\n"),
         ("a.b 1 1700000001.\n", "a.b 1 1700000001.\n"),
+        ("a.b 1 -1.0\n", "a.b 1 1700000000\n"),
+        ("a.b 1 -1.000000\n", "a.b 1 1700000000\n"),
+        ("a.b 1 +1700000001\n", "a.b 1 1700000001\n"),
+        ("a.b 1 1.700000001E9\n", "a.b 1 1700000001\n"),
+        ("a.b 1 1.7000000015e+09\n", "a.b 1 1700000001.5\n"),
+        ("a.b 1 .5\n", "a.b 1 0.5\n"),
         ("a.b 1 0\n", "a.b 1 0\n"),
         ("a.b 1 4294967295\n", "a.b 1 4294967295\n"),
         ("a.b 1 01700000001\n", "a.b 1 01700000001\n"),
@@ -158,11 +168,10 @@ fn lines_that_do_not_pass_are_refused_with_the_reason() {
         ("a 1\x00 1\n", Reason::Value),
         ("a 1 x\n", Reason::Timestamp),
         ("a 1 -2\n", Reason::Timestamp),
-        ("a 1 -1.0\n", Reason::Timestamp),
-        ("a 1 +1\n", Reason::Timestamp),
-        ("a 1 .5\n", Reason::Timestamp),
+        ("a 1 -1.7e9\n", Reason::Timestamp),
+        ("a 1 inf\n", Reason::Timestamp),
         ("a 1 1.5.2\n", Reason::Timestamp),
-        ("a 1 1.7e9\n", Reason::Timestamp),
+        ("a 1 1.7e12\n", Reason::Timestamp),
         ("a 1 nan\n", Reason::Timestamp),
         ("a 1 4294967296\n", Reason::Timestamp),
         ("a 1 1700000000000\n", Reason::Timestamp),

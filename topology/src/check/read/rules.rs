@@ -7,7 +7,7 @@ use super::shape::{Key, Shape};
 use super::value::Value;
 use crate::model::{Action, Pattern, Rule};
 use crate::names::plain;
-use crate::text::is_invisible;
+use crate::text::has_stray_invisible;
 use crate::yaml::Node;
 
 const PATTERNS: Shape = Shape::AnyOf(&[Shape::Scalar, Shape::List(&Shape::Scalar)]);
@@ -87,7 +87,8 @@ fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>
 fn new_name(text: &str, patterns: &[Pattern]) -> Result<String, FaultText> {
     let fault = |message: String, fix: &str| Err(FaultText::new(format!("`{}` {message}", plain(text)), fix));
     if text.is_empty()
-        || text.contains(|char: char| char.is_whitespace() || is_invisible(char) || char == ';')
+        || text.contains(|char: char| char.is_whitespace() || char.is_control() || char == ';')
+        || has_stray_invisible(text)
     {
         return fault("is no name of a metric".to_owned(), "write a name without blanks and tags");
     }

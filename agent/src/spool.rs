@@ -55,6 +55,7 @@ pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, T
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use file::OpenError;
 use file::SpoolFile;
+pub(crate) use file::header::stored_version;
 pub(crate) use file::kept::{KeptFile, Reopened};
 pub(crate) use file::limits::close_at_bytes;
 use file::limits::{PAGE_BYTES, SpoolLimits, Usage};

@@ -27,7 +27,7 @@ pub use label_template::{LabelTemplate, Series};
 pub use listen::{Listen, UNIX_PATH_BYTES_MAX};
 pub use lookup::NoSuchNode;
 pub(crate) use name_template::NamePart;
-pub use name_template::{NameTemplate, write_path, write_word};
+pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
 pub use paths::Paths;
 pub use pattern::{Pattern, PatternError, takes_metrics_of};
 pub use pattern_list::PatternList;

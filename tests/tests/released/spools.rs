@@ -5,6 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 use tests::mesh_agent_fixture::drained;
 use tests::packetboat::command;
+use tests::ports::Port;
 use tests::wait::{until, when};
 
 use crate::mesh::{LIMIT, Mesh};
@@ -58,6 +59,30 @@ fn commands_read_a_released_spool_before_an_agent_has_opened_it() {
         assert!(mesh.spool("edge", "rejects").contains("dead.letter"), "{commit}");
         mesh.spool("edge", "status");
         mesh.spool("edge", "verify");
+    }
+}
+
+#[test]
+fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
+    for (commit, labels, warns) in [
+        ("e86179f", "{labels}", true),
+        ("e86179f", "{labels_as_written}", false),
+        ("4ca7728", "{labels}", false),
+    ] {
+        let (mesh, exporter) = (unpack(commit), Port::free());
+        let poll =
+            format!("poll: {{ prometheus: '{}', name: '{{host}}.{{metric}}.{labels}' }}", exporter.address());
+        let topology = mesh.topology(&[("edge", &[&poll])]);
+        // Both starts write into one log.
+        for _ in 0..2 {
+            let edge = mesh.start("edge", &Version::today(), &topology);
+            assert_eq!(
+                edge.log().matches("to keep the old order").count(),
+                usize::from(warns),
+                "{}",
+                edge.log()
+            );
+        }
     }
 }
 

@@ -103,7 +103,7 @@ impl Ask for Scraper {
         let mut lines = String::new();
         for (metric, value) in own {
             let mut name = String::new();
-            names::write(&self.exporter, metric, &Labels::default(), &mut name);
+            names::write(&self.exporter, metric, Labels::default(), &mut name);
             // An exporter's own `up` comes first, as in Prometheus.
             if scraped.is_err() || !samples.has(&name) {
                 // Writing into a String cannot fail.

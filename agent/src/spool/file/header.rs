@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crate::spool::file::DATABASE;
 use crate::spool::file::limits::PAGE_BYTES;
 use crate::spool::{OpenError, tables::schema};
 
@@ -43,6 +44,14 @@ pub(crate) fn read(path: &Path, options: &OpenOptions) -> Result<Header, OpenErr
         Some(found) if found > schema::VERSION => Err(OpenError::Newer { path: path.to_owned(), found }),
         _ => Ok(Header::Spool),
     }
+}
+
+/// The version of the spool in `dir`, if there is one. Call it before this process opens the spool, because closing a file
+/// ends SQLite's locks on it.
+pub(crate) fn stored_version(dir: &Path) -> Option<i32> {
+    let mut version = [0; 4];
+    File::open(dir.join(DATABASE)).ok()?.read_exact_at(&mut version, 60).ok()?;
+    Some(i32::from_be_bytes(version))
 }
 
 /// Reads the beginning of a file. A page that the disk cannot read counts as zeros.

@@ -1,7 +1,7 @@
 //! Reads the templates for the names of polled metrics.
 
 use super::fault_list::FaultText;
-use crate::model::{NamePart, NameTemplate};
+use crate::model::{LABELS, LABELS_AS_WRITTEN, NamePart, NameTemplate};
 use crate::names::plain;
 
 /// The usual names of the bridges between Munin and Graphite.
@@ -19,7 +19,13 @@ pub(crate) fn munin_default() -> Result<NameTemplate, FaultText> {
 
 /// Parses a template for the metrics of exporters. It may name any label.
 pub(crate) fn prometheus(text: &str) -> Result<NameTemplate, FaultText> {
-    parse(text, None, &["metric", "labels"])
+    let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN}}}"));
+    let template = parse(text, None, &["metric", if is_as_written { LABELS_AS_WRITTEN } else { LABELS }])?;
+    if is_as_written && template.names(LABELS) {
+        let fix = format!("remove {{{LABELS}}} or {{{LABELS_AS_WRITTEN}}}");
+        return Err(FaultText::new(format!("`{}` has the labels twice", plain(text)), fix));
+    }
+    Ok(template)
 }
 
 /// Parses a template. It must give every metric a name of its own, so it needs a host and the `required` placeholders.
@@ -84,6 +90,8 @@ mod tests {
         check("munin", "m.{plugin}.{field}", "gives several metrics the same name; add {host}");
         check("munin", "{short_host}.{field}", "gives several metrics the same name; add {plugin}");
         check("prometheus", "{host}.{metric}", "gives several metrics the same name; add {labels}");
+        let twice = "has the labels twice; remove {labels} or {labels_as_written}";
+        check("prometheus", "{host}.{metric}.{labels}.{labels_as_written}", twice);
         let fix = "write letters, digits, `.`, `-`, `_`, and any of {host}, {short_host}, {reversed_host}, {category}, \
                    {plugin}, {field}";
         let unknown = |rest| format!("has an unknown part at `{rest}`; {fix}");

@@ -2,7 +2,7 @@
 //! Graphite cannot keep a label as it is, it travels beside its tag, see [`exporter_label`].
 
 use forwarder::exporter_label::{self, write_tag};
-use topology::model::{Exporter, NameTemplate, write_path, write_word};
+use topology::model::{Exporter, LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
 
 use super::text::Labels;
 use crate::line::LINE_BYTES_MAX;
@@ -15,16 +15,17 @@ const PORT: &str = "port";
 const INSTANCE: &str = "instance";
 /// The tag for the `job` of the poll.
 const JOB: &str = "job";
-/// The placeholder for the values of all labels that the template does not name.
-const OTHER_LABELS: &str = "labels";
 /// A longer name leaves no room for value and time in a line.
 const NAME_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 /// Appends the name of a sample of `exporter`.
-pub(super) fn write(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &mut String) {
+pub(super) fn write(exporter: &Exporter, metric: &str, mut labels: Labels<'_>, line: &mut String) {
+    if !exporter.name.as_ref().is_some_and(|template| template.names(LABELS_AS_WRITTEN)) {
+        labels.sort();
+    }
     match &exporter.name {
-        Some(template) => write_by_template(exporter, template, metric, labels, line),
-        None => write_tagged(exporter, metric, labels, line),
+        Some(template) => write_by_template(exporter, template, metric, &labels, line),
+        None => write_tagged(exporter, metric, &labels, line),
     }
 }
 
@@ -35,13 +36,14 @@ fn write_by_template(
     labels: &Labels<'_>,
     line: &mut String,
 ) {
-    let has_a_place = |label: &str| template.names(label) && ![METRIC, PORT, OTHER_LABELS].contains(&label);
+    let has_a_place =
+        |label: &str| template.names(label) && ![METRIC, PORT, LABELS, LABELS_AS_WRITTEN].contains(&label);
     template.write(&exporter.url.endpoint.host, line, |told, line| match told {
         METRIC => write_word(metric, line),
         PORT => write_word(&exporter.url.endpoint.port.to_string(), line),
         // The exporter may speak for others, and name them by this label.
         INSTANCE if labels.value(INSTANCE).is_empty() => write_word(&exporter.instance, line),
-        OTHER_LABELS => {
+        LABELS | LABELS_AS_WRITTEN => {
             let others = labels.0.iter().filter(|(label, _)| !has_a_place(label));
             write_path(others.map(|(_, value)| &**value), line);
         }
@@ -92,7 +94,7 @@ mod tests {
 
     fn name_at(address: &str, settings: &str, sample: &str) -> String {
         let (sample, mut line) = (text::read(sample).unwrap().unwrap(), String::new());
-        write(&exporter(&format!("{address}{settings}")), sample.name, &sample.labels, &mut line);
+        write(&exporter(&format!("{address}{settings}")), sample.name, sample.labels, &mut line);
         line
     }
 
@@ -151,6 +153,14 @@ mod tests {
         assert_eq!(name(r#"a{city="Москва"} 1"#), "w_1.a.Москва");
         assert_eq!(name(r#"a{city="北京 市"} 1"#), "w_1.a.北京_市");
         assert_eq!(name(r#"a{port="eth0",metric="rx"} 1"#), "w_1.a.rx.eth0");
+    }
+
+    #[test]
+    fn a_template_may_keep_the_order_of_the_page() {
+        let name = |labels| {
+            name_at("w:1", &format!(", name: '{{host}}.{{metric}}.{labels}'"), r#"a{src="x",dst="y"} 1"#)
+        };
+        assert_eq!([name("{labels}"), name("{labels_as_written}")], ["w.a.y.x", "w.a.x.y"]);
     }
 
     #[test]

@@ -183,7 +183,7 @@ impl<'a> Samples<'a> {
         };
         let (start, seconds) =
             (self.lines.len(), timestamp_ms.map_or(self.due_seconds, |ms| ms.div_euclid(1000)));
-        names::write(self.exporter, name, &labels, &mut self.lines);
+        names::write(self.exporter, name, labels, &mut self.lines);
         if !self.is_new(self.hasher.hash_one((&self.lines[start..], seconds))) {
             return Err(PageFault::SameName(number, self.lines.split_off(start)));
         }

@@ -13,7 +13,7 @@ pub(super) struct Sample<'a> {
     pub(super) timestamp_ms: Option<i64>,
 }
 
-/// The names and values of labels, ordered by name. `le` and `quantile` come last, where most exporters write them.
+/// The names and values of labels.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Labels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
 
@@ -22,6 +22,11 @@ pub(super) struct Labels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
 pub(super) struct NoSample;
 
 impl Labels<'_> {
+    /// Orders them by name. `le` and `quantile` come last, where most exporters write them.
+    pub(super) fn sort(&mut self) {
+        self.0.sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
+    }
+
     /// The value of a label. Empty if there is no such label.
     pub(super) fn value(&self, name: &str) -> &str {
         self.0.iter().find(|(label, _)| *label == name).map_or("", |(_, value)| value)
@@ -73,7 +78,6 @@ fn labels(mut rest: &str) -> Option<(Labels<'_>, &str)> {
     loop {
         rest = rest.trim_start();
         if let Some(rest) = rest.strip_prefix('}') {
-            labels.sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
             return Some((Labels(labels), rest));
         }
         let (label, behind) = name(rest)?;

@@ -173,7 +173,7 @@ def deliver(relay, stored, samples, distance):
                 while arrived < samples:
                     time.sleep(0.1)
                     page, seconds = http(distance.to, "/metrics"), time.monotonic() - began
-                    arrived = total(page, "prometheus_tsdb_head_(?:out_of_order_)?samples_appended_total")
+                    arrived = total(page, "prometheus_tsdb_head_samples_appended_total")
                     assert seconds < 600, f"{relay.__name__} has delivered {arrived:.0f} of {samples}"
     return samples / seconds, total(page, r'prometheus_http_requests_total\{\S*handler="/api/v1/write"')
 

@@ -170,6 +170,48 @@ fn a_paused_link_keeps_its_metrics_until_it_is_resumed() {
 }
 
 #[test]
+fn a_pause_under_load_leaves_the_other_link_and_the_counters_alone() {
+    let mesh = Mesh::new([&["forward: [{ to: b }, { name: copy, to: b }]"], &["GRAPHITE"]]);
+    let (agent, hub, points) = (mesh.start(0), mesh.start(1), Points::new("paused", 10, 20_000));
+    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    let link = |number: usize| agent.status()["links"][number].clone();
+    let since = until(LIMIT, "the other link", || {
+        let other = link(0);
+        when(other["state"] == "up", other.to_string()).map(|()| other["since_ms"].clone())
+    });
+    std::thread::scope(|scope| {
+        for (first, order) in (0..20_000).step_by(1000).zip(["pause", "resume"].into_iter().cycle()) {
+            let mesh = &mesh;
+            let command = scope.spawn(move || mesh.run(&format!("{order} copy --node a")).unwrap());
+            for first in (first..first + 1000).step_by(20) {
+                producer.send(QUEUE, points.lines(first..first + 20).as_bytes()).unwrap();
+            }
+            command.join().unwrap();
+            assert_eq!(link(1)["state"] == "paused", order == "pause");
+        }
+    });
+    until(LIMIT, "both links to count each line once", || {
+        let counts = [0, 1].map(|number| link(number)["confirmed_lines"].clone());
+        when(counts == [20_000; 2], format!("{counts:?}"))
+    });
+    assert_eq!((&link(0)["since_ms"], &link(0)["reconnects"]), (&since, &0.into()));
+    drained(&hub, "graphite");
+    assert_eq!(mesh.missing(&points, 20_000), 0);
+}
+
+#[test]
+fn a_paused_collector_leaves_the_metrics_where_they_are() {
+    let mesh = Mesh::new([&[], &["collect: a", "GRAPHITE"]]);
+    let (served, collector, points) = (mesh.start(0), mesh.start(1), Points::new("paused", 10, 1000));
+    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    mesh.run("pause a --node b").unwrap();
+    producer.send(QUEUE, points.lines(points.all()).as_bytes()).unwrap();
+    assert_eq!(served.status()["spool"]["links"][0]["backlog"]["lines"], 1000);
+    mesh.run("resume a --node b").unwrap();
+    until(LIMIT, "every metric", || when(mesh.missing(&points, 1000) == 0, collector.status()));
+}
+
+#[test]
 fn a_drain_fails_if_a_producer_without_a_receipt_loses_metrics() {
     let mesh = Mesh::new([&["serve: true"], &[]]);
     let _agent = mesh.start(0);

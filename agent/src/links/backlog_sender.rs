@@ -36,7 +36,7 @@ pub(crate) struct BacklogSender {
 
 impl BacklogSender {
     /// Sends the backlog until `stop`.
-    pub(crate) async fn forward(self, stop: CancellationToken) -> Result<()> {
+    pub(crate) async fn forward(&self, stop: CancellationToken) -> Result<()> {
         let (name, intake) = (self.watch.name(), || self.intake.clone());
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {

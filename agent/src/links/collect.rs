@@ -24,7 +24,9 @@ use crate::users::TrustedPeer;
 /// One node or broker to collect from.
 pub(crate) struct Collector {
     into: SpoolConnector,
-    from: Vec<Subscriber<Inspector>>,
+    from: Collect,
+    settings: SubscriptionSettings,
+    inspector: Inspector,
 }
 
 impl Collector {
@@ -51,7 +53,6 @@ impl Collector {
             hold_max: HOLD_MAX,
             clock: clock.clone(),
         };
-        let from = Subscriber::all(&collect.upstream, &agent.name, &settings, inspector, collect.pacing);
         let origins = mesh.collected.get(&collect.from).cloned().unwrap_or_default();
         let peer = Peer { name: collect.from.clone(), origins };
         let into = SpoolConnector(SpoolStore {
@@ -63,14 +64,16 @@ impl Collector {
             clock,
             chain: CommitChain::default(),
         });
-        Self { into, from }
+        Self { into, from: collect.clone(), settings, inspector }
     }
 
     /// Collects until `stop`.
-    pub(crate) async fn run(self, watch: LinkWatch, stop: CancellationToken) {
-        let drains = self.from.into_iter().map(async |from| {
-            let watch = from.watch(&watch);
-            drain(self.into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
+    pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
+        let Self { into, from, settings, inspector } = self;
+        let lanes = Subscriber::all(&from.upstream, &into.0.node, settings, inspector.clone(), from.pacing);
+        let drains = lanes.into_iter().map(async |from| {
+            let watch = from.watch(watch);
+            drain(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
         });
         join_all(drains).await;
     }

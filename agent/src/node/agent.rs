@@ -12,7 +12,8 @@ mod parts;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use forwarder::{Clock, LinkState, LinkWatch};
+use forwarder::Clock;
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +36,7 @@ use crate::node::plaintext::Plaintext;
 use crate::node::reload;
 use crate::node::reload::{NodeTopology, Reloadable, Reloads, Running};
 use crate::node::spool_keeper::SpoolKeeper;
-use crate::node::steering::{Orders, Steering};
+use crate::node::steering::{Orders, Steering, unless_paused};
 use crate::node::task_group::TaskGroup;
 use crate::node::{self, GuardSettings, Guards, HttpListeners};
 use crate::spool::{Spool, SpoolHandle, Subscribers};
@@ -67,9 +68,10 @@ struct AgentFront {
     keeper: SpoolKeeper,
     sightings: Sightings,
     orders: Orders,
-    /// The orders that the next start follows, and those that the last one followed.
+    /// The orders that the links and the next start follow.
     due: watch::Receiver<Steering>,
-    steering: Mutex<Steering>,
+    /// The drain that the last start followed.
+    draining_since_ms: Mutex<Option<i64>>,
     stomp: Exchange<stomp::Backend>,
     graphite: Exchange<Intake>,
     posts: Exchange<post::Backend>,
@@ -95,7 +97,7 @@ impl AgentFront {
             sightings: Sightings::default(),
             orders,
             due: due.subscribe(),
-            steering: Mutex::default(),
+            draining_since_ms: Mutex::default(),
             stomp: Exchange::new(producers.stop_token()),
             graphite: Exchange::new(producers.stop_token()),
             posts: Exchange::new(producers.stop_token()),
@@ -186,7 +188,8 @@ impl Reloadable for AgentFront {
     }
 
     async fn steered(&self) {
-        if self.due.clone().wait_for(|due| *due != *self.steering.lock()).await.is_err() {
+        let is_new = |due: &Steering| due.draining_since_ms != *self.draining_since_ms.lock();
+        if self.due.clone().wait_for(is_new).await.is_err() {
             // The listeners have ended, and the agent is about to end.
             std::future::pending().await
         }
@@ -277,7 +280,7 @@ impl Reloadable for AgentFront {
             agent.forward.iter().map(|link| &*link.name).chain(agent.collect.iter().map(|link| &*link.name));
         self.orders.forget_other_links(&links.collect::<Vec<_>>()).await;
         let steering = self.due.borrow().clone();
-        self.steering.lock().clone_from(&steering);
+        *self.draining_since_ms.lock() = steering.draining_since_ms;
         let parts = Parts {
             mesh,
             agent,
@@ -317,12 +320,17 @@ impl Reloadable for AgentFront {
 
         let [mut linking, mut taking_in, mut sealing, mut upkeep, mut storing] =
             std::array::from_fn(|_| TaskGroup::default());
-        let runs = |watch: &LinkWatch| watch.status().state != LinkState::Paused;
-        for link in links.into_iter().filter(|link| runs(&link.watch)) {
-            linking.try_start(format!("link {}", link.watch.name()), |stop| link.forward(stop));
+        for link in links {
+            let due = self.due.clone();
+            linking.try_start(format!("link {}", link.watch.name()), |stop| async move {
+                unless_paused(|stop| link.forward(stop), &link.watch, due, stop).await
+            });
         }
-        for (collecting, watch) in collects.into_iter().filter(|(_, watch)| runs(watch)) {
-            linking.start(format!("collecting from {}", watch.name()), |stop| collecting.run(watch, stop));
+        for (collector, watch) in collects {
+            let due = self.due.clone();
+            linking.try_start(format!("collecting from {}", watch.name()), |stop| async move {
+                unless_paused(|stop| collector.run(&watch, stop).map(Ok), &watch, due, stop).await
+            });
         }
         if !parts.steering.is_draining() {
             parts.start_polling(&mut linking).await;

@@ -2,8 +2,8 @@
 //!
 //! The listeners and their connections stay. The links stop first, and wait for the receipts of the batches in
 //! flight. Meanwhile the node still takes metrics. Then its producers wait a moment, until the other parts have
-//! stopped and all of them run again. If they cannot start with the new topology, they start with the old one. An operator's
-//! order restarts them in the same way (see `steering`).
+//! stopped and all of them run again. If they cannot start with the new topology, they start with the old one. A drain
+//! restarts them in the same way (see `steering`).
 
 use std::future::pending;
 use std::io;

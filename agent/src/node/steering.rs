@@ -2,17 +2,20 @@
 //! changes nothing.
 //!
 //! An order takes three steps. The control socket notes it as wanted. The plaintext listeners close or open, and then it is due.
-//! At last everything behind the listeners starts again, as in a reload. So once the status shows a drain, every metric that
-//! came in is in the spool.
+//! At last a pause stops its link, and nothing else. For a drain, everything behind the listeners starts again, as in a
+//! reload. So once the status shows a drain, every metric that came in is in the spool.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 
+use forwarder::{LinkState, LinkWatch};
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "steering.json";
 
@@ -72,6 +75,40 @@ impl Steering {
 /// Whether an order for the link `named` applies to `link`. A link such as `eu` has the name `eu:QUEUE` for each further queue.
 pub(crate) fn covers(named: &str, link: &str) -> bool {
     link.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+}
+
+/// Runs a `link` until `stop`, except while the `due` orders pause it.
+pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
+    link: impl Fn(CancellationToken) -> F,
+    watch: &LinkWatch,
+    mut due: watch::Receiver<Steering>,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
+    while !stop.is_cancelled() {
+        let paused_since_ms = due.borrow().paused_since_ms(watch.name());
+        let changed = async {
+            if due.wait_for(|due| due.paused_since_ms(watch.name()) != paused_since_ms).await.is_err() {
+                // The listeners have ended, and the agent is about to end.
+                std::future::pending().await
+            }
+        };
+        if let Some(since_ms) = paused_since_ms {
+            watch.pause(since_ms);
+            stop.run_until_cancelled(changed).await;
+            continue;
+        }
+        if watch.status().state == LinkState::Paused {
+            watch.resume();
+        }
+        let pause = stop.child_token();
+        let mut running = pin!(link(pause.clone()));
+        tokio::select! {
+            ended = &mut running => return ended,
+            () = changed => pause.cancel(),
+        }
+        running.await?;
+    }
+    Ok(())
 }
 
 impl Orders {

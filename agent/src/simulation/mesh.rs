@@ -111,7 +111,7 @@ impl Mesh {
             if scenario.route == Route::Hub && sender.node == "edge" {
                 spawn_local(push(sender, dialler(&agents[1], "edge")));
             } else {
-                spawn_local(async { sender.forward(CancellationToken::new()).await.unwrap() });
+                spawn_local(async move { sender.forward(CancellationToken::new()).await.unwrap() });
             }
         }
         for consumer in &mesh.consumers {

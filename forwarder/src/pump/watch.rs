@@ -43,9 +43,10 @@ pub trait LinkObserver: Send + Sync {
 }
 
 /// The state of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LinkState {
     /// No session is established.
+    #[default]
     Down,
     /// A session is established.
     Up,
@@ -60,7 +61,7 @@ pub enum LinkState {
 }
 
 /// The status of a link at one moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The state of the link.
     pub state: LinkState,
@@ -111,6 +112,7 @@ struct Inner {
 }
 
 /// Its times are those of the steady clock.
+#[derive(Default)]
 struct WatchData {
     status: LinkStatus,
     stood_before: bool,
@@ -134,42 +136,13 @@ struct WatchData {
 impl LinkWatch {
     /// A link that has not been dialled yet.
     pub fn new(name: &str, clock: Clock, observer: Arc<dyn LinkObserver>) -> Self {
-        let status = LinkStatus {
-            state: LinkState::Down,
-            since_ms: clock.steady_ms(),
-            stalled_since_ms: None,
-            trickles: false,
-            in_flight_batches: 0,
-            oldest_in_flight: None,
-            late_by: None,
-            slow_rate: None,
-            last_error: None,
-            reconnects: 0,
-            confirmed_batches: 0,
-            confirmed_lines: 0,
-            set_aside_batches: 0,
-            left_out: None,
-        };
+        let status = LinkStatus { since_ms: clock.steady_ms(), ..LinkStatus::default() };
         let inner = Arc::new(Inner {
             name: name.to_owned(),
             clock,
             observer,
             flight: Flight::default(),
-            data: Mutex::new(WatchData {
-                status,
-                stood_before: false,
-                stands: false,
-                confirmed_ms: None,
-                idle_since: None,
-                headway: Headway::default(),
-                lateness: Lateness::default(),
-                speed: Speed::default(),
-                outage: LogThrottle::default(),
-                stalls: LogThrottle::default(),
-                set_asides: LogThrottle::default(),
-                backlog_outage: LogThrottle::default(),
-                confirmed_at_failure: None,
-            }),
+            data: Mutex::new(WatchData { status, ..WatchData::default() }),
         });
         Self { inner, lane: Lane::Fresh }
     }
@@ -202,10 +175,22 @@ impl LinkWatch {
         self.down_since(since_ms)
     }
 
-    /// Shows the link as paused since this time, in ms since the Unix epoch. Nobody runs such a link.
-    pub fn paused_since(self, since_ms: i64) -> Self {
-        self.data().status.state = LinkState::Paused;
-        self.down_since(since_ms)
+    /// Shows the link as paused since this time, in ms since the Unix epoch. Nobody may run it until [`Self::resume`].
+    pub fn pause(&self, since_ms: i64) {
+        self.begin_anew(LinkState::Paused, self.steady_ms(since_ms));
+    }
+
+    /// Ends a pause. The link is down until it has a session.
+    pub fn resume(&self) {
+        self.begin_anew(LinkState::Down, self.inner.clock.steady_ms());
+    }
+
+    /// Forgets all troubles of a link that does not run, and keeps its counters.
+    fn begin_anew(&self, state: LinkState, since_ms: i64) {
+        let mut data = self.data();
+        let status = LinkStatus { state, since_ms, last_error: None, ..data.status.clone() };
+        *data = WatchData { status, ..WatchData::default() };
+        self.inner.flight.answered();
     }
 
     /// A past time on the steady clock. A clock that was ahead may have told it.

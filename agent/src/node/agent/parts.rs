@@ -50,10 +50,10 @@ impl Parts<'_> {
         let watch = LinkWatch::new(name, self.clock.clone(), self.metrics.link_observer(name, "agent"));
         let watch =
             self.memory.go_on_watching(watch.confirmed_before(before.and_then(|link| link.confirmed_ms)));
-        match self.steering.paused_since_ms(name) {
-            Some(since_ms) => watch.paused_since(since_ms),
-            None => watch,
+        if let Some(since_ms) = self.steering.paused_since_ms(name) {
+            watch.pause(since_ms);
         }
+        watch
     }
 
     /// The links that collect. An agent that is being drained has none.

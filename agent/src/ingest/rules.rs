@@ -14,8 +14,8 @@ use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 use crate::line::{Checked, Revision};
 use untouched::Untouched;
 
-/// A status lists so many rules. `/metrics` has all.
-const BUSIEST_MAX: usize = 10;
+/// The most rules that a status lists. `/metrics` has all.
+pub(crate) const RULES_SHOWN: usize = 10;
 
 /// The rules of one node.
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ impl Rules {
     pub(crate) fn busiest(&self) -> Vec<RuleShown> {
         let mut rules = Vec::from_iter(self.shown().into_iter().enumerate());
         rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
-        rules.truncate(BUSIEST_MAX);
+        rules.truncate(RULES_SHOWN);
         rules.sort_by_key(|(place, _)| *place);
         rules.into_iter().map(|(_, rule)| rule).collect()
     }

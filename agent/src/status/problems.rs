@@ -97,7 +97,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
 }
 
 /// A text that a stranger may have written. Only our own commands are between backticks.
-fn foreign(text: &str) -> String {
+pub(crate) fn foreign(text: &str) -> String {
     text.replace('`', "'")
 }
 

@@ -113,7 +113,7 @@ fn judged(status: &Status) -> Vec<Problem> {
     for problem in &mut problems {
         let link = status.links.iter().find(|link| problem.subject.strip_prefix("link ") == Some(&link.name));
         let error =
-            link.and_then(|link| link.last_error.as_ref()).map(|error| error.replace('`', "'") + ". ");
+            link.and_then(|link| link.last_error.as_ref()).map(|error| problems::foreign(error) + ". ");
         problem.remedy =
             format!("{}Its log tells more; this release gives no advice", error.unwrap_or_default());
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use topology::model::{HttpUrl, ListedBroker, Management};
 
 use super::fetch::{Cause, NoAnswer};
+use crate::status::problems::foreign;
 
 /// Each queue takes a request. A list of all queues would load a broker that has thousands for other programs.
 const QUEUES_MAX: usize = 32;
@@ -145,18 +146,13 @@ impl Api<'_> {
             }
             Err(error @ (GetError::Http(_) | GetError::Silent(_))) => Err(NoAnswer {
                 cause: Cause::Unreached,
-                text: format!("cannot read {}: {}", self.url, no_command(&error.to_string())),
+                text: format!("cannot read {}: {}", self.url, foreign(&error.to_string())),
             }),
-            Err(error) => Err(self.wrong(&format!("fails: {}", no_command(&error.to_string())))),
+            Err(error) => Err(self.wrong(&format!("fails: {}", foreign(&error.to_string())))),
         }
     }
 
     fn wrong(&self, what: &str) -> NoAnswer {
         NoAnswer { cause: Cause::Wrong, text: format!("{} {what}", self.url) }
     }
-}
-
-/// Makes a `text` of the API harmless. The pages offer everything between backticks as a command to copy.
-pub(super) fn no_command(text: &str) -> String {
-    text.replace('`', "'")
 }

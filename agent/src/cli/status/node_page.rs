@@ -11,6 +11,7 @@ use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::figures::{ShellWord, grouped, size};
+use crate::ingest::rules::RULES_SHOWN;
 use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
 use crate::status::losses::{day, minute, range};
@@ -20,7 +21,6 @@ use crate::status::{LinkShown, Status};
 const LINK_HEAD: [&str; 10] =
     ["LINK", "STATE", "WAITING", "OLDEST", "DRAIN", "RATE/S", "DELIVERED", "SET ASIDE", "HELD", "IN FLIGHT"];
 
-const RULES_SHOWN: usize = 10;
 /// Nobody needs to know how many more days a spool holds.
 const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
 

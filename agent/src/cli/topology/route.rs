@@ -83,7 +83,7 @@ fn queue<'m>(mesh: &'m Mesh, asked: Option<&str>) -> anyhow::Result<&'m str> {
 fn accepted_name(line: &[u8]) -> Option<String> {
     let rest: &[u8] = if line::field_count(line) == 1 { b" 0 -1" } else { b"" };
     let mut checked = Checked::default();
-    line::check(&[line, rest].concat(), Clock::system().now_ms() / 1000, &mut checked);
+    line::check(&[line, rest].concat(), Clock::system().now_seconds(), &mut checked);
     checked.names().next().map(|name| String::from_utf8_lossy(name).into_owned())
 }
 

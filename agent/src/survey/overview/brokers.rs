@@ -7,10 +7,10 @@ use topology::model::{ListedBroker, Member};
 use super::members::{host, unit};
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named};
 use crate::figures::grouped;
-use crate::status::problems::Severity;
+use crate::status::problems::{Severity, foreign};
 use crate::survey::digest::{LinkFigures, cut};
 use crate::survey::fetch::Cause;
-use crate::survey::rabbitmq::{QueueState, no_command};
+use crate::survey::rabbitmq::QueueState;
 use crate::survey::seen::Seen;
 
 const HOST_CHARS_MAX: usize = 128;
@@ -104,7 +104,7 @@ fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'
         shown.is(Level::Ok, "ok", String::new());
     }
     let hosts = |names: Vec<&str>| {
-        let names: Vec<_> = names.into_iter().map(|name| no_command(&cut(name, HOST_CHARS_MAX))).collect();
+        let names: Vec<_> = names.into_iter().map(|name| foreign(&cut(name, HOST_CHARS_MAX))).collect();
         (!names.is_empty()).then(|| named(&names))
     };
     let alarm = |(resource, remedy): (&str, &str)| {

@@ -8,7 +8,7 @@ use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER_MS;
 use crate::figures::grouped;
-use crate::status::problems::{Problem, Severity};
+use crate::status::problems::{Problem, Severity, foreign};
 use crate::survey::digest::{Digest, seconds};
 use crate::survey::fetch::{Cause, NoAnswer};
 use crate::survey::seen::{Heard, Seen, SeenNode};
@@ -76,7 +76,7 @@ fn unanswered(
         let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER_MS.unsigned_abs() / 1000);
         heard.waiting_metrics.is_some() && heard.ago_seconds < limit
     };
-    let (look, error) = (look_at(member), why.text.replace('`', "'"));
+    let (look, error) = (look_at(member), foreign(&why.text));
     let mut since_ms = node.lost_since_ms;
     let (severity, state, text, remedy) = match (why.cause, heard) {
         (Cause::Refused, _) => {

@@ -45,8 +45,7 @@ pub(crate) struct CollectDraft<'c> {
     pub(crate) tls: Checked<Option<TlsClient>>,
     pub(crate) prefer_first: Checked<Option<bool>>,
     pub(crate) pacing: Checked<Pacing>,
-    /// `None`: the entry is only a name.
-    pub(crate) section: Option<Section<'c>>,
+    pub(crate) section: Section<'c>,
 }
 
 impl CollectDraft<'_> {
@@ -69,21 +68,10 @@ pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<Vec<CollectD
 }
 
 fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
-    let Node::Map(_) = at.node() else {
-        let from = node_name(at)?;
-        return Ok(CollectDraft {
-            from,
-            from_at: at.clone(),
-            name: Ok(from.to_owned()),
-            queue: Ok(None),
-            credentials: Ok(Credentials::none()),
-            tls: Ok(None),
-            prefer_first: Ok(None),
-            pacing: Ok(Pacing { fresh_first: true, is_order_given: false, max_rate: None }),
-            section: None,
-        });
+    let section = match at.node() {
+        Node::Map(_) => Section::open(at.clone(), KEYS)?,
+        _ => Section::short("from", at),
     };
-    let section = Section::open(at.clone(), KEYS)?;
     let from_at = section.need("from", FIX, |at| Ok(at.clone()))?;
     let from = node_name(&from_at)?;
     let queue = section.read("queue", |at| queues::known(at, queues));
@@ -96,7 +84,7 @@ fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
         tls: section.read("tls", super::tls::client),
         prefer_first: section.read("prefer_first", Value::flag),
         pacing: pacing::read(&section),
-        section: Some(section),
+        section,
     })
 }
 
@@ -107,7 +95,7 @@ pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]
     taken.extend(links.iter().rev().filter_map(|link| Some((link.name.as_deref().ok()?, link.section.at()))));
     for collect in collects {
         let Ok(name) = &collect.name else { continue };
-        let at = collect.section.as_ref().map_or(&collect.from_at, Section::at);
+        let at = collect.section.at();
         if let Some(by) = taken.get(&**name) {
             let message = format!("`{name}` is the name of {}{} too", by.path(), by.on_line());
             at.fault(message, "give one of them a `name` of its own");

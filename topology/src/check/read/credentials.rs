@@ -26,11 +26,6 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// No credentials.
-    pub(crate) fn none() -> Credentials {
-        Credentials { login: None, passcode_file: None }
-    }
-
     pub(crate) fn read(section: &Section<'_>) -> Checked<Credentials> {
         let login = section.read("login", Value::text);
         let passcode_file = section.read("passcode_file", |value| value.parse(absolute));

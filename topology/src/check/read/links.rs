@@ -116,7 +116,10 @@ pub(crate) enum Target<'c> {
 
 impl<'c> LinkDraft<'c> {
     pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<LinkDraft<'c>> {
-        let section = Section::open_or_short(at.clone(), KEYS, "to")?;
+        let section = match at.node() {
+            Node::Text(_) => Section::short("to", at),
+            _ => Section::open(at.clone(), KEYS)?,
+        };
         let target = match (section.get("graphite"), section.get("to")) {
             (Some(at), None) if matches!(at.node(), Node::Map(_)) => rings::read(at).map(Target::Ring),
             (Some(at), None) => Err(at.fault("is no map with a `ring`", RING_FIX)),

@@ -7,7 +7,6 @@ use super::fault_list::{Checked, Reported};
 use super::shape::Key;
 use super::value::Value;
 use crate::names::{closest, plain};
-use crate::yaml::Node;
 
 /// Keys that people use to put a secret into the topology.
 const SECRETS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
@@ -32,12 +31,9 @@ impl<'c> Section<'c> {
         Ok(Section { at, entries })
     }
 
-    /// Like [`Section::open`], but a text stands for a map that has it as the value of `key`.
-    pub(crate) fn open_or_short(at: Value<'c>, known: &[Key], key: &'c str) -> Checked<Section<'c>> {
-        match at.node() {
-            Node::Text(_) => Ok(Section { entries: vec![(key, at.clone())], at }),
-            _ => Self::open(at, known),
-        }
+    /// Reads a short form such as `forward: eu` as a map with only this `key`.
+    pub(crate) fn short(key: &'c str, at: &Value<'c>) -> Section<'c> {
+        Section { at: at.clone(), entries: vec![(key, at.clone())] }
     }
 
     /// The map itself.

@@ -201,15 +201,13 @@ impl<'c> Upstreams<'_, 'c> {
             host: host.as_deref(),
             own: tls.as_ref().map(|tls| &tls.client),
             said: by_ref(&collect.tls)?.as_ref(),
-            said_at: collect.section.as_ref().and_then(|section| section.get("tls")),
+            said_at: collect.section.get("tls"),
             prefer_first: collect.prefer_first?,
         };
         let mut upstream = self.node(&collect.from_at, collect.from, &dialling)?;
         check_said(&dialling, collect.from, &upstream)?;
-        if let Some(section) = &collect.section {
-            upstream.proxy = proxies::read(section, &upstream.endpoints)?;
-            collect.credentials.clone()?.override_in(&mut upstream, section)?;
-        }
+        upstream.proxy = proxies::read(&collect.section, &upstream.endpoints)?;
+        collect.credentials.clone()?.override_in(&mut upstream, &collect.section)?;
         let queues = std::iter::once(&*queue);
         self.check_admission(
             &collect.from_at,

@@ -14,17 +14,9 @@ use zstd::bulk::Decompressor;
 
 use crate::remote_write::{self, LeftOut, Malformed, Piece};
 
+pub use crate::sizes::{BATCH_LINES_MAX, BATCH_PARTS_MAX, BATCH_RAW_BYTES_MAX, LINE_BYTES_MAX};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt};
 
-/// Maximum number of raw (decoded) bytes in one batch, and in one SEND that joins several.
-pub const BATCH_RAW_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of parts in one SEND. Each part adds up to 30 bytes to the header `packetboat-parts`. With
-/// the other headers they must fit into 8 kB, because brokers refuse longer heads, each at its own limit.
-pub const BATCH_PARTS_MAX: usize = 200;
-/// Maximum number of lines in a batch that an agent creates.
-pub const BATCH_LINES_MAX: u32 = 1000;
-/// Bytes of the longest line, without its LF.
-pub const LINE_BYTES_MAX: usize = 4096;
 /// The bytes that a batch weighs besides its lines: about its memory, or the headers of its frame.
 pub const BATCH_OVERHEAD_BYTES: usize = 512;
 /// While fresh batches wait, the backlog has one turn after this many of theirs.

@@ -14,6 +14,7 @@ pub mod log_throttle;
 mod pump;
 pub mod remote_write;
 pub mod sink;
+mod sizes;
 pub mod source;
 pub mod stomp;
 pub mod tls;

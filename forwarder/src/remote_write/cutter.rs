@@ -3,7 +3,7 @@
 use super::lines::line_bytes_max;
 use super::protobuf::put_bytes;
 use super::{Kind, Malformed, Point, Sender, Series, entries};
-use crate::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
+use crate::sizes::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 
 /// The content of one batch.
 #[derive(Debug, Clone, PartialEq, Eq)]

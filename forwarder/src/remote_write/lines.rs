@@ -6,9 +6,9 @@ use topology::model::{self, LabelTemplate};
 
 use super::protobuf::{put_fixed64, put_number};
 use super::{Item, Label, LeftOut, Malformed, NAME, Point, Series};
-use crate::batch::LINE_BYTES_MAX;
 use crate::exporter_label;
 use crate::exporter_label::sample::{split_value, write_sample};
+use crate::sizes::LINE_BYTES_MAX;
 
 /// The most bytes of a line behind the name of its series.
 const SAMPLE_BYTES_MAX: usize = 56;

@@ -5,7 +5,7 @@ use topology::model::LabelTemplate;
 
 use super::protobuf::{put_bytes, put_fixed64, put_number};
 use super::*;
-use crate::batch::BATCH_RAW_BYTES_MAX;
+use crate::sizes::BATCH_RAW_BYTES_MAX;
 
 const TIME_MS: i64 = 1_700_000_000_001;
 

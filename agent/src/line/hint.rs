@@ -43,6 +43,7 @@ fn of_encoding(line: &[u8]) -> Option<&'static str> {
 
 fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
     let has_separators = |field: &[u8]| field.iter().any(|byte| matches!(byte, b',' | b';'));
+    let is_series = |name: &[u8]| name[0].is_ascii_alphabetic() && name.contains(&b';') && name.is_ascii();
     let begins_with_time = |field: &[u8]| field.get(..10).and_then(whole_seconds).is_some();
     Some(match (reason, fields) {
         (Reason::Unfinished, _) => "the line may be cut; end each line with LF, and send no files over UDP",
@@ -51,8 +52,8 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
         (Reason::Name, [name, ..]) if name.starts_with(MARK_IN_LATIN1.as_bytes()) => {
             "a program has read a byte-order mark as Latin-1; let it read UTF-8"
         }
-        (Reason::Name, [name, ..]) if name.contains(&b';') && name.iter().all(u8::is_ascii_graphic) => {
-            "a series needs a name, each label only once, and no other label that looks like __name__"
+        (Reason::Name, [name, ..]) if is_series(name) => {
+            "a label comes twice, has no name, or looks like __name__; rename or remove it"
         }
         (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
             "this looks like JSON, YAML or a comment; a metric has a name, a value and a time"
@@ -96,6 +97,8 @@ mod tests {
             (b" 1 1700000000", "name is missing"),
             (b"\"a\" 1 1700000000", "quotes"),
             (b"\"users\": 3", "JSON"),
+            (b";a 1 1700000000", "comment"),
+            (b"#load;host=web1 1 1700000000", "comment"),
             (b"a  1700000000", "value before the time is missing"),
             (b"a 1,5", "decimal point"),
             (b"a 1 234", "before 2000"),

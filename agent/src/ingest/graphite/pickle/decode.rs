@@ -215,8 +215,10 @@ impl<'p> Machine<'p> {
 
     /// Puts the top value into the memo.
     fn remember(&mut self, key: usize) -> Result<(), Refusal> {
-        if key > MESSAGE_BYTES_MAX || self.memo.len() == MEMO_MAX {
+        if key > MESSAGE_BYTES_MAX {
             return Err(Refusal::Damaged);
+        } else if self.memo.len() == MEMO_MAX {
+            return Err(Refusal::Form);
         }
         self.memo.insert(small(key)?, self.top()?);
         Ok(())
@@ -389,6 +391,7 @@ mod tests {
             (b"h\x01.", Refusal::Damaged),
             (b"]r\xff\xff\xff\xff.", Refusal::Damaged),
             (&[b')'; SEQUENCES_MAX + 1], Refusal::Form),
+            (&[&b")"[..], &vec![0x94; MEMO_MAX + 1]].concat(), Refusal::Form),
             (&repeated(b'a'), Refusal::TooLong),
             (&repeated(b' '), Refusal::TooLong),
         ] {

@@ -278,18 +278,24 @@ fn parse<'a>(
     if !is_finite_decimal(value) {
         return Err(if is_nan(value) { Reason::Nan } else { Reason::Value });
     }
-    let timestamp = timestamp.map(written_out).filter(|written| **written != *b"-1");
-    let seconds = timestamp.as_deref().map_or(Some(now_seconds), whole_seconds).ok_or(Reason::Timestamp)?;
+    let (timestamp, seconds) = match timestamp {
+        None | Some(b"-1") => (None, now_seconds),
+        Some(written) => read_timestamp(written, now_seconds).ok_or(Reason::Timestamp)?,
+    };
     Ok(LineFields { name, value, timestamp, seconds })
 }
 
-/// Writes a `timestamp` with plain digits. Java writes `1.797524628E9` for a double, and Python `-1.0` for a float.
-fn written_out(timestamp: &[u8]) -> Cow<'_, [u8]> {
-    if timestamp == b"-1" || whole_seconds(timestamp).is_some() {
-        return timestamp.into();
+/// Returns the stored form of a timestamp, and its seconds. Java writes `1.797524628E9` for a double, and Python `-1.0` for
+/// a float.
+fn read_timestamp(written: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>>, i64)> {
+    if let Some(seconds) = whole_seconds(written) {
+        return Some((Some(written.into()), seconds));
     }
-    let number = str::from_utf8(timestamp).ok().and_then(|text| text.parse::<f64>().ok());
-    number.map_or(timestamp.into(), |number| number.to_string().into_bytes().into())
+    let plain = str::from_utf8(written).ok()?.parse::<f64>().ok()?.to_string().into_bytes();
+    if plain == b"-1" {
+        return Some((None, now_seconds));
+    }
+    whole_seconds(&plain).map(|seconds| (Some(plain.into()), seconds))
 }
 
 fn is_name(name: &[u8]) -> bool {

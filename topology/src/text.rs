@@ -53,13 +53,13 @@ pub fn has_stray_invisible(text: &str) -> bool {
 
 /// Whether a script or an emoji needs the `invisible` character in this place.
 fn belongs_between(before: char, invisible: char, after: char) -> bool {
-    // Latin, Greek, Cyrillic and Armenian come before this, and need none.
+    // Latin, Greek, Cyrillic and Armenian lie below U+0590, and need no invisible characters.
     let is_shaped = |char: char| char >= '\u{590}';
     let is_right_to_left = |char| ('\u{590}'..='\u{8ff}').contains(&char);
     match invisible {
-        // Persian puts it before an ending, also that of a Latin word.
+        // Persian puts the non-joiner between a word and its ending. The word may be Latin.
         '\u{200c}' => is_shaped(before) || is_right_to_left(after),
-        // The form of an emoji, also of a digit on a key.
+        // These selectors choose the form of an emoji. U+20E3 makes a digit a keycap.
         '\u{fe0e}' | '\u{fe0f}' => is_shaped(before) || matches!(before, '©' | '®') || after == '\u{20e3}',
         // Joiners, other forms of a letter, and the tags of a flag.
         '\u{200d}'
@@ -67,7 +67,7 @@ fn belongs_between(before: char, invisible: char, after: char) -> bool {
         | '\u{180b}'..='\u{180f}'
         | '\u{fe00}'..='\u{fe0d}'
         | '\u{e0020}'..='\u{e01ef}' => is_shaped(before),
-        // Thai, Lao, Burmese and Khmer part their words with it.
+        // Thai, Lao, Burmese and Khmer separate words by the zero-width space.
         '\u{200b}' => {
             matches!(before, '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}')
         }

@@ -20,7 +20,7 @@ pub(super) fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The releases that wrote spool 1 wrote `{labels}` in the order of the page.
+/// Warns after an upgrade from spool 1. Those releases wrote `{labels}` in the order of the page.
 fn warn_of_label_order(agent: &Agent) {
     let sorts_labels = agent.poll.iter().any(|poll| match &poll.target {
         PollTarget::Prometheus(exporter) => exporter.name.as_ref().is_some_and(|name| name.names(LABELS)),

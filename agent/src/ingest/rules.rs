@@ -93,7 +93,7 @@ impl Rules {
         self.rules.iter().zip(taken).filter_map(shown).collect()
     }
 
-    /// Those of them that have taken most metrics, in their order.
+    /// Returns the rules that have taken most metrics, in the order of the topology.
     pub(crate) fn busiest(&self) -> Vec<RuleShown> {
         let mut rules = Vec::from_iter(self.shown().into_iter().enumerate());
         rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));

@@ -2,8 +2,8 @@
 //! changes nothing.
 //!
 //! An order takes three steps. The control socket notes it as wanted. The plaintext listeners close or open, and then it is due.
-//! At last a pause stops its link, and nothing else. For a drain, everything behind the listeners starts again, as in a
-//! reload. So once the status shows a drain, every metric that came in is in the spool.
+//! Then the agent follows it. A pause stops only its link. A drain restarts everything behind the listeners, as a reload
+//! does. So once the status shows a drain, every metric that came in is in the spool.
 
 use std::collections::BTreeMap;
 use std::io;

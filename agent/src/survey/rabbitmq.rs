@@ -44,7 +44,7 @@ pub(super) struct Alarm {
     pub(super) resource: String,
 }
 
-/// The answer of the check for alarms. Unlike the list of nodes, it has them also with `disable_metrics_collector`.
+/// The answer of the check for alarms. The list of nodes lacks them if `disable_metrics_collector` is set.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 enum Health {

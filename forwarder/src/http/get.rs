@@ -69,7 +69,7 @@ impl Page {
         Self::open_if(|status| status.is_success(), url, headers, limit, tls).await
     }
 
-    /// Does the same for an answer with any status that `has_page`.
+    /// Like [`Page::open`], but `has_page` decides whether a status is acceptable.
     pub async fn open_if(
         has_page: fn(StatusCode) -> bool,
         url: &Uri,

@@ -6,7 +6,7 @@ use crate::text::is_invisible;
 
 /// The placeholder for the values of all labels that a template does not name, ordered by the names of the labels.
 pub const LABELS: &str = "labels";
-/// The same in the order of the exporter's page.
+/// The placeholder for the same values, in the order of the exporter's page.
 pub const LABELS_AS_WRITTEN: &str = "labels_as_written";
 
 /// A template for the names of polled metrics. `check` makes it.

@@ -50,6 +50,7 @@ impl Parts<'_> {
         let watch = LinkWatch::new(name, self.clock.clone(), self.metrics.link_observer(name, "agent"));
         let watch =
             self.memory.go_on_watching(watch.confirmed_before(before.and_then(|link| link.confirmed_ms)));
+        // The status must show a pause before the task of the link has begun.
         if let Some(since_ms) = self.steering.paused_since_ms(name) {
             watch.pause(since_ms);
         }

@@ -14,7 +14,7 @@ use crate::survey::rabbitmq::QueueState;
 use crate::survey::seen::Seen;
 
 const HOST_CHARS_MAX: usize = 128;
-/// The resources whose alarms stop the publishers of a RabbitMQ, with their remedies.
+/// The alarms that stop the publishers of a RabbitMQ: the first word of the resource, and the remedy.
 const ALARMS: [(&str, &str); 2] =
     [("disk", "Make room on its disk"), ("memory", "Drain its queues, or give it more memory")];
 

@@ -296,8 +296,8 @@ impl Search {
     }
 }
 
-/// The latest time that counts as too old together with `oldest_ms`. No request can find the exact limit, because a later
-/// sample that the database takes makes the earlier ones out of order.
+/// Guesses up to which time samples are too old, if the one at `oldest_ms` is. Requests cannot find the exact limit. Once the
+/// database takes a later sample, the earlier ones are out of order.
 fn old_until_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
     let until_ms = oldest_ms.saturating_add(age_ms / AGE_SHARE);

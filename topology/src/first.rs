@@ -4,28 +4,28 @@ use std::path::Path;
 
 use crate::check::machines::is_loopback;
 use crate::check::{addresses, prometheus};
-use crate::model::Endpoint;
+use crate::model::{Endpoint, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT};
 use crate::names::{NAME_RULE, is_name, plain};
 
 /// The name of the broker.
 const BROKER: &str = "mq";
 /// The usual port of a listener, and the one that it takes instead if a next hop on this host has that.
-const STOMP_PORTS: [u16; 3] = [addresses::STOMP_PORT, 61623, 61633];
-const GRAPHITE_PORTS: [u16; 3] = [addresses::GRAPHITE_PORT, 2113, 2213];
-const HTTP_PORTS: [u16; 4] = [addresses::HTTP_PORT, 9614, 9615, 9616];
+const STOMP_PORTS: [u16; 3] = [STOMP_PORT, 61623, 61633];
+const GRAPHITE_PORTS: [u16; 3] = [GRAPHITE_PORT, 2113, 2213];
+const HTTP_PORTS: [u16; 4] = [HTTP_PORT, 9614, 9615, 9616];
 
 /// A broker or a database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NextHop {
     /// The protocol of the next hop.
-    pub protocol: Protocol,
+    pub protocol: Scheme,
     url: String,
     endpoint: Endpoint,
 }
 
 /// The protocol of a next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum Scheme {
     /// Graphite's plaintext.
     Graphite,
     /// Prometheus remote write.
@@ -44,11 +44,11 @@ impl NextHop {
         let hop = |protocol, endpoint| Self { protocol, url: text.to_owned(), endpoint };
         let parsed = addresses::split_scheme(text).and_then(|parts| match parts {
             None | Some(("graphite", _)) => addresses::graphite(text)
-                .map(|it| Some(Self { url: format!("graphite://{it}"), ..hop(Protocol::Graphite, it) })),
+                .map(|it| Some(Self { url: format!("graphite://{it}"), ..hop(Scheme::Graphite, it) })),
             Some((scheme, _)) if scheme.starts_with("stomp") => {
-                addresses::broker_url(text).map(|(it, _)| Some(hop(Protocol::Stomp, it)))
+                addresses::broker_url(text).map(|(it, _)| Some(hop(Scheme::Stomp, it)))
             }
-            Some(_) => Ok(prometheus::url(text)?.map(|url| hop(Protocol::Prometheus, url.endpoint))),
+            Some(_) => Ok(prometheus::url(text)?.map(|url| hop(Scheme::Prometheus, url.endpoint))),
         });
         parsed.map_err(|fault| format!("{}; {}", fault.message, fault.fix))?.ok_or_else(|| {
             let fix = "write graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
@@ -64,15 +64,15 @@ impl NextHop {
     pub fn parse_database(text: &str) -> Result<Self, String> {
         let hop = Self::parse(text)?;
         let fault = "a consumer writes into a database; write graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
-        if hop.protocol == Protocol::Stomp { Err(fault.to_owned()) } else { Ok(hop) }
+        if hop.protocol == Scheme::Stomp { Err(fault.to_owned()) } else { Ok(hop) }
     }
 
     /// The name of the link, the broker or the consumer that stands for it.
     pub fn name(&self) -> &'static str {
         match self.protocol {
-            Protocol::Graphite => "graphite",
-            Protocol::Prometheus => "prometheus",
-            Protocol::Stomp => BROKER,
+            Scheme::Graphite => "graphite",
+            Scheme::Prometheus => "prometheus",
+            Scheme::Stomp => BROKER,
         }
     }
 }
@@ -147,7 +147,7 @@ impl First {
     }
 
     fn broker(&self, here: Here<'_>) -> String {
-        if self.to.protocol != Protocol::Stomp {
+        if self.to.protocol != Scheme::Stomp {
             return String::new();
         }
         let (url, login) = (scalar(&self.to.url), self.login(here, "    "));
@@ -187,8 +187,8 @@ brokers:
         let (stomp_moved, graphite_moved) =
             (moved(stomp, STOMP_PORTS[0]), moved(graphite, GRAPHITE_PORTS[0]));
         let forward = match self.to.protocol {
-            Protocol::Stomp => format!("      to: {BROKER}\n"),
-            Protocol::Graphite | Protocol::Prometheus => format!(
+            Scheme::Stomp => format!("      to: {BROKER}\n"),
+            Scheme::Graphite | Scheme::Prometheus => format!(
                 "      name: {} # the backlog belongs to this name, so a new address keeps it\n      to: {}\n{}",
                 self.to.name(),
                 scalar(&self.to.url),
@@ -257,6 +257,7 @@ pub(crate) fn scalar(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Protocol;
     use crate::{Mesh, Topology};
 
     fn first(to: &str) -> First {
@@ -278,9 +279,9 @@ mod tests {
         for to in databases.into_iter().chain(["stomp://localhost", "stomp+tls://[2001:db8::1]"]) {
             for (open, name) in [(false, "edge"), (true, "007"), (false, "True"), (true, "1e3")] {
                 let mut first = First { open, mesh: name.into(), agent: name.into(), ..first(to) };
-                first.login = (open && first.to.protocol != Protocol::Graphite).then(|| "a: b".to_owned());
+                first.login = (open && first.to.protocol != Scheme::Graphite).then(|| "a: b".to_owned());
                 assert_eq!(mesh(&first).agents[0].name, name);
-                for database in databases.into_iter().filter(|_| first.to.protocol == Protocol::Stomp) {
+                for database in databases.into_iter().filter(|_| first.to.protocol == Scheme::Stomp) {
                     let consumer = Some(NextHop::parse_database(database).unwrap());
                     assert_eq!(mesh(&First { consumer, ..first.clone() }).consumers.len(), 1);
                 }
@@ -292,7 +293,7 @@ mod tests {
     fn the_agent_leaves_a_next_hop_on_its_host_its_port() {
         let ports = |to| {
             let listen = mesh(&first(to)).agents.remove(0).listen;
-            [listen.stomp, listen.graphite].map(|address| address.unwrap().port())
+            [Protocol::Stomp, Protocol::Graphite].map(|protocol| listen.plain(protocol).unwrap().port())
         };
         assert_eq!(["g", "localhost", "own"].map(ports), [[61613, 2003], [61613, 2113], [61613, 2113]]);
         assert_eq!(ports("stomp://127.0.0.1"), [61623, 2003]);

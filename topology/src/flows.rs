@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use crate::check::machines::{Machine, is_loopback};
 use crate::model::{
-    Agent, Consumer, Database, Endpoint, Listen, Mesh, PollTarget, Proxy, StompUpstream, Upstream,
+    Agent, Consumer, Database, Endpoint, ListenKey, Mesh, PollTarget, Protocol, Proxy, StompUpstream,
+    Transport, Upstream,
 };
 
 /// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
@@ -107,25 +108,19 @@ impl Consumer {
         let purpose = self.database.kind().to_lowercase();
         vec![from, Dial { purpose, to: Vec::new(), server: Server::Database(&self.database) }]
     }
-
-    /// Its listeners, in the form of an agent's.
-    pub fn listen(&self) -> Listen {
-        Listen { http: self.http, https: self.https, ..Listen::default() }
-    }
 }
 
 impl Mesh {
     /// All connections between machines: first those that nodes open, then those of other clients, then the optional ones.
     pub fn flows(&self) -> Vec<Flow<'_>> {
-        let agents =
-            self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), it.listen.clone()));
+        let agents = self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), &it.listen));
         let consumers =
-            self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), it.listen()));
+            self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), &it.listen));
         let (mut opened, mut accepted) = (Opened::default(), Vec::new());
         for (name, host, dials, listen) in agents.chain(consumers) {
             dials.iter().for_each(|dial| opened.add_dial((name, host), dial));
             accepted.extend(
-                listen.all().into_iter().flat_map(|(key, address)| from_clients(name, host, key, address)),
+                listen.ports.iter().flat_map(|(key, address)| from_clients(name, host, *key, *address)),
             );
         }
         opened.flows.into_iter().chain(accepted).chain(self.optional_flows()).collect()
@@ -133,12 +128,13 @@ impl Mesh {
 
     /// The connections of a node whose page `/mesh` is open. Metrics flow without them.
     fn optional_flows(&self) -> Vec<Flow<'_>> {
-        let agents =
-            self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.listen.http, it.listen.https));
-        let consumers = self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.http, it.https));
+        let agents = self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), &it.listen));
+        let consumers = self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), &it.listen));
         let has_others = self.agents.len() + self.consumers.len() > 1;
-        let pages = agents.chain(consumers).filter(|_| has_others).filter_map(|(name, host, http, https)| {
-            [http, https].into_iter().flatten().find_map(|it| from_clients(name, host, "", it).next())
+        let pages = agents.chain(consumers).filter(|_| has_others).filter_map(|(name, host, listen)| {
+            listen
+                .addresses(Protocol::Pages)
+                .find_map(|it| from_clients(name, host, Protocol::Pages.plain(), it).next())
         });
         let mut flows: Vec<_> = pages
             .map(|flow| Flow {
@@ -226,14 +222,14 @@ impl<'m> Opened<'m> {
 fn from_clients<'m>(
     to: &'m str,
     host: Option<&'m str>,
-    key: &'static str,
+    key: ListenKey,
     address: SocketAddr,
 ) -> impl Iterator<Item = Flow<'m>> {
     let ip = address.ip().to_canonical();
     let to_host = host.map(str::to_owned).or_else(|| (!ip.is_unspecified()).then(|| ip.to_string()));
-    let protocols: &[&str] = match key {
+    let protocols: &[&str] = match key.transport() {
         _ if ip.is_loopback() => &[],
-        "graphite" => &["tcp", "udp"],
+        Transport::TcpAndUdp => &["tcp", "udp"],
         _ => &["tcp"],
     };
     protocols.iter().map(move |protocol| Flow {
@@ -243,7 +239,7 @@ fn from_clients<'m>(
         to_host: to_host.clone(),
         port: address.port(),
         protocol,
-        purpose: key.to_owned(),
+        purpose: key.to_string(),
     })
 }
 

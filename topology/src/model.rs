@@ -17,14 +17,13 @@ mod upstream;
 mod view;
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use label_template::LabelPart;
 pub use label_template::{LabelTemplate, Series};
-pub use listen::{Listen, UNIX_PATH_BYTES_MAX};
+pub use listen::*;
 pub use lookup::NoSuchNode;
 pub(crate) use name_template::NamePart;
 pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
@@ -451,10 +450,8 @@ pub struct Consumer {
     pub rules: Vec<Rule>,
     /// How fast it may write, and in which order.
     pub pacing: Pacing,
-    /// The listener for `/metrics`, `/status.json`, `/healthz` and `/readyz`.
-    pub http: Option<SocketAddr>,
-    /// The same over TLS.
-    pub https: Option<SocketAddr>,
+    /// The addresses of its pages.
+    pub listen: Listen,
     /// The certificate for its `https` listener.
     pub tls: Option<TlsServer>,
     /// The CAs that it trusts, and the certificate that it shows, when it asks other nodes for their state.

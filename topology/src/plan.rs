@@ -195,7 +195,7 @@ impl Changes {
             let name = &consumer.name;
             if let Some(now) = new_consumers.get(name) {
                 self.host(name, [consumer.host.as_deref(), now.host.as_deref()], &unit(now), None);
-                self.listeners(name, (&consumer.listen(), &consumer.tls), (&now.listen(), &now.tls));
+                self.listeners(name, (&consumer.listen, &consumer.tls), (&now.listen, &now.tls));
                 self.consumer_settings(consumer, now);
             }
             match new_consumers.get(name).copied() {
@@ -204,7 +204,7 @@ impl Changes {
                     name,
                     format!("is gone: systemctl disable --now {}", unit(consumer)),
                 ),
-                Some(now) if now.listen() != consumer.listen() => {
+                Some(now) if now.listen != consumer.listen => {
                     self.add(
                         Effect::Restart,
                         name,

@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::model::{Database, Mesh, Upstream};
+use crate::model::{Database, Mesh, Protocol, Upstream};
 
 /// The nodes of a mesh by their places on the roads.
 pub(crate) struct Roads {
@@ -21,7 +21,7 @@ impl Roads {
         let (mut hops, mut listeners, mut writers) = (Vec::new(), Vec::new(), Vec::new());
         for agent in &mesh.agents {
             let name = &*agent.name;
-            listeners.extend(agent.listen.remote_write.or(agent.listen.remote_write_tls).map(|_| name));
+            listeners.extend(agent.listen.has(Protocol::RemoteWrite).then_some(name));
             hops.extend(agent.collect.iter().map(|collect| (&*collect.from, name)));
             for link in &agent.forward {
                 hops.extend(link.to.iter().map(|to| (name, &**to)));

@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use crate::check::machines::{self, ListenerIndex};
-use crate::model::{Database, Endpoint, Link, Mesh, Rule, Ruling, Upstream, User, try_rules};
+use crate::model::{Database, Endpoint, Link, Mesh, Protocol, Rule, Ruling, Upstream, User, try_rules};
 
 /// The beginning of the names under which nodes report themselves. An agent takes these from every node.
 const SELF_METRICS: &str = "carbon.packetboat.";
@@ -267,7 +267,7 @@ impl Mesh {
     /// Every hop that some metric can take, in the order of the file.
     pub fn hops(&self) -> impl Iterator<Item = Hop<'_>> {
         let listeners = ListenerIndex::of(self.agents.iter().flat_map(|agent| {
-            let addresses = [agent.listen.graphite, agent.listen.graphite_tls].into_iter().flatten();
+            let addresses = agent.listen.addresses(Protocol::Graphite);
             addresses.map(|address| (&*agent.name, address, agent.host.as_deref()))
         }));
         let writes = self.consumers.iter().map(|consumer| Hop {

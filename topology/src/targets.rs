@@ -1,10 +1,10 @@
 //! Finds the address at which Prometheus can scrape each node.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::check::addresses;
 use crate::check::machines::Machine;
-use crate::model::{Endpoint, HttpUrl, Mesh};
+use crate::model::{Endpoint, HttpUrl, Listen, Mesh, Protocol};
 
 /// The Prometheus that scrapes a mesh.
 #[derive(Debug, Clone, Copy, Default)]
@@ -54,24 +54,21 @@ impl Mesh {
         let agents = self.agents.iter().map(|it| Target {
             name: &it.name,
             region: it.region.as_deref(),
-            url: scraper.url(it.host.as_deref(), it.listen.http, it.listen.https),
+            url: scraper.url(it.host.as_deref(), &it.listen),
         });
         let consumers = self.consumers.iter().map(|it| Target {
             name: &it.name,
             region: None,
-            url: scraper.url(it.host.as_deref(), it.http, it.https),
+            url: scraper.url(it.host.as_deref(), &it.listen),
         });
         agents.chain(consumers).collect()
     }
 }
 
 impl Scraper<'_> {
-    fn url(
-        self,
-        host: Option<&str>,
-        http: Option<SocketAddr>,
-        https: Option<SocketAddr>,
-    ) -> Result<HttpUrl, Unreachable> {
+    fn url(self, host: Option<&str>, listen: &Listen) -> Result<HttpUrl, Unreachable> {
+        let http = listen.plain(Protocol::Pages);
+        let https = listen.tls(Protocol::Pages);
         let listeners =
             if self.prefers_tls { [(true, https), (false, http)] } else { [(false, http), (true, https)] };
         let mut reason = Unreachable::NoListener;

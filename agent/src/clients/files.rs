@@ -3,7 +3,7 @@
 
 use forwarder::sink::prometheus::CONNECTIONS_MAX;
 use rustix::process::{Resource, getrlimit};
-use topology::model::{Agent, Database, Link, Upstream};
+use topology::model::{Agent, Database, Link, Protocol, Upstream};
 
 use crate::line::Input;
 
@@ -69,9 +69,9 @@ impl InputFiles {
         let listen = &agent.listen;
         let by_http = http_inputs(agent);
         let others = [
-            (Input::Stomp, listen.stomp.or(listen.stomp_tls).is_some()),
-            (Input::Graphite, listen.graphite.or(listen.graphite_tls).is_some()),
-            (Input::Pickle, listen.pickle.is_some()),
+            (Input::Stomp, listen.has(Protocol::Stomp)),
+            (Input::Graphite, listen.has(Protocol::Graphite)),
+            (Input::Pickle, listen.has(Protocol::Pickle)),
             (Input::Unix, listen.unix.is_some()),
         ];
         let inputs = others.iter().filter(|(_, listens)| *listens).count() + by_http;
@@ -105,10 +105,7 @@ impl InputFiles {
 
 /// How many inputs of `agent` speak HTTP.
 fn http_inputs(Agent { listen, .. }: &Agent) -> usize {
-    [listen.post.or(listen.post_tls), listen.remote_write.or(listen.remote_write_tls)]
-        .iter()
-        .flatten()
-        .count()
+    [Protocol::Post, Protocol::RemoteWrite].into_iter().filter(|protocol| listen.has(*protocol)).count()
 }
 
 #[cfg(test)]

@@ -150,6 +150,8 @@ impl HeldPort {
 
 #[cfg(test)]
 mod tests {
+    use topology::model::Protocol;
+
     use std::collections::HashSet;
 
     use super::*;
@@ -172,9 +174,12 @@ mod tests {
         let sockets = DemoSockets::find().await.unwrap();
         let mesh = sockets.mesh(Path::new("/tmp/with: \"quotes\" {and} # more")).unwrap();
         let agent = mesh.agent(DMZ).unwrap();
-        assert_eq!(agent.listen.stomp, Some(sockets.nodes.dmz.stomp.address()));
+        assert_eq!(agent.listen.plain(Protocol::Stomp), Some(sockets.nodes.dmz.stomp.address()));
         assert_eq!(agent.spool.dir, Path::new("/tmp/with: \"quotes\" {and} # more/dmz-web"));
-        assert_eq!(mesh.consumer(CONSUMER).unwrap().http, Some(sockets.nodes.consumer_http.address()));
+        assert_eq!(
+            mesh.consumer(CONSUMER).unwrap().listen.plain(Protocol::Pages),
+            Some(sockets.nodes.consumer_http.address())
+        );
     }
 
     #[tokio::test]

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
-use topology::model::{Agent, Link, Mesh};
+use topology::model::{Agent, Link, Mesh, Protocol};
 
 use self::parts::Parts;
 use crate::clients::files::{self, InputFiles};
@@ -106,8 +106,8 @@ impl AgentFront {
             acceptor: Exchange::new(producers.stop_token()),
         };
         let listen = &agent.listen;
-        let stomp = node::bind("stomp", listen.stomp)?;
-        let stomp_tls = node::bind("stomp+tls", listen.stomp_tls)?;
+        let stomp = node::bind("stomp", listen.plain(Protocol::Stomp))?;
+        let stomp_tls = node::bind("stomp+tls", listen.tls(Protocol::Stomp))?;
         let clients = || front.memory.clients.clone();
         let plaintext = Plaintext {
             listen: listen.clone(),
@@ -119,17 +119,20 @@ impl AgentFront {
         let tasks = plaintext.listen(&steering).await?;
         producers.try_start("the plaintext listeners", |stop| plaintext.follow(tasks, wanted, due, stop));
         let posts = HttpListeners::bind(
-            ("post", listen.post),
-            ("post+tls", listen.post_tls),
+            ("post", listen.plain(Protocol::Post)),
+            ("post+tls", listen.tls(Protocol::Post)),
             front.stomp_acceptor.current(),
         )?;
         let writes = HttpListeners::bind(
-            ("remote_write", listen.remote_write),
-            ("remote_write+tls", listen.remote_write_tls),
+            ("remote_write", listen.plain(Protocol::RemoteWrite)),
+            ("remote_write+tls", listen.tls(Protocol::RemoteWrite)),
             front.stomp_acceptor.current(),
         )?;
-        let pages =
-            HttpListeners::bind(("http", listen.http), ("https", listen.https), front.acceptor.current())?;
+        let pages = HttpListeners::bind(
+            ("http", listen.plain(Protocol::Pages)),
+            ("https", listen.tls(Protocol::Pages)),
+            front.acceptor.current(),
+        )?;
 
         let stomp = Listeners::new(stomp, stomp_tls.map(|it| (it, front.stomp_acceptor.current())));
         if !stomp.is_empty() {

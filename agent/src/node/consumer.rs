@@ -15,7 +15,7 @@ use forwarder::source::subscription::SubscriptionSettings;
 use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, drain, keep_pumping};
 use tokio_util::sync::CancellationToken;
 use topology::NoSuchNode;
-use topology::model::{Consumer, Database, Limits, Mesh, MeshView, WhenFull};
+use topology::model::{Consumer, Database, Limits, Mesh, MeshView, Protocol, WhenFull};
 
 use crate::clients::files;
 use crate::clients::neighbours::Neighbours;
@@ -57,8 +57,11 @@ pub(crate) async fn run_consumer(
 ) -> Result<()> {
     let (consumer, mut http) = (&topology.entry, TaskGroup::default());
     let (pages, acceptor) = (Exchange::new(http.stop_token()), Exchange::new(http.stop_token()));
-    let listeners =
-        HttpListeners::bind(("http", consumer.http), ("https", consumer.https), acceptor.current())?;
+    let listeners = HttpListeners::bind(
+        ("http", consumer.listen.plain(Protocol::Pages)),
+        ("https", consumer.listen.tls(Protocol::Pages)),
+        acceptor.current(),
+    )?;
     listeners.start("http", &mut http, pages.current(), files::for_pages);
     let memory = Memory::new(Limits::default(), clock.clone());
     let keeper = SpoolKeeper::new(stop.clone());
@@ -100,10 +103,10 @@ impl Reloadable for ConsumerFront {
     }
 
     fn keep(old: &Consumer, new: &mut Consumer) -> Vec<&'static str> {
-        if (new.http, new.https) == (old.http, old.https) {
+        if new.listen == old.listen {
             return Vec::new();
         }
-        (new.http, new.https) = (old.http, old.https);
+        new.listen.clone_from(&old.listen);
         // The new file may not protect the old listener.
         new.tls.clone_from(&old.tls);
         vec!["listen"]

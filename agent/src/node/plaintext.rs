@@ -7,7 +7,7 @@ use anyhow::Result;
 use forwarder::Clock;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use topology::model::Listen;
+use topology::model::{Listen, Protocol};
 
 use crate::clients::Clients;
 use crate::exchange::Current;
@@ -29,9 +29,9 @@ pub(super) struct Plaintext {
 
 /// Checks that the closed sockets of `listen` can be opened again. A successor may have taken them during a drain.
 pub(super) async fn check_free(listen: &Listen) -> Result<()> {
-    listen.graphite.map(graphite::bind).transpose()?;
-    node::bind("graphite+tls", listen.graphite_tls)?;
-    node::bind("pickle", listen.pickle)?;
+    listen.plain(Protocol::Graphite).map(graphite::bind).transpose()?;
+    node::bind("graphite+tls", listen.tls(Protocol::Graphite))?;
+    node::bind("pickle", listen.plain(Protocol::Pickle))?;
     if let Some(path) = &listen.unix {
         graphite::UnixSocket::bind(path).await?;
     }
@@ -45,8 +45,8 @@ impl Plaintext {
         if steering.is_draining() {
             return Ok(tasks);
         }
-        let (tcp, udp) = listen.graphite.map(graphite::bind).transpose()?.unzip();
-        let tls = node::bind("graphite+tls", listen.graphite_tls)?;
+        let (tcp, udp) = listen.plain(Protocol::Graphite).map(graphite::bind).transpose()?.unzip();
+        let tls = node::bind("graphite+tls", listen.tls(Protocol::Graphite))?;
         let tcp = Listeners::new(tcp, tls.map(|it| (it, acceptor.clone())));
         let shared = |stop| graphite::SharedState::new(intake.clone(), clock.clone(), listen, stop);
         if let Some(path) = &listen.unix {
@@ -56,7 +56,7 @@ impl Plaintext {
         if !tcp.is_empty() {
             tasks.start("graphite listener", |stop| graphite::serve_tcp(tcp, clients.clone(), shared(stop)));
         }
-        if let Some(pickle) = node::bind("pickle", listen.pickle)? {
+        if let Some(pickle) = node::bind("pickle", listen.plain(Protocol::Pickle))? {
             tasks.start("pickle listener", |stop| {
                 graphite::serve_pickle(pickle, clients.clone(), shared(stop))
             });

@@ -1,55 +1,248 @@
-//! The listeners of a node.
+//! The protocols that a node can listen for, and the listeners of one node.
+//!
+//! Each protocol has one row in [`PROTOCOLS`]. The keys under `listen`, their schema, the checks, the flows and the plan follow
+//! from these rows.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// The longest path that fits into the address of a Unix socket, in bytes.
 pub const UNIX_PATH_BYTES_MAX: usize = 107;
 
-/// The listeners of an agent.
+/// The protocol of a listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Protocol {
+    /// STOMP, for producers, subscribers and nodes.
+    Stomp,
+    /// Graphite plaintext.
+    Graphite,
+    /// Metric lines by HTTP POST.
+    Post,
+    /// Prometheus remote write.
+    RemoteWrite,
+    /// Carbon's pickle protocol.
+    Pickle,
+    /// Graphite plaintext on a Unix socket.
+    Unix,
+    /// `/metrics`, `/status.json`, `/healthz`, `/readyz` and the other pages.
+    Pages,
+}
+
+/// The properties of a [`Protocol`].
+#[derive(Debug)]
+pub struct ProtocolRow {
+    /// The protocol.
+    pub protocol: Protocol,
+    /// Its name in a sentence.
+    pub title: &'static str,
+    /// Its key under `listen`, and the help text of that key.
+    pub plain: (&'static str, &'static str),
+    /// The same for its listener with TLS. `None`: it has no such listener.
+    pub tls: Option<(&'static str, &'static str)>,
+    /// The sockets of its listener without TLS.
+    pub transport: Transport,
+    /// Its port on loopback at an agent without `listen`. `None`: such an agent lacks this listener.
+    pub default_port: Option<u16>,
+    /// Whether its clients log in, so that `users` guard it.
+    pub has_logins: bool,
+    /// Whether it takes metrics in. A consumer has only the other protocols.
+    pub takes_metrics: bool,
+}
+
+/// The sockets of a listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    /// A TCP port.
+    Tcp,
+    /// The same port for TCP and UDP.
+    TcpAndUdp,
+    /// A Unix socket.
+    Unix,
+}
+
+/// All protocols, in the order of [`Protocol`].
+pub const PROTOCOLS: &[ProtocolRow] = &[
+    ProtocolRow {
+        protocol: Protocol::Stomp,
+        title: "STOMP",
+        plain: ("stomp", "The address for STOMP, such as 127.0.0.1:61613."),
+        tls: Some(("stomp+tls", "The address for STOMP over TLS, such as 0.0.0.0:61614.")),
+        transport: Transport::Tcp,
+        default_port: Some(STOMP_PORT),
+        has_logins: true,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::Graphite,
+        title: "Graphite plaintext",
+        plain: ("graphite", "The address for Graphite plaintext over TCP and UDP, such as 127.0.0.1:2003."),
+        tls: Some(("graphite+tls", "The address for Graphite plaintext over TLS, such as 0.0.0.0:2004.")),
+        transport: Transport::TcpAndUdp,
+        default_port: Some(GRAPHITE_PORT),
+        has_logins: false,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::Post,
+        title: "POST",
+        plain: ("post", "The address for metric lines by HTTP POST, such as 127.0.0.1:2005."),
+        tls: Some(("post+tls", "The same over TLS.")),
+        transport: Transport::Tcp,
+        default_port: None,
+        has_logins: true,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::RemoteWrite,
+        title: "remote write",
+        plain: ("remote_write", "The address for Prometheus remote write, such as 127.0.0.1:9201."),
+        tls: Some(("remote_write+tls", "The same over TLS.")),
+        transport: Transport::Tcp,
+        default_port: None,
+        has_logins: true,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::Pickle,
+        title: "pickle",
+        plain: ("pickle", "The address for carbon's pickle protocol, such as 127.0.0.1:2004."),
+        tls: None,
+        transport: Transport::Tcp,
+        default_port: None,
+        has_logins: false,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::Unix,
+        title: "the Unix socket",
+        plain: (
+            "unix",
+            "The path of a Unix socket for Graphite plaintext, such as /run/packetboat/edge.sock.",
+        ),
+        tls: None,
+        transport: Transport::Unix,
+        default_port: None,
+        has_logins: false,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::Pages,
+        title: "the pages",
+        plain: ("http", "The address for metrics and status, such as 127.0.0.1:9613."),
+        tls: Some(("https", "The same over TLS.")),
+        transport: Transport::Tcp,
+        default_port: Some(HTTP_PORT),
+        has_logins: false,
+        takes_metrics: false,
+    },
+];
+
+/// The usual port of STOMP.
+pub const STOMP_PORT: u16 = 61613;
+/// The usual port of Graphite plaintext.
+pub const GRAPHITE_PORT: u16 = 2003;
+/// The usual port of the pages.
+pub const HTTP_PORT: u16 = 9613;
+
+impl Protocol {
+    /// Its properties.
+    pub fn row(self) -> &'static ProtocolRow {
+        &PROTOCOLS[self as usize]
+    }
+
+    /// Its listener without TLS.
+    pub const fn plain(self) -> ListenKey {
+        ListenKey { protocol: self, is_tls: false }
+    }
+
+    /// Its listener with TLS. No node has this listener if the protocol lacks TLS.
+    pub const fn tls(self) -> ListenKey {
+        ListenKey { protocol: self, is_tls: true }
+    }
+
+    /// The protocols that `users` guard, as a part of a sentence.
+    pub(crate) fn with_logins() -> String {
+        let titles: Vec<_> = PROTOCOLS.iter().filter(|row| row.has_logins).map(|row| row.title).collect();
+        let (others, last) = titles.split_at(titles.len() - 1);
+        format!("{} and {}", others.join(", "), last[0])
+    }
+}
+
+/// A key under `listen`: a protocol, with or without TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ListenKey {
+    /// The protocol.
+    pub protocol: Protocol,
+    /// Whether clients connect with TLS.
+    pub is_tls: bool,
+}
+
+impl ListenKey {
+    /// All keys that `listen` may have.
+    pub fn all() -> impl Iterator<Item = ListenKey> {
+        PROTOCOLS
+            .iter()
+            .flat_map(|row| [Some(row.protocol.plain()), row.tls.map(|_| row.protocol.tls())])
+            .flatten()
+    }
+
+    /// The key as the file spells it.
+    pub fn name(self) -> &'static str {
+        let row = self.protocol.row();
+        row.tls.filter(|_| self.is_tls).unwrap_or(row.plain).0
+    }
+
+    /// The sockets of this listener.
+    pub fn transport(self) -> Transport {
+        if self.is_tls { Transport::Tcp } else { self.protocol.row().transport }
+    }
+}
+
+impl fmt::Display for ListenKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// The listeners of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Listen {
-    /// STOMP.
-    pub stomp: Option<SocketAddr>,
-    /// STOMP over TLS.
-    pub stomp_tls: Option<SocketAddr>,
-    /// Graphite plaintext, TCP and UDP on the same port.
-    pub graphite: Option<SocketAddr>,
-    /// Graphite plaintext over TLS.
-    pub graphite_tls: Option<SocketAddr>,
-    /// Metric lines by HTTP POST.
-    pub post: Option<SocketAddr>,
-    /// The same over TLS.
-    pub post_tls: Option<SocketAddr>,
-    /// Prometheus remote write.
-    pub remote_write: Option<SocketAddr>,
-    /// The same over TLS.
-    pub remote_write_tls: Option<SocketAddr>,
-    /// Carbon's pickle protocol.
-    pub pickle: Option<SocketAddr>,
-    /// Graphite plaintext on a Unix socket.
+    /// The listeners with a port.
+    pub ports: BTreeMap<ListenKey, SocketAddr>,
+    /// The path of the listener for [`Protocol::Unix`].
     pub unix: Option<PathBuf>,
-    /// `/metrics`, `/status.json`, `/healthz`, `/readyz`.
-    pub http: Option<SocketAddr>,
-    /// The same over TLS.
-    pub https: Option<SocketAddr>,
 }
+
 impl Listen {
-    /// All listeners with a port, each with its key in the topology.
-    pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
-        let all = [
-            ("stomp", self.stomp),
-            ("stomp+tls", self.stomp_tls),
-            ("graphite", self.graphite),
-            ("graphite+tls", self.graphite_tls),
-            ("post", self.post),
-            ("post+tls", self.post_tls),
-            ("remote_write", self.remote_write),
-            ("remote_write+tls", self.remote_write_tls),
-            ("pickle", self.pickle),
-            ("http", self.http),
-            ("https", self.https),
-        ];
-        all.into_iter().filter_map(|(key, address)| Some((key, address?))).collect()
+    /// The address of the listener for `protocol` without TLS.
+    pub fn plain(&self, protocol: Protocol) -> Option<SocketAddr> {
+        self.ports.get(&protocol.plain()).copied()
+    }
+
+    /// The address of the listener for `protocol` with TLS.
+    pub fn tls(&self, protocol: Protocol) -> Option<SocketAddr> {
+        self.ports.get(&protocol.tls()).copied()
+    }
+
+    /// The addresses of both listeners for `protocol`. The one without TLS comes first.
+    pub fn addresses(&self, protocol: Protocol) -> impl Iterator<Item = SocketAddr> + use<> {
+        self.plain(protocol).into_iter().chain(self.tls(protocol))
+    }
+
+    /// Whether the node listens for `protocol`.
+    pub fn has(&self, protocol: Protocol) -> bool {
+        self.addresses(protocol).next().is_some() || protocol == Protocol::Unix && self.unix.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rows_have_the_order_of_the_protocols() {
+        assert!(PROTOCOLS.iter().enumerate().all(|(place, row)| row.protocol as usize == place));
     }
 }

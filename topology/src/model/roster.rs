@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Agent, Broker, Consumer, Management, Mesh, TlsServer};
+use super::{Agent, Broker, Consumer, Management, Mesh, Protocol, TlsServer};
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -91,8 +91,8 @@ impl Member {
             is_consumer: false,
             region: agent.region.clone(),
             host: agent.host.clone(),
-            http: agent.listen.http,
-            https: agent.listen.https,
+            http: agent.listen.plain(Protocol::Pages),
+            https: agent.listen.tls(Protocol::Pages),
             wants_certificate: wants_certificate(agent.tls.as_ref()),
             sends_to: sends_to.into_iter().cloned().collect(),
             drains: agent
@@ -109,8 +109,8 @@ impl Member {
             is_consumer: true,
             region: None,
             host: consumer.host.clone(),
-            http: consumer.http,
-            https: consumer.https,
+            http: consumer.listen.plain(Protocol::Pages),
+            https: consumer.listen.tls(Protocol::Pages),
             wants_certificate: wants_certificate(consumer.tls.as_ref()),
             sends_to: Box::default(),
             drains: [(consumer.from.clone(), consumer.queue.clone())].into(),

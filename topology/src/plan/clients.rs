@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::limits::tighter;
 use super::{ALL, Changes, Effect};
-use crate::model::{Agent, Listen, Mesh, TlsServer, User};
+use crate::model::{Agent, Listen, ListenKey, Mesh, Protocol, TlsServer, User};
 
 impl Changes {
     pub(super) fn queues(&mut self, old: &Mesh, new: &Mesh) {
@@ -59,8 +59,7 @@ impl Changes {
         (before, old_tls): (&Listen, &Option<TlsServer>),
         (now, new_tls): (&Listen, &Option<TlsServer>),
     ) {
-        let (old, new) = (before.all(), now.all());
-        for (key, address) in old.iter().filter(|listener| !is_covered(listener, &new)) {
+        for (key, address) in before.ports.iter().filter(|&listener| !is_covered(listener, now)) {
             self.add(Effect::Refuse, name, format!("clients of `{key}` at {address} need another address"));
         }
         if let Some(path) = before.unix.as_ref().filter(|_| before.unix != now.unix) {
@@ -70,8 +69,10 @@ impl Changes {
                 format!("clients of `unix` at {} need another address", path.display()),
             );
         }
-        let is_public = |(_, address): &&(&str, SocketAddr)| !address.ip().to_canonical().is_loopback();
-        for (key, address) in new.iter().filter(is_public).filter(|listener| !is_covered(listener, &old)) {
+        let is_public = |(_, address): &(_, &SocketAddr)| !address.ip().to_canonical().is_loopback();
+        for (key, address) in
+            now.ports.iter().filter(is_public).filter(|&listener| !is_covered(listener, before))
+        {
             self.add(
                 Effect::Note,
                 name,
@@ -95,7 +96,7 @@ impl Changes {
                 return self.add(
                     Effect::Refuse,
                     name,
-                    "refuses clients of STOMP, POST and remote write without a login",
+                    format!("refuses clients of {} without a login", Protocol::with_logins()),
                 );
             }
             (false, true) => {
@@ -119,10 +120,10 @@ impl Changes {
 }
 
 /// Whether one of `others` takes the connections of `listener`.
-fn is_covered((key, address): &(&str, SocketAddr), others: &[(&str, SocketAddr)]) -> bool {
-    others.iter().any(|(other_key, other)| {
+fn is_covered((key, address): (&ListenKey, &SocketAddr), others: &Listen) -> bool {
+    others.ports.get(key).is_some_and(|other| {
         let has_all = other.ip().is_unspecified() && (other.is_ipv6() || address.is_ipv4());
-        other_key == key && other.port() == address.port() && (has_all || other.ip() == address.ip())
+        other.port() == address.port() && (has_all || other.ip() == address.ip())
     })
 }
 

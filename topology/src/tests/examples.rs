@@ -8,7 +8,8 @@ use super::examples;
 use crate::Topology;
 use crate::model::{
     Agent, Broker, Database, Encoding, Endpoint, GraphiteConfirm, GraphiteUpstream, Limits, Link, LinkQueue,
-    Listen, Mesh, Pacing, PasscodeHash, Paths, Queue, SpoolSettings, StompUpstream, Upstream, WhenFull,
+    Listen, Mesh, Pacing, PasscodeHash, Paths, Protocol, Queue, SpoolSettings, StompUpstream, Upstream,
+    WhenFull,
 };
 
 fn example(name: &str) -> Mesh {
@@ -95,8 +96,11 @@ fn the_mesh_example_has_only_agents_and_protects_every_listener() {
     assert_eq!(Paths::of(&mesh).origins("eu-hub"), ["dmz-web", "eu-hub", "us-east"]);
 
     let graphite = mesh.consumer("graphite-eu").unwrap();
-    assert!(graphite.broker.is_agent && graphite.http.is_none());
-    assert_eq!((graphite.https.map(|addr| addr.port()), graphite.tls.is_some()), (Some(9614), true));
+    assert!(graphite.broker.is_agent && graphite.listen.plain(Protocol::Pages).is_none());
+    assert_eq!(
+        (graphite.listen.tls(Protocol::Pages).map(|addr| addr.port()), graphite.tls.is_some()),
+        (Some(9614), true)
+    );
     let billing = mesh.consumer("graphite-billing").unwrap();
     assert_eq!((&*billing.queue, billing.broker.login.as_deref()), ("/queue/billing", Some("accounting")));
 }
@@ -125,7 +129,7 @@ fn the_failover_agents_example_has_pairs() {
 
 #[test]
 fn the_smallest_example_uses_the_defaults() {
-    let loopback = |port| Some(SocketAddr::from(([127, 0, 0, 1], port)));
+    let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let eu = StompUpstream {
         endpoints: vec![endpoint("mq1.eu.example.net", 61613)],
         vhost: "/".to_owned(),
@@ -161,10 +165,10 @@ fn the_smallest_example_uses_the_defaults() {
         region: None,
         host: None,
         listen: Listen {
-            stomp: loopback(61613),
-            graphite: loopback(2003),
-            http: loopback(9613),
-            ..Listen::default()
+            ports: [(Protocol::Stomp, 61613), (Protocol::Graphite, 2003), (Protocol::Pages, 9613)]
+                .map(|(protocol, port)| (protocol.plain(), loopback(port)))
+                .into(),
+            unix: None,
         },
         tls: None,
         client_tls: Default::default(),
@@ -210,7 +214,7 @@ fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
     let consumer = mesh.consumer("graphite-eu").unwrap();
     assert_eq!(consumer.broker, *eu);
     assert_eq!(consumer.queue, "/queue/graphite");
-    assert_eq!(consumer.http, Some(SocketAddr::from(([127, 0, 0, 1], 9614))));
+    assert_eq!(consumer.listen.plain(Protocol::Pages), Some(SocketAddr::from(([127, 0, 0, 1], 9614))));
 }
 
 #[test]

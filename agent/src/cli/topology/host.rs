@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use ::topology::flows::{Dial, Server};
 use ::topology::model::{
-    Database, Endpoint, Listen, Mesh, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream,
-    TlsServer, User,
+    Database, Endpoint, Listen, ListenKey, Mesh, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT,
+    StompUpstream, TlsServer, Transport, User,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
@@ -103,7 +103,7 @@ impl<'m> Node<'m> {
         if let Ok(consumer) = mesh.consumer(name) {
             return Ok(Node {
                 name: &consumer.name,
-                listen: consumer.listen(),
+                listen: consumer.listen.clone(),
                 tls: consumer.tls.as_ref(),
                 users: &[],
                 dials: consumer.dials(),
@@ -128,7 +128,7 @@ impl<'m> Node<'m> {
         // The process that runs the node, or ran it last.
         let process = fs::read_to_string(self.dir.join("spool.lock")).unwrap_or_default();
         let mut checks = vec![Check::new("spool", self.dir.display(), self.spool())];
-        for (key, address) in self.listen.all() {
+        for (&key, &address) in &self.listen.ports {
             checks.push(Check::new(
                 "listener",
                 format!("{key} {address}"),
@@ -225,10 +225,13 @@ fn used_bytes(dir: &Path) -> u64 {
 }
 
 /// Checks that a port is free, or that the running node has it.
-fn listen(key: &str, address: SocketAddr, process: &str) -> Result<String> {
+fn listen(key: ListenKey, address: SocketAddr, process: &str) -> Result<String> {
     let bound = TcpListener::bind(address).map(drop);
-    let bound =
-        if key == "graphite" { bound.and_then(|()| UdpSocket::bind(address).map(drop)) } else { bound };
+    let bound = if key.transport() == Transport::TcpAndUdp {
+        bound.and_then(|()| UdpSocket::bind(address).map(drop))
+    } else {
+        bound
+    };
     match bound {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {

@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::path::{self, Path, PathBuf};
 
-use ::topology::first::{First, Here, NextHop, Protocol, parse_name};
+use ::topology::first::{First, Here, NextHop, Scheme, parse_name};
 use ::topology::plan::{Effect, plan};
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -148,9 +148,9 @@ fn from_flags(arguments: &InitArguments) -> Result<First> {
 /// Makes the text for the file `output`, and checks it as every node will.
 fn write(first: &First, output: Option<&Path>) -> Result<(String, Mesh)> {
     let protocol = first.to.protocol;
-    ensure!(first.login.is_none() || protocol != Protocol::Graphite, "Graphite has no login; remove --login");
+    ensure!(first.login.is_none() || protocol != Scheme::Graphite, "Graphite has no login; remove --login");
     let no_broker = "a consumer drains a broker; remove --consumer, or send --to stomp://HOST:PORT";
-    ensure!(first.consumer.is_none() || protocol == Protocol::Stomp, no_broker);
+    ensure!(first.consumer.is_none() || protocol == Scheme::Stomp, no_broker);
     let output = output.unwrap_or(Path::new(TOPOLOGY));
     let spool_dir = spool_dir(Some(output), &first.agent);
     let passcode_file = output.with_file_name(format!("{}.passcode", first.to.name()));

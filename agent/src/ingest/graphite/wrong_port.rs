@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use forwarder::stomp::GRAPHITE_PORT;
 use memchr::memchr;
-use topology::model::Listen;
+use topology::model::{self, Listen};
 
 use crate::line::LINE_BYTES_MAX;
 
@@ -55,22 +55,22 @@ impl Protocol {
         };
         match self {
             Self::Tls => {
-                let port = port("graphite+tls", listen.graphite_tls, None);
+                let port = port("graphite+tls", listen.tls(model::Protocol::Graphite), None);
                 format!("it speaks TLS, and this port does not: send without TLS, or to {port}")
             }
             Self::Http => format!(
                 "it speaks HTTP, and {GRAPHITE_PORT}: POST metrics to {}, and get pages from {}",
-                port("post", listen.post, listen.post_tls),
-                port("http", listen.http, listen.https),
+                port("post", listen.plain(model::Protocol::Post), listen.tls(model::Protocol::Post)),
+                port("http", listen.plain(model::Protocol::Pages), listen.tls(model::Protocol::Pages)),
             ),
             Self::Stomp => format!(
                 "it speaks STOMP, and {GRAPHITE_PORT}: send to {}",
-                port("stomp", listen.stomp, listen.stomp_tls),
+                port("stomp", listen.plain(model::Protocol::Stomp), listen.tls(model::Protocol::Stomp)),
             ),
             Self::Pickle => {
                 format!(
                     "it sends pickles, and {GRAPHITE_PORT}: send to {}",
-                    port("pickle", listen.pickle, None)
+                    port("pickle", listen.plain(model::Protocol::Pickle), None)
                 )
             }
         }

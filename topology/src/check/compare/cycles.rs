@@ -11,7 +11,7 @@ use crate::check::read::links::LinkDraft;
 use crate::check::read::listeners::{Listener, Listeners};
 use crate::check::read::machines::ListenerIndex;
 use crate::check::read::value::Value;
-use crate::model::{Endpoint, Queue};
+use crate::model::{Endpoint, Protocol, Queue};
 use crate::names::plain;
 
 /// Maximum number of nodes of a cycle that a message shows.
@@ -82,11 +82,11 @@ enum EndpointKind {
 impl EndpointKind {
     /// The listeners of an agent that could be mistaken for such a server.
     fn listeners<'d, 'c>(self, all: &'d Listeners<'c>) -> impl Iterator<Item = &'d Listener<'c>> {
-        let meant = match self {
-            Self::Graphite => [&all.graphite, &all.graphite_tls],
-            Self::Broker => [&all.stomp, &all.stomp_tls],
+        let protocol = match self {
+            Self::Graphite => Protocol::Graphite,
+            Self::Broker => Protocol::Stomp,
         };
-        meant.into_iter().filter_map(|listener| listener.as_ref().ok()?.as_ref())
+        all.all().filter(move |listener| listener.key.protocol == protocol)
     }
 
     fn fix(self) -> &'static str {

@@ -3,13 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::fault_list::FaultText;
-use crate::model::{Endpoint, HttpUrl};
+use crate::model::{Endpoint, GRAPHITE_PORT, HttpUrl, STOMP_PORT};
 use crate::names::plain;
 
-pub(crate) const STOMP_PORT: u16 = 61613;
 pub(crate) const STOMP_TLS_PORT: u16 = 61614;
-pub(crate) const GRAPHITE_PORT: u16 = 2003;
-pub(crate) const HTTP_PORT: u16 = 9613;
 const MUNIN_PORT: u16 = 4949;
 
 /// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Tells whether it uses

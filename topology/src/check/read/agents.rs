@@ -12,7 +12,7 @@ use super::tls::{self, NodeTls};
 use super::users::{self, UserDraft};
 use super::value::Value;
 use super::{machines, polls, rules};
-use crate::model::{Limits, Poll, Queue, Rule};
+use crate::model::{Limits, Poll, Protocol, Queue, Rule};
 use crate::yaml::Node;
 
 pub(crate) const KEYS: &[Key] = &[
@@ -78,9 +78,8 @@ impl<'c> AgentDraft<'c> {
                 listeners.check_tls(&section, tls.as_ref());
             }
             check_users(&section, listeners, users.as_deref().unwrap_or_default(), certificates);
-            if let Some(at) =
-                section.get("serve").filter(|_| serve == Ok(Some(true)) && !listeners.has_stomp())
-            {
+            let has_stomp = listeners.has(|key| key.protocol == Protocol::Stomp);
+            if let Some(at) = section.get("serve").filter(|_| serve == Ok(Some(true)) && !has_stomp) {
                 at.fault("has no effect without a STOMP listener", "add `stomp` or `stomp+tls` to `listen`");
             }
         }
@@ -108,19 +107,20 @@ impl<'c> AgentDraft<'c> {
     }
 }
 
-/// Reports `users` without a STOMP listener, and certificates that no listener asks for.
+/// Reports `users` without a listener that has logins, and certificates that no listener asks for.
 fn check_users(
     agent: &Section<'_>,
     listeners: &Listeners<'_>,
     users: &[UserDraft<'_>],
     asks_for_certificates: bool,
 ) {
-    let stomp_tls = !matches!(listeners.stomp_tls, Ok(None));
-    if let Some(at) = agent.get("users").filter(|_| !listeners.has_logins()) {
+    let has_logins = listeners.has(|key| key.protocol.row().has_logins);
+    let has_logins_over_tls = listeners.has(|key| key.protocol.row().has_logins && key.is_tls);
+    if let Some(at) = agent.get("users").filter(|_| !has_logins) {
         at.fault("has no effect without a STOMP listener", "add `stomp` or `stomp+tls` to `listen`");
     }
     for at in users.iter().filter_map(|user| user.certificate.as_ref()) {
-        if !(stomp_tls && asks_for_certificates) {
+        if !(has_logins_over_tls && asks_for_certificates) {
             at.fault(
                 "no listener asks for a client certificate",
                 "add `stomp+tls` to `listen`, and `client_ca` to the agent's `tls`",

@@ -237,6 +237,7 @@ fn pool(section: &Section<'_>, endpoints: Checked<Vec<Endpoint>>) -> Checked<Dat
 
 #[cfg(test)]
 mod tests {
+    use crate::model::Protocol::Pages;
     use std::net::SocketAddr;
     use std::path::Path;
 
@@ -318,7 +319,7 @@ mod tests {
         assert_eq!((&*consumer.from, &consumer.broker), ("eu", &mesh.brokers[0].stomp));
         let graphite = graphite(consumer);
         assert_eq!((graphite.connections, graphite.confirm), (4, GraphiteConfirm::HalfClose));
-        assert_eq!((&*consumer.queue, consumer.http), ("/queue/graphite", None));
+        assert_eq!((&*consumer.queue, consumer.listen.plain(Pages)), ("/queue/graphite", None));
     }
 
     #[test]
@@ -330,7 +331,7 @@ mod tests {
         let endpoints: Vec<_> = graphite.endpoints.iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["g:2003", "h:7"]);
         assert_eq!((graphite.connections, graphite.confirm), (9, GraphiteConfirm::Kernel));
-        assert_eq!(consumer.http, Some(SocketAddr::from(([127, 0, 0, 1], 8))));
+        assert_eq!(consumer.listen.plain(Pages), Some(SocketAddr::from(([127, 0, 0, 1], 8))));
     }
 
     #[test]
@@ -355,7 +356,10 @@ mod tests {
         let settings = "from: eu, graphite: [g], listen: { https: 127.0.0.1:8 }";
         let tls = "tls: { cert: /c, key: /k, client_ca: /ca }";
         let consumer = Topology::parse(&text(&format!("{settings}, {tls}"))).unwrap().consumers.remove(0);
-        assert_eq!((consumer.http, consumer.https), (None, Some(SocketAddr::from(([127, 0, 0, 1], 8)))));
+        assert_eq!(
+            (consumer.listen.plain(Pages), consumer.listen.tls(Pages)),
+            (None, Some(SocketAddr::from(([127, 0, 0, 1], 8))))
+        );
         assert_eq!(consumer.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
         check_consumer(
             settings,

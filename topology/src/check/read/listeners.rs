@@ -1,71 +1,55 @@
 //! Reads the listeners of nodes. Each needs a port of its own. If other machines can reach a listener, it
 //! needs a guard or `open: true`.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use super::addresses::{self, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT};
+use super::addresses;
 use super::credentials::absolute;
-use super::fault_list::{Checked, FaultText};
+use super::fault_list::{Checked, FaultText, by_ref};
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::tls::NodeTls;
 use super::value::Value;
-use crate::model::UNIX_PATH_BYTES_MAX;
+use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_BYTES_MAX};
 
-const STOMP_TLS: &str = "stomp+tls";
-const POST_TLS: &str = "post+tls";
-const REMOTE_WRITE_TLS: &str = "remote_write+tls";
-pub(crate) const AGENT_KEYS: &[Key] = &[
-    Key::new("stomp", Shape::Text, "The address for STOMP, such as 127.0.0.1:61613."),
-    Key::new(STOMP_TLS, Shape::Text, "The address for STOMP over TLS, such as 0.0.0.0:61614."),
-    Key::new(
-        "graphite",
-        Shape::Text,
-        "The address for Graphite plaintext over TCP and UDP, such as 127.0.0.1:2003.",
-    ),
-    Key::new(
-        "graphite+tls",
-        Shape::Text,
-        "The address for Graphite plaintext over TLS, such as 0.0.0.0:2004.",
-    ),
-    Key::new("post", Shape::Text, "The address for metric lines by HTTP POST, such as 127.0.0.1:2005."),
-    Key::new(POST_TLS, Shape::Text, "The same over TLS."),
-    Key::new("remote_write", Shape::Text, "The address for Prometheus remote write, such as 127.0.0.1:9201."),
-    Key::new(REMOTE_WRITE_TLS, Shape::Text, "The same over TLS."),
-    Key::new("pickle", Shape::Text, "The address for carbon's pickle protocol, such as 127.0.0.1:2004."),
-    Key::new(
-        "unix",
-        Shape::Text,
-        "The path of a Unix socket for Graphite plaintext, such as /run/packetboat/edge.sock.",
-    ),
-    HTTP,
-    HTTPS,
-];
-pub(crate) const CONSUMER_KEYS: &[Key] = &[HTTP, HTTPS];
-const HTTP: Key =
-    Key::new("http", Shape::Text, "The address for metrics and status, such as 127.0.0.1:9613.");
-const HTTPS: Key = Key::new("https", Shape::Text, "The same over TLS.");
-const WAYS_IN: [&str; 10] = [
-    "stomp",
-    STOMP_TLS,
-    "graphite",
-    "graphite+tls",
-    "post",
-    POST_TLS,
-    "remote_write",
-    REMOTE_WRITE_TLS,
-    "pickle",
-    "unix",
-];
+pub(crate) const AGENT_KEYS: &[Key] = filled(&keys(true));
+pub(crate) const CONSUMER_KEYS: &[Key] = filled(&keys(false));
+
+/// Room for both keys of each protocol, and the number of keys in it.
+type Keys = ([Key; 2 * PROTOCOLS.len()], usize);
+
+/// The keys of all protocols, with or without those that take metrics in.
+const fn keys(with_inputs: bool) -> Keys {
+    let (mut keys, mut count): Keys = ([Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len()], 0);
+    let mut rows = PROTOCOLS;
+    while let [row, rest @ ..] = rows {
+        rows = rest;
+        if with_inputs || !row.takes_metrics {
+            keys[count] = Key::new(row.plain.0, Shape::Text, row.plain.1);
+            count += 1;
+            if let Some((name, about)) = row.tls {
+                keys[count] = Key::new(name, Shape::Text, about);
+                count += 1;
+            }
+        }
+    }
+    (keys, count)
+}
+
+const fn filled((keys, count): &Keys) -> &[Key] {
+    keys.split_at(*count).0
+}
 
 /// A listener, and its place in the file.
 #[derive(Clone)]
 pub(crate) struct Listener<'c> {
     pub(crate) at: Value<'c>,
     pub(crate) owner: &'c str,
-    /// The key of a default listener that the file does not mention.
-    default: Option<&'static str>,
+    pub(crate) key: ListenKey,
+    /// Whether it is a default listener, which the file does not mention.
+    is_default: bool,
     pub(crate) addr: SocketAddr,
 }
 
@@ -78,127 +62,91 @@ pub(crate) struct UnixSocket<'c> {
 
 /// The listeners of one node. Faulty ones are reported already.
 pub(crate) struct Listeners<'c> {
-    pub(crate) stomp: Checked<Option<Listener<'c>>>,
-    pub(crate) stomp_tls: Checked<Option<Listener<'c>>>,
-    pub(crate) graphite: Checked<Option<Listener<'c>>>,
-    pub(crate) graphite_tls: Checked<Option<Listener<'c>>>,
-    pub(crate) post: Checked<Option<Listener<'c>>>,
-    pub(crate) post_tls: Checked<Option<Listener<'c>>>,
-    pub(crate) remote_write: Checked<Option<Listener<'c>>>,
-    pub(crate) remote_write_tls: Checked<Option<Listener<'c>>>,
-    pub(crate) pickle: Checked<Option<Listener<'c>>>,
+    ports: BTreeMap<ListenKey, Checked<Listener<'c>>>,
     pub(crate) unix: Checked<Option<UnixSocket<'c>>>,
-    pub(crate) http: Checked<Option<Listener<'c>>>,
-    pub(crate) https: Checked<Option<Listener<'c>>>,
 }
 
 impl<'c> Listeners<'c> {
-    /// The listeners of an agent. Without `listen`, these are `stomp`, `graphite` and `http` on loopback.
+    /// The listeners of an agent. Without `listen`, it has the default ports on loopback.
     pub(crate) fn of_agent(agent: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
         let Some(at) = agent.get("listen") else {
-            let on_loopback = |key, port| {
-                let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                Ok(Some(Listener { at: agent.at().clone(), owner, default: Some(key), addr }))
-            };
-            return Ok(Listeners {
-                stomp: on_loopback("stomp", STOMP_PORT),
-                stomp_tls: Ok(None),
-                graphite: on_loopback("graphite", GRAPHITE_PORT),
-                graphite_tls: Ok(None),
-                post: Ok(None),
-                post_tls: Ok(None),
-                remote_write: Ok(None),
-                remote_write_tls: Ok(None),
-                pickle: Ok(None),
-                unix: Ok(None),
-                http: on_loopback("http", HTTP_PORT),
-                https: Ok(None),
+            let defaults = PROTOCOLS.iter().filter_map(|row| {
+                let key = row.protocol.plain();
+                let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, row.default_port?));
+                Some((key, Ok(Listener { at: agent.at().clone(), owner, key, is_default: true, addr })))
             });
+            return Ok(Listeners { ports: defaults.collect(), unix: Ok(None) });
         };
         let section = Section::open(at.clone(), AGENT_KEYS)?;
         let fetches = ["collect", "poll"].iter().any(|key| agent.get(key).is_some());
-        if WAYS_IN.iter().all(|key| section.get(key).is_none()) && !fetches {
+        let mut inputs = ListenKey::all().filter(|key| key.protocol.row().takes_metrics);
+        if inputs.all(|key| section.get(key.name()).is_none()) && !fetches {
             let fix = "add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
             at.fault("names no listener that takes metrics in", fix);
         }
-        Ok(Listeners {
-            stomp: read(&section, owner, "stomp"),
-            stomp_tls: read(&section, owner, STOMP_TLS),
-            graphite: read(&section, owner, "graphite"),
-            graphite_tls: read(&section, owner, "graphite+tls"),
-            post: read(&section, owner, "post"),
-            post_tls: read(&section, owner, POST_TLS),
-            remote_write: read(&section, owner, "remote_write"),
-            remote_write_tls: read(&section, owner, REMOTE_WRITE_TLS),
-            pickle: read(&section, owner, "pickle"),
-            unix: section.read("unix", |at| Ok(UnixSocket { at: at.clone(), path: at.parse(unix_path)? })),
-            http: read(&section, owner, "http"),
-            https: read(&section, owner, "https"),
-        })
+        Ok(Listeners::read(&section, owner))
     }
 
-    /// The listeners of a consumer, which may only be `http` and `https`.
+    /// The listeners of a consumer, which takes no metrics in.
     pub(crate) fn of_consumer(consumer: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
-        let (mut http, mut https) = (Ok(None), Ok(None));
-        if let Some(at) = consumer.get("listen") {
-            let section = Section::open(at.clone(), CONSUMER_KEYS)?;
-            (http, https) = (read(&section, owner, "http"), read(&section, owner, "https"));
+        match consumer.get("listen") {
+            Some(at) => Ok(Listeners::read(&Section::open(at.clone(), CONSUMER_KEYS)?, owner)),
+            None => Ok(Listeners { ports: BTreeMap::new(), unix: Ok(None) }),
         }
-        let none = || Ok(None);
-        Ok(Listeners {
-            stomp: none(),
-            stomp_tls: none(),
-            graphite: none(),
-            graphite_tls: none(),
-            post: none(),
-            post_tls: none(),
-            remote_write: none(),
-            remote_write_tls: none(),
-            pickle: none(),
-            unix: Ok(None),
-            http,
-            https,
-        })
     }
 
-    /// All listeners with a port that could be read.
+    fn read(section: &Section<'c>, owner: &'c str) -> Listeners<'c> {
+        let mut listeners = Listeners { ports: BTreeMap::new(), unix: Ok(None) };
+        for key in ListenKey::all() {
+            let Some(at) = section.get(key.name()).cloned() else { continue };
+            if key.transport() == Transport::Unix {
+                listeners.unix = at.parse(unix_path).map(|path| Some(UnixSocket { at, path }));
+            } else {
+                let addr = at.parse(addresses::listen);
+                listeners
+                    .ports
+                    .insert(key, addr.map(|addr| Listener { at, owner, key, is_default: false, addr }));
+            }
+        }
+        listeners
+    }
+
+    /// Their addresses, if all could be read.
+    pub(crate) fn listen(&self) -> Checked<Listen> {
+        let ports = self.ports.iter().map(|(key, listener)| Ok((*key, by_ref(listener)?.addr)));
+        let unix = by_ref(&self.unix)?.as_ref().map(|socket| socket.path.clone());
+        Ok(Listen { ports: ports.collect::<Checked<_>>()?, unix })
+    }
+
+    pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {
+        self.ports.get(&key).map(by_ref).transpose()
+    }
+
+    /// Whether the key of a listener with a port `fits`. A faulty listener counts.
+    pub(crate) fn has(&self, fits: impl FnMut(ListenKey) -> bool) -> bool {
+        self.ports.keys().copied().any(fits)
+    }
+
+    /// All listeners with a port that could be read. Those without TLS come first.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Listener<'c>> {
-        self.in_clear().into_iter().chain(self.over_tls()).filter_map(found)
+        let with =
+            |is_tls| self.ports.values().flatten().filter(move |listener| listener.key.is_tls == is_tls);
+        with(false).chain(with(true))
     }
 
-    fn in_clear(&self) -> [&Checked<Option<Listener<'c>>>; 6] {
-        [&self.stomp, &self.graphite, &self.post, &self.remote_write, &self.pickle, &self.http]
-    }
-
-    fn over_tls(&self) -> [&Checked<Option<Listener<'c>>>; 5] {
-        [&self.stomp_tls, &self.graphite_tls, &self.post_tls, &self.remote_write_tls, &self.https]
-    }
-
-    /// Without `open: true`, a listener must be on loopback or have a guard. `users` guard STOMP, POST and
-    /// remote write, and client certificates guard TLS listeners.
+    /// Without `open: true`, a listener must be on loopback or have a guard. `users` guard the protocols with logins, and
+    /// client certificates guard TLS listeners.
     pub(crate) fn check_open(&self, open: bool, guards: Guards) {
-        let by_users = [
-            &self.stomp,
-            &self.stomp_tls,
-            &self.post,
-            &self.post_tls,
-            &self.remote_write,
-            &self.remote_write_tls,
-        ];
-        let by_certificates = self.over_tls();
-        let is_among = |listener: &Listener<'_>, group: &[&Checked<Option<Listener<'_>>>]| {
-            group.iter().filter_map(|one| found(one)).any(|one| std::ptr::eq(one, listener))
-        };
         for listener in self.all().filter(|listener| !open && !listener.is_loopback()) {
-            let users_could = is_among(listener, &by_users);
-            let certificates_could = is_among(listener, &by_certificates);
+            let users_could = listener.key.protocol.row().has_logins;
+            let certificates_could = listener.key.is_tls;
             if users_could && guards.users || certificates_could && guards.certificates {
                 continue;
             }
             let owner = listener.owner;
             let mut message = format!("{} can be reached from other machines, by anybody", listener.addr);
             if guards.users {
-                message.push_str(", for `users` guard STOMP, POST and remote write only");
+                message += &format!(", for `users` guard {} only", Protocol::with_logins());
             }
             let guard = match (users_could, certificates_could) {
                 (true, true) => format!("give `{owner}` `users` or a `tls.client_ca`, "),
@@ -213,17 +161,15 @@ impl<'c> Listeners<'c> {
 
     /// Reports a TLS listener without a certificate, and a `client_ca` without a TLS listener.
     pub(crate) fn check_tls(&self, node: &Section<'c>, tls: Option<&NodeTls>) {
-        let over_tls: Vec<_> = self.over_tls().into_iter().filter_map(found).collect();
-        if let (Some(at), Some(NodeTls { client_ca: Some(_), .. }), []) =
-            (node.get("tls"), tls, &over_tls[..])
-            && self.over_tls().iter().all(|listener| listener.is_ok())
+        if let (Some(at), Some(NodeTls { client_ca: Some(_), .. })) = (node.get("tls"), tls)
+            && !self.has(|key| key.is_tls)
         {
-            let key = if node.get("from").is_some() { "https" } else { STOMP_TLS };
+            let key = if node.get("from").is_some() { Protocol::Pages } else { Protocol::Stomp }.tls();
             let fix = format!("add `{key}` to `listen`, or remove the key");
             at.fault_at("client_ca", "has no effect without a TLS listener", fix);
         }
         if tls.is_none_or(|tls| tls.client.identity.is_none()) {
-            for listener in over_tls {
+            for listener in self.all().filter(|listener| listener.key.is_tls) {
                 let owner = listener.owner;
                 let fix = format!(
                     "add `tls: {{ cert: /etc/packetboat/{owner}.pem, key: /etc/packetboat/{owner}.key }}` to `{owner}`"
@@ -231,21 +177,6 @@ impl<'c> Listeners<'c> {
                 listener.at.fault("has no certificate to show", fix);
             }
         }
-    }
-
-    pub(crate) fn has_https(&self) -> bool {
-        !matches!(self.https, Ok(None))
-    }
-
-    /// Whether it has a listener that asks for a login. A faulty one counts.
-    pub(crate) fn has_logins(&self) -> bool {
-        let by_http = [&self.post, &self.post_tls, &self.remote_write, &self.remote_write_tls];
-        self.has_stomp() || by_http.iter().any(|listener| !matches!(listener, Ok(None)))
-    }
-
-    /// Whether it has a STOMP listener, with or without TLS. A faulty one counts.
-    pub(crate) fn has_stomp(&self) -> bool {
-        !matches!((&self.stomp, &self.stomp_tls), (Ok(None), Ok(None)))
     }
 }
 
@@ -256,17 +187,6 @@ pub(crate) struct Guards {
     pub(crate) users: bool,
     /// The TLS listeners ask clients for a certificate.
     pub(crate) certificates: bool,
-}
-
-fn found<'l, 'c>(listener: &'l Checked<Option<Listener<'c>>>) -> Option<&'l Listener<'c>> {
-    listener.as_ref().ok()?.as_ref()
-}
-
-fn read<'c>(section: &Section<'c>, owner: &'c str, key: &'static str) -> Checked<Option<Listener<'c>>> {
-    section.read(key, |at| {
-        let addr = at.parse(addresses::listen)?;
-        Ok(Listener { at: at.clone(), owner, default: None, addr })
-    })
 }
 
 fn unix_path(text: &str) -> Result<PathBuf, FaultText> {
@@ -295,7 +215,7 @@ impl Listener<'_> {
     }
 
     pub(crate) fn note(&self) -> String {
-        self.default.map_or_else(String::new, |key| format!(" ({key}, by default)"))
+        if self.is_default { format!(" ({}, by default)", self.key) } else { String::new() }
     }
 
     /// Whether one machine cannot have both listeners. An unspecified address collides with every other one,
@@ -308,13 +228,14 @@ impl Listener<'_> {
 
 #[cfg(test)]
 mod tests {
+    use crate::model::Protocol::{Graphite, Pages, Stomp};
     use crate::tests::{agent, check, check_agent};
 
     #[test]
     fn listen_opens_only_the_named_listeners() {
         let listen = agent("listen: { stomp: 127.0.0.1:7 }").listen;
         assert_eq!(
-            (listen.stomp.map(|addr| addr.port()), listen.graphite, listen.http),
+            (listen.plain(Stomp).map(|addr| addr.port()), listen.plain(Graphite), listen.plain(Pages)),
             (Some(7), None, None)
         );
     }

@@ -21,13 +21,14 @@ impl<'c> Section<'c> {
     /// Reads the map at `at`, which may have the keys `known`.
     pub(crate) fn open(at: Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
         let known: &[&str] = &known.iter().map(|key| key.name).collect::<Vec<_>>();
-        let entries = at.entries(&format!("write a map with keys like `{}`", known.join("`, `")))?;
+        let mut entries = at.entries(&format!("write a map with keys like `{}`", known.join("`, `")))?;
         check_repeats(&entries);
         for (key, value) in
             entries.iter().filter(|(key, value)| !known.contains(key) && !value.is_extension())
         {
             unknown(key, value, known);
         }
+        entries.retain(|(key, _)| known.contains(key));
         Ok(Section { at, entries })
     }
 

@@ -83,6 +83,7 @@ fn path(at: &Value<'_>) -> Checked<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use crate::model::Protocol::Stomp;
     use std::path::Path;
 
     use crate::Topology;
@@ -158,7 +159,7 @@ agents: { a: { forward: { to: eu } } }";
             "listen: { stomp+tls: 127.0.0.1:1, https: 127.0.0.1:2 }, tls: { cert: /c, key: /k, client_ca: /ca }",
         );
         assert_eq!(a.tls.unwrap().client_ca.as_deref(), Some(Path::new("/ca")));
-        assert_eq!((a.listen.stomp, a.listen.stomp_tls.map(|addr| addr.port())), (None, Some(1)));
+        assert_eq!((a.listen.plain(Stomp), a.listen.tls(Stomp).map(|addr| addr.port())), (None, Some(1)));
         check_agent(
             "listen: { stomp+tls: 127.0.0.1:1 }",
             "line 4: agents.a.listen.stomp+tls: has no certificate to show; add `tls: { cert: /etc/packetboat/a.pem, \

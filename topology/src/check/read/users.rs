@@ -422,6 +422,24 @@ consumers: {{ e: {{ from: a, login: e, passcode_file: /p, graphite: [g] }} }}"
     }
 
     #[test]
+    fn a_certificate_logs_in_at_each_tls_listener_that_has_logins() {
+        let settings = |key| {
+            format!(
+                "listen: {{ {key}: 127.0.0.1:1 }}, tls: {{ cert: /c, key: /k, client_ca: /ca }}, \
+                 users: {{ web: {{ certificate: web.example.net }} }}"
+            )
+        };
+        for key in ["stomp+tls", "post+tls", "remote_write+tls"] {
+            assert_eq!(agent(&settings(key)).users[0].certificate.as_deref(), Some("web.example.net"));
+        }
+        check_agent(
+            &settings("post: 127.0.0.1:2, graphite+tls"),
+            "line 4: agents.a.users.web.certificate: no listener asks for a client certificate; add `stomp+tls` to \
+             `listen`, and `client_ca` to the agent's `tls`",
+        );
+    }
+
+    #[test]
     fn a_certificate_without_a_listener_that_asks_for_it_is_a_fault() {
         check_agent(
             "users: { web: { certificate: web.example.net } }",

@@ -5,7 +5,6 @@ use super::admission::LinkUse;
 use super::upstreams::{Dialling, links_of_ring};
 use crate::check::read::consumers::ConsumerDraft;
 use crate::check::read::fault_list::{Checked, by_ref};
-use crate::check::read::listeners::Listener;
 use crate::check::read::tls::NodeTls;
 use crate::check::read::{links, proxies, queues};
 use crate::model::{Agent, Collect, Consumer, Encoding, Limits, Link, Pacing, Upstream};
@@ -14,16 +13,13 @@ impl<'c> Upstreams<'_, 'c> {
     /// Builds a consumer, and resolves the node that it drains.
     pub(crate) fn consumer(&self, draft: &ConsumerDraft<'c>) -> Checked<Consumer> {
         let listeners = by_ref(&draft.listeners)?;
-        let addr = |listener: &Checked<Option<Listener<'c>>>| {
-            Ok(by_ref(listener)?.as_ref().map(|listener| listener.addr))
-        };
         let tls = by_ref(&draft.tls)?;
         let dialling = Dialling {
             node: draft.name,
             host: by_ref(&draft.host)?.as_deref(),
             own: None,
             said: tls.as_ref().map(|tls| &tls.client),
-            said_at: draft.section.get("tls").filter(|_| !listeners.has_https()),
+            said_at: draft.section.get("tls").filter(|_| !listeners.has(|key| key.is_tls)),
             prefer_first: draft.prefer_first?,
         };
         let from_at = by_ref(&draft.from)?;
@@ -43,8 +39,7 @@ impl<'c> Upstreams<'_, 'c> {
             database: draft.database.clone()?,
             rules: draft.rules.clone()?,
             pacing: draft.pacing?,
-            http: addr(&listeners.http)?,
-            https: addr(&listeners.https)?,
+            listen: listeners.listen()?,
             tls: tls.as_ref().and_then(NodeTls::server),
             client_tls: tls.as_ref().map(|tls| tls.client.clone()).unwrap_or_default(),
         })
@@ -57,7 +52,7 @@ impl<'c> Upstreams<'_, 'c> {
         consumer: &Consumer,
     ) -> Checked<Option<Agent>> {
         let Some((ring, spool)) = by_ref(&draft.ring)? else { return Ok(None) };
-        let (listen, consumer) = (consumer.listen(), consumer.clone());
+        let consumer = consumer.clone();
         if !queues::has(self.queues, &consumer.queue) {
             let message = "is no queue of the mesh, and a consumer with a ring needs a backlog for it";
             return Err(draft.section.at().fault_at("queue", message, "add it to `queues`"));
@@ -88,7 +83,7 @@ impl<'c> Upstreams<'_, 'c> {
             name: consumer.name,
             region: None,
             host: consumer.host,
-            listen,
+            listen: consumer.listen,
             tls: consumer.tls,
             client_tls: consumer.client_tls,
             limits: Limits::default(),

@@ -4,7 +4,7 @@ use crate::check::read::agents::AgentDraft;
 use crate::check::read::fault_list::{Checked, by_ref};
 use crate::check::read::machines::Machine;
 use crate::check::read::value::Value;
-use crate::model::Endpoint;
+use crate::model::{Endpoint, Protocol};
 
 /// The address of the STOMP listener of the agent `next`, and whether it uses TLS. The TLS listener is
 /// preferred. On the same machine the address may be loopback. From another machine it is the `host` of
@@ -16,9 +16,9 @@ pub(crate) fn reach(
 ) -> Checked<(Endpoint, bool)> {
     let name = next.name;
     let listeners = by_ref(&next.listeners)?;
-    let over_tls = listeners.stomp_tls.clone()?;
+    let over_tls = listeners.get(Protocol::Stomp.tls())?;
     let is_tls = over_tls.is_some();
-    let Some(listener) = over_tls.or(listeners.stomp.clone()?) else {
+    let Some(listener) = over_tls.or(listeners.get(Protocol::Stomp.plain())?) else {
         let message = format!("agent `{name}` has no stomp listener");
         return Err(at.fault(message, format!("add `stomp: 0.0.0.0:61613` to the `listen` of `{name}`")));
     };

@@ -1,18 +1,14 @@
 //! The three commands that follow a first topology: start it, send a metric, and look at it.
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use ::topology::Mesh;
 use ::topology::flows::Server;
-use ::topology::model::Database;
+use ::topology::model::{Database, Protocol};
 use ::topology::text::shell_word;
 
 use crate::cli::TOPOLOGY;
-
-const STOMP_PORT: u16 = 61613;
-const HTTP_PORT: u16 = 9613;
 
 pub(super) struct NextSteps<'a> {
     /// The new topology, which has one agent.
@@ -32,14 +28,17 @@ impl fmt::Display for NextSteps<'_> {
             writeln!(f, "  install {access} /dev/stdin {}", shell_word(file))?;
         }
         let listen = &self.mesh.agents[0].listen;
-        let flag = |flag, listener: Option<SocketAddr>, usual| {
-            let port = listener.map(|it| it.port()).filter(|port| *port != usual);
+        let flag = |flag, protocol: Protocol| {
+            let port = listen
+                .plain(protocol)
+                .map(|it| it.port())
+                .filter(|port| Some(*port) != protocol.row().default_port);
             port.map(|port| format!(" {flag} 127.0.0.1:{port}")).unwrap_or_default()
         };
         writeln!(f, "\nStart it, send a metric, and see where it is:\n")?;
         writeln!(f, "  {}", if self.has_units { self.start_units() } else { self.start_processes() })?;
-        writeln!(f, "  packetboat emit{} hello 1", flag("--to", listen.stomp, STOMP_PORT))?;
-        writeln!(f, "  packetboat status{}", flag("--url", listen.http, HTTP_PORT))
+        writeln!(f, "  packetboat emit{} hello 1", flag("--to", Protocol::Stomp))?;
+        writeln!(f, "  packetboat status{}", flag("--url", Protocol::Pages))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, Write};
 
-use ::topology::first::{First, NextHop, Protocol, parse_name};
+use ::topology::first::{First, NextHop, Scheme, parse_name};
 use anyhow::{Result, bail};
 
 use super::{AGENT, InitArguments, MESH};
@@ -26,10 +26,10 @@ impl<R: BufRead, W: Write> Questions<R, W> {
     pub(super) fn first(&mut self, given: &InitArguments) -> Result<First> {
         let to = self.ask(NEXT_HOPS, "127.0.0.1:2003", NextHop::parse)?;
         let (mut login, mut consumer) = (given.login.clone(), given.consumer.clone());
-        if login.is_none() && to.protocol != Protocol::Graphite {
+        if login.is_none() && to.protocol != Scheme::Graphite {
             login = self.optional("Login there", |text| Ok(text.to_owned()))?;
         }
-        if consumer.is_none() && to.protocol == Protocol::Stomp {
+        if consumer.is_none() && to.protocol == Scheme::Stomp {
             let question = "Graphite into which a consumer on this host drains the broker";
             consumer = self.optional(question, NextHop::parse_database)?;
         }
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn every_question_has_a_default() {
         let first = answer(&[], "\n\n\n\n").0.unwrap();
-        assert_eq!((first.to.protocol, first.open, &*first.agent), (Protocol::Graphite, false, "edge"));
+        assert_eq!((first.to.protocol, first.open, &*first.agent), (Scheme::Graphite, false, "edge"));
     }
 
     #[test]

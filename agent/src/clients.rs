@@ -13,7 +13,8 @@ pub mod neighbours;
 pub(crate) mod network;
 pub(crate) mod producers;
 pub(crate) mod session_errors;
-pub(crate) mod silent;
+pub(crate) mod sessions;
+mod silent;
 pub(crate) mod troubled_clients;
 pub(crate) mod turn;
 

@@ -15,6 +15,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use tokio::sync::watch;
 
 pub(crate) use server::serve;
 
@@ -26,7 +27,8 @@ use crate::survey::Surveyor;
 /// The pages that several requests share.
 struct Shown {
     monitor: Monitor,
-    surveyor: Surveyor,
+    /// It knows the present topology.
+    surveyor: watch::Receiver<Arc<Surveyor>>,
     metrics_page: SharedPage,
     status_page: SharedPage,
     numbers_page: SharedPage,
@@ -39,11 +41,8 @@ impl IntoResponse for ShowError {
     }
 }
 
-/// The HTTP pages of a node.
-pub(crate) type Pages = Router;
-
 /// The pages that show the state of a node.
-pub(crate) fn pages(monitor: Monitor, surveyor: Surveyor) -> Pages {
+pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) -> Router {
     let [metrics_page, status_page, numbers_page, dead_letters_page] = Default::default();
     let shown = Shown { monitor, surveyor, metrics_page, status_page, numbers_page, dead_letters_page };
     page::routes()
@@ -87,7 +86,8 @@ fn max_age(request: &HeaderMap) -> Duration {
 }
 
 async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let page = shown.surveyor.page(shown.monitor.status()).await?;
+    let surveyor = Arc::clone(&shown.surveyor.borrow());
+    let page = surveyor.page(shown.monitor.status()).await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 

@@ -8,7 +8,6 @@ pub mod cli;
 pub mod clients;
 #[cfg(feature = "demo")]
 mod demo;
-mod exchange;
 mod figures;
 mod fingerprint;
 mod http;

@@ -41,6 +41,7 @@ pub use checked::{Checked, REFUSED_KEPT_MAX, Refused};
 pub use forwarder::batch::LINE_BYTES_MAX;
 pub(crate) use hint::hint;
 pub(crate) use secrets::hide as hide_secret;
+pub(crate) use sender::Listener;
 pub use sender::{Input, Sender};
 
 use scan::{digits, graphic_ascii, plain_number, short_integer};

@@ -3,6 +3,7 @@
 pub(crate) mod backlog_sender;
 pub(crate) mod backlogs;
 pub(crate) mod collect;
+pub(crate) mod consume;
 mod failover;
 pub(crate) mod inspector;
 mod series;

@@ -40,6 +40,7 @@ const AGE_BUCKETS: [f64; 15] = [
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
+    node_info: GaugeVec,
     poll_up: GaugeVec,
     accepted: IntCounterVec,
     rejected: IntCounterVec,
@@ -118,6 +119,11 @@ impl Metrics {
         );
         process::register(&make)?;
         Ok(Self {
+            node_info: make.gauges(
+                "packetboat_node_info",
+                "Always 1. The labels name this node, its mesh, and its kind: agent or consumer.",
+                &["mesh", "node", "kind"],
+            )?,
             poll_up: make.gauges(
                 "packetboat_poll_up",
                 "1 if the last poll of a munin-node or an exporter brought its metrics, else 0.",
@@ -150,15 +156,10 @@ impl Metrics {
         Registrar(&self.registry)
     }
 
-    /// Says on the page which node this is. It fails if it is called twice.
-    pub(crate) fn name_node(&self, mesh: &str, node: &str, kind: &str) -> Result<(), MetricsError> {
-        let info = self.registrar().gauges(
-            "packetboat_node_info",
-            "Always 1. The labels name this node, its mesh, and its kind: agent or consumer.",
-            &["mesh", "node", "kind"],
-        )?;
-        info.with_label_values(&[mesh, node, kind]).set(1.0);
-        Ok(())
+    /// Says on the page which node this is.
+    pub(crate) fn name_node(&self, mesh: &str, node: &str, kind: &str) {
+        self.node_info.reset();
+        self.node_info.with_label_values(&[mesh, node, kind]).set(1.0);
     }
 
     /// Counts committed lines, by input.
@@ -171,6 +172,24 @@ impl Metrics {
     /// Notes whether `target` told its metrics when it was asked.
     pub(crate) fn polled(&self, target: &str, is_up: bool) {
         self.poll_up.with_label_values(&[target]).set(f64::from(is_up));
+    }
+
+    /// Removes the series of a `target` that the agent no longer asks.
+    pub(crate) fn forget_poll(&self, target: &str) {
+        // There is none before the first answer.
+        drop(self.poll_up.remove_label_values(&[target]));
+    }
+
+    /// Removes the series of a link that the node no longer has.
+    pub(crate) fn forget_link(&self, to: &str) {
+        self.links.forget(to);
+    }
+
+    /// Removes the series of all certificates, because the node has others now.
+    pub(crate) fn forget_certificates(&self) {
+        self.certificates.shown().clear();
+        self.certificates.expiry_seconds.reset();
+        self.certificates.stale.reset();
     }
 
     /// The committed lines of each input since the start.

@@ -1,169 +1,335 @@
-//! The parts that every node has, whether it is an agent or a consumer: certificates, the HTTP listeners, and
-//! a spool that needs a thread and upkeep.
+//! Runs one node, an agent or a consumer, and connects its parts in the order in which a metric passes them: listeners,
+//! intake, spool, jobs.
+//!
+//! Spool, intake, counters and monitor live as long as the process. A reload compares the old [`Setup`] with the new one, and
+//! starts only those jobs again that differ. A consumer is a node whose only listeners serve the pages.
+//!
+//! Every task is in a `TaskGroup`. If one ends early, the node ends with its name and its error, and systemd starts it again.
 
-pub(crate) mod agent;
-pub(crate) mod consumer;
 pub(crate) mod control;
 mod heap;
-mod plaintext;
+mod jobs;
+mod listeners;
 pub(crate) mod reload;
-mod spool_keeper;
+pub(crate) mod setup;
 pub(crate) mod steering;
 mod systemd;
 pub(crate) mod task_group;
+mod upkeep;
 
-use std::future::pending;
-use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use forwarder::Clock;
-use tokio::net::TcpListener;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use forwarder::{Clock, LogThrottle};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use topology::model::{TlsServer, User};
+use topology::Mesh;
 
-use crate::clients::bind::{self, BindError};
-use crate::exchange::{Current, Exchange};
-use crate::http::{self, Pages};
-use crate::node::task_group::TaskGroup;
-use crate::spool::SpoolHandle;
-use crate::status::monitor::Monitor;
-use crate::tls::{Acceptor, Certificates, Listeners};
-use crate::users::Users;
+use self::control::Controlled;
+use self::jobs::{Jobs, Parts};
+use self::listeners::{Backends, Guards, Listening, Sockets};
+use self::reload::{Outcome, Reloads};
+use self::setup::Setup;
+use self::steering::Orders;
+use self::task_group::TaskGroup;
+use crate::clients::Clients;
+use crate::clients::neighbours::Neighbours;
+use crate::ingest::intake::Intake;
+use crate::ingest::post;
+use crate::ingest::rules::Rules;
+use crate::metrics::Metrics;
+use crate::spool::{OpenError, Spool, SpoolClosed, SpoolHandle};
+use crate::status::monitor::{Monitor, Watched};
+use crate::stomp;
+use crate::survey::Sightings;
 
-pub(crate) use spool_keeper::run_on_a_thread;
+/// How long a start waits for a process that owns the spool.
+const OWNED_TIME: Duration = Duration::from_secs(5);
+/// How often it tries meanwhile.
+const OWNED_RETRY: Duration = Duration::from_millis(20);
+/// How often a reload tries again on a full disk.
+const ROOM_RETRY: Duration = Duration::from_millis(250);
+const NO_ROOM: &str = "the reload waits for room on the spool's disk; free some space";
 
-/// The time between two runs of the spool's upkeep. The forecasts get a new report as often.
-const TICK: Duration = Duration::from_secs(1);
-/// How often the node looks for its problems by itself.
-const TELL_EVERY: Duration = Duration::from_secs(5);
-/// A reload and a stop wait this long for an HTTP request.
-const REQUEST_TIME: Duration = Duration::from_secs(1);
+/// Runs a node until `stop`, then stops its parts in order. After an error the process has to end.
+pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: CancellationToken) -> Result<()> {
+    let setup = heap::compact(setup);
+    let orders = if setup.is_agent() { Orders::read(&setup.spool.dir).await } else { Orders::default() };
+    let is_draining = orders.wanted().borrow().is_draining();
+    // A fault in an address or a certificate must show before the spool opens.
+    let sockets = Sockets::bind_all(&setup.listen, is_draining).await?;
+    let guards = Guards::none().reload(None, &setup, &clock).await?;
+    let metrics = Arc::new(Metrics::new()?);
+    let (spool, thread) =
+        SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
+    let ended = thread.spawn().context("cannot start the spool's thread")?;
+    let dir = setup.spool.dir.display().to_string();
+    let mut storing = TaskGroup::default();
+    let closing = |stop| upkeep::close_spool(spool.clone(), ended, dir, stop);
+    storing.try_start("the spool", closing);
 
-/// The HTTP and HTTPS listeners of a node.
-pub(crate) struct HttpListeners(Listeners);
-
-impl HttpListeners {
-    /// Binds the addresses that these keys of the topology name.
-    pub(crate) fn bind(
-        (plain_key, plain): (&'static str, Option<SocketAddr>),
-        (tls_key, tls): (&'static str, Option<SocketAddr>),
-        acceptor: Current<Acceptor>,
-    ) -> Result<Self> {
-        let (http, https) = (bind(plain_key, plain)?, bind(tls_key, tls)?);
-        Ok(Self(Listeners::new(http, https.map(|listener| (listener, acceptor)))))
-    }
-
-    /// Serves `pages` on these listeners, to as many connections as `most` says at the moment.
-    pub(crate) fn start(
-        self,
-        name: &str,
-        tasks: &mut TaskGroup,
-        pages: Current<Pages>,
-        most: impl Fn() -> usize + Send + 'static,
-    ) {
-        tasks.start(name, |stop| http::serve(self.0, pages, most, stop));
-    }
-}
-
-/// The certificate and the users that protect the listeners of a node. Cheap to clone.
-#[derive(Debug, Clone)]
-pub(crate) struct Guards {
-    pub(crate) certificates: Option<Certificates>,
-    pub(crate) users: Users,
-}
-
-/// The settings of the guards in the topology.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct GuardSettings<'a> {
-    pub(crate) tls: Option<&'a TlsServer>,
-    pub(crate) users: &'a [User],
-}
-
-impl Guards {
-    /// Nothing protects the listeners.
-    pub(crate) fn none() -> Self {
-        Self { certificates: None, users: Users::everybody() }
-    }
-
-    /// Goes on with other settings. Guards whose settings stay the same stay in use, even if somebody is replacing their
-    /// files right now.
-    pub(crate) async fn go_on(
-        &self,
-        old: GuardSettings<'_>,
-        new: GuardSettings<'_>,
-        clock: &Clock,
-    ) -> Result<Self> {
-        let certificates = match new.tls {
-            same if same == old.tls => self.certificates.clone(),
-            Some(files) => {
-                let opened = Certificates::open(files, clock.clone()).await;
-                Some(opened.context("cannot set up TLS for the listeners")?)
-            }
-            None => None,
-        };
-        let users = if new.users == old.users {
-            self.users.clone()
-        } else {
-            self.users.go_on(new.users, clock).context("cannot use the `users` of the topology")?
-        };
-        Ok(Self { certificates, users })
-    }
-}
-
-/// Binds `address`, if there is one. `what` names the listener in an error.
-pub(crate) fn bind(
-    what: &'static str,
-    address: Option<SocketAddr>,
-) -> Result<Option<TcpListener>, BindError> {
-    address.map(|address| bind::tcp(what, address)).transpose()
-}
-
-/// Waits for the end of the spool's thread, and lets it end after `stop`.
-pub(crate) async fn close(
-    spool: SpoolHandle,
-    thread: spool_keeper::Ended,
-    stop: CancellationToken,
-) -> Result<()> {
-    let closing = async {
-        stop.cancelled().await;
-        spool.close().await;
-        pending::<()>().await;
+    let node = Node::new(setup, guards, orders, spool, metrics, clock).await?;
+    let served = tokio::select! {
+        biased;
+        error = task_group::first_end([&mut storing]) => return Err(error),
+        served = node.serve(sockets, reloads, stop) => served,
     };
-    tokio::select! {
-        ended = thread => Ok(ended??),
-        () = closing => Ok(()),
+    // The thread knows why the spool has closed.
+    if served.as_ref().err().is_none_or(|error| error.is::<SpoolClosed>()) {
+        storing.finish().await?;
+    }
+    served.inspect(|()| tracing::info!("stopped"))
+}
+
+/// Opens the spool. Waits a while if another process owns it, because that may be a command.
+async fn open_spool(setup: &Setup, clock: &Clock) -> Result<Spool, OpenError> {
+    let open = if setup.is_agent() { Spool::open } else { Spool::open_or_wait };
+    let deadline = Instant::now() + OWNED_TIME;
+    loop {
+        match open(setup.spool.clone(), clock.now_ms()) {
+            Err(OpenError::Owned { .. }) if Instant::now() < deadline => sleep(OWNED_RETRY).await,
+            opened => return opened,
+        }
     }
 }
 
-/// Takes the pages away, and waits a moment for the requests that are being answered.
-pub(crate) async fn withdraw_pages(pages: Exchange<Pages>, stop: CancellationToken) {
-    stop.cancelled().await;
-    // A longer request may fail, because the spool is about to close.
-    drop(timeout(REQUEST_TIME, pages.withdraw()).await);
+/// A node that runs.
+struct Node {
+    setup: Setup,
+    parts: Parts,
+    jobs: Jobs,
+    /// They count what they take, so they stay as long as the topology has the same rules.
+    rules: Arc<Rules>,
+    clients: Clients,
+    monitor: Monitor,
+    sightings: Sightings,
+    /// The drain that is in force.
+    draining_since_ms: Option<i64>,
 }
 
-/// Lets the spool do its upkeep and updates the forecasts, until `stop`.
-pub(crate) async fn look_after(spool: SpoolHandle, shown: Monitor, stop: CancellationToken) -> Result<()> {
-    let mut tick = interval(TICK);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        spool.tick().await?;
-        shown.tick().await?;
+impl Node {
+    async fn new(
+        setup: Setup,
+        guards: Guards,
+        orders: Orders,
+        spool: SpoolHandle,
+        metrics: Arc<Metrics>,
+        clock: Clock,
+    ) -> Result<Self> {
+        let rules = Arc::new(Rules::new(&setup.rules));
+        let router = setup.router.clone().with_rules(Arc::clone(&rules));
+        let intake =
+            Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
+        let clients = Clients::new(setup.limits);
+        let neighbours = Neighbours::none();
+        let monitor = Monitor::new(
+            setup.node.clone(),
+            intake.clone(),
+            spool.clone(),
+            clients.clone(),
+            neighbours.clone(),
+            clock.clone(),
+        )?;
+        let draining_since_ms = orders.wanted().borrow().draining_since_ms;
+        Ok(Self {
+            jobs: Jobs::new(&setup).await,
+            parts: Parts { clock, metrics, spool, intake, neighbours, guards, orders },
+            setup,
+            rules,
+            clients,
+            monitor,
+            sightings: Sightings::default(),
+            draining_since_ms,
+        })
     }
-    shown.last_tick().await?;
-    Ok(())
-}
 
-/// Tells the problems of the node to the log and to systemd, until `stop`.
-pub(crate) async fn tell_problems(shown: Monitor, stop: CancellationToken) {
-    let (mut tick, mut line) = (interval(TELL_EVERY), systemd::StatusLine::default());
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        // Every request for a page gets the error as its answer.
-        let Ok(status) = shown.status().await else { continue };
-        shown.log_problems(&status);
-        line.show(&status);
+    /// Starts all tasks, follows reloads and drains until `stop`, and stops the tasks.
+    async fn serve(
+        mut self,
+        sockets: Vec<Sockets>,
+        mut reloads: Reloads,
+        stop: CancellationToken,
+    ) -> Result<()> {
+        self.start_jobs().await?;
+        let (mut sealing, mut upkeep) = self.start_upkeep();
+        let mut listening = Listening::start(
+            sockets,
+            self.backends(),
+            &self.setup,
+            &self.clients,
+            &self.monitor,
+            &self.parts.clock,
+        );
+        systemd::ready();
+        tracing::info!("ready");
+        let mut orders = self.parts.orders.wanted();
+        loop {
+            let tasks = self.jobs.tasks().chain(listening.tasks()).chain([&mut sealing, &mut upkeep]);
+            let loaded = tokio::select! {
+                biased;
+                error = task_group::first_end(tasks) => return Err(error),
+                () = stop.cancelled() => break,
+                loaded = reloads.next() => Some(loaded),
+                Ok(()) = orders.changed() => None,
+            };
+            let Some((file, mesh)) = loaded else {
+                let since_ms = orders.borrow_and_update().draining_since_ms;
+                self.drain(since_ms, &mut listening).await?;
+                continue;
+            };
+            systemd::reloading();
+            let outcome = self.reload(mesh, &listening, &stop).await?;
+            self.monitor.reloaded(reload::report(outcome, file, self.parts.clock.now_ms()));
+            systemd::ready();
+        }
+        systemd::stopping();
+        // The listeners finish what they have received, and the links wait for the receipts of their batches.
+        let pages = listening.finish_inputs().await?;
+        self.jobs.finish().await?;
+        task_group::finish([sealing, upkeep, pages]).await
+    }
+
+    /// Starts the tasks that no reload stops: that of the intake, and those of spool, monitor and commands.
+    fn start_upkeep(&self) -> (TaskGroup, TaskGroup) {
+        let Parts { spool, intake, orders, clock, .. } = self.parts.clone();
+        let mut sealing = TaskGroup::default();
+        sealing.start("sealing batches", |stop| async move { intake.keep_sealing(stop).await });
+        let monitor = || self.monitor.clone();
+        let mut upkeep = TaskGroup::default();
+        upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
+        upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
+        if self.setup.is_agent() {
+            let agent =
+                Controlled { spool, monitor: monitor(), orders, listen: self.setup.listen.clone(), clock };
+            // Commands must reach the agent as soon as its pages say that it is ready.
+            let control = control::serve(self.setup.spool.dir.clone(), agent);
+            upkeep.start(
+                "the control socket",
+                |stop| async move { _ = stop.run_until_cancelled(control).await },
+            );
+        }
+        (sealing, upkeep)
+    }
+
+    /// Starts the jobs that do not run yet, and lets the status show the present setup.
+    async fn start_jobs(&mut self) -> Result<()> {
+        let Self { setup, parts, draining_since_ms, .. } = self;
+        self.clients.limit(setup.limits);
+        self.clients.fit(setup.files);
+        parts.neighbours.set(&setup.mesh.neighbours, parts.clock.steady_ms());
+        parts.orders.forget_other_links(&setup.link_names()).await;
+        let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;
+        let users = parts.guards.users.clone();
+        self.monitor.watch(Watched {
+            node: setup.node.clone(),
+            links,
+            users,
+            draining_since_ms: *draining_since_ms,
+        });
+        self.jobs.forget_removed_links(&parts.metrics);
+        Ok(())
+    }
+
+    /// The things that the listeners need from the node.
+    fn backends(&self) -> Backends {
+        let Self { setup, parts: Parts { intake, neighbours, guards, clock, .. }, .. } = self;
+        let is_draining = self.draining_since_ms.is_some();
+        let settings = stomp::Settings { is_draining, neighbours: neighbours.clone(), ..setup.stomp.clone() };
+        Backends {
+            posts: post::Backend {
+                users: guards.users.clone(),
+                queues: settings.destinations.iter().cloned().collect(),
+                intake: intake.clone(),
+                is_draining,
+            },
+            stomp: Arc::new(stomp::Backend {
+                settings: Arc::new(settings),
+                users: guards.users.clone(),
+                intake: intake.clone(),
+                subscribers: self.jobs.subscribers(setup),
+            }),
+            guards: guards.clone(),
+            surveyor: Arc::new(self.sightings.surveyor(
+                &setup.mesh,
+                &setup.node.name,
+                &setup.client_tls,
+                clock,
+            )),
+        }
+    }
+
+    /// Begins or ends a drain. Once the status shows a drain, every metric that came in is in the spool.
+    async fn drain(&mut self, since_ms: Option<i64>, listening: &mut Listening) -> Result<()> {
+        let before = std::mem::replace(&mut self.draining_since_ms, since_ms);
+        match (before, since_ms) {
+            _ if before == since_ms => return Ok(()),
+            (None, Some(_)) => {
+                listening.drain(self.backends()).await?;
+                self.jobs.stop_others(&self.setup, &self.setup, true).await?;
+                drop(self.parts.intake.pause().await);
+            }
+            (Some(_), None) => listening.reopen(self.backends()).await?,
+            _ => {}
+        }
+        self.start_jobs().await
+    }
+
+    /// Applies the `loaded` topology. Nothing changes if the node refuses it.
+    async fn reload(
+        &mut self,
+        loaded: Result<Mesh, String>,
+        listening: &Listening,
+        stop: &CancellationToken,
+    ) -> Result<Outcome> {
+        let found = loaded.and_then(|mesh| self.setup.find_in(&mesh).map_err(|missing| missing.to_string()));
+        let mut new = match heap::compact(found) {
+            Ok(new) => new,
+            Err(faults) => return Ok(Err(faults)),
+        };
+        let after_restart = new.keep_until_restart(&self.setup);
+        self.parts.guards = match self.parts.guards.reload(Some(&self.setup), &new, &self.parts.clock).await {
+            Ok(guards) => guards,
+            Err(error) => return Ok(Err(format!("{error:#}"))),
+        };
+        let running = self.jobs.stop_others(&self.setup, &new, self.draining_since_ms.is_some()).await?;
+        if new.rules != self.setup.rules {
+            self.rules = Arc::new(Rules::new(&new.rules));
+        }
+        let mut warnings = LogThrottle::default();
+        while !self.reroute(&new, &running).await? {
+            if warnings.failed(Instant::now(), NO_ROOM).is_some() {
+                tracing::warn!(dir = %new.spool.dir.display(), "{NO_ROOM}");
+            }
+            if stop.run_until_cancelled(sleep(ROOM_RETRY)).await.is_none() {
+                return Ok(Err("the spool's disk has no room for the reload".to_owned()));
+            }
+        }
+        let changed = new.differences(&self.setup).join(", ");
+        self.setup = new;
+        self.start_jobs().await?;
+        listening.publish(self.backends());
+        let changed = if changed.is_empty() { "nothing for this node" } else { &changed };
+        tracing::info!(changed, "the topology is reloaded");
+        Ok(Ok(after_restart))
+    }
+
+    /// Gives spool and intake the links of `new`, between two batches. The backlogs in `running` keep their leases. Returns
+    /// false if the spool cannot write now.
+    async fn reroute(&mut self, new: &Setup, running: &[String]) -> Result<bool, SpoolClosed> {
+        let Parts { intake, spool, .. } = &mut self.parts;
+        let paused = intake.pause().await;
+        if new.spool != self.setup.spool || running.len() < new.spool.links.len() {
+            let Some(reconfigured) = spool.reconfigure(new.spool.clone(), running.to_vec()).await? else {
+                return Ok(false);
+            };
+            *spool = reconfigured;
+        }
+        paused.resume(
+            new.router.clone().with_rules(Arc::clone(&self.rules)),
+            spool.clone(),
+            new.commit_interval,
+        );
+        Ok(true)
     }
 }

@@ -28,6 +28,7 @@ mod handle;
 mod inspect;
 mod leases;
 mod peer_batch;
+mod reconfigure;
 mod report;
 mod salvage;
 mod seal;
@@ -56,7 +57,6 @@ pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use file::OpenError;
 use file::SpoolFile;
 pub(crate) use file::header::stored_version;
-pub(crate) use file::kept::{KeptFile, Reopened};
 pub(crate) use file::limits::close_at_bytes;
 use file::limits::{PAGE_BYTES, SpoolLimits, Usage};
 use file::opened::{OpenedSpool, draw_epoch};
@@ -67,6 +67,7 @@ pub(crate) use file::siblings::warn_of_siblings;
 pub(crate) use file::{CONTROL_SOCKET, is_owned};
 use handle::InputLoss;
 pub use handle::commit::{Commit, CommitChain, CommitError};
+pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
 pub use handle::prefetch::{Prefetch, PrefetchWindow, Prefetched};
 pub use handle::source::SpoolSource;
 pub use handle::subscribers::{Delivery, SUBSCRIBER_RESTS, SubscriberGuard, Subscribers};
@@ -379,11 +380,11 @@ impl Spool {
             }
             replaced => replaced?,
         };
-        self.go_on_in(db)
+        self.switch_to(db)
     }
 
     /// Continues in another file, which `db` has opened.
-    fn go_on_in(&mut self, db: Connection) -> Result<(), SpoolError> {
+    fn switch_to(&mut self, db: Connection) -> Result<(), SpoolError> {
         let begun = OpenedSpool::enter(db, &self.config, &self.disk.limits, self.records.epoch)?;
         self.forget_recent();
         let (next_id, next_seqs) = (self.records.next_id, self.records.next_seqs.clone());

@@ -170,11 +170,11 @@ impl Users {
     }
 
     /// The users of a changed topology. Passcodes that were right before are still known, and so are failed logins.
-    pub(crate) fn go_on(&self, users: &[User], clock: &Clock) -> Result<Self, UsersError> {
+    pub(crate) fn reload(&self, users: &[User], clock: &Clock) -> Result<Self, UsersError> {
         let Some(before) = self.0.as_ref().filter(|_| !users.is_empty()) else {
             return Self::new(users, clock.clone());
         };
-        let go_on = |user: &User| {
+        let known = |user: &User| {
             let mut user = KnownUser::new(user, clock)?;
             if let Some(before) = before.users.iter().find(|before| before.login == user.login) {
                 user.remembered = Arc::clone(&before.remembered);
@@ -182,7 +182,7 @@ impl Users {
             Ok(user)
         };
         Ok(Self(Some(Arc::new(LoginRules {
-            users: users.iter().map(go_on).collect::<Result<_, UsersError>>()?,
+            users: users.iter().map(known).collect::<Result<_, UsersError>>()?,
             key: before.key.clone(),
             checker: before.checker.clone(),
             penalties: Arc::clone(&before.penalties),

@@ -225,9 +225,16 @@ fn fill_under(agent: &Packetboat, fixture: &AgentFixture, disk: &Disk) {
     });
 }
 
-/// Sends SIGHUP, and waits until the reload has ended or the log has `other`.
-fn reload(agent: &mut Packetboat, other: Option<&str>) {
+/// Changes the link, so that the spool has to write. Then sends SIGHUP, and waits until the reload has ended or the log has
+/// `other`.
+fn reload(agent: &mut Packetboat, fixture: &AgentFixture, other: Option<&str>) {
     let before = agent.log().matches(RELOADED).count();
+    let text = std::fs::read_to_string(fixture.scratch.path().join("topology.yaml")).unwrap();
+    let [plain, changed] = ["name: sink,", "max_age: 7d, name: sink,"];
+    assert!(text.contains(plain), "{text}");
+    let text =
+        if text.contains(changed) { text.replace(changed, plain) } else { text.replace(plain, changed) };
+    fixture.scratch.write("topology.yaml", &text);
     agent.signal(Signal::HUP);
     until(LIMIT, RELOADED, || {
         let log = agent.log();
@@ -254,7 +261,7 @@ fn an_agent_reloads_on_a_disk_that_another_process_keeps_full() {
                 disk.fill();
             }
         });
-        (0..20).for_each(|_| reload(&mut agent, None));
+        (0..20).for_each(|_| reload(&mut agent, &fixture, None));
         assert_eq!(agent.status()["spool"]["limit_bytes"], limit);
         delivers(&fixture, &agent, &points);
     });
@@ -279,7 +286,7 @@ fn a_reload_that_cannot_write_waits_for_room() {
     fill_under(&agent, &fixture, &disk);
     until(LIMIT, WAITS, || {
         disk.fill();
-        reload(&mut agent, Some(WAITS));
+        reload(&mut agent, &fixture, Some(WAITS));
         when(agent.log().contains(WAITS), "the log has room")
     });
     disk.clear();
@@ -325,7 +332,7 @@ fn an_agent_starts_and_works_without_a_free_inode() {
     agent.restart();
     agent.ready();
     assert!(agent.log().contains("no free inode"), "{}", agent.log());
-    reload(&mut agent, None);
+    reload(&mut agent, &fixture, None);
     let more = Points::bulky("more", 500, 500);
     plaintext(fixture.graphite(), &more, more.all()).unwrap();
     delivers(&fixture, &agent, &points);

@@ -3,7 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::io;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -108,6 +109,110 @@ fn reloads_under_load_lose_nothing_and_disconnect_no_producer() {
         wait_for_stale(agent, false);
         assert_eq!(agent.terminate(LIMIT).code(), Some(0));
     }
+}
+
+/// `edge` forwards to `hub`, and `collector` collects from `edge`. Most reloads of `edge` change nothing. The others add,
+/// change or remove a link that stands before `hub` in the list.
+#[test]
+fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
+    let [edge, hub, collector] = ["edge", "hub", "collector"].map(MeshAgentFixture::new);
+    let scratch = Scratch::new("reload-alone");
+    let sinks = [Sink::alone(), Sink::alone(), Sink::alone()];
+    let to = |name: &str, sink: &Sink| format!("name: {name}, to: 'graphite://{}'", sink.address());
+    let write = |more: &str| {
+        let text = format!(
+            "mesh: test\nself_metrics: off\nagents:\n{}{}{}",
+            edge.entry(
+                &scratch,
+                &["serve: true", "rules: [{ drop: noise.** }]", &format!("forward: [{more}{{ to: hub }}]")]
+            ),
+            hub.entry(&scratch, &[&format!("forward: {{ {} }}", to("sink", &sinks[0]))]),
+            collector
+                .entry(&scratch, &["collect: edge", &format!("forward: {{ {} }}", to("sink", &sinks[1]))]),
+        );
+        scratch.write("topology.yaml", &text)
+    };
+    let topology = write("");
+    let [hub_agent, mut agent, collecting] =
+        [&hub, &edge, &collector].map(|it| it.start(&topology, &scratch));
+    let sessions = |agent: &Packetboat| {
+        let links = [agent.link_status("hub"), collecting.link_status("edge")];
+        links.map(|link| ["state", "since_ms", "reconnects"].map(|key| link[key].clone()))
+    };
+    let at_first = until(LIMIT, "both links", || {
+        let links = sessions(&agent);
+        when(links.iter().all(|[state, ..]| state == "up"), format!("{links:?}")).map(|()| links)
+    });
+    plaintext_text(&edge, "noise.a 1 1700000000\n");
+
+    let extra = |keys: &str| format!("{{ {}, match: other.**{keys} }}, ", to("extra", &sinks[2]));
+    let changes = ["", "", &extra(""), &extra(""), &extra(", max_rate: 9/s"), "", ""];
+    let points = Points::new("alone", 1000, POINTS_MAX);
+    let (sent, enough) = (AtomicUsize::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let producing = scope.spawn(|| produce(&edge, 20, &points, &sent, &enough));
+        for change in changes {
+            let before = sent.load(Ordering::Relaxed);
+            until(LIMIT, "a load", || {
+                when(sent.load(Ordering::Relaxed) > before + 200 || producing.is_finished(), before)
+            });
+            write(change);
+            reload(&mut agent, RELOADED);
+        }
+        enough.store(true, Ordering::Relaxed);
+        producing.join().unwrap().expect("a producer was disconnected");
+    });
+
+    let sent = sent.into_inner();
+    for (series, expected) in [
+        ("packetboat_accepted_metrics_total{input=\"stomp\"}", Some(sent as f64)),
+        ("packetboat_forwarded_metrics_total{to=\"hub\"}", Some(sent as f64)),
+        ("packetboat_forwarded_metrics_total{to=\"subscribers:/queue/graphite\"}", Some(sent as f64)),
+        ("packetboat_rule_metrics_total{action=\"drop\",rule=\"drop noise.**\"}", Some(1.0)),
+        ("packetboat_link_up{to=\"extra\"}", None),
+    ] {
+        until(LIMIT, series, || {
+            let value = agent.metrics().get(series);
+            when(value == expected, format!("{value:?} instead of {expected:?}"))
+        });
+    }
+    assert_eq!(sessions(&agent), at_first);
+    for (next, sink) in [&hub_agent, &collecting].into_iter().zip(&sinks) {
+        drained(next, "sink");
+        assert_eq!(next.metrics().sum("packetboat_duplicate_batches_total"), None);
+        assert_eq!(sink.ledger().compare(&points, 0..sent).missing, [0; 0]);
+    }
+}
+
+/// Sends `lines` over Graphite's plaintext, and waits for the receipt.
+fn plaintext_text(to: &MeshAgentFixture, lines: &str) {
+    let mut stream = TcpStream::connect(to.graphite()).unwrap();
+    stream.write_all(lines.as_bytes()).unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+}
+
+/// The agent reports itself once a minute. Its next hop takes that as a sign of life.
+#[test]
+fn frequent_reloads_do_not_put_off_the_own_figures() {
+    let edge = MeshAgentFixture::new("edge");
+    let (scratch, sink) = (Scratch::new("reload-figures"), Sink::alone());
+    let write = |rate: usize| {
+        let link = format!("forward: {{ name: sink, to: 'graphite://{}' }}", sink.address());
+        let limits = format!("limits: {{ lines_per_second: {rate} }}");
+        scratch.write(
+            "topology.yaml",
+            &format!("mesh: test\nagents:\n{}", edge.entry(&scratch, &[&link, &limits])),
+        )
+    };
+    let mut rate = 1000;
+    let mut agent = edge.start(&write(rate), &scratch);
+    until(LIMIT, "the agent's own figures", || {
+        rate += 1;
+        write(rate);
+        reload(&mut agent, RELOADED);
+        when(sink.ledger().has_metric("carbon.packetboat.edge.accepted"), rate)
+    });
 }
 
 /// Keeps `sessions` open, and sends one point after the other over each until `enough`. All of them have a receipt

@@ -5,18 +5,21 @@ use forwarder::Clock;
 use topology::model::{Agent, LABELS, PollTarget};
 
 use crate::cli::{Failure, NodeArguments, load, runtime_beside_a_spool, until_told_to_stop};
-use crate::node::agent::run_agent;
-use crate::node::reload::{NodeTopology, Reloads};
+use crate::node;
+use crate::node::reload::Reloads;
+use crate::node::setup::Setup;
 use crate::spool::{stored_version, warn_of_siblings};
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<(), Failure> {
-    let node = NodeTopology::of_agent(&load(&arguments.topology)?, &arguments.name);
-    let node = node.map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
-    warn_of_siblings(&node.entry.spool.dir, &arguments.name);
-    warn_of_label_order(&node.entry);
-    let clock = Clock::system();
-    let run = async |stop| run_agent(node, clock, Reloads::on_hangup(&arguments.topology)?, stop).await;
-    until_told_to_stop(runtime_beside_a_spool(), run).with_context(|| format!("agent {}", arguments.name))?;
+    let NodeArguments { name, topology } = arguments;
+    let mesh = load(topology)?;
+    let found = mesh.agent(name).and_then(|agent| Ok((agent, Setup::of_agent(&mesh, name)?)));
+    let (agent, setup) = found.map_err(|missing| Failure::wrong_node(topology, &missing))?;
+    warn_of_siblings(&agent.spool.dir, name);
+    warn_of_label_order(agent);
+    drop(mesh);
+    let run = async |stop| node::run(setup, Clock::system(), Reloads::on_hangup(topology)?, stop).await;
+    until_told_to_stop(runtime_beside_a_spool(), run).with_context(|| format!("agent {name}"))?;
     Ok(())
 }
 

@@ -7,8 +7,9 @@ use forwarder::Clock;
 use tokio::runtime::Builder;
 
 use crate::cli::{Failure, NodeArguments, agent, load, until_told_to_stop};
-use crate::node::consumer::run_consumer;
-use crate::node::reload::{NodeTopology, Reloads};
+use crate::node;
+use crate::node::reload::Reloads;
+use crate::node::setup::Setup;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ConsumerArguments {
@@ -27,15 +28,14 @@ pub(super) fn run(arguments: &ConsumerArguments) -> Result<(), Failure> {
         drop(mesh);
         return agent::run(&arguments.node);
     }
-    let node = NodeTopology::of_consumer(&mesh, name);
-    drop(mesh);
-    let node = node.map_err(|missing| Failure::wrong_node(topology, &missing))?;
     let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new("/var/lib/packetboat").join(name));
+    let setup =
+        Setup::of_consumer(&mesh, name, dir).map_err(|missing| Failure::wrong_node(topology, &missing))?;
+    drop(mesh);
     // One task does all the work of a consumer. With several threads it would move between them, and memory
     // that one thread frees is not available to the others.
     let runtime = Builder::new_current_thread();
-    let run =
-        async |stop| run_consumer(node, dir, Clock::system(), Reloads::on_hangup(topology)?, stop).await;
+    let run = async |stop| node::run(setup, Clock::system(), Reloads::on_hangup(topology)?, stop).await;
     until_told_to_stop(runtime, run).with_context(|| format!("consumer {name}"))?;
     Ok(())
 }

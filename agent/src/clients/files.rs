@@ -3,9 +3,9 @@
 
 use forwarder::sink::prometheus::CONNECTIONS_MAX;
 use rustix::process::{Resource, getrlimit};
-use topology::model::{Agent, Database, Link, Protocol, Upstream};
+use topology::model::{Agent, Database, Link, Upstream};
 
-use crate::line::Input;
+use crate::line::{Input, Listener};
 
 /// For the spool, listeners, lookups of names, certificates, and clients that are being turned away.
 const OWN: usize = 128;
@@ -39,12 +39,12 @@ pub(crate) struct InputFiles {
     /// For all other inputs together.
     shared: usize,
     /// The part of `shared` that each input keeps for itself.
-    own: [(Input, usize); 4],
+    own: [usize; Input::ALL.len()],
 }
 
 impl InputFiles {
     pub(crate) const UNLIMITED: Self =
-        Self { of_http: usize::MAX, shared: usize::MAX, own: [(Input::Stomp, 0); 4] };
+        Self { of_http: usize::MAX, shared: usize::MAX, own: [0; Input::ALL.len()] };
 
     /// The files that `agent` can spare. Logs if they are fewer than its `limits` allow.
     pub(crate) fn of(agent: &Agent, queues: usize) -> Self {
@@ -66,15 +66,10 @@ impl InputFiles {
 
     /// Shares out `files` among the inputs of `agent`. Also returns the number of inputs.
     fn out_of(files: usize, agent: &Agent, queues: usize) -> (Self, usize) {
-        let listen = &agent.listen;
         let by_http = http_inputs(agent);
-        let others = [
-            (Input::Stomp, listen.has(Protocol::Stomp)),
-            (Input::Graphite, listen.has(Protocol::Graphite)),
-            (Input::Pickle, listen.has(Protocol::Pickle)),
-            (Input::Unix, listen.unix.is_some()),
-        ];
-        let inputs = others.iter().filter(|(_, listens)| *listens).count() + by_http;
+        let has_stream =
+            |input: Input| matches!(input.listener(), Some(Listener::Stream(it)) if agent.listen.has(it));
+        let inputs = Input::ALL.into_iter().filter(|input| has_stream(*input)).count() + by_http;
         let sources = agent.poll.len() + agent.collect.len();
         let pages = for_pages_of(files) * (1 + by_http);
         let of_link = |link: &Link| match link.upstream {
@@ -88,24 +83,28 @@ impl InputFiles {
         let all = files.saturating_sub(kept).max(files / 8);
         let of_http = if by_http > 0 { all / inputs } else { 0 };
         let shared = all - of_http * by_http;
-        let own = others.map(|(input, listens)| (input, if listens { shared / 10 } else { 0 }));
+        let own = Input::ALL.map(|input| if has_stream(input) { shared / 10 } else { 0 });
         (Self { of_http, shared, own }, inputs)
     }
 
     /// How many connections `input` may have, beside those that are `open` at the others.
     pub(super) fn left_for(&self, input: Input, open: impl Fn(Input) -> usize) -> usize {
-        let others = self.own.iter().filter(|(other, _)| *other != input);
-        let taken = others.map(|&(other, own)| open(other).max(own)).sum();
-        match input {
-            Input::Post | Input::RemoteWrite => self.of_http,
-            _ => self.shared.saturating_sub(taken),
+        if let Some(Listener::Http(_)) = input.listener() {
+            return self.of_http;
         }
+        let is_other =
+            |other: &Input| *other != input && matches!(other.listener(), Some(Listener::Stream(_)));
+        let taken =
+            Input::ALL.into_iter().filter(is_other).map(|other| open(other).max(self.own[other as usize]));
+        self.shared.saturating_sub(taken.sum())
     }
 }
 
 /// How many inputs of `agent` speak HTTP.
-fn http_inputs(Agent { listen, .. }: &Agent) -> usize {
-    [Protocol::Post, Protocol::RemoteWrite].into_iter().filter(|protocol| listen.has(*protocol)).count()
+fn http_inputs(agent: &Agent) -> usize {
+    let listens =
+        |input: &Input| matches!(input.listener(), Some(Listener::Http(it)) if agent.listen.has(it));
+    Input::ALL.into_iter().filter(listens).count()
 }
 
 #[cfg(test)]

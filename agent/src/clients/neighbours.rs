@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use forwarder::Reading;
 use forwarder::wire::{News, NewsFeed, Waiting};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use topology::model;
@@ -25,7 +25,7 @@ pub struct Neighbours(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    known: BTreeMap<String, Known>,
+    known: Mutex<BTreeMap<String, Known>>,
     reports: watch::Sender<News>,
     clocks: Clocks,
     news: NewsFeed,
@@ -35,7 +35,7 @@ struct Inner {
 struct Known {
     /// Whether it sends its own figures here every minute.
     reports: bool,
-    heard: Mutex<Heard>,
+    heard: Heard,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -64,28 +64,19 @@ pub struct NeighbourShown {
 impl Neighbours {
     /// No neighbours, as for a consumer.
     pub fn none() -> Self {
-        Self::new(Vec::new(), 0)
-    }
-
-    /// The neighbours of an agent that starts at `started_ms`.
-    pub(crate) fn new(neighbours: Vec<model::Neighbour>, started_ms: i64) -> Self {
-        let known = |model::Neighbour { name, reports }| {
-            let heard = Mutex::new(Heard { last_ms: started_ms, waiting: None });
-            (name, Known { reports, heard })
-        };
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
-        let known = neighbours.into_iter().map(known).collect();
-        Self(Arc::new(Inner { known, reports, clocks: Clocks::default(), news }))
+        Self(Arc::new(Inner { known: Mutex::default(), reports, clocks: Clocks::default(), news }))
     }
 
-    /// Takes over what `before` knows of each neighbour.
-    pub(crate) fn go_on_from(&self, before: &Self) {
-        for (name, known) in &self.0.known {
-            if let Some(before) = before.0.known.get(name) {
-                *known.heard() = *before.heard();
-            }
-        }
+    /// Sets the `neighbours` of a topology that the agent loads at `now_ms`. It still knows those that it had before.
+    pub(crate) fn set(&self, neighbours: &[model::Neighbour], now_ms: i64) {
+        let mut known = self.0.known.lock();
+        let neighbour = |model::Neighbour { name, reports }: &model::Neighbour| {
+            let heard = known.get(name).map_or(Heard { last_ms: now_ms, waiting: None }, |known| known.heard);
+            (name.clone(), Known { reports: *reports, heard })
+        };
+        *known = neighbours.iter().map(neighbour).collect();
     }
 
     /// This agent's own backlog, for the frames of one connection to another node.
@@ -101,11 +92,11 @@ impl Neighbours {
     /// Notes that the node `name` has sent a batch itself, and the news on its frame.
     pub fn heard(&self, name: &str, news: News, now: Reading) {
         news.clock_ms.into_iter().for_each(|clock_ms| self.0.clocks.heard(name, clock_ms, now));
-        let Some(known) = self.0.known.get(name) else { return };
+        let mut known = self.0.known.lock();
+        let Some(Known { heard, .. }) = known.get_mut(name) else { return };
         // The age of its backlog is right even if its clock is wrong.
         let ahead_ms = news.clock_ms.map_or(0, |clock_ms| clock_ms - now.wall_ms);
         let waiting = news.waiting.map(|it| Waiting { oldest_ms: it.oldest_ms - ahead_ms, ..it });
-        let mut heard = known.heard();
         heard.last_ms = now.steady_ms();
         heard.waiting = waiting.or(heard.waiting);
     }
@@ -128,7 +119,7 @@ impl Neighbours {
     /// Everything that is known of each neighbour at `now_ms`.
     pub fn shown(&self, now_ms: i64) -> Vec<NeighbourShown> {
         let shown = |(name, known): (&String, &Known)| {
-            let Heard { last_ms, waiting } = *known.heard();
+            let Heard { last_ms, waiting } = known.heard;
             let is_silent = known.reports && now_ms - last_ms >= SILENT_AFTER_MS;
             NeighbourShown {
                 name: name.clone(),
@@ -138,13 +129,7 @@ impl Neighbours {
                 backlog_oldest_ms: waiting.filter(|it| it.lines > 0).map(|it| it.oldest_ms),
             }
         };
-        self.0.known.iter().map(shown).collect()
-    }
-}
-
-impl Known {
-    fn heard(&self) -> MutexGuard<'_, Heard> {
-        self.heard.lock()
+        self.0.known.lock().iter().map(shown).collect()
     }
 }
 
@@ -156,7 +141,9 @@ mod tests {
 
     fn neighbours() -> Neighbours {
         let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
-        Neighbours::new(vec![neighbour("dmz", true), neighbour("standby", false)], START_MS)
+        let neighbours = Neighbours::none();
+        neighbours.set(&[neighbour("dmz", true), neighbour("standby", false)], START_MS);
+        neighbours
     }
 
     fn hear(neighbours: &Neighbours, name: &str, waiting: Option<Waiting>, wall_ms: i64) {
@@ -183,11 +170,11 @@ mod tests {
 
     #[test]
     fn a_reload_does_not_hide_a_silent_neighbour() {
-        let before = neighbours();
-        hear(&before, "dmz", None, START_MS + 7);
-        let after = neighbours();
-        after.go_on_from(&before);
-        check_silent(&after, START_MS + SILENT_AFTER_MS + 7, Some(START_MS + 7));
+        let neighbours = neighbours();
+        hear(&neighbours, "dmz", None, START_MS + 7);
+        let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
+        neighbours.set(&[neighbour("dmz", true), neighbour("new", false)], START_MS + SILENT_AFTER_MS);
+        check_silent(&neighbours, START_MS + SILENT_AFTER_MS + 7, Some(START_MS + 7));
     }
 
     #[test]

@@ -25,6 +25,10 @@ impl SessionErrors {
         Self { protocol, throttle: LogThrottle::default(), noted_in: None }
     }
 
+    pub(super) fn protocol(&self) -> &'static str {
+        self.protocol
+    }
+
     /// Notes the clients in `clients`, too.
     pub(crate) fn noted_in(self, clients: Arc<TroubledClients>) -> Self {
         Self { noted_in: Some(clients), ..self }

@@ -20,11 +20,10 @@ use crate::demo::poller::{DemoSnapshot, Poller};
 use crate::demo::producers::Producers;
 use crate::demo::sockets::{AgentPorts, CONSUMER, DMZ, DemoSockets, EU, NodePorts, US};
 use crate::demo::verdict::DemoVerdict;
-use crate::node::agent::run_agent;
-use crate::node::consumer::run_consumer;
-use crate::node::reload::{NodeTopology, Reloads};
-use crate::node::task_group;
+use crate::node::reload::Reloads;
+use crate::node::setup::Setup;
 use crate::node::task_group::TaskGroup;
+use crate::node::{self, task_group};
 
 /// One in this many metrics comes from the DMZ.
 pub(super) const DMZ_PART: u32 = 10;
@@ -99,13 +98,12 @@ fn start(
     for (stage, name) in [(&mut dialling, US), (&mut eu, EU), (&mut dmz, DMZ)] {
         let (mesh, clock) = (Arc::clone(mesh), clock.clone());
         stage.try_start(name, |stop| async move {
-            run_agent(NodeTopology::of_agent(&mesh, name)?, clock, Reloads::never(), stop).await
+            node::run(Setup::of_agent(&mesh, name)?, clock, Reloads::never(), stop).await
         });
     }
     let (mesh, dead_letters) = (Arc::clone(mesh), dir.join(CONSUMER));
     dialling.try_start(CONSUMER, |stop| async move {
-        let consumer = NodeTopology::of_consumer(&mesh, CONSUMER)?;
-        run_consumer(consumer, dead_letters, clock, Reloads::never(), stop).await
+        node::run(Setup::of_consumer(&mesh, CONSUMER, dead_letters)?, clock, Reloads::never(), stop).await
     });
     Ok(([dialling, eu, dmz, rest], sockets.nodes))
 }

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
@@ -16,14 +16,12 @@ use hyper_util::service::TowerToHyperService;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::connections::{Connection, Connections};
-use crate::clients::accept_loop::AcceptLoop;
 use crate::clients::session_errors::SessionErrors;
-use crate::exchange::Current;
+use crate::clients::sessions::{Ended, Sessions};
 use crate::ingest::post::HttpClient;
 use crate::tls::{HandshakeError, ListenerKind, Listeners, client_names, linger};
 
@@ -44,66 +42,41 @@ const BUFFER_BYTES_MAX: usize = 32 * 1024;
 const NOT_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port speaks HTTPS: ask it by https://\n";
 
-/// A client that got no TLS session.
-type Unserved = (SocketAddr, HandshakeError);
-
 /// Serves `pages` through `listeners` until `stop`, to as many connections as `most` says at the moment. Requests that have
 /// begun by then may end within [`CLOSE_TIMEOUT`].
 pub(crate) async fn serve(
     listeners: Listeners,
-    pages: impl Into<Current<Router>>,
+    pages: Router,
     most: impl Fn() -> usize,
     stop: CancellationToken,
 ) {
-    let pages = pages.into();
-    let mut accept_loop = AcceptLoop::new(listeners, "http");
     let mut connections = Connections::default();
-    let mut conversations = JoinSet::new();
-    let mut errors = SessionErrors::of("http");
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => break,
-            (stream, peer, kind) = accept_loop.accept() => match connections.open(peer.ip(), most()) {
-                Some(connection) => {
-                    let client = (stream, peer, kind);
-                    conversations.spawn(converse(client, connection, pages.clone(), stop.clone()));
-                    // The connection that was closed to make room holds its file until its task has ended.
-                    if conversations.len() > most() && let Some(ended) = conversations.join_next().await {
-                        report(ended, &mut errors);
-                    }
-                }
-                None => errors.log(peer, &"too many of its requests are being answered"),
-            },
-            Some(ended) = conversations.join_next() => report(ended, &mut errors),
+    let mut sessions = Sessions::new(listeners, SessionErrors::of("http"));
+    while let Some((stream, peer, kind)) = sessions.accept(&stop).await {
+        let Some(connection) = connections.open(peer.ip(), most()) else {
+            sessions.refused(peer, &"too many of its requests are being answered");
+            continue;
+        };
+        sessions.spawn(Weak::new(), converse((stream, peer, kind), connection, pages.clone(), stop.clone()));
+        // The connection that was closed to make room holds its file until its task has ended.
+        if sessions.count() > most() {
+            sessions.wait_for_one().await;
         }
     }
-    drop(accept_loop);
-    // Connections that last longer are aborted when `conversations` is dropped.
-    timeout(CLOSE_TIMEOUT, async { while conversations.join_next().await.is_some() {} }).await.ok();
-}
-
-fn report(ended: Result<Result<(), Unserved>, JoinError>, errors: &mut SessionErrors) {
-    match ended {
-        Ok(Ok(())) => {}
-        Ok(Err((peer, HandshakeError::Left))) => {
-            tracing::debug!(%peer, "an HTTPS client closed the connection without a request")
-        }
-        Ok(Err((peer, error))) => errors.log(peer, &error),
-        Err(error) => tracing::error!(%error, "an http connection failed"),
-    }
+    sessions.finish(CLOSE_TIMEOUT).await;
 }
 
 /// Serves one connection until it ends, the node stops, or it has to make room for another one.
 async fn converse(
     (stream, peer, kind): (TcpStream, SocketAddr, ListenerKind),
     connection: Arc<Connection>,
-    pages: Current<Router>,
+    pages: Router,
     stop: CancellationToken,
-) -> Result<(), Unserved> {
+) -> Ended<SocketAddr> {
     // The kernel closes the connection of a client that does not read.
     if let Err(error) = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME)) {
         tracing::debug!(%peer, %error, "an HTTP client disconnected before it got its answer");
-        return Ok(());
+        return None;
     }
     let conversation = async {
         match kind {
@@ -120,17 +93,20 @@ async fn converse(
                     }
                     Err(HandshakeError::NotTls(mut stream)) => {
                         tell(&mut stream).await;
-                        return Err((peer, HandshakeError::NotTls(stream)));
+                        return Some((peer, HandshakeError::NotTls(stream).to_string()));
                     }
-                    Err(error) => return Err((peer, error)),
+                    Err(HandshakeError::Left) => {
+                        tracing::debug!(%peer, "an HTTPS client closed the connection without a request");
+                    }
+                    Err(error) => return Some((peer, error.to_string())),
                 }
             }
         }
-        Ok(())
+        None
     };
     tokio::select! {
         ended = conversation => ended,
-        () = connection.closed() => Ok(()),
+        () = connection.closed() => None,
     }
 }
 
@@ -138,7 +114,7 @@ async fn converse(
 async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
     (stream, client): (S, HttpClient),
     connection: &Connection,
-    pages: Current<Router>,
+    pages: Router,
     stop: &CancellationToken,
 ) {
     let mut stream = BufReader::with_capacity(READ_AHEAD, stream);
@@ -149,8 +125,7 @@ async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
     let service = service_fn(async |mut request: Request<Incoming>| {
         let _answering = connection.answer();
         request.extensions_mut().insert(client.clone());
-        let pages = pages.get().await;
-        TowerToHyperService::new(Router::clone(&pages)).call(request).await
+        TowerToHyperService::new(pages.clone()).call(request).await
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);

@@ -71,7 +71,7 @@ async fn silent_tls_handshakes_do_not_block_others() {
     let (tls, (listener, address)) = (Tls::new(), listener().await);
     let acceptor =
         tls.certificates(&tls.server()).await.acceptor(ClientCertificate::Required).within(2 * LIMIT);
-    with_server(Listeners::new(None, Some((listener, acceptor))), async {
+    with_server(Listeners::with_tls(listener, acceptor), async {
         let _silent = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
         is_alive(tls.dial(address, None).await.unwrap()).await;
     })

@@ -3,6 +3,9 @@
 //!
 //! Backpressure: [`Intake::accept`] waits while the spool is at its limit or has enough to commit. Meanwhile
 //! the listener does not read, so TCP slows the producer down.
+//!
+//! A batch names its links by number, and a reload changes the numbers. So callers hold the [`Routes`] from routing a line
+//! until the line is in a batch, and a reload [pauses](Intake::pause) them. Nobody waits for a client meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +15,12 @@ use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, MessageError, Piece};
 use forwarder::{Batch, Clock};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
-use crate::exchange::{Current, InUse};
 use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::OpenBatch;
 use crate::ingest::pace::CommitPace;
@@ -30,25 +32,24 @@ use crate::line::{Checked, Reason, Refused};
 use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
 use crate::spool::{
-    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, NewDeadLetter, Number, PeerBatch,
-    RawBatch, Sealed, SpoolHandle, StoredAs,
+    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, NewDeadLetter, Number,
+    PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs,
 };
 use crate::users::{Rights, TrustedPeer};
 
-/// The queue for metrics that name no queue: the first one of the topology.
-pub const DEFAULT_QUEUE: usize = 0;
+pub use crate::spool::DEFAULT_QUEUE;
 
 /// The time between two checks whether batches still wait for their links.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 
-/// Passes checked lines on to the spool. Cheap to clone. Each agent has one.
+/// Passes checked lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
 pub struct Intake(Arc<Shared>);
 
 struct Shared {
-    router: Router,
-    /// One for each set of links, numbered as in the router.
-    shared_batches: Vec<SharedBatch>,
+    routes: watch::Sender<Arc<Routes>>,
+    /// Callers that route lines share it. A reload has it alone.
+    routing: RwLock<()>,
     dead_letter_limit: Mutex<DeadLetterLimit>,
     refused_of_nodes: RefusedLines,
     troubled_clients: Arc<TroubledClients>,
@@ -56,7 +57,30 @@ struct Shared {
     spool: SpoolHandle,
     metrics: Arc<Metrics>,
     clock: Clock,
+}
+
+/// The part of the intake that follows from the topology.
+struct Routes {
+    router: Router,
+    /// One for each set of links, numbered as in the router.
+    shared_batches: Vec<SharedBatch>,
+    /// It numbers the links as the router does.
+    spool: SpoolHandle,
     commit_interval: Duration,
+}
+
+/// The right to route lines into one queue. A reload waits until it is dropped.
+pub(crate) struct Routing<'a> {
+    routes: Arc<Routes>,
+    /// The number of the queue.
+    queue: usize,
+    _shared: RwLockReadGuard<'a, ()>,
+}
+
+/// An intake that has no open batch, and takes nothing until this is dropped.
+pub(crate) struct Paused<'a> {
+    intake: &'a Intake,
+    _alone: RwLockWriteGuard<'a, ()>,
 }
 
 /// The open batch of one set of links, shared by all connections.
@@ -114,6 +138,13 @@ impl PendingCommit {
         Self::on(Vec::new())
     }
 
+    /// Lines that were not taken.
+    fn failed(error: CommitError) -> Self {
+        let commit = Arc::<Commit>::default();
+        commit.settle(Err(error));
+        Self::on(vec![commit])
+    }
+
     fn on(commits: Vec<Arc<Commit>>) -> Self {
         let mut earlier = commits;
         let last = earlier.pop().unwrap_or_else(Commit::of_nothing);
@@ -130,52 +161,58 @@ impl Intake {
         clock: Clock,
         commit_interval: Duration,
     ) -> Self {
-        let troubled_clients = TroubledClients::new(clock.clone());
-        Self::noting_in(troubled_clients, router, spool, metrics, clock, commit_interval)
-    }
-
-    /// Does the same, and notes refused clients in `troubled_clients`.
-    pub(crate) fn noting_in(
-        troubled_clients: Arc<TroubledClients>,
-        router: Router,
-        spool: SpoolHandle,
-        metrics: Arc<Metrics>,
-        clock: Clock,
-        commit_interval: Duration,
-    ) -> Self {
-        let shared_batch = |link_set| SharedBatch {
-            link_set,
-            open: Mutex::new(OpenBatch::new()),
-            started: Notify::new(),
-            turn: Semaphore::new(1),
-        };
         // Every series starts at 0. Otherwise an alert on its increase would miss the first refusal.
         for input in Input::ALL {
             input.reasons().for_each(|reason| metrics.rejected(input, reason, 0));
         }
         Self(Arc::new(Shared {
-            shared_batches: (0..router.link_sets().len()).map(shared_batch).collect(),
-            router,
+            routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval)),
+            routing: RwLock::default(),
             dead_letter_limit: Mutex::new(DeadLetterLimit::new()),
             refused_of_nodes: RefusedLines::default(),
-            troubled_clients,
+            troubled_clients: TroubledClients::new(clock.clone()),
             producers: Arc::new(Producers::new(clock.steady_ms())),
             spool,
             metrics,
             clock,
-            commit_interval,
         }))
+    }
+
+    /// Lets callers wait, and hands all lines that were taken to the spool.
+    pub(crate) async fn pause(&self) -> Paused<'_> {
+        let alone = self.0.routing.write().await;
+        let routes = self.routes();
+        for shared_batch in &routes.shared_batches {
+            self.seal_waiting(shared_batch).await;
+            // Another task may have taken the batch, and be compressing it.
+            drop(shared_batch.turn.acquire().await);
+        }
+        Paused { intake: self, _alone: alone }
+    }
+
+    /// Waits for the right to route lines into `queue`. A caller must not ask again while it has that right.
+    pub(crate) async fn routing(&self, queue: &str) -> Result<Routing<'_>, CommitError> {
+        let shared = self.0.routing.read().await;
+        let queue = self.number(queue)?;
+        Ok(Routing { routes: self.routes(), queue, _shared: shared })
+    }
+
+    fn number(&self, queue: &str) -> Result<usize, CommitError> {
+        self.full().number(queue).ok_or_else(|| CommitError::NoQueue(queue.to_owned()))
+    }
+
+    fn routes(&self) -> Arc<Routes> {
+        Arc::clone(&self.0.routes.borrow())
     }
 
     /// Waits until the spool takes metrics for a queue. A listener calls this before it reads, so that TCP
     /// holds a producer back and lines do not pile up in memory. Cancel-safe.
-    pub async fn room(&self, queue: usize) {
+    pub async fn room(&self, queue: &str) {
         self.0.spool.room(queue).await;
     }
 
-    /// By queue, whether the spool refuses metrics: the queue or the spool is at its
-    /// limit, or the disk is full.
-    pub fn full(&self) -> Arc<[bool]> {
+    /// The queues for which the spool refuses metrics now.
+    pub fn full(&self) -> FullQueues {
         self.0.spool.full()
     }
 
@@ -186,7 +223,7 @@ impl Intake {
 
     /// Whether the spool refuses metrics for every queue.
     pub fn is_full(&self) -> bool {
-        self.0.spool.is_full()
+        self.full().all()
     }
 
     /// Counts lines that were dropped without their sender knowing it.
@@ -196,7 +233,7 @@ impl Intake {
 
     /// Takes all lines of `checked` into a queue, good and refused ones, and empties `checked`. Waits while
     /// there is no room. Not cancel-safe: after a cancel, some of the lines may have been taken.
-    pub async fn accept(&self, from: &Sender, queue: usize, checked: &mut Checked) -> PendingCommit {
+    pub async fn accept(&self, from: &Sender, queue: &str, checked: &mut Checked) -> PendingCommit {
         self.room(queue).await;
         self.take(from, queue, checked).await
     }
@@ -204,7 +241,7 @@ impl Intake {
     /// Does the same as [`Intake::accept`], but does not wait for room. It is for callers that must not wait
     /// and have just checked [`Intake::full`]. The spool may fill up right after that check, and `accept`
     /// would then wait until there is room again.
-    pub async fn take(&self, from: &Sender, queue: usize, checked: &mut Checked) -> PendingCommit {
+    pub async fn take(&self, from: &Sender, queue: &str, checked: &mut Checked) -> PendingCommit {
         self.take_in(None, from, queue, checked).await
     }
 
@@ -213,14 +250,22 @@ impl Intake {
         &self,
         chain: Option<&CommitChain>,
         from: &Sender,
-        queue: usize,
+        queue: &str,
         checked: &mut Checked,
     ) -> PendingCommit {
+        let routing = match self.routing(queue).await {
+            Ok(routing) => routing,
+            Err(error) => {
+                checked.clear();
+                return PendingCommit::failed(error);
+            }
+        };
+        let Routes { router, shared_batches, .. } = &*routing.routes;
         self.0.producers.sent(from, checked.line_count(), &checked.lines);
-        let broken = if from.input == Input::Own { 0 } else { self.rules().apply(checked) };
+        let broken = if from.input == Input::Own { 0 } else { router.rules().apply(checked) };
         let mut commits = Vec::new();
-        for piece in self.0.router.pieces(queue, &checked.lines) {
-            let shared_batch = &self.0.shared_batches[piece.link_set];
+        for piece in router.pieces(routing.queue, &checked.lines) {
+            let shared_batch = &shared_batches[piece.link_set];
             let mut rest = &*piece.lines;
             let mut filled = shared_batch.fill(rest, checked, from, chain, self.now());
             loop {
@@ -242,7 +287,7 @@ impl Intake {
         let dead_letters = self.dead_letters(from, checked);
         self.lose_broken(broken, checked);
         if !dead_letters.is_empty() {
-            commits.push(self.0.shared_batches[0].refuse(dead_letters, Instant::now()));
+            commits.push(shared_batches[0].refuse(dead_letters, Instant::now()));
         }
         checked.clear();
         PendingCommit::on(commits)
@@ -250,17 +295,27 @@ impl Intake {
 
     /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
     /// together or not at all. Lines that wait in the open batches of the same links are sealed first, so
-    /// that the transaction does not overtake them. Does not wait for room, like [`Intake::take`].
-    pub async fn accept_whole(&self, from: &Sender, lines: &mut [Checked], ends: Acks) -> PendingCommit {
+    /// that the transaction does not overtake them. `lines` has those of each of `queues`. Does not wait for room, like
+    /// [`Intake::take`].
+    pub async fn accept_whole(
+        &self,
+        from: &Sender,
+        queues: &[String],
+        lines: &mut [Checked],
+        ends: Acks,
+    ) -> PendingCommit {
+        let _routing = self.0.routing.read().await;
+        let Routes { router, shared_batches, .. } = &*self.routes();
         let mut entry = Entry::default();
-        for (queue, checked) in lines.iter_mut().enumerate() {
+        for (queue, checked) in queues.iter().zip(lines).filter(|(_, checked)| !checked.is_empty()) {
+            let queue = match self.number(queue) {
+                Ok(queue) => queue,
+                Err(error) => return PendingCommit::failed(error),
+            };
             self.0.producers.sent(from, checked.line_count(), &checked.lines);
-            let broken = self.rules().apply(checked);
-            for piece in self.0.router.pieces(queue, &checked.lines) {
-                let shared_batch = &self.0.shared_batches[piece.link_set];
-                if let Some((_, before)) = shared_batch.waiting() {
-                    self.seal_if_open(shared_batch, &before).await;
-                }
+            let broken = router.rules().apply(checked);
+            for piece in router.pieces(queue, &checked.lines) {
+                self.seal_waiting(&shared_batches[piece.link_set]).await;
                 let mut rest = &*piece.lines;
                 while !rest.is_empty() {
                     let mut open = OpenBatch::new();
@@ -286,12 +341,16 @@ impl Intake {
         &self,
         chain: &CommitChain,
         from: &Sender,
-        queue: usize,
+        queue: &str,
         peer: &TrustedPeer,
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let Shared { router, spool, clock, refused_of_nodes, producers, .. } = &*self.0;
+        let Shared { spool, clock, refused_of_nodes, producers, .. } = &*self.0;
+        let routing = match self.routing(queue).await {
+            Ok(routing) => routing,
+            Err(error) => return PendingCommit::failed(error),
+        };
         let origin = Arc::clone(batch.label.as_ref().map_or(&from.peer, |label| &label.origin));
         let example = remote_write::first_name(lines);
         producers.sent(
@@ -299,7 +358,14 @@ impl Intake {
             batch.lines(),
             example.as_ref().map_or(lines, |it| it.as_bytes()),
         );
-        let transit = Transit { router, spool, input: from.input, queue, peer, batch };
+        let transit = Transit {
+            router: &routing.routes.router,
+            spool,
+            input: from.input,
+            queue: routing.queue,
+            peer,
+            batch,
+        };
         let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |checked| {
             refused_of_nodes.came(peer.name(), checked);
             self.dead_letters(from, checked)
@@ -311,19 +377,9 @@ impl Intake {
         PendingCommit::on(vec![commit])
     }
 
-    /// A sorter for a request of `sender` to a queue.
-    pub(crate) fn sorter<'a>(
-        &'a self,
-        queue: usize,
-        rights: &'a Rights,
-        sender: remote_write::Sender,
-    ) -> Sorter<'a> {
-        Sorter::new(&self.0.router, queue, rights, sender)
-    }
-
     /// Applies the rules to a `piece` of a request that goes to only one link.
     pub(crate) fn sort(&self, piece: &[u8]) -> Result<(Vec<(usize, Piece)>, Taken), MessageError> {
-        Sorter::sort(&self.0.router, DEFAULT_QUEUE, &Rights::of_everybody(), piece)
+        Sorter::sort(&self.routes().router, 0, &Rights::of_everybody(), piece)
     }
 
     /// Compresses a piece of a request that a sender has written now.
@@ -337,6 +393,7 @@ impl Intake {
     /// Takes all `pieces` of a request in one commit, and its refused samples. Does not wait for room, like [`Intake::take`].
     pub(crate) async fn accept_request(
         &self,
+        _sorted_by: Routing<'_>,
         from: &Sender,
         mut pieces: Vec<Sealed>,
         taken: &mut Taken,
@@ -375,6 +432,7 @@ impl Intake {
             }]),
         };
         self.room(DEFAULT_QUEUE).await;
+        // The only set of links has the number 0 in every topology.
         self.append(entry, Vec::new()).await.committed().await
     }
 
@@ -400,15 +458,27 @@ impl Intake {
     /// a batch is sealed as soon as the pace of commits allows. With a backlog, it is sealed when
     /// it is `commit_interval` old.
     pub async fn keep_sealing(&self, stop: CancellationToken) {
-        let shared_batches = self
-            .0
-            .shared_batches
-            .iter()
-            .map(|shared_batch| self.keep_sealing_batch(shared_batch, stop.clone()));
-        futures_util::future::join_all(shared_batches).await;
+        let mut changes = self.0.routes.subscribe();
+        while !stop.is_cancelled() {
+            let routes = Arc::clone(&changes.borrow_and_update());
+            let end = stop.child_token();
+            let sealers =
+                routes.shared_batches.iter().map(|batch| self.keep_sealing_batch(&routes, batch, &end));
+            let replaced = async {
+                stop.run_until_cancelled(changes.changed()).await;
+                end.cancel();
+            };
+            tokio::join!(futures_util::future::join_all(sealers), replaced);
+        }
+        self.pause().await;
     }
 
-    async fn keep_sealing_batch(&self, shared_batch: &SharedBatch, stop: CancellationToken) {
+    async fn keep_sealing_batch(
+        &self,
+        routes: &Routes,
+        shared_batch: &SharedBatch,
+        stop: &CancellationToken,
+    ) {
         let mut pace = CommitPace::new(Instant::now());
         loop {
             tokio::select! {
@@ -419,24 +489,18 @@ impl Intake {
                 continue;
             };
             tokio::select! {
-                () = self.due(shared_batch, since, &mut pace) => {}
+                () = routes.due(shared_batch, since, &mut pace) => {}
                 () = stop.cancelled() => {}
             }
             self.seal_if_open(shared_batch, &commit).await;
         }
-        if let Some((_, commit)) = shared_batch.waiting() {
-            self.seal_if_open(shared_batch, &commit).await;
-        }
+        self.seal_waiting(shared_batch).await;
     }
 
-    /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`.
-    /// Batches that wait for a link may have been committed a moment ago and be about to leave. So this
-    /// checks again and again before it treats them as a backlog.
-    async fn due(&self, shared_batch: &SharedBatch, since: Instant, pace: &mut CommitPace) {
-        sleep_until(pace.next_commit(Instant::now())).await;
-        let latest = since + self.0.commit_interval;
-        while self.0.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
-            sleep_until(latest.min(Instant::now() + LOOK_AGAIN)).await;
+    /// Seals the open batch of `shared_batch` if it has anything.
+    async fn seal_waiting(&self, shared_batch: &SharedBatch) {
+        if let Some((_, commit)) = shared_batch.waiting() {
+            self.seal_if_open(shared_batch, &commit).await;
         }
     }
 
@@ -480,7 +544,7 @@ impl Intake {
     pub async fn keep(&self, dead_letters: Vec<NewDeadLetter>) -> Result<(), CommitError> {
         loop {
             self.0.spool.any_room().await;
-            let commit = self.0.shared_batches[0].refuse(dead_letters.clone(), Instant::now());
+            let commit = self.refuse(dead_letters.clone());
             match commit.settled().await {
                 Err(CommitError::Full) => {}
                 settled => return settled,
@@ -499,8 +563,13 @@ impl Intake {
     /// Stores dead letters without waiting for room or for their commit.
     pub(crate) fn keep_soon(&self, dead_letters: Vec<NewDeadLetter>) {
         if !dead_letters.is_empty() {
-            self.0.shared_batches[0].refuse(dead_letters, Instant::now());
+            self.refuse(dead_letters);
         }
+    }
+
+    /// Adds dead letters to an open batch. They belong to no link, so they need not wait for a reload.
+    fn refuse(&self, dead_letters: Vec<NewDeadLetter>) -> Arc<Commit> {
+        self.0.routes.borrow().shared_batches[0].refuse(dead_letters, Instant::now())
     }
 
     /// The clients of which something was refused. The listeners add those whose sessions fail.
@@ -509,8 +578,8 @@ impl Intake {
     }
 
     /// The rules of the node. The intake applies them to all lines that it takes.
-    pub(crate) fn rules(&self) -> &Arc<Rules> {
-        self.0.router.rules()
+    pub(crate) fn rules(&self) -> Arc<Rules> {
+        Arc::clone(self.0.routes.borrow().router.rules())
     }
 
     /// The clients that send most.
@@ -550,16 +619,41 @@ impl Intake {
     }
 }
 
-impl Current<Intake> {
-    /// Waits until the spool takes metrics for the default queue. A reload may exchange the intake meanwhile.
-    /// Cancel-safe.
-    pub(crate) async fn with_room(&self) -> InUse<Intake> {
-        loop {
-            let intake = self.get().await;
-            if intake.withdrawn().run_until_cancelled(intake.room(DEFAULT_QUEUE)).await.is_some() {
-                return intake;
-            }
+impl Routes {
+    fn new(router: Router, spool: SpoolHandle, commit_interval: Duration) -> Arc<Self> {
+        let shared_batch = |link_set| SharedBatch {
+            link_set,
+            open: Mutex::new(OpenBatch::new()),
+            started: Notify::new(),
+            turn: Semaphore::new(1),
+        };
+        let shared_batches = (0..router.link_sets().len()).map(shared_batch).collect();
+        Arc::new(Self { router, shared_batches, spool, commit_interval })
+    }
+
+    /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`.
+    /// Batches that wait for a link may have been committed a moment ago and be about to leave. So this
+    /// checks again and again before it treats them as a backlog.
+    async fn due(&self, shared_batch: &SharedBatch, since: Instant, pace: &mut CommitPace) {
+        sleep_until(pace.next_commit(Instant::now())).await;
+        let latest = since + self.commit_interval;
+        while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
+            sleep_until(latest.min(Instant::now() + LOOK_AGAIN)).await;
         }
+    }
+}
+
+impl Routing<'_> {
+    /// A sorter for a request of `sender`.
+    pub(crate) fn sorter<'a>(&'a self, rights: &'a Rights, sender: remote_write::Sender) -> Sorter<'a> {
+        Sorter::new(&self.routes.router, self.queue, rights, sender)
+    }
+}
+
+impl Paused<'_> {
+    /// Lets the callers go on with the routes of another topology. `spool` has the links of that topology.
+    pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Duration) {
+        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval));
     }
 }
 

@@ -87,27 +87,25 @@ pub(crate) struct Poller<A> {
 impl<A: Ask> Poller<A> {
     /// Asks again and again until `stop`. `place` counts the programs that are asked before this one at the start.
     pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
+        stop.run_until_cancelled(self.keep_asking(place)).await;
+        self.metrics.forget_poll(&self.target);
+    }
+
+    async fn keep_asking(&mut self, place: u32) {
         // After a reload, the wait must not pass over the program's own moment.
-        let wait = first_wait(place, self.every).min(self.next_due().1);
-        if stop.run_until_cancelled(sleep(wait)).await.is_none() {
-            return;
-        }
+        sleep(first_wait(place, self.every).min(self.next_due().1)).await;
         let mut due_ms = self.feed.clock.now_ms();
         loop {
             // While the spool is full, the metrics would only have to wait.
-            let answer = if self.feed.intake.full()[DEFAULT_QUEUE] {
+            let answer = if self.feed.intake.full().has(DEFAULT_QUEUE) {
                 Answer::Failed("the spool is full, so the agent does not ask".to_owned())
             } else {
-                let asked = stop.run_until_cancelled(self.asks.ask(due_ms / 1000, &self.feed)).await;
-                let Some(answer) = asked else { return };
-                answer
+                self.asks.ask(due_ms / 1000, &self.feed).await
             };
             self.report(&answer);
             let wait;
             (due_ms, wait) = self.next_due();
-            if stop.run_until_cancelled(sleep(wait)).await.is_none() {
-                return;
-            }
+            sleep(wait).await;
         }
     }
 

@@ -8,7 +8,7 @@
 use std::fmt::{Display, Write as _};
 use std::io;
 use std::net::IpAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ use forwarder::stomp::DRAINED;
 use futures_util::TryStreamExt as _;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::io::StreamReader;
 use topology::text::Visible;
 
@@ -33,8 +34,7 @@ use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::exchange::{Current, InUse};
-use crate::ingest::intake::{DEFAULT_QUEUE, Intake, PendingCommit};
+use crate::ingest::intake::{Intake, PendingCommit};
 use crate::line;
 use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Refused};
@@ -68,11 +68,12 @@ const RETRY_SECONDS: &str = "10";
 const REFUSED_QUOTED: usize = 5;
 const REFUSED_LINES: HeaderName = HeaderName::from_static("packetboat-refused-lines");
 
-/// Everything behind the listener that a reload exchanges.
+/// Everything that a request needs from the node. A reload or a drain replaces it.
+#[derive(Clone)]
 pub(crate) struct Backend {
     pub(crate) users: Users,
-    /// The queues by their numbers in the intake.
-    pub(crate) queues: Vec<String>,
+    /// The default queue is first.
+    pub(crate) queues: Arc<[String]>,
     pub(crate) intake: Intake,
     /// Whether the agent is being drained.
     pub(crate) is_draining: bool,
@@ -88,7 +89,7 @@ pub(crate) struct HttpClient {
 
 #[derive(Clone)]
 struct Shared {
-    backend: Current<Backend>,
+    backend: watch::Receiver<Backend>,
     clients: Clients,
     gzip_memory: Budget,
     zstd_memory: Budget,
@@ -172,7 +173,7 @@ pub(super) fn refusal(status: StatusCode, why: &impl Display) -> Response {
 }
 
 /// The service behind the listener.
-pub(crate) fn service(backend: Current<Backend>, clients: Clients, clock: Clock) -> Router {
+pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients, clock: Clock) -> Router {
     let (gzip_memory, zstd_memory) = (Budget::new(GZIP_BYTES_ALL), Budget::new(ZSTD_BYTES_ALL));
     Router::new().fallback(answer).with_state(Shared { backend, clients, gzip_memory, zstd_memory, clock })
 }
@@ -216,12 +217,12 @@ async fn take(
     let decoded = decoded(shared, client.address, &head.headers, body);
     let way = (Input::Post, head.uri.path());
     let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
-    let (mut body, _memory) = post.wait(decoded).await??;
+    let (mut body, _memory) = decoded.await?;
     let (mut unfinished, mut turn) = (Unfinished::default(), Turn::default());
     loop {
         let mut read = Vec::new();
         unfinished.continue_in(&mut read);
-        let is_end = post.read(&mut body, &mut read).await?;
+        let is_end = read_some(&mut body, &mut read).await?;
         let (now_seconds, mut checked) = (shared.clock.now_seconds(), Checked::default());
         unfinished.check(&read, now_seconds, &mut checked);
         if is_end {
@@ -230,7 +231,7 @@ async fn take(
         }
         // Only further lines wait. The receipt for earlier ones does not.
         if let Some(until) = post.slowed_until.filter(|_| !checked.is_empty()) {
-            post.wait(sleep_until(until)).await?;
+            sleep_until(until).await;
         }
         post.take(&mut checked, is_end).await?;
         if is_end {
@@ -270,15 +271,24 @@ async fn decoded<'a>(
     }
 }
 
-/// A request that was admitted. A reload may exchange everything behind it.
+/// Reads the next piece of `body`. Returns whether the body has ended.
+pub(super) async fn read_some(
+    body: &mut (impl AsyncRead + Unpin),
+    into: &mut Vec<u8>,
+) -> Result<bool, PostError> {
+    into.reserve(READ_BYTES);
+    let read = timeout(SILENCE_MAX, body.read_buf(into)).await.map_err(|_| PostError::Silent)?;
+    Ok(read.map_err(PostError::Body)? == 0)
+}
+
+/// A request that was admitted.
 pub(super) struct PostRequest {
-    current: Current<Backend>,
-    backend: InUse<Backend>,
+    current: watch::Receiver<Backend>,
+    intake: Intake,
     client: HttpClient,
     admission: Admission,
     path: String,
-    /// The number of the queue in the present backend.
-    queue: usize,
+    queue: String,
     from: Sender,
     permit: ConnectionPermit,
     /// Further lines wait until then, because the client is too fast.
@@ -291,7 +301,7 @@ pub(super) struct PostRequest {
 impl PostRequest {
     /// Finds out who sends, and whether the spool takes metrics for the queue.
     pub(super) async fn open(
-        current: &Current<Backend>,
+        current: &watch::Receiver<Backend>,
         clients: &Clients,
         client: HttpClient,
         (input, path): (Input, &str),
@@ -301,7 +311,8 @@ impl PostRequest {
             return Err(PostError::WebPage);
         }
         let mut permit = clients.enter(client.address, input).map_err(PostError::TooMany)?;
-        let (current, mut backend) = (current.clone(), current.get().await);
+        let mut current = current.clone();
+        let backend = current.borrow_and_update().clone();
         let (login, passcode) = credentials(headers).unzip();
         let claim = Claim {
             login: login.as_deref(),
@@ -309,14 +320,7 @@ impl PostRequest {
             certificate_names: &client.names,
             peer: client.address,
         };
-        // This may take seconds, and a reload must not wait for it.
-        let admitted = loop {
-            match backend.withdrawn().run_until_cancelled(backend.users.admit(claim)).await {
-                Some(admitted) => break admitted,
-                None => backend.exchange(&current).await,
-            }
-        };
-        let admission = admitted.map_err(|denied| {
+        let admission = backend.users.admit(claim).await.map_err(|denied| {
             if denied != Denied::Anonymous {
                 clients.refused_login();
                 backend.intake.troubled_clients().session_refused(client.address, &denied.to_string());
@@ -324,14 +328,14 @@ impl PostRequest {
             PostError::from(denied)
         })?;
         let queue = backend.queue(path, &admission.rights)?;
-        if backend.intake.full()[queue] {
+        if backend.intake.full().has(&queue) {
             return Err(PostError::Full);
         }
         Ok(Self {
             from: Sender { input, peer: client.address.to_canonical().to_string().into() },
             slowed_until: permit.sent(0, Instant::now()),
             current,
-            backend,
+            intake: backend.intake,
             client,
             admission,
             path: path.to_owned(),
@@ -342,13 +346,16 @@ impl PostRequest {
         })
     }
 
-    pub(super) fn backend(&self) -> &Backend {
-        &self.backend
+    pub(super) fn intake(&self) -> &Intake {
+        &self.intake
     }
 
-    /// The number of its queue, and the rights of its client.
-    pub(super) fn way(&self) -> (usize, &Rights) {
-        (self.queue, &self.admission.rights)
+    pub(super) fn queue(&self) -> &str {
+        &self.queue
+    }
+
+    pub(super) fn rights(&self) -> &Rights {
+        &self.admission.rights
     }
 
     pub(super) fn from(&self) -> &Sender {
@@ -379,55 +386,15 @@ impl PostRequest {
         Ok(())
     }
 
-    /// Goes on with the new backend after a reload. The user and the queue may be gone.
-    async fn exchange(&mut self) -> Result<(), PostError> {
-        self.backend.exchange(&self.current).await;
-        self.admission = self.backend.users.admit_again(&self.admission, &self.client.names).await?;
-        self.queue = self.backend.queue(&self.path, &self.admission.rights)?;
-        Ok(())
-    }
-
-    /// Waits for `event`. A reload does not wait with it.
-    pub(super) async fn wait<T>(&mut self, event: impl Future<Output = T>) -> Result<T, PostError> {
-        let mut event = pin!(event);
-        loop {
-            tokio::select! {
-                happened = &mut event => return Ok(happened),
-                () = self.backend.withdrawn().cancelled() => {}
-            }
-            self.exchange().await?;
-        }
-    }
-
-    /// Reads the next piece of `body`. Returns whether the body has ended.
-    pub(super) async fn read(
-        &mut self,
-        body: &mut (impl AsyncRead + Unpin),
-        into: &mut Vec<u8>,
-    ) -> Result<bool, PostError> {
-        into.reserve(READ_BYTES);
-        loop {
-            tokio::select! {
-                read = timeout(SILENCE_MAX, body.read_buf(into)) => {
-                    return Ok(read.map_err(|_| PostError::Silent)?.map_err(PostError::Body)? == 0);
-                }
-                () = self.backend.withdrawn().cancelled() => {}
-            }
-            self.exchange().await?;
-        }
-    }
-
-    /// Waits until the spool has room.
+    /// Waits until the spool has room. Then checks user and queue again if a reload or a drain has come since.
     pub(super) async fn room(&mut self) -> Result<(), PostError> {
-        let deadline = Instant::now() + FULL_MAX;
-        loop {
-            let room = self.backend.withdrawn().run_until_cancelled(self.backend.intake.room(self.queue));
-            match timeout_at(deadline, room).await {
-                Ok(Some(())) => return Ok(()),
-                Ok(None) => self.exchange().await?,
-                Err(_) => return Err(PostError::Full),
-            }
+        let room = timeout(FULL_MAX, self.intake.room(&self.queue)).await;
+        if self.current.has_changed().unwrap_or_default() {
+            let backend = self.current.borrow_and_update().clone();
+            self.admission = backend.users.admit_again(&self.admission, &self.client.names).await?;
+            self.queue = backend.queue(&self.path, &self.admission.rights)?;
         }
+        room.map_err(|_| PostError::Full)
     }
 
     /// Hands lines to the intake once there is room.
@@ -436,7 +403,7 @@ impl PostRequest {
         self.admission.rights.refuse_names(checked, 0);
         let posted = &mut self.posted;
         posted.note(checked);
-        let pending = self.backend.intake.take(&self.from, self.queue, checked).await;
+        let pending = self.intake.take(&self.from, &self.queue, checked).await;
         if !posted.pending.shares_commit_with(&pending) {
             posted.pending = std::mem::replace(&mut posted.pending, PendingCommit::of_nothing()).and(pending);
         }
@@ -445,26 +412,26 @@ impl PostRequest {
 }
 
 impl Backend {
-    /// The number of the queue that `path` names, if the agent takes metrics and these rights allow it.
-    fn queue(&self, path: &str, rights: &Rights) -> Result<usize, PostError> {
+    /// The queue that `path` names, if the agent takes metrics and these rights allow it.
+    fn queue(&self, path: &str, rights: &Rights) -> Result<String, PostError> {
         if self.is_draining {
             return Err(PostError::Drained);
         }
         let name = percent_decode_str(path).collect::<Vec<u8>>();
         // A queue's name need not begin with a slash, and a path must.
         let names = [path.as_bytes(), &name, name.get(1..).unwrap_or_default()];
-        let find = |name| self.queues.iter().position(|queue| queue.as_bytes() == name);
-        let place = if path == "/" { Some(DEFAULT_QUEUE) } else { names.into_iter().find_map(find) };
+        let find = |name| self.queues.iter().find(|queue| queue.as_bytes() == name);
+        let place = if path == "/" { self.queues.first() } else { names.into_iter().find_map(find) };
         let queue = place.ok_or_else(|| {
             let paths =
                 self.queues.iter().map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)));
             PostError::NoQueue(Visible(&name).to_string(), paths.collect::<Vec<_>>().join(", "))
         })?;
-        if rights.may_send(&self.queues[queue]) {
-            return Ok(queue);
+        if rights.may_send(queue) {
+            return Ok(queue.clone());
         }
         let login = rights.login().unwrap_or_default().to_owned();
-        Err(PostError::NotAllowed(login, self.queues[queue].clone()))
+        Err(PostError::NotAllowed(login, queue.clone()))
     }
 }
 

@@ -21,16 +21,17 @@ use axum::response::{IntoResponse, Response};
 use forwarder::remote_write::{Item, Message, MessageError, Sender, TENANT_BYTES_MAX, Version};
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::head::{Compression, Head};
 use self::repeats::Repeats;
+use super::intake::Routing;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
 use super::requests::Taken;
 use crate::clients::Clients;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::network::with_a_share;
-use crate::exchange::Current;
 use crate::line::Input;
 use crate::spool::Sealed;
 
@@ -51,7 +52,7 @@ const QUICK_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 struct Shared {
-    backend: Current<Backend>,
+    backend: watch::Receiver<Backend>,
     clients: Clients,
     /// A request may wait for `messages` while it holds a part of `bodies`, and never the other way round.
     bodies: Budget,
@@ -148,7 +149,7 @@ impl IntoResponse for WriteError {
 }
 
 /// The service behind the listener.
-pub(crate) fn service(backend: Current<Backend>, clients: Clients) -> Router {
+pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
     let (bodies, messages) = (Budget::new(MEMORY_BYTES), Budget::new(MEMORY_BYTES));
     let (hasher, repeats) = Default::default();
     Router::new().fallback(answer).with_state(Shared { backend, clients, bodies, messages, hasher, repeats })
@@ -164,7 +165,7 @@ async fn answer(
     let taken = take(&shared, client, &head, &mut body).await;
     if let Err(error) = &taken {
         if error.is_trouble() {
-            note_trouble(&*shared.backend.get().await, address, error);
+            note_trouble(&shared.backend.borrow(), address, error);
         }
         post::read_on(&head, &mut body).await;
     }
@@ -187,15 +188,17 @@ async fn take(
     // A request waits only before its first sample. If its sender gave up in the middle, it would send those samples again.
     match post.client_due() {
         Some(due) if due > Instant::now() + RATE_WAIT => return Err(WriteError::TooFast),
-        Some(due) => post.wait(sleep_until(due)).await?,
+        Some(due) => sleep_until(due).await,
         None => {}
     }
-    let (message, mut memory) = read_message(shared, &mut post, address, said.compression, body).await?;
+    let (message, mut memory) = read_message(shared, address, said.compression, body).await?;
     post.room().await?;
-    let sender = (address, head.headers.get(header::USER_AGENT), post.way().1.login());
+    let sender = (address, head.headers.get(header::USER_AGENT), post.rights().login());
     let sender = shared.hasher.hash_one(sender);
+    let intake = post.intake().clone();
+    let routing = intake.routing(post.queue()).await.map_err(PostError::from)?;
     let (pieces, mut taken) =
-        at_length(message.len(), || cut(shared, &post, &said, sender, &message, &mut memory))?;
+        at_length(message.len(), || cut(shared, (&post, &routing), &said, sender, &message, &mut memory))?;
     let hash = shared.hasher.hash_one((
         sender,
         head.uri.path_and_query().map(|it| it.as_str()),
@@ -213,7 +216,7 @@ async fn take(
         return Ok(answer);
     }
     post.count(taken.floats + taken.histograms + taken.refused.refused_count());
-    let pending = post.backend().intake.accept_request(post.from(), pieces, &mut taken).await;
+    let pending = intake.accept_request(routing, post.from(), pieces, &mut taken).await;
     shared.repeats.lock().note(hash, pending.clone(), Instant::now());
     pending.committed().await.map_err(PostError::from)?;
     Ok(answer)
@@ -227,13 +230,12 @@ fn note_trouble(backend: &Backend, client: IpAddr, why: &impl Display) {
 /// Reads the body, and decompresses it. Returns the message and its memory.
 async fn read_message(
     shared: &Shared,
-    post: &mut PostRequest,
     client: IpAddr,
     compression: Compression,
     body: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Vec<u8>, Share), WriteError> {
     let mut body_memory = shared.bodies.share(with_a_share(client));
-    let compressed = read_whole(post, body, &mut body_memory).await?;
+    let compressed = read_whole(body, &mut body_memory).await?;
     let bytes = match compression {
         Compression::Snappy => snap::raw::decompress_len(&compressed).map_err(|_| WriteError::Snappy)?,
         Compression::Zstd => {
@@ -247,7 +249,7 @@ async fn read_message(
         return Err(WriteError::TooLarge);
     }
     let memory = shared.messages.wait_for(with_a_share(client), memory_for(bytes));
-    let memory = post.wait(timeout(MEMORY_WAIT, memory)).await?.map_err(|_| WriteError::NoMemory)?;
+    let memory = timeout(MEMORY_WAIT, memory).await.map_err(|_| WriteError::NoMemory)?;
     let message = at_length(bytes, || match compression {
         Compression::Snappy => {
             snap::raw::Decoder::new().decompress_vec(&compressed).map_err(|_| WriteError::Snappy)
@@ -265,19 +267,18 @@ fn memory_for(bytes: usize) -> usize {
 /// Checks a `message`, and cuts it into compressed pieces. `memory` grows if they are unusually large.
 fn cut(
     shared: &Shared,
-    post: &PostRequest,
+    (post, routing): (&PostRequest, &Routing<'_>),
     head: &Head,
     sender: u64,
     message: &[u8],
     memory: &mut Share,
 ) -> Result<(Vec<Sealed>, Taken), WriteError> {
-    let (intake, (queue, rights)) = (&post.backend().intake, post.way());
     let mut items = Message::new(message, head.version)?;
     let mut next = items.next_item()?;
     let replica =
         if let Some(Item::Series(first)) = &next { head::replica(&first.labels) } else { Vec::new() };
     let (id, is_version_2) = (shared.hasher.hash_one((sender, replica)), head.version == Version::Two);
-    let mut sorter = intake.sorter(queue, rights, Sender { id, is_version_2, tenant: head.tenant.clone() });
+    let mut sorter = routing.sorter(post.rights(), Sender { id, is_version_2, tenant: head.tenant.clone() });
     let (mut pieces, mut bytes) = (Vec::new(), 0);
     while let Some(mut item) = next {
         if let Item::Series(series) = &mut item {
@@ -285,7 +286,7 @@ fn cut(
         }
         sorter.add(item);
         next = items.next_item()?;
-        for sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| intake.seal(piece)) {
+        for sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| post.intake().seal(piece)) {
             bytes += sealed.body_bytes();
             pieces.push(sealed);
         }
@@ -307,11 +308,7 @@ fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
 }
 
 /// Reads a whole body, because snappy's block format cannot be read in pieces. `memory` grows with it.
-async fn read_whole(
-    post: &mut PostRequest,
-    body: &mut (impl AsyncRead + Unpin),
-    memory: &mut Share,
-) -> Result<Vec<u8>, WriteError> {
+async fn read_whole(body: &mut (impl AsyncRead + Unpin), memory: &mut Share) -> Result<Vec<u8>, WriteError> {
     let (mut whole, deadline) = (Vec::new(), Instant::now() + BODY_TIME);
     loop {
         if whole.capacity() - whole.len() < READ_BYTES {
@@ -321,7 +318,7 @@ async fn read_whole(
             }
             whole.reserve_exact(capacity - whole.len());
         }
-        if post.read(body, &mut whole).await? {
+        if post::read_some(body, &mut whole).await? {
             return Ok(whole);
         } else if whole.len() > BODY_BYTES_MAX {
             return Err(WriteError::TooLarge);

@@ -85,8 +85,8 @@ impl Router {
     }
 
     /// The same router with these rules.
-    pub(crate) fn with_rules(self, rules: Rules) -> Self {
-        Self { rules: Arc::new(rules), ..self }
+    pub(crate) fn with_rules(self, rules: impl Into<Arc<Rules>>) -> Self {
+        Self { rules: rules.into(), ..self }
     }
 
     /// The rules to apply before [`Self::pieces`].

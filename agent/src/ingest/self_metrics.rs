@@ -62,16 +62,9 @@ impl Totals {
     }
 }
 
-impl Totals {
-    /// The same for the time after a reload, when the counter of refused lines starts over.
-    pub(crate) fn after_reload(self) -> Self {
-        Self { refused: 0, ..self }
-    }
-}
-
 impl SelfMetrics {
-    /// Reports every minute until `stop`, the first time after a whole minute. Returns the totals at the last report.
-    pub(crate) async fn keep_sending(mut self, stop: CancellationToken) -> Totals {
+    /// Reports every minute until `stop`, the first time after a whole minute.
+    pub(crate) async fn keep_sending(mut self, stop: CancellationToken) {
         let mut tick = interval_at(Instant::now() + INTERVAL, INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut minute, mut stamps) = (0, Stamps::default());
@@ -79,12 +72,11 @@ impl SelfMetrics {
             minute = next_minute(minute, self.clock.now_seconds());
             stop.run_until_cancelled(self.send(minute, &mut stamps)).await;
         }
-        self.sent
     }
 
     /// Sends one report, unless the spool has no room for it. The next report then covers this minute too.
     async fn send(&mut self, minute: i64, stamps: &mut Stamps) {
-        if self.intake.full()[DEFAULT_QUEUE] {
+        if self.intake.full().has(DEFAULT_QUEUE) {
             return;
         }
         let Ok(Ok(mut report)) = self.spool.read(|spool| spool.report()).await else { return };

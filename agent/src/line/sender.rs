@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use topology::model::Protocol;
+
 use crate::line::Reason;
 
 /// How a line came in. The `input` label of the metrics shows it.
@@ -37,24 +39,50 @@ pub enum Input {
     Link,
 }
 
+/// How the clients of an input connect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listener {
+    /// Each keeps a connection to the listener for this protocol.
+    Stream(Protocol),
+    /// They send requests to the listener for this protocol.
+    Http(Protocol),
+}
+
+/// Each input with its label and its listener, in the order of the discriminants.
+const INPUTS: &[(Input, &str, Option<Listener>)] = &[
+    (Input::Stomp, "stomp", Some(Listener::Stream(Protocol::Stomp))),
+    (Input::Graphite, "graphite", Some(Listener::Stream(Protocol::Graphite))),
+    (Input::Udp, "udp", None),
+    (Input::Unix, "unix", Some(Listener::Stream(Protocol::Unix))),
+    (Input::Post, "post", Some(Listener::Http(Protocol::Post))),
+    (Input::RemoteWrite, "remote_write", Some(Listener::Http(Protocol::RemoteWrite))),
+    (Input::Pickle, "pickle", Some(Listener::Stream(Protocol::Pickle))),
+    (Input::Queue, "queue", None),
+    (Input::Node, "node", None),
+    (Input::Collect, "collect", None),
+    (Input::Munin, "munin", None),
+    (Input::Prometheus, "prometheus", None),
+    (Input::Own, "self", None),
+    (Input::Link, "link", None),
+];
+
 impl Input {
     /// All inputs, in the order of their discriminants.
-    pub const ALL: [Self; 14] = [
-        Self::Stomp,
-        Self::Graphite,
-        Self::Udp,
-        Self::Unix,
-        Self::Post,
-        Self::RemoteWrite,
-        Self::Pickle,
-        Self::Queue,
-        Self::Node,
-        Self::Collect,
-        Self::Munin,
-        Self::Prometheus,
-        Self::Own,
-        Self::Link,
-    ];
+    pub const ALL: [Self; INPUTS.len()] = {
+        let mut all = [Self::Stomp; INPUTS.len()];
+        let mut place = 0;
+        while place < all.len() {
+            all[place] = INPUTS[place].0;
+            assert!(all[place] as usize == place, "the rows must have the order of the inputs");
+            place += 1;
+        }
+        all
+    };
+
+    /// The listener whose connections count as those of this input.
+    pub(crate) fn listener(self) -> Option<Listener> {
+        INPUTS[self as usize].2
+    }
 
     /// The reasons for which its lines may be refused.
     pub(crate) fn reasons(self) -> impl Iterator<Item = Reason> {
@@ -63,22 +91,7 @@ impl Input {
 
     /// The value of the `input` label.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Stomp => "stomp",
-            Self::Graphite => "graphite",
-            Self::Udp => "udp",
-            Self::Unix => "unix",
-            Self::Post => "post",
-            Self::RemoteWrite => "remote_write",
-            Self::Pickle => "pickle",
-            Self::Queue => "queue",
-            Self::Node => "node",
-            Self::Collect => "collect",
-            Self::Munin => "munin",
-            Self::Prometheus => "prometheus",
-            Self::Own => "self",
-            Self::Link => "link",
-        }
+        INPUTS[self as usize].1
     }
 }
 

@@ -4,7 +4,6 @@
 use topology::model::{Agent, Database, Link, MeshView, Queue, Upstream, WhenFull};
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
-use crate::ingest::rules::Rules;
 use crate::links::series;
 use crate::spool::{LinkConfig, QueueConfig, SpoolConfig};
 
@@ -83,7 +82,7 @@ impl Backlogs {
                 });
             }
         }
-        let mut backlogs = Self { all, router: Router::new(&ways).with_rules(Rules::new(&agent.rules)) };
+        let mut backlogs = Self { all, router: Router::new(&ways) };
         backlogs.choose_series(&agent.forward);
         backlogs
     }

@@ -8,10 +8,10 @@ use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
 use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, drain};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Agent, Collect, MeshView, Peer};
+use topology::model::{Collect, Peer};
 
 use crate::clients::neighbours::Neighbours;
-use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
+use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_hops;
 use crate::line;
 use crate::line::Checked;
@@ -30,22 +30,20 @@ pub(crate) struct Collector {
 }
 
 impl Collector {
-    /// Prepares `agent` to collect as `collect` says.
+    /// Prepares the agent `node` of `mesh` to collect as `collect` says. The batches there may come from `origins`.
     pub(crate) fn new(
-        mesh: &MeshView,
-        agent: &Agent,
+        (mesh, node): (&str, &str),
         collect: &Collect,
+        origins: Vec<String>,
         intake: Intake,
         neighbours: Neighbours,
         clock: Clock,
     ) -> Self {
-        // A checked topology names only queues of the mesh here.
-        let queue = mesh.queues.iter().position(|queue| queue.name == collect.queue).unwrap_or(DEFAULT_QUEUE);
         let upstream = (&*collect.from, &collect.upstream);
         let inspector = Inspector::new(upstream, intake.clone(), Input::Collect, neighbours, clock.clone());
         let settings = SubscriptionSettings {
             queue: collect.queue.clone(),
-            mesh: mesh.name.as_str().into(),
+            mesh: mesh.into(),
             prefetch: PREFETCH,
             prefetch_max: PREFETCH_MAX,
             fresh_first: collect.pacing.fresh_first,
@@ -53,13 +51,12 @@ impl Collector {
             hold_max: HOLD_MAX,
             clock: clock.clone(),
         };
-        let origins = mesh.collected.get(&collect.from).cloned().unwrap_or_default();
         let peer = Peer { name: collect.from.clone(), origins };
         let into = SpoolConnector(SpoolStore {
             intake,
-            queue,
+            queue: collect.queue.clone(),
             from: Sender { input: Input::Collect, peer: collect.name.as_str().into() },
-            node: agent.name.clone(),
+            node: node.to_owned(),
             peer: TrustedPeer::dialled(&peer),
             clock,
             chain: CommitChain::default(),
@@ -83,7 +80,7 @@ impl Collector {
 #[derive(Clone)]
 struct SpoolStore {
     intake: Intake,
-    queue: usize,
+    queue: String,
     from: Sender,
     node: String,
     /// The node that is collected from.
@@ -95,7 +92,7 @@ struct SpoolStore {
 
 impl Store for SpoolStore {
     async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
-        if self.intake.full()[self.queue] {
+        if self.intake.full().has(&self.queue) {
             return Err(full());
         }
         // The lines would make an open batch fail, which other senders share.
@@ -108,7 +105,7 @@ impl Store for SpoolStore {
             Some(label) => {
                 check_hops(label, &self.node).map_err(|error| StoreError::Refused(error.to_string()))?;
                 self.intake
-                    .accept_peer_batch(&self.chain, &self.from, self.queue, &self.peer, batch, &lines)
+                    .accept_peer_batch(&self.chain, &self.from, &self.queue, &self.peer, batch, &lines)
                     .await
             }
             None => {
@@ -116,7 +113,7 @@ impl Store for SpoolStore {
                 // The inspector has checked these lines.
                 line::check_accepted(&lines, self.clock.now_seconds(), &mut checked);
                 // `accept` would wait for room if the spool became full just now.
-                self.intake.take_in(Some(&self.chain), &self.from, self.queue, &mut checked).await
+                self.intake.take_in(Some(&self.chain), &self.from, &self.queue, &mut checked).await
             }
         };
         Ok(Box::pin(async move {
@@ -139,7 +136,7 @@ impl Connect for SpoolConnector {
     type Error = StoreError;
 
     async fn connect(&mut self) -> Result<Self::Session, StoreError> {
-        if self.0.intake.full()[self.0.queue] {
+        if self.0.intake.full().has(&self.0.queue) {
             return Err(full());
         }
         Ok(StoreSink::new(Arc::new(SpoolStore { chain: CommitChain::default(), ..self.0.clone() })))

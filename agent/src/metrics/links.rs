@@ -110,6 +110,21 @@ impl LinkMetrics {
         })
     }
 
+    /// Removes all series of the link `to`. It need not have each of them.
+    pub(super) fn forget(&self, to: &str) {
+        let to = &[to];
+        for counters in [&self.forwarded, &self.delivered, &self.reconnects] {
+            drop(counters.remove_label_values(to));
+        }
+        let in_flight = [&self.in_flight_batches, &self.oldest_in_flight_seconds];
+        for gauges in [&self.up, &self.stalled, &self.slow, &self.paused].into_iter().chain(in_flight) {
+            drop(gauges.remove_label_values(to));
+        }
+        for histograms in [&self.confirm_seconds, &self.delivery_age_seconds] {
+            drop(histograms.remove_label_values(to));
+        }
+    }
+
     /// Sets the gauges of the link `to`.
     pub(super) fn show(&self, to: &str, status: &LinkStatus) {
         let to = &[to];

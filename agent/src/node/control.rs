@@ -21,7 +21,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
-use crate::node::plaintext;
+use crate::node::listeners::Sockets;
 use crate::node::steering::{Order, Orders, covers};
 use crate::spool::{CONTROL_SOCKET, Change, SpoolHandle, Touched};
 use crate::status::monitor::Monitor;
@@ -55,10 +55,7 @@ pub(super) struct Controlled {
     pub(super) spool: SpoolHandle,
     pub(super) monitor: Monitor,
     pub(super) orders: Orders,
-    /// The names of the links, as the status shows them.
-    pub(super) links: Vec<String>,
-    /// The listeners, if a drain has closed those for plaintext.
-    pub(super) closed: Option<Listen>,
+    pub(super) listen: Listen,
     pub(super) clock: Clock,
 }
 
@@ -157,18 +154,22 @@ async fn carry_out(request: &str, agent: &Controlled) -> Result<Value, String> {
 }
 
 async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, String> {
+    let watched = agent.monitor.watched();
+    let links: Vec<&str> = watched.links.iter().map(|link| link.watch.name()).collect();
     if let Order::Pause(link) | Order::Resume(link) = order
-        && !agent.links.iter().any(|known| covers(link, known))
+        && !links.iter().any(|known| covers(link, known))
     {
-        let known = if agent.links.is_empty() { "none".to_owned() } else { agent.links.join(", ") };
+        let known = if links.is_empty() { "none".to_owned() } else { links.join(", ") };
         return Err(format!("the agent has no link `{link}`; it has {known}"));
     }
     let wanted = agent.orders.wanted().borrow().clone();
-    match (order, &agent.closed) {
-        (Order::CancelDrain, Some(listen)) if wanted.is_draining() => {
-            plaintext::check_free(listen).await.map_err(|error| format!("the drain goes on: {error:#}"))?;
+    match order {
+        Order::CancelDrain if wanted.is_draining() && watched.draining_since_ms.is_some() => {
+            Sockets::bind_closed(&agent.listen)
+                .await
+                .map_err(|error| format!("the drain goes on: {error:#}"))?;
         }
-        (Order::Resume(link), _) => {
+        Order::Resume(link) => {
             if let Some(whole) = wanted.paused_around(link) {
                 return Err(format!(
                     "`{link}` is a part of `{whole}`, which is paused as a whole: resume `{whole}`"

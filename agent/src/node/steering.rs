@@ -1,9 +1,7 @@
 //! An operator's orders to a running agent: a drain, and paused links. A file in the spool's directory keeps them, so a restart
 //! changes nothing.
 //!
-//! An order takes three steps. The control socket notes it as wanted. The plaintext listeners close or open, and then it is due.
-//! Then the agent follows it. A pause stops only its link. A drain restarts everything behind the listeners, as a reload
-//! does. So once the status shows a drain, every metric that came in is in the spool.
+//! The control socket notes an order as wanted. The task of a link follows its pause, and the node follows a drain.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,7 +38,7 @@ pub(crate) enum Order {
 }
 
 /// Takes the orders to one agent. Cheap to clone.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Orders {
     file: PathBuf,
     wanted: watch::Sender<Steering>,
@@ -77,18 +75,18 @@ pub(crate) fn covers(named: &str, link: &str) -> bool {
     link.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
-/// Runs a `link` until `stop`, except while the `due` orders pause it.
+/// Runs a `link` until `stop`, except while the `orders` pause it.
 pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
     link: impl Fn(CancellationToken) -> F,
     watch: &LinkWatch,
-    mut due: watch::Receiver<Steering>,
+    mut orders: watch::Receiver<Steering>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     while !stop.is_cancelled() {
-        let paused_since_ms = due.borrow().paused_since_ms(watch.name());
+        let paused_since_ms = orders.borrow().paused_since_ms(watch.name());
         let changed = async {
-            if due.wait_for(|due| due.paused_since_ms(watch.name()) != paused_since_ms).await.is_err() {
-                // The listeners have ended, and the agent is about to end.
+            if orders.wait_for(|now| now.paused_since_ms(watch.name()) != paused_since_ms).await.is_err() {
+                // The agent is about to end.
                 std::future::pending().await
             }
         };

@@ -34,9 +34,9 @@ impl TaskGroup {
         self.tasks.spawn(async move { (name, work.await) });
     }
 
-    /// The token that tells the tasks to stop.
-    pub(crate) fn stop_token(&self) -> CancellationToken {
-        self.stop.clone()
+    /// Tells the tasks to stop.
+    pub(crate) fn stop(&self) {
+        self.stop.cancel();
     }
 
     /// Waits until a task ends early. Returns its name and its error. Waits for ever if there are no tasks.
@@ -51,7 +51,7 @@ impl TaskGroup {
 
     /// Tells the tasks to stop, and waits until they have ended.
     pub(crate) async fn finish(mut self) -> Result<()> {
-        self.stop.cancel();
+        self.stop();
         while let Some(ended) = self.tasks.join_next().await {
             let (name, done) = ended.context("a task ended by a panic")?;
             done.with_context(|| format!("{name} failed while stopping"))?;

@@ -13,6 +13,7 @@ use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, drain};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
+use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -23,15 +24,14 @@ use super::graphite::line;
 use super::network::{FIRST_PORT, World};
 use super::scenario::{Episode, Route, Scenario};
 use crate::clients::neighbours::Neighbours;
-use crate::exchange::{Current, Exchange};
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
 use crate::links::backlog_sender::BacklogSender;
 use crate::links::backlogs::{Backlogs, DrainedBy};
+use crate::links::consume::Consuming;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{GraphiteUplink, Subscriber};
 use crate::metrics::Metrics;
-use crate::node::consumer::subscribers;
 use crate::spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_RESTS, Spool, SpoolHandle, Subscribers};
 use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
@@ -54,7 +54,7 @@ struct Agent {
     /// The names of its backlogs of the first queue. Nobody drains those of the second.
     backlogs: Vec<String>,
     senders: Vec<BacklogSender>,
-    server: Exchange<Backend>,
+    server: watch::Receiver<Arc<Backend>>,
 }
 
 fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
@@ -101,7 +101,7 @@ impl Mesh {
             Vec::from_iter(mesh.agents.iter().map(|agent| Agent::start(&mesh, agent, world, &clock)));
         let dialler = |agent: &Agent, node: &str| Dialler {
             world: world.clone(),
-            server: agent.server.current(),
+            server: agent.server.clone(),
             node: node.to_owned(),
             clock: clock.clone(),
         };
@@ -121,9 +121,14 @@ impl Mesh {
                 unreachable!("the topology has no other")
             };
             let intake = &agents[0].intake;
-            for subscriber in
-                subscribers(&mesh.view("c"), consumer, intake.clone(), Neighbours::none(), &clock)
-            {
+            let consuming = Consuming {
+                mesh: mesh.name.clone(),
+                consumer: consumer.clone(),
+                intake: intake.clone(),
+                neighbours: Neighbours::none(),
+                clock: clock.clone(),
+            };
+            for subscriber in consuming.subscribers() {
                 let graphite = GraphiteUplink::new(
                     "c",
                     upstream,
@@ -279,9 +284,9 @@ impl Agent {
             peers: Peers::new(&view.peers),
             ..stomp::Settings::new(&view.name, &agent.name, queues)
         };
-        let server = Exchange::new(CancellationToken::new());
         let (settings, users) = (Arc::new(settings), Users::everybody());
-        server.offer(Backend { settings, users, intake: intake.clone(), subscribers: subscribers.into() });
+        let backend = Backend { settings, users, intake: intake.clone(), subscribers: subscribers.into() };
+        let (_, server) = watch::channel(Arc::new(backend));
         let backlogs = backlogs.all.into_iter().filter(|it| it.queue == 0).map(|it| it.link.name).collect();
         Self { spool, router, intake, backlogs, senders, server }
     }
@@ -291,7 +296,7 @@ impl Agent {
 #[derive(Clone)]
 struct Dialler {
     world: World,
-    server: Current<Backend>,
+    server: watch::Receiver<Arc<Backend>>,
     node: String,
     clock: Clock,
 }

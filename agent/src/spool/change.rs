@@ -119,6 +119,11 @@ pub struct ChangeProgress {
 /// Why a change cannot be made.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
+    /// The agent got other links while it made the change.
+    #[error(
+        "the agent has reloaded its topology, so a part of the change may be missing: run the command again"
+    )]
+    Reloaded,
     /// The spool does not know the link.
     #[error("the spool has no link `{name}`; its links are {}", known.join(", "))]
     NoSuchLink {
@@ -351,13 +356,13 @@ impl ChangeProgress {
 }
 
 impl Spool {
-    /// Prepares a change. [`Self::go_on`] then makes it, slice by slice.
+    /// Prepares a change. [`Self::change_slice`] then makes it, slice by slice.
     pub fn begin_change(&self, change: Change) -> Result<ChangeProgress, ChangeError> {
         ChangeProgress::begin(&self.db, change, self.records.next_id - 1)
     }
 
     /// Makes the next slice of a change. Returns whether there is more to do.
-    pub fn go_on(&mut self, progress: &mut ChangeProgress, now_ms: i64) -> Result<bool, SpoolError> {
+    pub fn change_slice(&mut self, progress: &mut ChangeProgress, now_ms: i64) -> Result<bool, SpoolError> {
         if progress.lacks_room(self) {
             return Ok(false);
         }
@@ -394,7 +399,7 @@ impl Spool {
                 Some(target) => self.move_to(target, found),
                 None => Ok(()),
             },
-            // `go_on` replays by itself, because it has to count the lines.
+            // `change_slice` replays by itself, because it has to count the lines.
             ChangeAction::Replay { .. } => Ok(()),
         }
     }

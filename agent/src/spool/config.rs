@@ -6,7 +6,7 @@ use std::time::Duration;
 use topology::model::{Hold, Pattern, RingPlace, WhenFull};
 
 /// The configuration of a spool. Its names come from a checked topology.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct SpoolConfig {
     /// The directory that holds the spool.
     pub dir: PathBuf,

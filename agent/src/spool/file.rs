@@ -4,7 +4,6 @@
 pub(super) mod durable;
 mod full;
 pub(super) mod header;
-pub(super) mod kept;
 pub(super) mod limits;
 pub(super) mod log;
 pub(super) mod no_file;

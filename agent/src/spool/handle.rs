@@ -2,6 +2,7 @@
 //! requests wait in lists that the thread reads.
 
 pub(super) mod commit;
+pub(super) mod full_queues;
 mod group;
 mod lease_requests;
 mod pending_acks;
@@ -18,6 +19,7 @@ use forwarder::{Clock, Lane, LeaseKey};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
+use crate::spool::handle::full_queues::FullQueues;
 use crate::spool::handle::lease_requests::{LeaseRequest, LeaseRequests};
 use crate::spool::handle::pending_acks::{ACKS_ALONE_MAX, PendingAcks};
 pub(super) use crate::spool::handle::pending_losses::InputLoss;
@@ -27,7 +29,7 @@ use crate::spool::leases::LinkLeases;
 use crate::spool::seal::CompressorPool;
 use crate::spool::{
     Change, ChangeError, Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, RawBatch,
-    Sealed, Spool, SpoolError, Touched, Verdict,
+    Sealed, Spool, SpoolConfig, SpoolError, Touched, Verdict,
 };
 
 /// Full batches that may be sealed and not committed yet. This bounds the memory between intake and disk.
@@ -37,22 +39,39 @@ const SHARES_OF_A_SLOT: usize = 16;
 
 /// Sends work to the spool thread. Cheap to clone. The thread ends once all clones are dropped, or after
 /// [`SpoolHandle::close`].
+///
+/// A handle knows the links by the numbers that they had when it was made. It stays valid for all links that
+/// [`SpoolHandle::reconfigure`] leaves running.
 #[derive(Clone)]
 pub struct SpoolHandle {
     commands: mpsc::Sender<Command>,
     slots: Arc<Semaphore>,
-    /// By queue, whether the spool takes nothing for it.
-    full: watch::Receiver<Arc<[bool]>>,
+    full: watch::Receiver<FullQueues>,
     failures: watch::Receiver<()>,
     compressors: Arc<CompressorPool>,
     pending_acks: Arc<PendingAcks>,
     lease_requests: Arc<LeaseRequests>,
     pending_losses: Arc<PendingLosses>,
+    links: Arc<Links>,
+}
+
+/// The links of one configuration.
+struct Links {
     /// By link.
-    leases: Arc<[Arc<LinkLeases>]>,
-    link_sets: Arc<[LinkSet]>,
+    leases: Vec<Arc<LinkLeases>>,
     /// By link, whether its acks are written at once.
-    urgent_acks: Arc<[bool]>,
+    urgent_acks: Vec<bool>,
+    sets: Vec<LinkSet>,
+}
+
+impl Links {
+    fn of(spool: &Spool) -> Arc<Self> {
+        Arc::new(Self {
+            leases: spool.links.iter().map(|link| Arc::clone(&link.leases)).collect(),
+            urgent_acks: spool.config.links.iter().map(|link| link.refuses_repeats).collect(),
+            sets: spool.config.link_sets.clone(),
+        })
+    }
 }
 
 /// Batches and acknowledgements that become durable together, or not at all.
@@ -152,7 +171,7 @@ impl SpoolHandle {
     /// Returns a handle for `spool`, and the worker to run on a thread of its own.
     pub fn new(spool: Spool, metrics: Arc<Metrics>, clock: Clock) -> (Self, SpoolThread) {
         let (commands, inbox) = mpsc::channel(SLOTS * SHARES_OF_A_SLOT);
-        let (tell_full, full) = watch::channel(spool.full_queues());
+        let (tell_full, full) = watch::channel(FullQueues::of(&spool));
         let (tell_failure, failures) = watch::channel(());
         let handle = Self {
             commands,
@@ -163,9 +182,7 @@ impl SpoolHandle {
             pending_acks: Arc::default(),
             lease_requests: Arc::default(),
             pending_losses: Arc::default(),
-            leases: spool.links.iter().map(|link| Arc::clone(&link.leases)).collect(),
-            link_sets: spool.config.link_sets.iter().cloned().collect(),
-            urgent_acks: spool.config.links.iter().map(|link| link.refuses_repeats).collect(),
+            links: Links::of(&spool),
         };
         let worker = SpoolThread {
             spool,
@@ -184,32 +201,41 @@ impl SpoolHandle {
         (handle, worker)
     }
 
+    /// Applies `config`, and returns a handle with the new numbers of the links. The links named in `running` keep their leases.
+    /// Nobody may append meanwhile, or later append a batch that was sealed before. `None`: nothing has changed, because the
+    /// disk is full or the file was corrupt.
+    pub(crate) async fn reconfigure(
+        &self,
+        config: SpoolConfig,
+        running: Vec<String>,
+    ) -> Result<Option<Self>, SpoolClosed> {
+        let links = self.attempt(move |spool| spool.reconfigure(config, &running).map(|()| Links::of(spool)));
+        let Some(links) = links.await? else { return Ok(None) };
+        // The thread tells the new queues before it answers the next command.
+        self.look(|_| ()).await?;
+        Ok(Some(Self { links, ..self.clone() }))
+    }
+
     /// Waits until the spool takes metrics for a queue. Cancel-safe.
-    pub async fn room(&self, queue: usize) {
-        self.wait_until(|full| !full[queue]).await;
+    pub async fn room(&self, queue: &str) {
+        self.wait_until(|full| !full.has(queue)).await;
     }
 
     /// Waits until the spool takes metrics for any queue. Cancel-safe.
     pub async fn any_room(&self) {
-        self.wait_until(|full| !full.iter().all(|&full| full)).await;
+        self.wait_until(|full| !full.all()).await;
     }
 
-    async fn wait_until(&self, has_room: impl Fn(&[bool]) -> bool) {
+    async fn wait_until(&self, has_room: impl Fn(&FullQueues) -> bool) {
         // Once the thread has ended, the spool takes nothing more. Wait until the process ends.
-        if self.full.clone().wait_for(|full| has_room(full)).await.is_err() {
+        if self.full.clone().wait_for(has_room).await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Whether each queue is full. A queue is full if it or the spool is at its limit, or if
-    /// the disk is full.
-    pub fn full(&self) -> Arc<[bool]> {
-        Arc::clone(&self.full.borrow())
-    }
-
-    /// Whether the spool takes nothing for any queue.
-    pub fn is_full(&self) -> bool {
-        self.full.borrow().iter().all(|&full| full)
+    /// The queues of the spool, and which of them are full now.
+    pub fn full(&self) -> FullQueues {
+        self.full.borrow().clone()
     }
 
     /// Changes each time lines could not be committed. It is closed once the spool thread has
@@ -221,7 +247,7 @@ impl SpoolHandle {
 
     /// Whether new batches wait for a link of set number `link_set`.
     pub fn has_waiting(&self, link_set: usize) -> bool {
-        let mut leases = self.link_sets[link_set].links.iter().map(|&link| &self.leases[link]);
+        let mut leases = self.links.sets[link_set].links.iter().map(|&link| &self.links.leases[link]);
         leases.any(|leases| leases.has_waiting(leases.newest_lane()))
     }
 
@@ -270,13 +296,7 @@ impl SpoolHandle {
         &self,
         look: impl FnOnce(&mut Spool) -> T + Send + 'static,
     ) -> Result<T, SpoolClosed> {
-        let (reply, answer) = oneshot::channel();
-        let look = Box::new(move |spool: &mut Spool| {
-            drop(reply.send(look(spool)));
-            Ok(())
-        });
-        self.send(Command::Look(look)).await?;
-        answer.await.map_err(|_| SpoolClosed)
+        self.attempt(|spool| Ok(look(spool))).await?.ok_or(SpoolClosed)
     }
 
     /// Reads from the spool between two transactions. If the file turns out to be corrupt, the spool thread
@@ -286,56 +306,55 @@ impl SpoolHandle {
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<Result<T, SpoolError>, SpoolClosed> {
         loop {
-            let (reply, answer) = oneshot::channel();
             let read = read.clone();
-            let look = Box::new(move |spool: &mut Spool| {
-                match read(spool) {
-                    Err(corrupt @ SpoolError::Corrupt(_)) => return Err(corrupt),
-                    read => drop(reply.send(read)),
-                }
-                Ok(())
+            let read = self.attempt(move |spool| match read(spool) {
+                Err(corrupt @ SpoolError::Corrupt(_)) => Err(corrupt),
+                read => Ok(read),
             });
             // The thread ends if the next file is corrupt as well.
-            self.send(Command::Look(look)).await?;
-            if let Ok(read) = answer.await {
+            if let Some(read) = read.await? {
                 return Ok(read);
             }
         }
     }
 
+    /// Runs `work` between two transactions. `None`: it has failed, and the thread has made room on a full disk or replaced a
+    /// corrupt file.
+    async fn attempt<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
+    ) -> Result<Option<T>, SpoolClosed> {
+        let (reply, answer) = oneshot::channel();
+        let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
+        self.send(Command::Look(work)).await?;
+        Ok(answer.await.ok())
+    }
+
     /// Writes outages into the list. Returns false if that has to be tried again.
     pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosed> {
-        let (reply, answer) = oneshot::channel();
-        let write = Box::new(move |spool: &mut Spool| {
-            reply.send(spool.write_outages(&outages)?).ok();
-            Ok(())
-        });
-        self.send(Command::Look(write)).await?;
-        // Without an answer, the thread has recovered from an error.
-        Ok(answer.await.unwrap_or(false))
+        Ok(self.attempt(move |spool| spool.write_outages(&outages)).await?.unwrap_or(false))
     }
 
     /// Makes a change for an operator, slice by slice. Between two slices, producers and links have their
     /// turn. If the future is dropped, the change ends after the present slice.
     pub async fn change(&self, change: Change, now_ms: i64) -> Result<Vec<Touched>, ChangeError> {
-        let mut progress = self.look(|spool| spool.begin_change(change)).await??;
+        let (begun, epoch) = self.look(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
+        let mut progress = begun?;
         let mut is_retried = false;
         loop {
-            let (reply, answer) = oneshot::channel();
             let mut next = progress.clone();
-            let slice = Box::new(move |spool: &mut Spool| {
-                let has_more = spool.go_on(&mut next, now_ms)?;
-                drop(reply.send((next, has_more)));
-                Ok(())
+            let slice = self.attempt(move |spool| {
+                // After a reload, the names in the command may belong to other backlogs.
+                if spool.records.epoch != epoch {
+                    return Ok(Err(ChangeError::Reloaded));
+                }
+                Ok(Ok((spool.change_slice(&mut next, now_ms)?, next)))
             });
-            self.send(Command::Look(slice)).await?;
-            match answer.await {
-                Ok((done, true)) => (progress, is_retried) = (done, false),
-                Ok((done, false)) => return done.into_touched(),
-                // The thread has made room on a full disk, or replaced a corrupt file.
-                // Try the slice once more.
-                Err(_) if !is_retried => is_retried = true,
-                Err(_) => return Err(ChangeError::Failed),
+            match slice.await?.transpose()? {
+                Some((true, done)) => (progress, is_retried) = (done, false),
+                Some((false, done)) => return done.into_touched(),
+                None if !is_retried => is_retried = true,
+                None => return Err(ChangeError::Failed),
             }
         }
     }
@@ -357,9 +376,9 @@ impl SpoolHandle {
             return Err(SpoolClosed);
         }
         // If the lease has ended already, there is nothing to write.
-        let Some(rows) = self.leases[link].end(key) else { return Ok(()) };
-        let waiting = self.pending_acks.add((link, rows, verdict));
-        if waiting >= ACKS_ALONE_MAX || self.urgent_acks[link] || self.full.borrow().contains(&true) {
+        let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
+        let waiting = self.pending_acks.add((self.leases(link), rows, verdict));
+        if waiting >= ACKS_ALONE_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
             self.nudge();
         }
         Ok(())
@@ -373,32 +392,32 @@ impl SpoolHandle {
 
     /// Whether link number `link` has a backlog besides its fresh batches.
     pub fn has_backlog(&self, link: usize) -> bool {
-        self.leases[link].has_backlog()
+        self.links.leases[link].has_backlog()
     }
 
     /// Notes whether the next hop of link number `link` refuses a connection for the backlog. Then the connection for
     /// fresh batches carries the backlog, too.
     pub fn strand_backlog(&self, link: usize, is_stranded: bool) {
-        self.leases[link].strand_backlog(is_stranded);
+        self.links.leases[link].strand_backlog(is_stranded);
     }
 
     /// Lets the spool read ahead in a lane of link number `link`. The answer comes once a batch has waited there.
     /// A limit may have dropped that batch meanwhile.
     pub(super) fn read_ahead(&self, link: usize, lane: Lane) -> Result<oneshot::Receiver<()>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
-        self.lease_requests.add(LeaseRequest { link, lane, reply });
+        self.lease_requests.add(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }
         // Otherwise the next commit serves the request.
-        if self.leases[link].has_waiting(lane) {
+        if self.links.leases[link].has_waiting(lane) {
             self.nudge();
         }
         Ok(answer)
     }
 
     pub(super) fn leases(&self, link: usize) -> Arc<LinkLeases> {
-        Arc::clone(&self.leases[link])
+        Arc::clone(&self.links.leases[link])
     }
 
     async fn send(&self, command: Command) -> Result<(), SpoolClosed> {

@@ -15,7 +15,7 @@ pub(super) mod recent;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
 use forwarder::{Batch, Lane, LeaseKey, LeaseOwner, RestRule, Resting};
 use parking_lot::Mutex;
@@ -27,11 +27,15 @@ use crate::spool::LeasedBatch;
 
 /// With fewer batches ready than this, a source requests more. The spool thread may be busy with an fsync.
 const READY_MIN: usize = 16;
+/// The number of leases that belong to no link any more.
+const RETIRED: usize = usize::MAX;
 
 /// The leases of one link. The first row identifies a lease, so that a batch that is given back and leased
 /// again keeps its key.
 #[derive(Debug)]
 pub(super) struct LinkLeases {
+    /// The number of the link in the present configuration, or [`RETIRED`]. The spool thread sets it.
+    number: AtomicUsize,
     /// The lane of batches that were committed a moment ago.
     newest_lane: Lane,
     table: Mutex<LeaseTable>,
@@ -245,12 +249,28 @@ impl LinkLeases {
         };
         table.stop_passing(1, last_committed);
         Self {
+            number: AtomicUsize::new(0),
             newest_lane: if border.is_some() { Lane::Fresh } else { Lane::Backlog },
             table: Mutex::new(table),
             last_committed: AtomicI64::new(last_committed),
             is_backlog_stranded: AtomicBool::new(false),
             given_back: Default::default(),
         }
+    }
+
+    /// The present number of the link. `None` after [`Self::retire`].
+    pub(super) fn number(&self) -> Option<usize> {
+        Some(self.number.load(Ordering::Acquire)).filter(|&number| number != RETIRED)
+    }
+
+    pub(super) fn renumber(&self, number: usize) {
+        self.number.store(number, Ordering::Release);
+    }
+
+    /// Ends all leases, because a reload has removed the link or given it new ones. Later answers count for nothing.
+    pub(super) fn retire(&self) {
+        self.renumber(RETIRED);
+        *self.table.lock() = Self::new(0, None).table.into_inner();
     }
 
     /// The lane of batches that were committed a moment ago.

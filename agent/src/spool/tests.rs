@@ -30,6 +30,7 @@ mod model;
 mod pages;
 mod peer_batches;
 mod recent;
+mod reconfigure;
 mod records;
 mod salvage;
 mod siblings;

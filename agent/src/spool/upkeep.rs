@@ -61,6 +61,15 @@ pub(super) struct Upkeep {
     pub(super) was_log_damaged: bool,
 }
 
+impl Upkeep {
+    /// Forgets the notes that depend on the topology.
+    pub(super) fn forget_links(&mut self) {
+        self.swept_for_expired.clear();
+        self.returning.clear();
+        self.removed_nodes = records::RemovedNodes::default();
+    }
+}
+
 impl Spool {
     /// Measures the disk usage. That takes a tenth as long as a small commit, so the spool measures only when
     /// the result is about to matter.
@@ -178,15 +187,9 @@ impl Spool {
         }
     }
 
-    /// Whether the spool has its file, so that it can be closed without a loss. Writes the file again if it is gone.
-    pub(crate) fn has_file(&mut self, now_ms: i64) -> Result<bool, SpoolError> {
-        self.put_back_if_gone(now_ms)?;
-        Ok(!self.disk.file.is_gone())
-    }
-
     /// Writes the file again if somebody deleted or replaced it while the agent runs. Until then, the spool works
     /// on in the deleted file, which the disk keeps as long as it is open.
-    fn put_back_if_gone(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(super) fn put_back_if_gone(&mut self, now_ms: i64) -> Result<(), SpoolError> {
         let locked = self.disk.file.keep_lock();
         if !self.disk.file.is_gone() {
             return Ok(());
@@ -214,7 +217,7 @@ impl Spool {
         // SQLite must not have the old file open any more.
         self.db = Connection::open_in_memory()?;
         let db = self.disk.file.put_back(&new, now_ms)?;
-        self.go_on_in(db)?;
+        self.switch_to(db)?;
         tracing::error!(
             file = %path.display(),
             "the spool's file was deleted or replaced while the agent runs; it is written again, and nothing is lost"

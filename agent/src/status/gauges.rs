@@ -185,6 +185,15 @@ impl Gauges {
         })
     }
 
+    /// Removes the series whose labels come from the topology. Each page sets those anew that a reload has left.
+    pub(super) fn clear(&self) {
+        let NeighbourGauges { last_seen_seconds, backlog_metrics, backlog_oldest_age_seconds } =
+            &self.neighbours;
+        let others = [&self.missing, last_seen_seconds, backlog_metrics, backlog_oldest_age_seconds];
+        self.links.iter().chain(others).for_each(GaugeVec::reset);
+        self.ruled.reset();
+    }
+
     pub(super) fn show_spool(&self, spool: &Report, forecast: &Forecast, now_ms: i64) {
         let moment = Moment { spool, forecast, now_ms };
         for (gauge, (.., value)) in self.spool.iter().zip(OF_THE_SPOOL) {
@@ -212,9 +221,7 @@ impl Gauges {
     }
 
     pub(super) fn show_clients(&self, clients: &Clients, locked_out_users: usize) {
-        for input in
-            [Input::Stomp, Input::Graphite, Input::Unix, Input::Post, Input::RemoteWrite, Input::Pickle]
-        {
+        for input in Input::ALL.into_iter().filter(|input| input.listener().is_some()) {
             self.connections.with_label_values(&[input.as_str()]).set(clients.connections(input) as f64);
         }
         raise(&self.refused_logins, clients.refused_logins());
@@ -271,17 +278,10 @@ impl NeighbourGauges {
     fn show(&self, node: &NeighbourShown, now_ms: i64) {
         let labels = &[node.name.as_str()];
         self.last_seen_seconds.with_label_values(labels).set(seconds(node.last_seen_ms));
-        match node.backlog_metrics.filter(|_| now_ms - node.last_seen_ms < SILENT_AFTER_MS) {
-            Some(lines) => {
-                let age_ms = node.backlog_oldest_ms.map_or(0, |oldest_ms| now_ms - oldest_ms);
-                self.backlog_metrics.with_label_values(labels).set(lines as f64);
-                self.backlog_oldest_age_seconds.with_label_values(labels).set(seconds(age_ms));
-            }
-            None => {
-                // There may be no such series. That is the wanted state.
-                drop(self.backlog_metrics.remove_label_values(labels));
-                drop(self.backlog_oldest_age_seconds.remove_label_values(labels));
-            }
+        if let Some(lines) = node.backlog_metrics.filter(|_| now_ms - node.last_seen_ms < SILENT_AFTER_MS) {
+            let age_ms = node.backlog_oldest_ms.map_or(0, |oldest_ms| now_ms - oldest_ms);
+            self.backlog_metrics.with_label_values(labels).set(lines as f64);
+            self.backlog_oldest_age_seconds.with_label_values(labels).set(seconds(age_ms));
         }
     }
 }

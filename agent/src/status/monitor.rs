@@ -7,21 +7,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forwarder::stomp::DRAINED;
 use forwarder::{Clock, LinkState, LinkWatch, Reading};
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
+use crate::clients::Clients;
 use crate::clients::neighbours::Neighbours;
-use crate::clients::producers::Producers;
-use crate::ingest::rules::Rules;
+use crate::ingest::intake::Intake;
 use crate::line::Input;
-use crate::metrics::{Metrics, MetricsError};
+use crate::metrics::MetricsError;
 use crate::spool::{
     Inspection, Loss, NumberAccount, OpenError, Report, Spool, SpoolClosed, SpoolError, SpoolHandle,
 };
 use crate::status::gauges::Gauges;
-use crate::status::memory::Memory;
+use crate::status::memory::Recent;
 use crate::status::next_hop::NextHop;
 use crate::status::outages::OutageLog;
-use crate::status::{ForecastShown, LinkShown, OutageShown, Status, losses, problems};
+use crate::status::{ForecastShown, LinkShown, OutageShown, StaleTopology, Status, losses, problems};
 use crate::users::Users;
 
 /// The latest dead letters, as far as the page shows them.
@@ -36,23 +37,22 @@ const LATE_AFTER_MS: i64 = 10_000;
 pub(crate) struct Monitor(Arc<Inner>);
 
 struct Inner {
-    node: Node,
-    metrics: Arc<Metrics>,
-    gauges: Gauges,
+    intake: Intake,
     spool: SpoolHandle,
-    watched: Watched,
-    memory: Arc<Memory>,
+    clients: Clients,
+    neighbours: Neighbours,
+    gauges: Gauges,
+    watched: Mutex<Arc<Watched>>,
+    recent: Mutex<Recent>,
     clock: Clock,
     /// Held by the thread that reads the records, also if its client has left.
     reading_numbers: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The parts of a node that a monitor watches, besides its spool.
+/// The parts of a node that a reload or a drain changes.
 pub(crate) struct Watched {
+    pub node: Node,
     pub links: Vec<WatchedLink>,
-    pub neighbours: Neighbours,
-    pub producers: Arc<Producers>,
-    pub rules: Arc<Rules>,
     pub users: Users,
     /// Since when the node takes no new metrics, in ms since the Unix epoch.
     pub draining_since_ms: Option<i64>,
@@ -67,7 +67,7 @@ pub(crate) struct WatchedLink {
 }
 
 /// The identity of a node.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Node {
     /// The name of its mesh.
     pub mesh: String,
@@ -107,32 +107,54 @@ pub(crate) enum ShowError {
 }
 
 impl Monitor {
+    /// A monitor for `node`, which has no links yet.
     pub(crate) fn new(
         node: Node,
-        metrics: Arc<Metrics>,
+        intake: Intake,
         spool: SpoolHandle,
-        watched: Watched,
-        memory: Arc<Memory>,
+        clients: Clients,
+        neighbours: Neighbours,
         clock: Clock,
     ) -> Result<Self, MetricsError> {
-        metrics.name_node(&node.mesh, &node.name, node.kind)?;
-        let gauges = Gauges::new(&metrics)?;
+        let watched = Watched { node, links: Vec::new(), users: Users::everybody(), draining_since_ms: None };
         Ok(Self(Arc::new(Inner {
-            node,
-            metrics,
-            gauges,
+            gauges: Gauges::new(intake.metrics())?,
+            intake,
             spool,
-            watched,
-            memory,
+            clients,
+            neighbours,
+            watched: Arc::new(watched).into(),
+            recent: Mutex::default(),
             clock,
             reading_numbers: Arc::default(),
         })))
     }
 
+    /// Shows these parts from now on.
+    pub(crate) fn watch(&self, watched: Watched) {
+        *self.0.watched.lock() = Arc::new(watched);
+    }
+
+    pub(crate) fn watched(&self) -> Arc<Watched> {
+        Arc::clone(&self.0.watched.lock())
+    }
+
+    /// Notes how a reload has ended. `None`: the node uses the whole file.
+    pub(crate) fn reloaded(&self, stale: Option<StaleTopology>) {
+        self.recent().stale_topology = stale;
+    }
+
+    /// The recent past, with times of the wall clock as it is set now.
+    fn recent(&self) -> MutexGuard<'_, Recent> {
+        let mut recent = self.0.recent.lock();
+        recent.follow(self.0.clock.read().stepped_ms);
+        recent
+    }
+
     /// Updates the forecasts, reports the backlog to the next nodes, and logs losses and stalled links. The node
     /// calls it about once a second.
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
-        self.0.watched.producers.look(self.0.clock.steady_ms());
+        self.0.intake.producers().look(self.0.clock.steady_ms());
         self.look(false).await
     }
 
@@ -147,7 +169,7 @@ impl Monitor {
         // A read error is not logged here. Every request for a page gets it as its answer.
         if let Ok((mut report, losses, dir)) = self.report(since_ms).await? {
             let now_ms = self.correct(&mut report).wall_ms;
-            self.0.watched.neighbours.report(report.waiting(), now_ms);
+            self.0.neighbours.report(report.waiting(), now_ms);
             self.look_at_links(&report, now_ms);
             self.measure(&report, now_ms);
             self.remember(&report, now_ms);
@@ -156,13 +178,12 @@ impl Monitor {
             if !is_last {
                 self.note_outages(&report, now_ms).await?;
             }
-            self.note_links(now_ms);
         }
         Ok(())
     }
 
     fn look_at_links(&self, report: &Report, now_ms: i64) {
-        for WatchedLink { watch, .. } in &self.0.watched.links {
+        for WatchedLink { watch, .. } in &self.watched().links {
             let backlog = report.links.iter().find(|it| it.name == watch.name());
             let late = backlog
                 .filter(|it| it.oldest_ms.is_some_and(|oldest_ms| now_ms - oldest_ms >= LATE_AFTER_MS));
@@ -172,35 +193,34 @@ impl Monitor {
 
     /// Writes the problems into the log that are not there yet.
     pub(crate) fn log_problems(&self, status: &Status) {
-        self.0.memory.recent().problem_log.log(&status.problems, self.0.clock.steady_ms());
+        self.recent().problem_log.log(&status.problems, self.0.clock.steady_ms());
     }
 
     /// Moves the times of `report` to the clock as it is set now, and returns the present time.
     fn correct(&self, report: &mut Report) -> Reading {
         let now = self.0.clock.read();
-        self.0.memory.recent().stamps.correct(report, now);
+        self.recent().stamps.correct(report, now);
         now
     }
 
     /// Adds the present state to the history.
     fn remember(&self, report: &Report, now_ms: i64) {
-        let sent = match self.0.node.kind {
+        let sent = match self.watched().node.kind {
             // The spool of a consumer holds no metrics.
             "consumer" => self
-                .0
-                .watched
+                .watched()
                 .links
                 .iter()
                 .map(|link| link.watch.status().confirmed_lines.cast_signed())
                 .sum(),
             _ => report.links.iter().map(|link| link.delivered.lines).sum(),
         };
-        self.0.memory.recent().history.take(report, [report.accepted.lines, sent], now_ms);
+        self.recent().history.take(report, [report.accepted.lines, sent], now_ms);
     }
 
     /// The last hours, as JSON.
     pub(crate) fn history(&self) -> Result<Bytes, ShowError> {
-        Ok(serde_json::to_vec(&self.0.memory.recent().history)?.into())
+        Ok(serde_json::to_vec(&self.recent().history)?.into())
     }
 
     /// The latest dead letters, as JSON.
@@ -209,28 +229,14 @@ impl Monitor {
         Ok(serde_json::to_vec(&self.0.spool.read(read).await??)?.into())
     }
 
-    /// Remembers the state of the links for the time after a reload.
-    fn note_links(&self, now_ms: i64) {
-        let since_ms = |link: &WatchedLink| {
-            let status = link.watch.status();
-            let is_up = matches!(status.state, LinkState::Up | LinkState::Paused);
-            (link.watch.name().to_owned(), if is_up { now_ms } else { status.since_ms })
-        };
-        let stall =
-            |link: &WatchedLink| Some((link.watch.name().to_owned(), link.watch.status().stalled_since_ms?));
-        let (links, mut recent) = (&self.0.watched.links, self.0.memory.recent());
-        recent.down_since_ms = links.iter().map(since_ms).collect();
-        recent.stalled_since_ms = links.iter().filter_map(stall).collect();
-    }
-
     fn warn_of(&self, losses: &[Loss], dir: &Path, now_ms: i64, is_last: bool) {
-        let mut recent = self.0.memory.recent();
+        let mut recent = self.recent();
         recent.warnings.due(losses, now_ms, is_last).into_iter().for_each(|loss| losses::warn(loss, dir));
     }
 
     /// Writes the outages that have begun, changed or ended into the spool's list.
     async fn note_outages(&self, report: &Report, now_ms: i64) -> Result<(), SpoolClosed> {
-        let recent = || self.0.memory.recent();
+        let recent = || self.recent();
         if recent().outages.is_none() {
             let Ok(known) = self.0.spool.read(|spool| spool.outages()).await? else { return Ok(()) };
             recent().outages = Some(OutageLog::new(known));
@@ -247,21 +253,21 @@ impl Monitor {
     }
 
     fn links(&self, now_ms: i64) -> Vec<LinkShown> {
-        let recent = self.0.memory.recent();
+        let recent = self.recent();
         let link = |link: &WatchedLink| LinkShown::of(&link.watch, &link.next_hops, &recent.forecast, now_ms);
-        self.0.watched.links.iter().map(link).collect()
+        self.watched().links.iter().map(link).collect()
     }
 
     /// Updates the forecasts, and notes which inputs got metrics.
     fn measure(&self, report: &Report, now_ms: i64) {
         let confirmed =
             |link: &WatchedLink| (link.watch.name().to_owned(), link.watch.status().confirmed_lines);
-        let confirmed: Vec<(String, u64)> = self.0.watched.links.iter().map(confirmed).collect();
-        let mut metrics = self.0.metrics.accepted_by_input();
-        if self.0.node.kind == "consumer" {
+        let confirmed: Vec<(String, u64)> = self.watched().links.iter().map(confirmed).collect();
+        let mut metrics = self.0.intake.metrics().accepted_by_input();
+        if self.watched().node.kind == "consumer" {
             metrics[Input::Queue as usize] += confirmed.iter().map(|(_, lines)| lines).sum::<u64>();
         }
-        let mut recent = self.0.memory.recent();
+        let mut recent = self.recent();
         recent.inputs.take(metrics, now_ms);
         let confirmed = confirmed.iter().map(|(link, lines)| (&**link, *lines));
         recent.forecast.take(report, confirmed, now_ms);
@@ -281,20 +287,23 @@ impl Monitor {
     /// Everything in Prometheus' text format.
     pub(crate) async fn metrics(&self) -> Result<Bytes, ShowError> {
         let mut report = self.0.spool.read(|spool| spool.report()).await??;
-        let forecast = self.0.memory.recent().forecast.clone();
+        let forecast = self.recent().forecast.clone();
         let now = self.correct(&mut report);
         let now_ms = now.wall_ms;
+        let Watched { node, links, .. } = &*self.watched();
+        self.0.intake.metrics().name_node(&node.mesh, &node.name, node.kind);
+        self.0.gauges.clear();
         self.0.gauges.show_spool(&report, &forecast, now_ms);
-        let mut neighbours = self.0.watched.neighbours.shown_at(now);
+        let mut neighbours = self.0.neighbours.shown_at(now);
         neighbours.retain(|node| !self.is_paused(&node.name));
         self.0.gauges.show_neighbours(&neighbours, now_ms);
-        self.0.gauges.show_clocks(&self.0.watched.neighbours.clocks().shown(now), now_ms);
-        self.0.gauges.show_clients(&self.0.memory.clients, self.0.watched.users.locked_out().len());
-        self.0.gauges.show_rules(&self.0.watched.rules.shown());
-        self.0.gauges.show_node(self.is_draining(), self.0.memory.recent().stale_topology.is_some());
-        let watches = self.0.watched.links.iter().map(|link| &link.watch);
-        watches.for_each(|watch| self.0.metrics.show_link(watch.name(), &watch.status()));
-        Ok(self.0.metrics.text()?.into())
+        self.0.gauges.show_clocks(&self.0.neighbours.clocks().shown(now), now_ms);
+        self.0.gauges.show_clients(&self.0.clients, self.watched().users.locked_out().len());
+        self.0.gauges.show_rules(&self.0.intake.rules().shown());
+        self.0.gauges.show_node(self.is_draining(), self.recent().stale_topology.is_some());
+        let watches = links.iter().map(|link| &link.watch);
+        watches.for_each(|watch| self.0.intake.metrics().show_link(watch.name(), &watch.status()));
+        Ok(self.0.intake.metrics().text()?.into())
     }
 
     /// Everything that the node knows about itself, with its problems.
@@ -305,10 +314,10 @@ impl Monitor {
         };
         let (mut spool, losses, outages, spool_dir) = self.0.spool.read(read).await??;
         let now = self.correct(&mut spool);
-        let (now_ms, node) = (now.wall_ms, self.0.node.clone());
-        let forecast = ForecastShown::of(&self.0.memory.recent().forecast, &spool, now_ms);
+        let (now_ms, node) = (now.wall_ms, self.watched().node.clone());
+        let forecast = ForecastShown::of(&self.recent().forecast, &spool, now_ms);
         let links = self.links(now_ms).into_iter();
-        let stale_topology = self.0.memory.recent().stale_topology.clone();
+        let stale_topology = self.recent().stale_topology.clone();
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -321,16 +330,16 @@ impl Monitor {
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
-            neighbours: self.0.watched.neighbours.shown_at(now),
-            inputs: self.0.memory.recent().inputs.shown(now_ms),
-            clocks: self.0.watched.neighbours.clocks().shown(now),
-            producers: self.0.watched.producers.shown(now.steady_ms()),
-            rules: self.0.watched.rules.busiest(),
-            draining_since_ms: self.0.watched.draining_since_ms,
+            neighbours: self.0.neighbours.shown_at(now),
+            inputs: self.recent().inputs.shown(now_ms),
+            clocks: self.0.neighbours.clocks().shown(now),
+            producers: self.0.intake.producers().shown(now.steady_ms()),
+            rules: self.0.intake.rules().busiest(),
+            draining_since_ms: self.watched().draining_since_ms,
             stale_topology,
-            locked_out_users: self.0.watched.users.locked_out(),
-            certificates: self.0.metrics.certificates(),
-            troubled_clients: self.0.memory.troubled_clients.shown(),
+            locked_out_users: self.watched().users.locked_out(),
+            certificates: self.0.intake.metrics().certificates(),
+            troubled_clients: self.0.intake.troubled_clients().shown(),
             spool_dir,
             spool,
         };
@@ -339,7 +348,8 @@ impl Monitor {
 
     /// Which batch numbers are where, as JSON. Reads the file beside the spool thread, because that takes a second for a million batches.
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
-        let (node, dir) = (self.0.node.clone(), self.0.spool.look(|spool| spool.dir().to_owned()).await?);
+        let (node, dir) =
+            (self.watched().node.clone(), self.0.spool.look(|spool| spool.dir().to_owned()).await?);
         let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,
@@ -355,17 +365,21 @@ impl Monitor {
 
     /// Why the node takes no metrics. `None` if it takes them.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
-        if self.is_draining() { Some(DRAINED) } else { self.0.spool.is_full().then_some("the spool is full") }
+        if self.is_draining() {
+            Some(DRAINED)
+        } else {
+            self.0.intake.is_full().then_some("the spool is full")
+        }
     }
 
     /// Whether a link to the node `name` is paused, so that its silence means nothing.
     fn is_paused(&self, name: &str) -> bool {
-        let mut links =
-            self.0.watched.links.iter().filter(|link| link.watch.status().state == LinkState::Paused);
+        let watched = self.watched();
+        let mut links = watched.links.iter().filter(|link| link.watch.status().state == LinkState::Paused);
         links.any(|link| link.next_hops.iter().any(|next_hop| next_hop.name == name))
     }
 
     fn is_draining(&self) -> bool {
-        self.0.watched.draining_since_ms.is_some()
+        self.watched().draining_since_ms.is_some()
     }
 }

@@ -5,25 +5,22 @@
 //! the limit, further ones are reset: they may all belong to one client, and must not keep others out.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use forwarder::Clock;
 use forwarder::stomp::Version;
-use futures_util::FutureExt as _;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinError, JoinSet};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::accept_loop::AcceptLoop;
 use crate::clients::session_errors::SessionErrors;
-use crate::clients::silent::SilentConnections;
+use crate::clients::sessions::{Ended, Limit, Sessions};
 use crate::clients::{Clients, ConnectionPermit};
-use crate::exchange::Current;
 use crate::ingest::intake::Intake;
 use crate::line::Input;
 use crate::spool::Subscribers;
@@ -36,7 +33,7 @@ use super::encode;
 use super::reader::{Reader, split};
 use super::refusal::Refusal;
 use super::session_reader::{ClientIdentity, Common, ReaderEnd, SessionReader};
-use super::session_writer::{SessionWriter, WriterEnd, Writes};
+use super::session_writer::{SessionWriter, WriterEnd};
 use super::writer::Writer;
 use crate::clients::budget::Budget;
 
@@ -52,55 +49,44 @@ const UNSENT_BYTES: u32 = 128 * 1024;
 /// How long a client may be silent before the kernel probes it. This is for clients without heart-beats.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// How a session ended.
-#[derive(Debug)]
-struct SessionEnd {
-    peer: SocketAddr,
-    session_reader: ReaderEnd,
-    session_writer: WriterEnd,
-}
-
-/// A connection that ended before its session began.
-#[derive(Debug)]
-struct NoSession {
-    peer: SocketAddr,
-    error: HandshakeError,
-}
-
 /// Serves STOMP on every connection through `listeners` until `stop`. It takes metrics from producers, and
 /// sends batches to the subscribers of each queue. After `stop` it accepts no more connections, and returns
 /// once the sessions have finished what they have received. `clients` limits the connections and the lines a
 /// second of each address.
 pub(crate) async fn serve(
     listeners: impl Into<Listeners>,
-    backend: Current<Backend>,
+    backend: watch::Receiver<Arc<Backend>>,
     clients: Clients,
     clock: Clock,
     stop: CancellationToken,
 ) {
-    let in_use = backend.get().await;
-    let limits = in_use.settings.limits;
-    let errors = SessionErrors::of("stomp").noted_in(in_use.intake.troubled_clients());
-    drop(in_use);
+    let limits = backend.borrow().settings.limits;
+    let errors = SessionErrors::of("stomp").noted_in(backend.borrow().intake.troubled_clients());
     let common = Arc::new(Common {
         limits,
         budget: Budget::new(limits.shared_bytes),
         subscriber_places: Budget::new(limits.subscribers),
         backend,
+        clients,
         clock,
         stop: stop.clone(),
     });
-    let mut server = Server::new(common, clients, errors);
-    server.accept_until_stopped(listeners.into()).await;
-    if timeout(limits.stop_time, server.finish()).await.is_err() {
-        tracing::warn!(
-            sessions = server.sessions.len(),
-            "some STOMP sessions did not finish in time and were closed"
-        );
+    let mut server = Server {
+        common,
+        sessions: Sessions::new(listeners.into(), errors),
+        refused: JoinSet::new(),
+        accepted: 0,
+    };
+    while let Some((stream, peer, kind)) = server.sessions.accept(&stop).await {
+        server.sessions.make_room(&server.common.clients, Input::Stomp).await;
+        server.welcome(stream, peer, kind);
+    }
+    if let sessions @ 1.. = server.sessions.finish(limits.stop_time).await {
+        tracing::warn!(sessions, "some STOMP sessions did not finish in time and were closed");
     }
 }
 
-/// Everything that sessions need from the topology and the spool. A reload exchanges it.
+/// Everything that sessions need from the topology and the spool. A reload or a drain replaces it.
 pub(crate) struct Backend {
     pub settings: Arc<Settings>,
     /// The users and their rights.
@@ -112,144 +98,78 @@ pub(crate) struct Backend {
 
 struct Server {
     common: Arc<Common>,
-    clients: Clients,
-    sessions: JoinSet<Result<SessionEnd, NoSession>>,
+    sessions: Sessions<Listeners, SocketAddr>,
     /// Connections over the limit that are being told so.
     refused: JoinSet<()>,
-    silent: SilentConnections,
     accepted: u64,
-    errors: SessionErrors,
 }
 
 impl Server {
-    fn new(common: Arc<Common>, clients: Clients, errors: SessionErrors) -> Self {
-        let (sessions, refused) = (JoinSet::new(), JoinSet::new());
-        Self { common, clients, sessions, refused, silent: SilentConnections::default(), accepted: 0, errors }
-    }
-
-    async fn accept_until_stopped(&mut self, listeners: Listeners) {
-        let stop = self.common.stop.clone();
-        let mut accept_loop = AcceptLoop::new(listeners, Input::Stomp.as_str());
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                Some(ended) = self.sessions.join_next() => self.report(ended),
-                Some(_told) = self.refused.join_next() => {}
-                (stream, peer, kind) = accept_loop.accept() => {
-                    self.make_room().await;
-                    self.welcome(stream, peer, kind);
-                }
-            }
-        }
-    }
-
-    /// Waits until every session has finished what it received.
-    async fn finish(&mut self) {
-        while let Some(ended) = self.sessions.join_next().await {
-            self.report(ended);
-        }
-    }
-
-    /// At the limit, closes a connection that has sent no frame.
-    async fn make_room(&mut self) {
-        if self.sessions.len() >= self.clients.connections_max(Input::Stomp)
-            && self.silent.close_oldest().await
-            && let Some(ended) = self.sessions.join_next().await
-        {
-            self.report(ended);
-        }
-    }
-
     fn welcome(&mut self, stream: TcpStream, peer: SocketAddr, kind: ListenerKind) {
         if let Err(error) = set_up(&stream) {
             tracing::debug!(%peer, %error, "a STOMP client disconnected before it got an answer");
             return;
         }
         // Boxed, because the task of a session holds its arguments more than once.
-        let mut permit = match self.enter(peer) {
+        let mut permit = match self.sessions.enter(&self.common.clients, peer, Input::Stomp) {
             Ok(permit) => Box::new(permit),
-            Err(refusal) => {
-                self.errors.log(peer, &refusal);
-                if self.refused.len() >= TURNED_AWAY_MAX {
-                    reset(stream);
-                    return;
-                }
-                match kind {
-                    ListenerKind::Plain => self.refused.spawn(refuse(stream, refusal)),
-                    ListenerKind::Tls(acceptor) => {
-                        self.refused.spawn(turn_away_over_tls(acceptor, stream, refusal))
-                    }
-                };
-                return;
+            Err(Limit::All(most)) => return self.turn_away(stream, peer, kind, Refusal::Connections(most)),
+            Err(Limit::OfClient(most)) => {
+                return self.turn_away(stream, peer, kind, Refusal::ConnectionsOfClient(most));
             }
         };
         self.accepted += 1;
-        let (common, number) = (self.common.clone(), self.accepted);
+        let common = Arc::clone(&self.common);
         match kind {
             ListenerKind::Plain => {
                 let silence = permit.silence();
                 let client = ClientIdentity { address: peer.ip(), names: Vec::new(), permit: Some(permit) };
-                let session = run_session(stream.into_split(), peer, client, common, number).map(Ok);
-                self.silent.add(silence, self.sessions.spawn(session));
+                self.sessions
+                    .spawn(silence, run_session(stream.into_split(), peer, client, common, self.accepted));
             }
             // A handshake takes several round trips, and has a time limit of its own.
             ListenerKind::Tls(acceptor) => {
-                self.sessions.spawn(run_tls_session(acceptor, stream, peer, permit, common, number));
+                self.sessions.spawn(
+                    Weak::new(),
+                    run_tls_session(acceptor, stream, peer, permit, common, self.accepted),
+                );
             }
         }
     }
 
-    /// Admits a connection, if there may be one more.
-    fn enter(&self, peer: SocketAddr) -> Result<ConnectionPermit, Refusal> {
-        let most = self.clients.connections_max(Input::Stomp);
-        if self.sessions.len() >= most {
-            return Err(Refusal::Connections(most));
+    fn turn_away(&mut self, stream: TcpStream, peer: SocketAddr, kind: ListenerKind, refusal: Refusal) {
+        self.sessions.refused(peer, &refusal);
+        while self.refused.try_join_next().is_some() {}
+        match kind {
+            _ if self.refused.len() >= TURNED_AWAY_MAX => reset(stream),
+            ListenerKind::Plain => _ = self.refused.spawn(refuse(stream, refusal)),
+            ListenerKind::Tls(acceptor) => {
+                _ = self.refused.spawn(turn_away_over_tls(acceptor, stream, refusal))
+            }
         }
-        self.clients.enter(peer.ip(), Input::Stomp).map_err(Refusal::ConnectionsOfClient)
     }
+}
 
-    fn report(&mut self, ended: Result<Result<SessionEnd, NoSession>, JoinError>) {
-        let SessionEnd { peer, session_reader, session_writer } = match ended {
-            Ok(Ok(end)) => end,
-            Ok(Err(NoSession { peer, error: HandshakeError::Left })) => {
-                tracing::debug!(%peer, "a STOMP client disconnected without sending anything");
-                return;
-            }
-            Ok(Err(NoSession { peer, error })) => {
-                self.errors.log(peer, &error);
-                return;
-            }
-            // The listener has closed this silent connection to make room for a new one.
-            Err(error) if error.is_cancelled() => return,
-            Err(error) => {
-                tracing::error!(%error, "a stomp session failed");
-                return;
-            }
-        };
-        match (session_writer, session_reader) {
-            (WriterEnd::NotCommitted(error), _) => {
-                self.errors.log(peer, &Refusal::NotCommitted(error.to_string()));
-            }
-            (WriterEnd::NotRead, _) => self.errors.log(peer, &"the client does not read its replies"),
-            (
-                WriterEnd::Done,
-                ReaderEnd::Refused(end @ (Refusal::Stopping | Refusal::Reloaded | Refusal::Drained)),
-            ) => {
-                tracing::debug!(%peer, %end, "stomp session ended");
-            }
-            (WriterEnd::Done, ReaderEnd::Refused(refusal)) => {
-                if matches!(refusal, Refusal::Denied(_)) {
-                    self.clients.refused_login();
-                }
-                self.errors.log(peer, &refusal);
-            }
-            (WriterEnd::Done, ReaderEnd::Broken(error)) => {
-                tracing::debug!(%peer, %error, "stomp session ended: the connection broke");
-            }
-            (WriterEnd::Done, ReaderEnd::Left { mid_frame: true }) => {
-                self.errors.log(peer, &"the client left in the middle of a frame; the frame is dropped");
-            }
-            (WriterEnd::Done, end) => tracing::debug!(%peer, ?end, "stomp session ended"),
+/// The trouble of a client whose session has ended in this way, if it had any.
+fn trouble(peer: SocketAddr, reader: ReaderEnd, writer: WriterEnd) -> Option<String> {
+    match (writer, reader) {
+        (WriterEnd::NotCommitted(error), _) => Some(Refusal::NotCommitted(error.to_string()).to_string()),
+        (WriterEnd::NotRead, _) => Some("the client does not read its replies".to_owned()),
+        (WriterEnd::Done, ReaderEnd::Refused(refusal))
+            if !matches!(refusal, Refusal::Stopping | Refusal::Reloaded | Refusal::Drained) =>
+        {
+            Some(refusal.to_string())
+        }
+        (WriterEnd::Done, ReaderEnd::Left { mid_frame: true }) => {
+            Some("the client left in the middle of a frame; the frame is dropped".to_owned())
+        }
+        (WriterEnd::Done, ReaderEnd::Broken(error)) => {
+            tracing::debug!(%peer, %error, "stomp session ended: the connection broke");
+            None
+        }
+        (WriterEnd::Done, end) => {
+            tracing::debug!(%peer, ?end, "stomp session ended");
+            None
         }
     }
 }
@@ -269,13 +189,13 @@ fn reset(stream: TcpStream) {
 
 /// Runs one connection with TLS: first the handshake, then the session.
 async fn run_tls_session(
-    acceptor: Current<Acceptor>,
+    acceptor: Acceptor,
     stream: TcpStream,
     peer: SocketAddr,
     permit: Box<ConnectionPermit>,
     common: Arc<Common>,
     number: u64,
-) -> Result<SessionEnd, NoSession> {
+) -> Ended<SocketAddr> {
     // Boxed, so that the memory of the handshake is freed before the session begins.
     let shaking = Box::pin(acceptor.accept(stream));
     let shaken = common.stop.run_until_cancelled(shaking).await;
@@ -283,13 +203,17 @@ async fn run_tls_session(
         Ok(stream) => {
             let client =
                 ClientIdentity { address: peer.ip(), names: client_names(&stream), permit: Some(permit) };
-            Ok(run_session(split(stream), peer, client, common, number).await)
+            run_session(split(stream), peer, client, common, number).await
         }
         Err(HandshakeError::NotTls(mut stream)) => {
             refuse(&mut stream, Refusal::NeedsTls).await;
-            Err(NoSession { peer, error: HandshakeError::NotTls(stream) })
+            Some((peer, HandshakeError::NotTls(stream).to_string()))
         }
-        Err(error) => Err(NoSession { peer, error }),
+        Err(HandshakeError::Left) => {
+            tracing::debug!(%peer, "a STOMP client disconnected without sending anything");
+            None
+        }
+        Err(error) => Some((peer, error.to_string())),
     }
 }
 
@@ -300,12 +224,10 @@ async fn run_session<W: Writer>(
     client: ClientIdentity,
     common: Arc<Common>,
     number: u64,
-) -> SessionEnd {
-    let writes = Arc::<Writes>::default();
-    let session_writer = SessionWriter::new(writer, Arc::clone(&writes), common.limits.write_time);
+) -> Ended<SocketAddr> {
+    let session_writer = SessionWriter::new(writer, common.limits.write_time);
     let (task, started) = oneshot::channel();
-    let backend = common.backend.get().await;
-    let mut session_reader = SessionReader::new(reader, common, backend, client, number, task, writes);
+    let mut session_reader = SessionReader::new(reader, common, client, number, task);
     let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
     let mut writing = std::pin::pin!(session_writer.run(command_queue));
     let (reader_end, writer_end) = tokio::select! {
@@ -325,7 +247,7 @@ async fn run_session<W: Writer>(
     if !matches!(reader_end, ReaderEnd::Left { .. } | ReaderEnd::Broken(_)) {
         linger(&mut reader).await;
     }
-    SessionEnd { peer, session_reader: reader_end, session_writer: writer_end }
+    trouble(peer, reader_end, writer_end).map(|why| (peer, why))
 }
 
 /// Runs the dispatcher once there is a subscription. It ends only after the session.
@@ -351,7 +273,7 @@ async fn refuse(mut stream: impl AsyncRead + AsyncWrite + Unpin, refusal: Refusa
 }
 
 /// Does the same after the TLS handshake, because the client could not read the ERROR before it.
-async fn turn_away_over_tls(acceptor: Current<Acceptor>, stream: TcpStream, refusal: Refusal) {
+async fn turn_away_over_tls(acceptor: Acceptor, stream: TcpStream, refusal: Refusal) {
     match acceptor.accept(stream).await {
         Ok(stream) => refuse(stream, refusal).await,
         Err(error) => tracing::debug!(%error, "a stomp client over the limit could not be told so"),

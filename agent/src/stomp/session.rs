@@ -345,7 +345,11 @@ impl Session {
         self.gathered = Gathered::new(queues.len());
         self.news = self.settings.neighbours.news();
         let before = self.rights.clone();
+        let was_peer = self.is_peer();
         rights.map_or(Ok(()), |rights| self.identify(rights))?;
+        if self.subscriptions.any_open() && (self.rights != before || self.is_peer() != was_peer) {
+            return Err(Refusal::Reloaded);
+        }
         // An open transaction may hold lines that are forbidden now.
         if self.transactions.any_open() && self.rights != before {
             return Err(Refusal::TransactionRights);

@@ -7,18 +7,16 @@ mod waiting;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use forwarder::Clock;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::ConnectionPermit;
 use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
-use crate::exchange::{Current, InUse};
+use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::intake::PendingCommit;
 use crate::line::Checked;
 use crate::line::{Input, Sender};
@@ -33,15 +31,13 @@ use super::read_timeouts::ReadTimeouts;
 use super::reader::Reader;
 use super::refusal::Refusal;
 use super::session::{Action, CommittedTransaction, FrameContext, Gathered, Outgoing, Receipts, Session};
-use super::session_writer::{QueuedCommand, WriteCommand, Writes};
+use super::session_writer::{QueuedCommand, WriteCommand};
 use super::{Backend, SessionLimits};
 use crate::clients::budget::Budget;
 use waiting::{Event, Unread};
 
 /// Gathered lines of this size go to the intake, even if more frames are ready.
 const GATHERED_BYTES: usize = 64 * 1024;
-/// A reload waits this long for a client that does not read its replies. Then the session ends.
-const UNREAD_TIME: Duration = Duration::from_millis(500);
 
 /// How the reading side ended.
 #[derive(Debug)]
@@ -64,7 +60,8 @@ pub(super) struct Common {
     pub(super) budget: Budget,
     /// Counts the sessions that have a subscription.
     pub(super) subscriber_places: Budget,
-    pub(super) backend: Current<Backend>,
+    pub(super) backend: watch::Receiver<Arc<Backend>>,
+    pub(super) clients: Clients,
     pub(super) clock: Clock,
     pub(super) stop: CancellationToken,
 }
@@ -83,7 +80,9 @@ pub(super) struct ClientIdentity {
 pub(super) struct SessionReader<R> {
     reader: R,
     common: Arc<Common>,
-    backend: InUse<Backend>,
+    /// The session keeps it until it has processed the frames that it has read.
+    backend: Arc<Backend>,
+    next_backend: watch::Receiver<Arc<Backend>>,
     from: Sender,
     client: ClientIdentity,
     /// `None` until the client has logged in.
@@ -101,8 +100,6 @@ pub(super) struct SessionReader<R> {
     connect_due: Instant,
     /// Limits the bytes of commands that the writing side has not written yet.
     outstanding: Arc<Semaphore>,
-    /// The writing side's progress.
-    writes: Arc<Writes>,
     /// When reading ends, once the server stops.
     stop_due: Option<Instant>,
     /// The queue of the first unread SEND, if that SEND waits for room.
@@ -115,12 +112,12 @@ impl<R: Reader> SessionReader<R> {
     pub(super) fn new(
         reader: R,
         common: Arc<Common>,
-        backend: InUse<Backend>,
         client: ClientIdentity,
         number: u64,
         task: oneshot::Sender<DispatcherTask>,
-        writes: Arc<Writes>,
     ) -> Self {
+        let mut next_backend = common.backend.clone();
+        let backend = Arc::clone(&next_backend.borrow_and_update());
         let limits = common.limits;
         let limited_client = with_a_share(client.address);
         let share = || common.budget.share(limited_client);
@@ -137,12 +134,12 @@ impl<R: Reader> SessionReader<R> {
             turn: Turn::default(),
             connect_due: Instant::now() + limits.connect_time,
             outstanding: Arc::new(Semaphore::new(limits.outstanding_bytes)),
-            writes,
             stop_due: None,
             held: None,
             admission: None,
             client,
             backend,
+            next_backend,
             common,
         }
     }
@@ -154,7 +151,7 @@ impl<R: Reader> SessionReader<R> {
                 // Boxed, so that the thousands of sessions that wait for their next line stay small.
                 Ok(Event::Read) => Box::pin(self.digest(&commands)).await,
                 Ok(Event::Dispatched(dispatched)) => Box::pin(self.deliver(dispatched, &commands)).await,
-                Ok(Event::Reloaded) => Box::pin(self.go_on_after_reload(&commands)).await,
+                Ok(Event::Reloaded) => Box::pin(self.reload(&commands)).await,
                 Ok(Event::Idle) => {
                     self.buffer.release();
                     self.session.gathered.release();
@@ -172,23 +169,25 @@ impl<R: Reader> SessionReader<R> {
     }
 
     /// Goes on with the new topology after a reload. A client that may no longer log in is refused.
-    async fn go_on_after_reload(
-        &mut self,
-        commands: &mpsc::Sender<Box<QueuedCommand>>,
-    ) -> Result<(), ReaderEnd> {
-        match self.exchange_backend().await {
+    async fn reload(&mut self, commands: &mpsc::Sender<Box<QueuedCommand>>) -> Result<(), ReaderEnd> {
+        match self.replace_backend().await {
             Ok(()) => self.digest(commands).await,
             Err(refusal) => self.carry_out(self.session.refuse(refusal, None), commands).await,
         }
     }
 
-    /// Waits for the new topology, and adapts everything to it.
-    async fn exchange_backend(&mut self) -> Result<(), Refusal> {
-        self.backend.exchange(&self.common.backend).await;
+    /// Adapts the session to the present backend.
+    async fn replace_backend(&mut self) -> Result<(), Refusal> {
+        let next = Arc::clone(&self.next_backend.borrow_and_update());
+        // A subscription knows its queue by number, and ends with the leases of that queue.
+        if self.dispatcher.has_started() && next.subscribers != self.backend.subscribers {
+            return Err(Refusal::Reloaded);
+        }
+        self.backend = next;
         if let Some(before) = &self.admission {
             self.admission = Some(self.backend.users.admit_again(before, &self.client.names).await?);
         }
-        // A frame may have waited for room in the old spool.
+        // The queue of a frame that waits may have another number now.
         self.held = None;
         let rights = self.admission.as_ref().map(|admission| admission.rights.clone());
         self.session.reloaded(Arc::clone(&self.backend.settings), rights)
@@ -207,7 +206,7 @@ impl<R: Reader> SessionReader<R> {
             // The frame before may have been slowed down.
             let now = Instant::now();
             // This must be current for each frame, because its lines do not wait for room later on.
-            let full = self.backend.intake.full();
+            let full = self.backend.intake.full().among(&self.backend.settings.destinations);
             let context = FrameContext { now, now_seconds, full: &full };
             let unread = &self.buffer.unread()[used..];
             let version = self.session.version();
@@ -269,7 +268,9 @@ impl<R: Reader> SessionReader<R> {
                 self.flush(commands).await?;
                 let ends = acked.into_iter().map(Delivery::answered).collect();
                 let count = lines.checked.iter().map(Checked::line_count).sum();
-                let pending = self.backend.intake.accept_whole(&self.from, &mut lines.checked, ends).await;
+                let Backend { settings, intake, .. } = &*self.backend;
+                let pending =
+                    intake.accept_whole(&self.from, &settings.destinations, &mut lines.checked, ends).await;
                 self.after_commit(pending, lines.receipts, commands).await?;
                 drop((lines.checked, share));
                 self.slow_down(count).await;
@@ -281,8 +282,14 @@ impl<R: Reader> SessionReader<R> {
                 settings.neighbours.heard(peer.name(), decoded.news, self.common.clock.read());
                 let from = Sender { input: Input::Node, ..self.from.clone() };
                 let chain = self.chain.get_or_insert_default();
-                let accepted =
-                    intake.accept_peer_batch(chain, &from, queue, &peer, &decoded.batch, &decoded.lines);
+                let accepted = intake.accept_peer_batch(
+                    chain,
+                    &from,
+                    &settings.destinations[queue],
+                    &peer,
+                    &decoded.batch,
+                    &decoded.lines,
+                );
                 // Without the box, each idle session would hold the memory of this future.
                 let pending = Box::pin(accepted).await;
                 self.after_commit(pending, receipts, commands).await
@@ -310,19 +317,8 @@ impl<R: Reader> SessionReader<R> {
 
     /// Checks the credentials of the client, and opens or refuses the session.
     async fn admit(&mut self, credentials: Credentials) -> Action {
-        let admitted = loop {
-            let claim = credentials.claim(&self.client.names, self.client.address);
-            let admitting = self.backend.users.admit(claim);
-            match self.backend.withdrawn().run_until_cancelled(admitting).await {
-                Some(admitted) => break admitted,
-                None => {
-                    if let Err(refusal) = self.exchange_backend().await {
-                        return self.session.refuse(refusal, None);
-                    }
-                }
-            }
-        };
-        match admitted {
+        let claim = credentials.claim(&self.client.names, self.client.address);
+        match self.backend.users.admit(claim).await {
             Ok(admission) => {
                 let rights = admission.rights.clone();
                 self.admission = Some(admission);
@@ -357,6 +353,9 @@ impl<R: Reader> SessionReader<R> {
         why: Option<Refusal>,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
+        if matches!(why, Some(Refusal::Denied(_))) {
+            self.common.clients.refused_login();
+        }
         self.flush(commands).await?;
         let bytes = last.len();
         self.enqueue(WriteCommand::Last(last), bytes, commands).await?;
@@ -415,7 +414,9 @@ impl<R: Reader> SessionReader<R> {
         let Gathered { checked, receipts } = &mut self.session.gathered;
         let lines = checked.iter().map(Checked::line_count).sum();
         let mut pending_commits: Option<PendingCommit> = None;
-        for (queue, checked) in checked.iter_mut().enumerate().filter(|(_, checked)| !checked.is_empty()) {
+        for (queue, checked) in
+            self.backend.settings.destinations.iter().zip(checked).filter(|(_, checked)| !checked.is_empty())
+        {
             let pending = self.backend.intake.take(&self.from, queue, checked).await;
             checked.shrink_to(2 * GATHERED_BYTES);
             pending_commits = Some(match pending_commits {
@@ -441,8 +442,7 @@ impl<R: Reader> SessionReader<R> {
         let begun = Instant::now();
         let permit = self.client.permit.as_mut().filter(|_| !self.session.is_peer());
         if let Some(due) = permit.and_then(|permit| permit.sent(lines, begun)) {
-            // The next read checks what the interruption means.
-            Box::pin(self.backend.interrupted().run_until_cancelled(sleep_until(due))).await;
+            Box::pin(self.common.stop.run_until_cancelled(sleep_until(due))).await;
             self.session.was_slowed(begun.elapsed());
         }
     }
@@ -457,8 +457,7 @@ impl<R: Reader> SessionReader<R> {
         self.enqueue(WriteCommand::AfterCommit(pending, receipts), bytes, commands).await
     }
 
-    /// Passes a command to the writing side. Waits while too many bytes are outstanding, but does not keep a
-    /// reload waiting.
+    /// Passes a command to the writing side. Waits while too many bytes are outstanding.
     async fn enqueue(
         &self,
         command: WriteCommand,
@@ -485,21 +484,10 @@ impl<R: Reader> SessionReader<R> {
         permits: u32,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
-        let sent = async {
-            if queued.permit.is_none() {
-                // The semaphore is never closed.
-                queued.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
-            }
-            commands.send(queued).await
-        };
-        let unread = async {
-            self.backend.withdrawn().cancelled().await;
-            self.writes.stuck(UNREAD_TIME).await;
-        };
-        tokio::select! {
-            biased;
-            sent = sent => sent.map_err(|_| ReaderEnd::Unwritten),
-            () = unread => Err(ReaderEnd::Unwritten),
+        if queued.permit.is_none() {
+            // The semaphore is never closed.
+            queued.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
         }
+        commands.send(queued).await.map_err(|_| ReaderEnd::Unwritten)
     }
 }

@@ -4,15 +4,13 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use forwarder::stomp::Version;
 use futures_util::FutureExt;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::ingest::intake::PendingCommit;
 use crate::spool::{CommitError, Delivery};
@@ -56,29 +54,10 @@ pub(super) enum WriterEnd {
     NotRead,
 }
 
-/// The progress of the writing side, for the reading side: the number of writes that have begun or ended. It is odd
-/// during a write.
-#[derive(Debug, Default)]
-pub(super) struct Writes(AtomicU64);
-
-impl Writes {
-    /// Waits until one write takes longer than `limit`, because the client does not read.
-    pub(super) async fn stuck(&self, limit: Duration) {
-        loop {
-            let before = self.0.load(Ordering::Relaxed);
-            sleep(limit).await;
-            if before % 2 == 1 && self.0.load(Ordering::Relaxed) == before {
-                return;
-            }
-        }
-    }
-}
-
 /// The writing side of a session.
 #[derive(Debug)]
 pub(super) struct SessionWriter<W> {
     writer: W,
-    writes: Arc<Writes>,
     write_time: Duration,
     version: Version,
     beat: Option<Duration>,
@@ -105,10 +84,9 @@ struct WaitingFrames {
 
 impl<W: Writer> SessionWriter<W> {
     /// Writes to `writer`, and gives the client `write_time` to read it. The time does not count while bytes leave.
-    pub(super) fn new(writer: W, writes: Arc<Writes>, write_time: Duration) -> Self {
+    pub(super) fn new(writer: W, write_time: Duration) -> Self {
         Self {
             writer,
-            writes,
             write_time,
             version: Version::V1_0,
             beat: None,
@@ -211,9 +189,7 @@ impl<W: Writer> SessionWriter<W> {
     /// Writes the frames that are ready. Returns `false` if the client does not read.
     async fn flush(&mut self) -> bool {
         if self.heard && !self.out.is_empty() {
-            self.writes.0.fetch_add(1, Ordering::Relaxed);
             let written = write_all(&mut self.writer, &self.out, self.write_time).await;
-            self.writes.0.fetch_add(1, Ordering::Relaxed);
             match written {
                 Some(Ok(())) => {
                     self.written_at = Instant::now();

@@ -10,8 +10,6 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use crate::exchange::Current;
-
 use super::{Certificates, ClientCertificate, Socket, TlsStream};
 
 /// The time limit from the accepted connection to the end of the handshake.
@@ -50,15 +48,6 @@ pub(crate) enum HandshakeError {
     /// One side rejected the other.
     #[error("{0}")]
     Failed(String),
-}
-
-impl Current<Acceptor> {
-    /// Does the handshake with the present acceptor. During a reload, waits until there is one.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> Result<TlsStream, HandshakeError> {
-        // A reload does not wait for the handshake.
-        let acceptor = Acceptor::clone(&*self.get().await);
-        acceptor.accept(stream).await
-    }
 }
 
 impl Acceptor {

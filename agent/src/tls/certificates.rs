@@ -142,6 +142,7 @@ pub(crate) async fn keep_looking(
     mut links: LinkCertificates,
     stop: CancellationToken,
 ) {
+    links.metrics().forget_certificates();
     let mut tick = interval(LOOK_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {

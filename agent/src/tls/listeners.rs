@@ -3,18 +3,22 @@
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use tokio::net::{TcpListener, TcpStream};
 
 use super::Acceptor;
 use crate::clients::accept_loop::Accept;
-use crate::exchange::Current;
 
-/// The listeners of one protocol, which share its limits.
-#[derive(Debug, Default)]
+/// Returns the acceptor for a new connection, which a reload may change.
+type CurrentAcceptor = Arc<dyn Fn() -> Option<Acceptor> + Send + Sync>;
+
+/// The listeners of one protocol, which share its limits. Clones accept from the same sockets.
+#[derive(Clone, Default)]
 pub(crate) struct Listeners {
-    plain: Option<TcpListener>,
-    tls: Option<(TcpListener, Current<Acceptor>)>,
+    plain: Option<Arc<TcpListener>>,
+    tls: Option<Arc<TcpListener>>,
+    acceptor: Option<CurrentAcceptor>,
 }
 
 /// The kind of listener that a client came through.
@@ -23,21 +27,27 @@ pub(crate) enum ListenerKind {
     /// Without TLS.
     Plain,
     /// With TLS. The client still has to do the handshake.
-    Tls(Current<Acceptor>),
+    Tls(Acceptor),
 }
 
 impl Listeners {
     /// Combines the listeners that exist.
-    pub(crate) fn new(
-        plain: Option<TcpListener>,
-        tls: Option<(TcpListener, impl Into<Current<Acceptor>>)>,
-    ) -> Self {
-        Self { plain, tls: tls.map(|(listener, acceptor)| (listener, acceptor.into())) }
+    pub(crate) fn new(plain: Option<TcpListener>, tls: Option<TcpListener>) -> Self {
+        Self { plain: plain.map(Arc::new), tls: tls.map(Arc::new), acceptor: None }
     }
 
-    /// Whether there is no listener.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.plain.is_none() && self.tls.is_none()
+    /// The same listeners, which ask `acceptor` at each connection with TLS.
+    pub(crate) fn accepting_with(
+        self,
+        acceptor: impl Fn() -> Option<Acceptor> + Send + Sync + 'static,
+    ) -> Self {
+        Self { acceptor: Some(Arc::new(acceptor)), ..self }
+    }
+
+    /// One listener with TLS, whose acceptor never changes.
+    #[cfg(test)]
+    pub(crate) fn with_tls(listener: TcpListener, acceptor: Acceptor) -> Self {
+        Self::new(None, Some(listener)).accepting_with(move || Some(acceptor.clone()))
     }
 }
 
@@ -51,9 +61,11 @@ impl Accept for Listeners {
             Ok((stream, peer, ListenerKind::Plain))
         };
         let tls = async {
-            let Some((listener, acceptor)) = &self.tls else { return pending().await };
+            let Some(listener) = &self.tls else { return pending().await };
             let (stream, peer) = listener.accept().await?;
-            Ok((stream, peer, ListenerKind::Tls(acceptor.clone())))
+            let acceptor = self.acceptor.as_ref().and_then(|current| current());
+            let acceptor = acceptor.ok_or_else(|| io::Error::other("the node has no certificate"))?;
+            Ok((stream, peer, ListenerKind::Tls(acceptor)))
         };
         tokio::select! {
             accepted = plain => accepted,
@@ -64,6 +76,6 @@ impl Accept for Listeners {
 
 impl From<TcpListener> for Listeners {
     fn from(plain: TcpListener) -> Self {
-        Self { plain: Some(plain), tls: None }
+        Self::new(Some(plain), None)
     }
 }

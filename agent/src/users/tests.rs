@@ -346,10 +346,10 @@ async fn a_reload_forgets_neither_right_passcodes_nor_failed_logins() {
     let (before, runs) = counted(std::slice::from_ref(&web));
     assert_eq!(admitted(&before, claim("web", "sesame")).await, name("web"));
     assert_eq!(admitted(&before, claim("web", "guess")).await, Err(Denied::Wrong));
-    let after = before.go_on(&[user("new"), web], &Clock::system()).unwrap();
+    let after = before.reload(&[user("new"), web], &Clock::system()).unwrap();
     assert_eq!(admitted(&after, claim("web", "sesame")).await, name("web"));
     assert_eq!(admitted(&after, claim("web", "guess")).await, Err(Denied::Wrong));
     assert_eq!(runs.total(), 2);
-    let changed = after.go_on(&[with_passcode("web", "another")], &Clock::system()).unwrap();
+    let changed = after.reload(&[with_passcode("web", "another")], &Clock::system()).unwrap();
     assert_eq!(admitted(&changed, claim("web", "sesame")).await, Err(Denied::Wrong));
 }

@@ -21,7 +21,6 @@ use crate::figures::grouped;
 use crate::metrics::Metrics;
 use crate::node::control;
 use crate::node::control::Request;
-use crate::node::run_on_a_thread;
 use crate::spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched};
 use crate::status::losses::range;
 
@@ -195,7 +194,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
         opened => opened?,
     };
     let (spool, worker) = SpoolHandle::new(spool, Arc::new(Metrics::new()?), clock.clone());
-    let ended = run_on_a_thread(worker)?;
+    let ended = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let changed = spool.change(change, clock.now_ms()).await;
         drop(spool);

@@ -31,7 +31,7 @@ use crate::clients::bind;
 use crate::ingest::graphite::{UnixSocketError, is_left_over};
 use crate::ingest::poll::munin::Conversation;
 use crate::ingest::poll::prometheus as exporters;
-use crate::node::consumer::DEAD_LETTERS_BYTES_MAX;
+use crate::links::consume::DEAD_LETTERS_BYTES_MAX;
 use crate::spool::disk_free_bytes;
 use crate::users::check_hash_file;
 

@@ -5,8 +5,7 @@ use std::collections::VecDeque;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 
-use crate::exchange::Current;
-use crate::ingest::intake::{Intake, PendingCommit};
+use crate::ingest::intake::PendingCommit;
 use crate::spool::CommitError;
 
 /// How many commits one connection may wait for. Beyond that, the connection is not read.
@@ -15,14 +14,13 @@ const PENDING_MAX: usize = 64;
 /// Tickets in the order of their lines, one for each commit.
 pub(super) struct Outstanding {
     pending_commits: VecDeque<PendingCommit>,
-    intake: Current<Intake>,
-    /// The failures of the present spool. `None` if a reload has closed it, or if nobody has waited yet.
-    failures: Option<watch::Receiver<()>>,
+    /// Changes when any commit of the spool fails.
+    failures: watch::Receiver<()>,
 }
 
 impl Outstanding {
-    pub(super) fn new(intake: Current<Intake>) -> Self {
-        Self { pending_commits: VecDeque::new(), intake, failures: None }
+    pub(super) fn new(failures: watch::Receiver<()>) -> Self {
+        Self { pending_commits: VecDeque::new(), failures }
     }
 
     /// Adds `pending`, and waits for the oldest commit if there are too many. Not cancel-safe.
@@ -48,22 +46,17 @@ impl Outstanding {
     /// Waits until a commit fails; for ever if none does. Successful commits, hundreds in a second, do not
     /// wake the task. Cancel-safe.
     pub(super) async fn failure(&mut self) -> CommitError {
-        loop {
-            let failures = match &mut self.failures {
-                Some(failures) => failures,
-                None => self.failures.insert(self.intake.next().await.failures()),
-            };
-            while failures.changed().await.is_ok() {
-                let mut words =
-                    self.pending_commits.iter().filter_map(|pending| pending.committed().now_or_never());
-                if let Some(error) = words.find_map(Result::err) {
-                    return error;
-                }
-            }
-            if let Err(error) = self.all_committed().await {
+        while self.failures.changed().await.is_ok() {
+            let mut results =
+                self.pending_commits.iter().filter_map(|pending| pending.committed().now_or_never());
+            if let Some(error) = results.find_map(Result::err) {
                 return error;
             }
-            self.failures = None;
+        }
+        // The spool has ended.
+        match self.all_committed().await {
+            Ok(()) => std::future::pending().await,
+            Err(error) => error,
         }
     }
 

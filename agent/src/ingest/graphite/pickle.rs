@@ -10,17 +10,18 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use socket2::SockRef;
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::clients::accept_loop::Accept;
 use crate::clients::budget::{Budget, Share};
+use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::server::{Arrival, Ended, SharedState, serve};
+use crate::ingest::graphite::server::{Arrival, SharedState, serve};
 use crate::ingest::graphite::session::set_up;
 use crate::ingest::graphite::wire::Wire;
 use crate::line::Input;
+use crate::tls::Listeners;
 
 pub(super) use decode::Refusal;
 
@@ -32,13 +33,13 @@ const BUDGET_BYTES: usize = 64 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Takes metrics from the connections of `listener` until the stop, and returns once every session has ended.
-pub(crate) async fn serve_pickle(listener: TcpListener, clients: Clients, shared: SharedState) {
+pub(crate) async fn serve_pickle(listener: Listeners, clients: Clients, shared: SharedState) {
     serve(PickleListener { listener, budget: Budget::new(BUDGET_BYTES) }, Input::Pickle, clients, shared)
         .await;
 }
 
 struct PickleListener {
-    listener: TcpListener,
+    listener: Listeners,
     budget: Budget,
 }
 
@@ -46,7 +47,7 @@ impl Accept for PickleListener {
     type Accepted = (PickleWire, SocketAddr);
 
     async fn accept(&self) -> io::Result<Self::Accepted> {
-        let (stream, peer) = self.listener.accept().await?;
+        let (stream, peer, _) = self.listener.accept().await?;
         let (budget, client) = (self.budget.clone(), peer.ip());
         Ok((PickleWire { stream, budget, client, length: Vec::new(), message: None }, peer))
     }
@@ -65,15 +66,14 @@ impl Arrival for (PickleWire, SocketAddr) {
 
     fn begin(
         self,
-        permit: ConnectionPermit,
+        mut permit: ConnectionPermit,
         shared: SharedState,
-        sessions: &mut JoinSet<Ended<SocketAddr>>,
-    ) -> AbortHandle {
+        sessions: &mut Sessions<impl Accept, SocketAddr>,
+    ) {
         let (wire, peer) = self;
-        sessions.spawn(async move {
-            set_up(SockRef::from(&wire.stream)).ok()?;
-            shared.run(wire, peer, permit).await
-        })
+        if set_up(SockRef::from(&wire.stream)).is_ok() {
+            sessions.spawn(permit.silence(), shared.run(wire, peer, permit));
+        }
     }
 }
 

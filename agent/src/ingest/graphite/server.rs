@@ -2,18 +2,17 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forwarder::Clock;
-use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use topology::model::Listen;
 
-use crate::clients::accept_loop::{Accept, AcceptLoop};
+use crate::clients::accept_loop::Accept;
 use crate::clients::network::Peer;
 use crate::clients::session_errors::SessionErrors;
-use crate::clients::silent::SilentConnections;
+use crate::clients::sessions::{Ended, Sessions};
 use crate::clients::{Clients, ConnectionPermit};
-use crate::exchange::Current;
 use crate::ingest::graphite::pickle::Refusal;
 use crate::ingest::graphite::scratch::Scratches;
 use crate::ingest::graphite::session::{Reset, Session};
@@ -22,7 +21,7 @@ use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line::Input;
 
 /// A connection that was just accepted.
-pub(super) trait Arrival {
+pub(super) trait Arrival: Sized {
     /// The client, as the log shows it.
     type Peer: Into<Peer> + Display + Copy + Send + 'static;
 
@@ -36,14 +35,14 @@ pub(super) trait Arrival {
         self,
         permit: ConnectionPermit,
         shared: SharedState,
-        sessions: &mut JoinSet<Ended<Self::Peer>>,
-    ) -> AbortHandle;
+        sessions: &mut Sessions<impl Accept, Self::Peer>,
+    );
 }
 
 /// The state that all sessions of a listener share.
 #[derive(Clone)]
 pub(crate) struct SharedState {
-    intake: Current<Intake>,
+    intake: Intake,
     clock: Clock,
     scratches: Arc<Scratches>,
     /// The ports for clients of other protocols.
@@ -53,14 +52,9 @@ pub(crate) struct SharedState {
 
 impl SharedState {
     /// The state of a listener that runs until `stop`.
-    pub(crate) fn new(
-        intake: impl Into<Current<Intake>>,
-        clock: Clock,
-        listen: &Listen,
-        stop: CancellationToken,
-    ) -> Self {
+    pub(crate) fn new(intake: Intake, clock: Clock, listen: &Listen, stop: CancellationToken) -> Self {
         let (scratches, listen) = (Arc::new(Scratches::new()), Arc::new(listen.clone()));
-        Self { intake: intake.into(), clock, scratches, listen, stop }
+        Self { intake, clock, scratches, listen, stop }
     }
 
     /// Runs the session of one connection.
@@ -83,9 +77,6 @@ impl SharedState {
     }
 }
 
-/// The end of a session. `Some` tells which client was not served at all, and why.
-pub(super) type Ended<P> = Option<(P, String)>;
-
 /// Takes metrics from the connections of `listeners` until `stop`. Then it accepts no new connections, and
 /// returns once every session has ended. It turns a connection away that `clients` does not allow.
 pub(super) async fn serve<L>(listeners: L, input: Input, clients: Clients, shared: SharedState)
@@ -93,61 +84,22 @@ where
     L: Accept,
     L::Accepted: Arrival,
 {
-    let mut accept_loop = AcceptLoop::new(listeners, input.as_str());
-    let troubled_clients = shared.intake.get().await.troubled_clients();
-    let mut errors = SessionErrors::of(input.as_str()).noted_in(troubled_clients);
-    let (mut sessions, mut silent) = (JoinSet::new(), SilentConnections::default());
-    loop {
-        tokio::select! {
-            arrival = accept_loop.accept() => {
-                let peer = arrival.peer();
-                // While the spool is full, no connection is read, and all look silent.
-                if sessions.len() >= clients.connections_max(input)
-                    && !shared.intake.get().await.full()[DEFAULT_QUEUE]
-                    && silent.close_oldest().await
-                    && let Some(ended) = sessions.join_next().await
-                {
-                    report(ended, &mut errors);
-                }
-                match admit(&clients, sessions.len(), peer, input) {
-                    Ok(mut permit) => silent.add(permit.silence(), arrival.begin(permit, shared.clone(), &mut sessions)),
-                    Err(why) => {
-                        arrival.turn_away(&why);
-                        errors.log(peer, &why);
-                    }
-                }
+    let errors = SessionErrors::of(input.as_str()).noted_in(shared.intake.troubled_clients());
+    let mut sessions = Sessions::new(listeners, errors);
+    while let Some(arrival) = sessions.accept(&shared.stop).await {
+        let peer = arrival.peer();
+        // While the spool is full, no connection is read, and all look silent.
+        if !shared.intake.full().has(DEFAULT_QUEUE) {
+            sessions.make_room(&clients, input).await;
+        }
+        match sessions.enter(&clients, peer, input) {
+            Ok(permit) => arrival.begin(permit, shared.clone(), &mut sessions),
+            Err(limit) => {
+                arrival.turn_away(&limit.to_string());
+                sessions.refused(peer, &limit);
             }
-            Some(ended) = sessions.join_next() => report(ended, &mut errors),
-            () = shared.stop.cancelled() => break,
         }
     }
-    drop(accept_loop);
-    while let Some(ended) = sessions.join_next().await {
-        report(ended, &mut errors);
-    }
-}
-
-/// Admits one more connection beside `open` ones. The error names the limit that is reached.
-fn admit(
-    clients: &Clients,
-    open: usize,
-    peer: impl Into<Peer>,
-    input: Input,
-) -> Result<ConnectionPermit, String> {
-    let most = clients.connections_max(input);
-    if open >= most {
-        return Err(format!("the limit of {most} connections is reached"));
-    }
-    let permit = clients.enter(peer, input);
-    permit.map_err(|most| format!("the limit of {most} connections of one client is reached"))
-}
-
-fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, errors: &mut SessionErrors) {
-    match ended {
-        Ok(None) => {}
-        Ok(Some((peer, why))) => errors.log(peer, &why),
-        // The listener has closed this silent connection to make room for a new one.
-        Err(error) if error.is_cancelled() => {}
-        Err(error) => tracing::error!(%error, "a graphite session failed; its client got no receipt"),
-    }
+    // Each session has a time limit of its own.
+    sessions.finish(Duration::MAX).await;
 }

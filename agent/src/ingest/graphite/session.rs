@@ -14,7 +14,6 @@ use topology::model::Listen;
 use crate::clients::ConnectionPermit;
 use crate::clients::network::Peer;
 use crate::clients::turn::Turn;
-use crate::exchange::Current;
 use crate::ingest::graphite::outstanding::Outstanding;
 use crate::ingest::graphite::scratch::{READ_BYTES, Scratch, Scratches};
 use crate::ingest::graphite::wire::Wire;
@@ -44,7 +43,7 @@ pub(super) struct Session<W> {
     /// How many lines were refused.
     refused: u64,
     permit: ConnectionPermit,
-    intake: Current<Intake>,
+    intake: Intake,
     clock: Clock,
     scratches: Arc<Scratches>,
     listen: Arc<Listen>,
@@ -86,13 +85,13 @@ impl<W: Wire> Session<W> {
     pub(super) fn new(
         wire: W,
         (peer, mut permit): (impl Into<Peer>, ConnectionPermit),
-        intake: Current<Intake>,
+        intake: Intake,
         clock: Clock,
         scratches: Arc<Scratches>,
         listen: Arc<Listen>,
     ) -> Self {
         let from = Sender { input: permit.input(), peer: peer.into().to_string().into() };
-        let outstanding = Outstanding::new(intake.clone());
+        let outstanding = Outstanding::new(intake.failures());
         Self {
             wire,
             fresh: true,
@@ -168,7 +167,7 @@ impl<W: Wire> Session<W> {
             if is_end {
                 line::check_last(&self.unfinished.finish(), now_seconds, &mut checked);
             }
-            self.intake.get().await.lose(DropReason::SpoolFull, checked.count());
+            self.intake.lose(DropReason::SpoolFull, checked.count());
             bytes.clear();
             checked.clear();
             if is_end {
@@ -189,7 +188,7 @@ impl<W: Wire> Session<W> {
             readable?;
             end = self.carry_some().await?;
         }
-        if !end && self.intake.get().await.full()[DEFAULT_QUEUE] {
+        if !end && self.intake.full().has(DEFAULT_QUEUE) {
             self.lose_unread().await;
         }
         self.outstanding.all_committed().await?;
@@ -219,7 +218,7 @@ impl<W: Wire> Session<W> {
         if !checked.is_empty() {
             self.refused += checked.refused_count();
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
-            let pending = self.intake.with_room().await.take(&self.from, DEFAULT_QUEUE, checked).await;
+            let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, checked).await;
             drop(scratch);
             self.outstanding.add(pending).await?;
         }
@@ -229,13 +228,13 @@ impl<W: Wire> Session<W> {
 }
 
 /// Waits until `from` has come, there is room for lines, and there is something to read. Cancel-safe.
-async fn readable(from: Option<Instant>, intake: &Current<Intake>, wire: &mut impl Wire) -> io::Result<()> {
+async fn readable(from: Option<Instant>, intake: &Intake, wire: &mut impl Wire) -> io::Result<()> {
     if let Some(from) = from {
         sleep_until(from).await;
     }
     tokio::select! {
         biased;
-        _ = intake.with_room() => {}
+        () = intake.room(DEFAULT_QUEUE) => {}
         error = wire.broken() => return Err(error),
     }
     wire.readable().await

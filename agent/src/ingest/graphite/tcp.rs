@@ -1,15 +1,16 @@
 //! The TCP listener, with and without TLS.
 
 use std::net::SocketAddr;
+use std::sync::Weak;
 use std::time::Duration;
 
 use socket2::SockRef;
 use tokio::net::TcpStream;
-use tokio::task::{AbortHandle, JoinSet};
 
+use crate::clients::accept_loop::Accept;
+use crate::clients::sessions::{Ended, Sessions};
 use crate::clients::{Clients, ConnectionPermit};
-use crate::exchange::Current;
-use crate::ingest::graphite::server::{Arrival, Ended, SharedState, serve};
+use crate::ingest::graphite::server::{Arrival, SharedState, serve};
 use crate::ingest::graphite::session::set_up;
 use crate::ingest::graphite::wire::TlsWire;
 use crate::line::Input;
@@ -37,45 +38,31 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
         self,
         mut permit: ConnectionPermit,
         shared: SharedState,
-        sessions: &mut JoinSet<Ended<SocketAddr>>,
-    ) -> AbortHandle {
+        sessions: &mut Sessions<impl Accept, SocketAddr>,
+    ) {
         let (stream, peer, kind) = self;
+        if let Err(error) = set_up(SockRef::from(&stream)) {
+            tracing::debug!(%peer, %error, "graphite client was gone before its session began");
+            return;
+        }
         match kind {
-            ListenerKind::Plain => sessions.spawn(shared.receive(stream, peer, permit)),
+            ListenerKind::Plain => sessions.spawn(permit.silence(), shared.run(stream, peer, permit)),
+            // A handshake takes several round trips, and has a time limit of its own.
             ListenerKind::Tls(acceptor) => {
-                // A handshake takes several round trips, and has a time limit of its own.
-                permit.spoke();
-                sessions.spawn(shared.receive_over_tls(acceptor, stream, peer, permit))
+                sessions.spawn(Weak::new(), shared.receive_over_tls(acceptor, stream, peer, permit))
             }
         }
     }
 }
 
 impl SharedState {
-    async fn receive(
-        self,
-        stream: TcpStream,
-        peer: SocketAddr,
-        permit: ConnectionPermit,
-    ) -> Ended<SocketAddr> {
-        if let Err(error) = set_up(SockRef::from(&stream)) {
-            tracing::debug!(%peer, %error, "graphite client was gone before its session began");
-            return None;
-        }
-        self.run(stream, peer, permit).await
-    }
-
     async fn receive_over_tls(
         self,
-        acceptor: Current<Acceptor>,
+        acceptor: Acceptor,
         stream: TcpStream,
         peer: SocketAddr,
         permit: ConnectionPermit,
     ) -> Ended<SocketAddr> {
-        if let Err(error) = set_up(SockRef::from(&stream)) {
-            tracing::debug!(%peer, %error, "graphite client was gone before its session began");
-            return None;
-        }
         // Boxed, so that the memory of the handshake is freed before the session begins.
         let shaking = Box::pin(acceptor.accept(stream));
         let shaken = self.stop.run_until_cancelled(shaking).await;

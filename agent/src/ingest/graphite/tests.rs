@@ -509,7 +509,7 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
     let (empty, one) = (b"\0\0\0\x02].", b"\0\0\0\x0f]U\x01aJ\0\xf1SeK\x01\x86\x86a.");
     client.write_all(&[&empty[..], one].concat().repeat(400)).await.unwrap();
     let clients = Clients::new(Limits::default());
-    agent.tasks.spawn(serve_pickle(listener, clients.clone(), agent.shared()));
+    agent.tasks.spawn(serve_pickle(listener.into(), clients.clone(), agent.shared()));
     while clients.connections(Input::Pickle) == 0 {
         agent.spool.tick().await.unwrap();
     }

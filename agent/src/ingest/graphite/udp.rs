@@ -10,7 +10,6 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::exchange::Current;
 use crate::ingest::graphite::udp_drops::SocketDrops;
 use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
@@ -27,14 +26,9 @@ const LOOK_FOR_DROPS: Duration = Duration::from_secs(10);
 /// Takes metrics from datagrams until `stop`, and then those that the kernel has already received. The last
 /// line of a datagram needs no LF. Metrics that come while the spool is full are lost, and so are datagrams
 /// that the kernel drops because its buffer is full. Both enter the list of losses.
-pub(crate) async fn serve_udp(
-    socket: UdpSocket,
-    intake: impl Into<Current<Intake>>,
-    clock: Clock,
-    stop: CancellationToken,
-) {
+pub(crate) async fn serve_udp(socket: UdpSocket, intake: Intake, clock: Clock, stop: CancellationToken) {
     let reader = DatagramReader {
-        intake: intake.into(),
+        intake,
         clock,
         from: sender(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         datagrams: Datagrams::default(),
@@ -47,7 +41,7 @@ pub(crate) async fn serve_udp(
 }
 
 struct DatagramReader {
-    intake: Current<Intake>,
+    intake: Intake,
     clock: Clock,
     /// The sender of the latest datagram.
     from: (IpAddr, Sender),
@@ -70,7 +64,7 @@ impl DatagramReader {
                     Err(error) => tracing::debug!(%error, "a graphite datagram was not received"),
                 },
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => self.take_oldest().await,
-                _ = look.tick() => self.intake.get().await.lose(DropReason::UdpBuffer, kernel.take()),
+                _ = look.tick() => self.intake.lose(DropReason::UdpBuffer, kernel.take()),
                 () = stop.cancelled() => break,
             }
         }
@@ -84,7 +78,7 @@ impl DatagramReader {
         while self.datagrams.due().is_some() {
             self.take_oldest().await;
         }
-        self.intake.get().await.lose(DropReason::UdpBuffer, kernel.take());
+        self.intake.lose(DropReason::UdpBuffer, kernel.take());
     }
 
     async fn take(&mut self, datagram: &[u8], peer: SocketAddr) {
@@ -103,8 +97,8 @@ impl DatagramReader {
 
     /// Hands the checked lines of `peer` to the intake.
     async fn hand_over(&mut self, peer: SocketAddr) {
-        let intake = self.intake.get().await;
-        if intake.full()[DEFAULT_QUEUE] {
+        let intake = &self.intake;
+        if intake.full().has(DEFAULT_QUEUE) {
             intake.lose(DropReason::SpoolFull, self.checked.count());
             self.checked.clear();
         } else if !self.checked.is_empty() {

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use socket2::SockRef;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::{AbortHandle, JoinSet};
 
 use crate::clients::accept_loop::Accept;
 use crate::clients::network::Peer;
+use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::graphite::scratch::READ_BYTES;
-use crate::ingest::graphite::server::{Arrival, Ended, SharedState, serve};
+use crate::ingest::graphite::server::{Arrival, SharedState, serve};
 use crate::line::Input;
 
 /// Every local user may connect, as to a port on loopback.
@@ -123,12 +123,12 @@ impl Arrival for (UnixStream, Peer) {
 
     fn begin(
         self,
-        permit: ConnectionPermit,
+        mut permit: ConnectionPermit,
         shared: SharedState,
-        sessions: &mut JoinSet<Ended<Peer>>,
-    ) -> AbortHandle {
+        sessions: &mut Sessions<impl Accept, Peer>,
+    ) {
         let (stream, peer) = self;
-        sessions.spawn(shared.run(stream, peer, permit))
+        sessions.spawn(permit.silence(), shared.run(stream, peer, permit));
     }
 }
 

@@ -114,7 +114,7 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
         let other = std::mem::replace(&mut config.queues[0], limited);
         config.queues.push(QueueConfig { name: "/queue/other".to_owned(), ..other });
     });
-    assert_eq!(*intake.full(), [true, false]);
+    assert!(intake.full().has(DEFAULT_QUEUE) && !intake.is_full());
     std::thread::spawn(move || worker.run());
     let reason = "its bytes are damaged".into();
     let dead_letter =

@@ -46,6 +46,13 @@ pub(crate) struct MuninNode {
     plugins: Plugins,
 }
 
+/// A reload may give the names of this node to another one.
+impl Drop for MuninNode {
+    fn drop(&mut self) {
+        self.claimed.release(&self.address.to_string());
+    }
+}
+
 /// The plugins of a node, as far as the agent knows them.
 #[derive(Debug, Default)]
 struct Plugins {
@@ -143,7 +150,7 @@ impl MuninNode {
             let asked = self.plugins.ask_all(&mut node, &mut answers, (&self.address, due_seconds), feed);
             match timeout_at(deadline, asked).await {
                 Ok(asked) => asked,
-                Err(_) if feed.intake.full()[DEFAULT_QUEUE] => Err(MuninError::SpoolFull),
+                Err(_) if feed.intake.full().has(DEFAULT_QUEUE) => Err(MuninError::SpoolFull),
                 Err(_) => Err(self.plugins.too_slow(limit)),
             }
         };

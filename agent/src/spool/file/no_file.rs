@@ -1,6 +1,8 @@
 //! A spool whose disk has no room for its file. It holds nothing and takes nothing, and it creates the file
 //! once there is room. So a consumer can start on a full disk. It needs its spool for bad lines only.
 
+use std::sync::Arc;
+
 use rusqlite::Connection;
 
 use crate::spool::file::SpoolFile;
@@ -10,7 +12,7 @@ use crate::spool::file::reserve::Reserve;
 use crate::spool::{Disk, OpenError, Spool, SpoolConfig, SpoolError, tables::migration};
 
 impl Spool {
-    /// Like [`Spool::open`], but a full disk is no error. For a spool without links.
+    /// Like [`Spool::open`], but a full disk is no error. For the spool of a consumer.
     pub fn open_or_wait(config: SpoolConfig, now_ms: i64) -> Result<Self, OpenError> {
         match Self::open(config.clone(), now_ms) {
             Err(error) if error.is_disk_full() => {
@@ -48,7 +50,12 @@ impl Spool {
             return Ok(());
         }
         match Self::open(self.config.clone(), now_ms) {
-            Ok(opened) => {
+            Ok(mut opened) => {
+                // The sources know the present leases.
+                for (link, present) in opened.links.iter_mut().zip(&self.links) {
+                    present.leases.added(1, link.leases.last_committed());
+                    link.leases = Arc::clone(&present.leases);
+                }
                 *self = opened;
                 self.log_room();
                 Ok(())

@@ -62,7 +62,7 @@ impl OpenedSpool {
     }
 
     /// Like [`Self::enter`], but `db` stays open after an error.
-    pub(super) fn record(
+    pub(crate) fn record(
         db: &mut Connection,
         config: &SpoolConfig,
         limits: &SpoolLimits,
@@ -81,14 +81,16 @@ impl OpenedSpool {
         // Salvaged batches keep their ids, so new ids begin after them.
         let last_id = salvages.iter().map(Salvage::last).chain([schema::last_batch(&tx)?]).max().unwrap_or(0);
         let mut links = Vec::new();
-        for (row, link) in rows.ids().into_iter().zip(&config.links) {
+        for (number, (row, link)) in rows.ids().into_iter().zip(&config.links).enumerate() {
             let last_waiting = schema::last_waiting(&tx, row)?;
             let mut retries = AsideRetries::default();
             let reasons = schema::set_aside_reasons(&tx, row)?;
             reasons.iter().for_each(|reason| retries.set_aside(reason, Instant::now()));
             // Everything that waits at the start is backlog.
             let border = link.fresh_first.then_some(last_id);
-            links.push(SpoolLink { row, leases: Arc::new(LinkLeases::new(last_waiting, border)), retries });
+            let leases = Arc::new(LinkLeases::new(last_waiting, border));
+            leases.renumber(number);
+            links.push(SpoolLink { row, leases, retries });
         }
         let may_hold = config.links.iter().any(|link| link.hold.is_some())
             || held::oldest(&tx, &schema::link_rows(&tx)?)?.is_some();

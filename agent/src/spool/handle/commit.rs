@@ -32,6 +32,9 @@ pub enum CommitError {
     /// The disk is full. The sender may try again later.
     #[error("the spool's disk is full; send it again later")]
     Full,
+    /// A reload removed the queue while the lines were on their way.
+    #[error("the agent no longer has the queue {0}")]
+    NoQueue(String),
     /// The spool failed.
     #[error("the spool failed: {0}")]
     Failed(String),

@@ -1,14 +1,18 @@
 //! Lease requests that wait for a batch. They do not wait in the inbox of the spool thread, so that a request
 //! wakes the thread only if a batch waits already. Otherwise the next commit serves it.
 
+use std::sync::Arc;
+
 use forwarder::Lane;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::spool::leases::LinkLeases;
+
 /// A request to read batches ahead in one lane of a link. It is answered once that is done.
 #[derive(Debug)]
 pub(super) struct LeaseRequest {
-    pub(super) link: usize,
+    pub(super) link: Arc<LinkLeases>,
     pub(super) lane: Lane,
     pub(super) reply: oneshot::Sender<()>,
 }

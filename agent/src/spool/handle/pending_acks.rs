@@ -1,10 +1,12 @@
 //! Acks that wait until the spool thread writes them. An ack is the next hop's verdict on a lease.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use crate::spool::Verdict;
+use crate::spool::leases::LinkLeases;
 
 /// At this number, the spool thread writes the acks together with the next lines. Nobody waits for an ack,
 /// and so many at once cost little more than one.
@@ -12,8 +14,9 @@ pub(super) const ACKS_WITH_LINES: usize = 16;
 /// At this number, the spool thread writes the acks even if no lines come.
 pub(super) const ACKS_ALONE_MAX: usize = 128;
 
-/// An ack: the number of the link, the rows of the lease, and the verdict.
-pub(super) type Ack = (usize, RangeInclusive<i64>, Verdict);
+/// An ack: the link, the rows of the lease, and the verdict. Only a transaction names the link by its number, because a
+/// reload changes that.
+pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<i64>, Verdict);
 
 /// Acks that the spool thread has not taken yet. There are never more of them than leases.
 #[derive(Debug, Default)]
@@ -33,7 +36,7 @@ impl PendingAcks {
 }
 
 /// Joins acks that have the same verdict and whose leases follow each other.
-pub(super) fn joined(mut pending_acks: Vec<Ack>) -> Vec<Ack> {
+pub(super) fn joined(mut pending_acks: Vec<Ack<usize>>) -> Vec<Ack<usize>> {
     pending_acks.sort_unstable_by_key(|(link, rows, _)| (*link, *rows.start()));
     pending_acks.dedup_by(|(link, rows, verdict), (last_link, last_rows, last_verdict)| {
         let follows = link == last_link && *rows.start() == last_rows.end() + 1 && verdict == last_verdict;

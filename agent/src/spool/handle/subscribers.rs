@@ -41,6 +41,13 @@ pub struct Subscribers {
     seat: Option<Arc<Seat>>,
 }
 
+/// Subscribers are equal if they take from the same backlog.
+impl PartialEq for Subscribers {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+}
+
 /// Lets one session of a node lease at a time. The seat is free once that session and all its deliveries are gone.
 struct Seat {
     of_node: Arc<tokio::sync::Mutex<()>>,
@@ -222,7 +229,7 @@ impl Delivery {
 
     /// The number of the link and the rows that the transaction deletes.
     pub(crate) fn acknowledged(&self) -> Option<(usize, RangeInclusive<i64>)> {
-        Some((self.of.shared.link, self.acknowledged.clone()?))
+        Some((self.of.shared.leases.number()?, self.acknowledged.clone()?))
     }
 
     /// Ends the delivery after its transaction. `committed` tells whether the commit succeeded.
@@ -285,7 +292,9 @@ impl Drop for Delivery {
 
 impl Drop for SubscriberGuard {
     fn drop(&mut self) {
-        if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 {
+        // After a reload, other subscribers may tell the state of the link.
+        if self.0.shared.count.fetch_sub(1, Ordering::AcqRel) == 1 && self.0.shared.leases.number().is_some()
+        {
             self.0.shared.observer.link_up(false);
         }
     }

@@ -10,23 +10,24 @@
 //! - Any other error ends the thread before another receipt is sent, because a repeated fsync can report
 //!   success although pages are lost.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
 use tokio::sync::mpsc::error::TryRecvError;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::group::Group;
 use super::lease_requests::{LeaseRequest, LeaseRequests};
 use super::pending_acks::{ACKS_ALONE_MAX, ACKS_WITH_LINES, Ack, PendingAcks, joined};
 use super::pending_losses::{InputLoss, PendingLosses};
-use super::{Command, CommitGuard, Entry, Uncommitted};
+use super::{Command, CommitGuard, Entry, FullQueues, Uncommitted};
 use crate::line::Input;
 use crate::metrics::Metrics;
 use crate::spool::{
-    CommitError, Delivery, DropReason, InsertOutcome, KeptFile, Spool, SpoolError, SpoolTransaction, Verdict,
+    CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict,
 };
 
 /// Commands that come within this time after a commit belong to a steady stream. The thread waits this long
@@ -52,7 +53,7 @@ pub struct SpoolThread {
     pub(super) is_salvaging: bool,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,
-    pub(super) full: watch::Sender<Arc<[bool]>>,
+    pub(super) full: watch::Sender<FullQueues>,
     pub(super) failures: watch::Sender<()>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) clock: Clock,
@@ -61,18 +62,20 @@ pub struct SpoolThread {
 impl SpoolThread {
     /// Works until every [`super::SpoolHandle`] is dropped, or one is closed. After an error the spool cannot be used any more,
     /// and the caller must end the process.
-    pub fn run(self) -> Result<(), SpoolError> {
-        self.run_and_keep_file().map(drop)
-    }
-
-    /// Like [`Self::run`], but the file stays open for the next spool.
-    pub(crate) fn run_and_keep_file(mut self) -> Result<Option<Box<KeptFile>>, SpoolError> {
+    pub fn run(mut self) -> Result<(), SpoolError> {
         while let Some(first) = self.next_command() {
             let mut group = self.begin_group(first);
             self.gather(&mut group);
             self.step(group)?;
         }
         self.finish()
+    }
+
+    /// Runs the spool on a thread of its own. The receiver gets the result of [`Self::run`].
+    pub(crate) fn spawn(self) -> io::Result<oneshot::Receiver<Result<(), SpoolError>>> {
+        let (ended, result) = oneshot::channel();
+        std::thread::Builder::new().name("spool".to_owned()).spawn(|| drop(ended.send(self.run())))?;
+        Ok(result)
     }
 
     /// Like [`Self::run`], but as a task, for tests on a paused clock. A commit takes no time there, and the task does
@@ -83,7 +86,7 @@ impl SpoolThread {
             // A salvage never waits, so the other tasks need a turn.
             tokio::task::yield_now().await;
             let next = if self.is_salvaging { self.next_command() } else { self.inbox.recv().await };
-            let Some(first) = next else { return self.finish().map(drop) };
+            let Some(first) = next else { return self.finish() };
             let group = self.begin_group(first);
             self.step(group)?;
         }
@@ -104,7 +107,7 @@ impl SpoolThread {
     }
 
     /// Writes the losses and acks that are still in memory.
-    fn finish(mut self) -> Result<Option<Box<KeptFile>>, SpoolError> {
+    fn finish(mut self) -> Result<(), SpoolError> {
         self.write_pending_losses()?;
         let mut acks = std::mem::take(&mut self.left_over);
         acks.extend(self.pending_acks.take());
@@ -112,8 +115,7 @@ impl SpoolThread {
             self.commit(&mut Group { acks, ..Group::default() })?;
         }
         // If there is no room for the file, the log says so.
-        self.spool.has_file(self.clock.now_ms())?;
-        Ok(self.spool.keep_file())
+        self.spool.put_back_if_gone(self.clock.now_ms())
     }
 
     /// Waits for a command. Does not wait while a salvage can go on.
@@ -206,12 +208,7 @@ impl SpoolThread {
     }
 
     fn tell_full(&self) {
-        let now_full = self.spool.full_queues();
-        self.full.send_if_modified(|full| {
-            let changed = *full != now_full;
-            *full = now_full;
-            changed
-        });
+        self.full.send_if_modified(|full| full.update(&self.spool));
     }
 
     /// Whether the acks of `group` must be written now.
@@ -220,8 +217,10 @@ impl SpoolThread {
             group.after.iter().any(|command| matches!(command, Command::Look(_) | Command::Tick));
         let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
         // If room is scarce, delivered batches are deleted first.
-        let wants_room = self.spool.drops_oldest() || self.full.borrow().contains(&true);
-        let is_urgent = |(link, ..): &Ack| self.spool.config.links[*link].refuses_repeats;
+        let wants_room = self.spool.drops_oldest() || self.full.borrow().any();
+        let is_urgent = |(link, ..): &Ack| {
+            link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
+        };
         is_looked_at || wants_room || group.acks.len() >= enough || group.acks.iter().any(is_urgent)
     }
 
@@ -321,8 +320,11 @@ impl SpoolThread {
         let (new, duplicates) = self.spool.transact(|transaction| {
             let acknowledged = entries().flat_map(|entry| &entry.ends).filter_map(Delivery::acknowledged);
             let acknowledged = acknowledged.map(|(link, rows)| (link, rows, Verdict::Delivered));
+            let acks = acks
+                .iter()
+                .filter_map(|(link, rows, verdict)| Some((link.number()?, rows.clone(), verdict.clone())));
             let mut confirmed = None;
-            for (link, rows, verdict) in joined(acks.iter().cloned().chain(acknowledged).collect()) {
+            for (link, rows, verdict) in joined(acks.chain(acknowledged).collect()) {
                 if !matches!(verdict, Verdict::SetAside(_)) && confirmed.replace(link) != Some(link) {
                     transaction.note_confirmed(link, now_ms)?;
                 }
@@ -358,7 +360,8 @@ impl SpoolThread {
     /// Answers the lease requests for which a batch waits. The others stay.
     fn lease(&mut self) -> Result<(), SpoolError> {
         for request in self.lease_requests.take(|request| self.can_lease(request)) {
-            let read = self.spool.read_ahead(request.link, request.lane, self.clock.now_ms());
+            let Some(link) = request.link.number() else { continue };
+            let read = self.spool.read_ahead(link, request.lane, self.clock.now_ms());
             read.or_else(|error| self.recover(error))?;
             // If nobody waits any more, the batches stay ready for the next source.
             request.reply.send(()).ok();
@@ -369,7 +372,7 @@ impl SpoolThread {
     /// If the disk has no room for acks, nothing is leased, so that there are few of them.
     fn can_lease(&self, request: &LeaseRequest) -> bool {
         let acks_wait = self.spool.is_disk_full() && !self.left_over.is_empty();
-        !acks_wait && self.spool.can_lease(request.link, request.lane)
+        !acks_wait && request.link.number().is_some_and(|link| self.spool.can_lease(link, request.lane))
     }
 
     /// Recovers from an error if that is possible.

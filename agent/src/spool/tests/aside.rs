@@ -107,9 +107,7 @@ async fn reloads_do_not_put_off_a_retry() {
     for _ in 0..2 {
         assert!(!spool.can_lease(0, Lane::Backlog));
         tokio::time::advance(MINUTE * 5).await;
-        let reopened = spool.keep_file().unwrap().reopen(config(dir.path()), 0).unwrap();
-        let file::kept::Reopened::Open(reopened) = reopened else { panic!("the disk is full") };
-        spool = *reopened;
+        spool.reconfigure(config(dir.path()), &[]).unwrap();
     }
     assert!(spool.can_lease(0, Lane::Backlog));
 }

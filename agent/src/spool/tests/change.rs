@@ -34,7 +34,7 @@ fn move_all(from: &str, to: &str) -> Change {
 
 pub(super) fn change(spool: &mut Spool, change: Change) -> Vec<Touched> {
     let mut progress = spool.begin_change(change).unwrap();
-    while spool.go_on(&mut progress, 0).unwrap() {}
+    while spool.change_slice(&mut progress, 0).unwrap() {}
     progress.into_touched().unwrap()
 }
 

@@ -28,13 +28,13 @@ async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
     append_now(&mut spool, "kept 1 1\n");
     fill_the_disk(&spool);
     with_spool_thread(spool, async |handle| {
-        assert!(!handle.is_full());
+        assert!(!handle.full().all());
         assert_eq!(try_append(&handle, &noise(1)).await, Err(CommitError::Full));
         assert!(!dir.path().join("spool.reserve").exists(), "the reserve is released");
         // This line would fit into an existing page. But that space is kept for the writes that confirm
         // deliveries.
         assert_eq!(try_append(&handle, "a 1 1\n").await, Err(CommitError::Full));
-        assert!(handle.is_full());
+        assert!(handle.full().all());
 
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
         assert_eq!(lines_of(&lease), "kept 1 1\n");
@@ -45,7 +45,7 @@ async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
         // Lets the file grow again. The disk itself was never full here.
         handle.look(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap().unwrap();
         handle.tick().await.unwrap();
-        handle.room(0).await;
+        handle.room(DEFAULT_QUEUE).await;
         assert_eq!(try_append(&handle, &noise(2)).await, Ok(()));
         assert!(dir.path().join("spool.reserve").exists());
     })
@@ -69,7 +69,7 @@ async fn after_a_failed_commit_the_spool_takes_no_later_batch_of_that_session() 
         assert_eq!(append_in_chain(noise(1)).await, Err(CommitError::Full));
         handle.look(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap().unwrap();
         handle.tick().await.unwrap();
-        handle.room(0).await;
+        handle.room(DEFAULT_QUEUE).await;
         assert_eq!(append_in_chain(noise(2)).await, Err(CommitError::Full));
         assert_eq!(try_append(&handle, &noise(1)).await, Ok(()));
     })
@@ -120,7 +120,7 @@ async fn a_spool_that_starts_full_reports_it_at_once() {
     drop(spool);
     let spool = Spool::open(small(dir.path()), 0).unwrap();
     let (handle, _worker) = SpoolHandle::new(spool, Arc::new(Metrics::new().unwrap()), Clock::system());
-    assert!(handle.is_full());
+    assert!(handle.full().all());
 }
 
 /// While a reader has the file open, its log grows and counts as used space. No batch is left whose
@@ -230,18 +230,19 @@ async fn a_full_queue_stops_no_other_queue() {
     config.queues.push(QueueConfig { name: "/queue/billing".to_owned(), refuse_at_bytes: None });
     config.links.push(LinkConfig { name: "eu:/queue/billing".to_owned(), ..LinkConfig::default() });
     config.link_sets.push(LinkSet { queue: 1, links: vec![1] });
+    let queues = Vec::from_iter(config.queues.iter().map(|queue| queue.name.clone()));
     with_spool_thread(Spool::open(config, 0).unwrap(), async |handle| {
-        assert_eq!(*handle.full(), [false, false]);
+        assert_eq!(*handle.full().among(&queues), [false, false]);
         append(&handle, "a 1 1\n").await;
         handle.look(|_| ()).await.unwrap();
-        assert_eq!(*handle.full(), [true, false]);
-        assert!(!handle.is_full(), "the spool still takes batches for the other queue");
-        handle.room(1).await;
+        assert_eq!(*handle.full().among(&queues), [true, false]);
+        assert!(!handle.full().all(), "the spool still takes batches for the other queue");
+        handle.room(&queues[1]).await;
 
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
         handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
         handle.look(|_| ()).await.unwrap();
-        handle.room(0).await;
+        handle.room(DEFAULT_QUEUE).await;
     })
     .await;
 }

@@ -97,7 +97,7 @@ fn an_interrupted_replay_goes_on_after_a_restart() {
         ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false, until_now: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
-    assert!(spool.go_on(&mut progress, 0).unwrap());
+    assert!(spool.change_slice(&mut progress, 0).unwrap());
     drop(spool);
     let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
     assert_eq!(counts(&spool, 0), [430, 20, 450]);
@@ -155,7 +155,7 @@ fn replayed_batches_do_not_expire_at_once() {
         ChangeAction::Replay { confirmed_ms: 0..=0, pattern: None, only_once: false, until_now: false };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
-    while spool.go_on(&mut progress, HOUR_MS).unwrap() {}
+    while spool.change_slice(&mut progress, HOUR_MS).unwrap() {}
     spool.drop_expired(HOUR_MS + 1000).unwrap();
     assert_eq!(counts(&spool, 0), [0, 5, 5]);
 }
@@ -268,7 +268,7 @@ async fn held_batches_never_fill_the_spool() {
                 append(&handle, &noise(number)).await;
                 let lease = source.lease().await.unwrap();
                 handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
-                assert!(!handle.is_full(), "after {number} batches");
+                assert!(!handle.full().all(), "after {number} batches");
             }
             let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
             assert!(report.links[0].held.batches > 100, "{:?}", report.links[0].held);
@@ -379,7 +379,7 @@ fn a_full_spool_refuses_a_replay() {
             break;
         }
     }
-    while spool.go_on(&mut progress, 0).unwrap() {}
+    while spool.change_slice(&mut progress, 0).unwrap() {}
     assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 0 })));
     assert_eq!(counts(&spool, 0)[0], 3, "they are still held");
 }
@@ -449,9 +449,7 @@ async fn a_reload_does_not_forget_a_jump_of_the_clock() {
         [0, before_ms].into_iter().for_each(|now_ms| spool.look_after(now_ms, || false).unwrap());
         for (passed_seconds, now_ms, held) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
             tokio::time::advance(Duration::from_secs(passed_seconds)).await;
-            let reopened = spool.keep_file().unwrap().reopen(holding(config(dir.path())), now_ms).unwrap();
-            let file::kept::Reopened::Open(reopened) = reopened else { panic!("the disk is full") };
-            spool = *reopened;
+            spool.reconfigure(holding(config(dir.path())), &[]).unwrap();
             spool.look_after(now_ms, || false).unwrap();
             assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
         }

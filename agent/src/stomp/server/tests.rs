@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::exchange::Exchange;
+use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::route::Router;
 use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
@@ -28,10 +28,16 @@ const TIME_LIMIT: Duration = Duration::from_secs(120);
 const CONNECT: &str = "CONNECT\naccept-version:1.2\nhost:h\n\n\0";
 
 /// Runs one session over a connection of the simulation.
-pub(crate) async fn serve_one(stream: tokio::io::DuplexStream, backend: Current<Backend>, clock: Clock) {
+pub(crate) async fn serve_one(
+    stream: tokio::io::DuplexStream,
+    backend: watch::Receiver<Arc<Backend>>,
+    clock: Clock,
+) {
     let limits = SessionLimits::default();
     let [budget, subscriber_places] = [limits.shared_bytes, limits.subscribers].map(Budget::new);
-    let common = Common { limits, budget, subscriber_places, backend, clock, stop: CancellationToken::new() };
+    let clients = everybody().clients;
+    let common =
+        Common { limits, budget, subscriber_places, backend, clients, clock, stop: CancellationToken::new() };
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let client = ClientIdentity { address: peer.ip(), names: Vec::new(), permit: None };
     run_session(tokio::io::split(stream), peer, client, Arc::new(common), 1).await;
@@ -69,7 +75,7 @@ struct Rig {
     spool: SpoolHandle,
     intake: Intake,
     subscribers: Arc<[Subscribers]>,
-    exchange: Exchange<Backend>,
+    backend: watch::Sender<Arc<Backend>>,
     stop: CancellationToken,
     _dir: Arc<TempDir>,
 }
@@ -124,12 +130,15 @@ async fn with_server_that<F: Future<Output = ()>>(
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stop = CancellationToken::new();
+    let AccessControl { users, clients } = access;
+    let subscribers = Arc::new([subscribers]);
+    let backend = Backend { settings: Arc::new(settings), users, intake: intake.clone(), subscribers };
     let rig = Rig {
         address: listener.local_addr().unwrap(),
         spool,
         intake: intake.clone(),
-        subscribers: Arc::new([subscribers]),
-        exchange: Exchange::new(stop.clone()),
+        subscribers: Arc::clone(&backend.subscribers),
+        backend: watch::Sender::new(Arc::new(backend)),
         stop: stop.clone(),
         _dir: dir,
     };
@@ -139,9 +148,7 @@ async fn with_server_that<F: Future<Output = ()>>(
         }
         intake.keep_sealing(CancellationToken::new()).await;
     };
-    let AccessControl { users, clients } = access;
-    rig.offer(settings, users);
-    let backend = rig.exchange.current();
+    let backend = rig.backend.subscribe();
     let served = async {
         tokio::select! {
             ((), ()) = async { tokio::join!(serve(listener, backend, clients, Clock::system(), stop.clone()), test(rig)) } => {}
@@ -152,12 +159,6 @@ async fn with_server_that<F: Future<Output = ()>>(
 }
 
 impl Rig {
-    /// Lets the sessions work with these settings and users.
-    fn offer(&self, settings: Settings, users: Users) {
-        let (intake, subscribers) = (self.intake.clone(), Arc::clone(&self.subscribers));
-        self.exchange.offer(Backend { settings: Arc::new(settings), users, intake, subscribers });
-    }
-
     async fn connect(&self) -> Client {
         let mut client =
             Client { stream: TcpStream::connect(self.address).await.unwrap(), heard: String::new() };
@@ -193,7 +194,12 @@ impl Rig {
             }
             let mut checked = crate::line::Checked::default();
             crate::line::check(lines.as_bytes(), 0, &mut checked);
-            self.intake.accept_whole(&from, &mut [checked], Vec::new()).await.committed().await.unwrap();
+            self.intake
+                .accept_whole(&from, &settings().destinations, &mut [checked], Vec::new())
+                .await
+                .committed()
+                .await
+                .unwrap();
             self.report().await;
         }
     }
@@ -210,7 +216,7 @@ impl Rig {
             }
         });
         drained.await.unwrap();
-        self.intake.room(0).await;
+        self.intake.room(DEFAULT_QUEUE).await;
     }
 
     fn stop(self) {

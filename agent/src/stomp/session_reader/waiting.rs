@@ -6,15 +6,16 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::super::decode::Decoded;
 use super::super::dispatcher::Dispatched;
 use super::super::frame::Command;
 use super::super::reader::Reader;
 use super::super::refusal::Refusal;
-use super::{Backend, ReaderEnd, SessionReader};
-use crate::exchange::InUse;
+use super::{ReaderEnd, SessionReader};
 use crate::spool::DropReason;
 
 /// When the server stops, a session still reads data that has arrived, until nothing comes for this long.
@@ -55,21 +56,16 @@ enum Waited {
 impl<R: Reader> SessionReader<R> {
     /// Waits for data or for a batch, or returns why nothing can be read.
     pub(super) async fn next(&mut self) -> Result<Event, Unread> {
-        let interrupted = self.backend.interrupted().is_cancelled();
-        if interrupted && self.final_refusal().is_none() {
+        let stop = &self.common.stop;
+        if self.next_backend.has_changed().unwrap_or_default() && !stop.is_cancelled() {
             return Ok(Event::Reloaded);
         }
-        if let Some(queue) = self.held {
-            self.wait_for_room(queue).await?;
-            self.held = None;
-            return Ok(Event::Read);
+        if let Some(queue) = self.held.take() {
+            return self.wait_for_room(queue).await;
         }
         let began = Instant::now();
-        if interrupted
-            && began >= *self.stop_due.get_or_insert(began + STOP_READING)
-            && let Some(refusal) = self.final_refusal()
-        {
-            return Err(refusal.into());
+        if stop.is_cancelled() && began >= *self.stop_due.get_or_insert(began + STOP_READING) {
+            return Err(self.final_refusal().into());
         }
         let due = self.next_due(began);
         if let Some((at, Due::Refuse(refusal))) = &due
@@ -78,7 +74,6 @@ impl<R: Reader> SessionReader<R> {
             return Err(refusal.clone().into());
         }
         let mid_frame = self.decoder.is_mid_frame();
-        let ends_with_reload = self.dispatcher.has_started();
         let (buffer, reader, dispatcher) = (self.buffer.ready()?, &mut self.reader, &mut self.dispatcher);
         // `select!` tries them in random order, so a client that sends without a
         // pause still gets its messages.
@@ -91,9 +86,8 @@ impl<R: Reader> SessionReader<R> {
         let waited = tokio::select! {
             biased;
             either = either => either,
-            () = interrupted_and_quiet(&self.backend, ends_with_reload) => {
-                return self.final_refusal().map_or(Ok(Event::Reloaded), |refusal| Err(refusal.into()));
-            }
+            () = stopped_and_quiet(stop) => return Err(self.final_refusal().into()),
+            () = reloaded(&mut self.next_backend, stop) => return Ok(Event::Reloaded),
             due = overdue(due) => Waited::Due(due),
         };
         self.timeouts.waited(began.elapsed(), mid_frame);
@@ -115,23 +109,19 @@ impl<R: Reader> SessionReader<R> {
         Ok(Event::Read)
     }
 
-    /// The refusal that ends the session after an interruption. `None`: only a reload has interrupted it, and it
-    /// goes on with the new topology. A subscriber has to connect again, because its batches go back to the
-    /// spool, and it could not acknowledge them any more.
-    fn final_refusal(&self) -> Option<Refusal> {
-        if self.common.stop.is_cancelled() {
-            Some(Refusal::Stopping)
-        } else if self.backend.is_dismissed() && !self.dispatcher.has_started() {
-            Some(Refusal::Drained)
-        } else {
-            self.dispatcher.has_started().then_some(Refusal::Reloaded)
+    /// The refusal that ends the session when its server stops. A drain stops the server, too, and starts another one.
+    fn final_refusal(&self) -> Refusal {
+        match (self.next_backend.borrow().settings.is_draining, self.dispatcher.has_started()) {
+            (true, true) => Refusal::Reloaded,
+            (true, false) => Refusal::Drained,
+            (false, _) => Refusal::Stopping,
         }
     }
 
     /// Waits until a full queue has room, or until a reload. Meanwhile the session does not read the producer, and the
     /// producer's timeouts stand still. A producer that has closed its side may be gone. It is refused, so
     /// that it does not take the place of another client. During a drain, there is no room for good.
-    async fn wait_for_room(&mut self, queue: usize) -> Result<(), Unread> {
+    async fn wait_for_room(&mut self, queue: usize) -> Result<Event, Unread> {
         let refusal = loop {
             if self.backend.settings.is_draining {
                 self.lose_unread(DropReason::Drained).await;
@@ -139,11 +129,9 @@ impl<R: Reader> SessionReader<R> {
             }
             tokio::select! {
                 biased;
-                () = self.backend.intake.room(queue) => return Ok(()),
-                () = self.backend.interrupted().cancelled() => match self.final_refusal() {
-                    Some(refusal) => break refusal,
-                    None => return Ok(()),
-                },
+                () = self.backend.intake.room(&self.backend.settings.destinations[queue]) => return Ok(Event::Read),
+                () = self.common.stop.cancelled() => break self.final_refusal(),
+                () = reloaded(&mut self.next_backend, &self.common.stop) => return Ok(Event::Reloaded),
                 // This batch was on its way when the last subscription was closed. The drop releases it.
                 nobodys = self.dispatcher.next() => drop(nobodys),
                 () = self.reader.left() => break Refusal::SpoolFull,
@@ -209,11 +197,17 @@ impl From<Refusal> for Unread {
     }
 }
 
-/// Waits until the session is interrupted. If that ends it, also waits until nothing comes for a while.
-async fn interrupted_and_quiet(backend: &InUse<Backend>, ends_with_reload: bool) {
-    backend.interrupted().cancelled().await;
-    if ends_with_reload || backend.is_dismissed() || !backend.withdrawn().is_cancelled() {
-        sleep(STOP_QUIET).await;
+/// Waits for `stop`, and then until nothing comes for a while.
+async fn stopped_and_quiet(stop: &CancellationToken) {
+    stop.cancelled().await;
+    sleep(STOP_QUIET).await;
+}
+
+/// Waits for the next backend. A session that is about to end keeps its backend, so that a drain still takes the lines that
+/// have arrived.
+async fn reloaded<T>(backend: &mut watch::Receiver<T>, stop: &CancellationToken) {
+    if backend.changed().await.is_err() || stop.is_cancelled() {
+        pending().await
     }
 }
 

@@ -6,8 +6,9 @@ use tokio_util::sync::CancellationToken;
 use topology::Topology;
 
 use super::*;
-use crate::node::agent::run_agent;
-use crate::node::reload::{NodeTopology, Reloads};
+use crate::node;
+use crate::node::reload::Reloads;
+use crate::node::setup::Setup;
 
 /// A port that was free a moment ago.
 fn free_port() -> u16 {
@@ -91,8 +92,8 @@ async fn agents_forward_over_mutual_tls_and_serve_metrics_over_https() {
     let mesh = Topology::parse(&topology(&rig, &ports)).unwrap();
     let stop = CancellationToken::new();
     let run = |name: &str| {
-        let (agent, stop) = (NodeTopology::of_agent(&mesh, name).unwrap(), stop.clone());
-        async move { run_agent(agent, Clock::system(), Reloads::never(), stop).await.unwrap() }
+        let (agent, stop) = (Setup::of_agent(&mesh, name).unwrap(), stop.clone());
+        async move { node::run(agent, Clock::system(), Reloads::never(), stop).await.unwrap() }
     };
     let test = async {
         wait_for_text(&rig, None, ports.us_https, "/readyz", "accepting").await;

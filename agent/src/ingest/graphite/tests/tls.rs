@@ -11,8 +11,7 @@ async fn secured(agent: &mut Agent, tls: &Tls) -> SocketAddr {
     let certificates = tls.certificates(&tls.server()).await;
     let listener = bind::tcp("graphite+tls", "127.0.0.1:0".parse().unwrap()).unwrap();
     let address = listener.local_addr().unwrap();
-    let listeners =
-        Listeners::new(None, Some((listener, certificates.acceptor(ClientCertificate::Required))));
+    let listeners = Listeners::with_tls(listener, certificates.acceptor(ClientCertificate::Required));
     let shared = agent.shared();
     agent.tasks.spawn(serve_tcp(listeners, Clients::new(Limits::default()), shared));
     address

@@ -274,32 +274,25 @@ async fn a_client_that_does_not_read_is_disconnected() {
 async fn a_session_with_many_receipts_outstanding_is_not_read() {
     let limits = SessionLimits { outstanding_bytes: 10_000, ..SessionLimits::default() };
     with_server(settings(), async |rig: Rig| {
-        let backend = Current::from(Backend {
+        let (_, backend) = watch::channel(Arc::new(Backend {
             settings: Arc::new(with_limits(limits)),
             users: Users::everybody(),
             intake: rig.intake.clone(),
             subscribers: Arc::new([]),
-        });
-        let in_use = backend.get().await;
+        }));
         let common = Arc::new(Common {
             limits,
             budget: Budget::new(0),
             subscriber_places: Budget::new(0),
             backend,
+            clients: everybody().clients,
             clock: Clock::system(),
             stop: CancellationToken::new(),
         });
         let client = ClientIdentity { address: [127, 0, 0, 1].into(), names: Vec::new(), permit: None };
         let frames = CONNECT.to_owned() + &send("x".repeat(1000), "a 1 1700000002").repeat(1000);
-        let mut session_reader = SessionReader::new(
-            frames.as_bytes(),
-            common,
-            in_use,
-            client,
-            1,
-            oneshot::channel().0,
-            Arc::default(),
-        );
+        let mut session_reader =
+            SessionReader::new(frames.as_bytes(), common, client, 1, oneshot::channel().0);
         let (orders, _nobody_writes) = mpsc::channel(1000);
         let ended = timeout(Duration::from_millis(200), session_reader.run(orders)).await;
         assert!(ended.is_err(), "{ended:?}");

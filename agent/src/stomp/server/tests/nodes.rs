@@ -321,7 +321,8 @@ async fn a_damaged_batch_is_refused() {
 #[tokio::test]
 async fn nodes_tell_each_other_how_much_waits() {
     let dmz = model::Neighbour { name: "dmz".to_owned(), reports: true };
-    let neighbours = Neighbours::new(vec![dmz], 0);
+    let neighbours = Neighbours::none();
+    neighbours.set(&[dmz], 0);
     let settings = Settings { serves: true, neighbours: neighbours.clone(), ..trusting() };
     with_server(settings, async |rig: Rig| {
         let mut node = rig.node().await;

@@ -7,10 +7,19 @@ use super::*;
 use crate::users::quick_hash;
 
 impl Rig {
-    /// Exchanges the settings and the users of all sessions.
-    async fn reload(&self, settings: Settings, users: Users) {
-        timeout(TIME_LIMIT, self.exchange.withdraw()).await.expect("a session holds up the reload");
-        self.offer(settings, users);
+    /// Gives all sessions these settings and users.
+    fn reload(&self, settings: Settings, users: Users) {
+        self.reload_with(settings, users, Arc::clone(&self.subscribers));
+    }
+
+    fn reload_with(&self, settings: Settings, users: Users, subscribers: Arc<[Subscribers]>) {
+        let intake = self.intake.clone();
+        self.backend.send_replace(Arc::new(Backend {
+            settings: Arc::new(settings),
+            users,
+            intake,
+            subscribers,
+        }));
     }
 }
 
@@ -24,7 +33,7 @@ async fn a_reload_ends_only_the_sessions_of_users_who_may_no_longer_log_in() {
             [rig.user("web", "").await, rig.user("ops", "").await, rig.user("dmz", "").await];
         new_web.prefixes = vec!["mail.".to_owned()];
         new_ops.passcode = Some(PasscodeHash::Text(quick_hash("another")));
-        rig.reload(guarded(), Users::new(&[new_web, new_ops], Clock::system()).unwrap()).await;
+        rig.reload(guarded(), Users::new(&[new_web, new_ops], Clock::system()).unwrap());
         for changed in [&mut ops, &mut dmz] {
             let heard = changed.hears_the_end().await;
             assert!(error_text(&heard).contains("log in again"), "{heard}");
@@ -37,7 +46,7 @@ async fn a_reload_ends_only_the_sessions_of_users_who_may_no_longer_log_in() {
 }
 
 #[tokio::test]
-async fn a_subscriber_has_to_subscribe_again_and_gets_what_it_has_not_acknowledged() {
+async fn a_subscriber_of_a_changed_queue_subscribes_again_and_gets_what_it_has_not_acknowledged() {
     let serving = || Settings { serves: true, ..settings() };
     with_server(serving(), async |rig: Rig| {
         let subscribe = "SUBSCRIBE\nid:0\ndestination:/queue/graphite\nack:client\n\n\0";
@@ -45,7 +54,9 @@ async fn a_subscriber_has_to_subscribe_again_and_gets_what_it_has_not_acknowledg
         subscriber.say(subscribe).await;
         producer.say(&send(1, "a 1 1700000002")).await;
         subscriber.hears("a 1 1700000002").await;
-        rig.reload(serving(), Users::everybody()).await;
+        let observer = Metrics::new().unwrap().link_observer("eu", "agent");
+        let others = Subscribers::new(rig.spool.clone(), 0, SUBSCRIBER_RESTS, observer, Clock::system());
+        rig.reload_with(serving(), Users::everybody(), Arc::new([others]));
         let heard = subscriber.hears_the_end().await;
         assert!(error_text(&heard).contains("subscribe again"), "{heard}");
         let mut subscriber = rig.connect().await;
@@ -59,12 +70,30 @@ async fn a_subscriber_has_to_subscribe_again_and_gets_what_it_has_not_acknowledg
 }
 
 #[tokio::test]
+async fn a_subscriber_outlives_a_reload_that_keeps_its_queue() {
+    let serving = || Settings { serves: true, ..settings() };
+    with_server(serving(), async |rig: Rig| {
+        let mut subscriber = rig.connect().await;
+        subscriber.say("SUBSCRIBE\nid:0\ndestination:/queue/graphite\nack:client\n\n\0").await;
+        let mut producer = rig.connect().await;
+        for number in 1..4 {
+            let line = format!("a {number} 1700000002");
+            producer.say(&send(number, &line)).await;
+            subscriber.hears(&line).await;
+            rig.reload(serving(), Users::everybody());
+        }
+        rig.stop();
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_producer_that_waits_at_a_full_spool_outlives_a_reload() {
     with_server(settings(), async |rig: Rig| {
         let mut producer = rig.connect().await;
         rig.fill().await;
         producer.say(&send(1, "a 1 1700000002")).await;
-        rig.reload(settings(), Users::everybody()).await;
+        rig.reload(settings(), Users::everybody());
         rig.drain().await;
         producer.hears(&receipt(1)).await;
         rig.stop();
@@ -72,7 +101,6 @@ async fn a_producer_that_waits_at_a_full_spool_outlives_a_reload() {
     .await;
 }
 
-/// Its session ends, because the reload would otherwise wait for it.
 #[tokio::test]
 async fn a_client_that_does_not_read_holds_up_no_reload() {
     let limits = SessionLimits { outstanding_bytes: 10_000, ..SessionLimits::default() };
@@ -81,7 +109,10 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
         let frames = send("x".repeat(1000), "a 1 1700000002").repeat(100);
         // The server reads no more once its own buffers and those of the kernel are full.
         while timeout(Duration::from_millis(500), unread.say(&frames)).await.is_ok() {}
-        rig.reload(with_limits(limits), Users::everybody()).await;
+        let paused = timeout(TIME_LIMIT, rig.intake.pause()).await.expect("a session holds up the reload");
+        drop(paused);
+        rig.reload(with_limits(limits), Users::everybody());
+        drop(unread);
         rig.stop();
     })
     .await;

@@ -26,8 +26,8 @@ async fn with_both_ports_for<F: Future<Output = ()>>(
     with_server(settings, async |rig: Rig| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let listeners = Listeners::new(None, Some((listener, acceptor)));
-        let backend = rig.exchange.current();
+        let listeners = Listeners::with_tls(listener, acceptor);
+        let backend = rig.backend.subscribe();
         let served = serve(listeners, backend, clients, Clock::system(), rig.stop.clone());
         tokio::join!(served, test(rig, address));
     })

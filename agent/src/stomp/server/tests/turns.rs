@@ -15,7 +15,8 @@ fn common(rig: &Rig, subscribers: &Subscribers, limits: SessionLimits) -> Arc<Co
         limits,
         budget: Budget::new(0),
         subscriber_places: Budget::new(1),
-        backend: backend.into(),
+        backend: watch::channel(Arc::new(backend)).1,
+        clients: everybody().clients,
         clock: Clock::system(),
         stop: CancellationToken::new(),
     })

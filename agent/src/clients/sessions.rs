@@ -1,0 +1,125 @@
+//! Runs the sessions of one listener: it accepts connections, keeps their number within the limits, and logs why they end.
+//! Every server is a loop around [`Sessions::accept`].
+
+use std::fmt::Display;
+use std::sync::Weak;
+use std::time::Duration;
+
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::clients::accept_loop::{Accept, AcceptLoop};
+use crate::clients::network::Peer;
+use crate::clients::session_errors::SessionErrors;
+use crate::clients::silent::SilentConnections;
+use crate::clients::{Clients, ConnectionPermit};
+use crate::line::Input;
+
+/// The end of a session. `Some` names a client whose trouble belongs into the log, and that trouble.
+pub(crate) type Ended<P> = Option<(P, String)>;
+
+/// The limit that a connection would exceed.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(crate) enum Limit {
+    #[error("the limit of {0} connections is reached")]
+    All(usize),
+    #[error("the limit of {0} connections of one client is reached")]
+    OfClient(usize),
+}
+
+/// The sessions of the listeners `L`. The log shows their clients as `P`.
+pub(crate) struct Sessions<L, P> {
+    accept_loop: AcceptLoop<L>,
+    tasks: JoinSet<Ended<P>>,
+    silent: SilentConnections,
+    errors: SessionErrors,
+}
+
+impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> {
+    pub(crate) fn new(listeners: L, errors: SessionErrors) -> Self {
+        let accept_loop = AcceptLoop::new(listeners, errors.protocol());
+        Self { accept_loop, tasks: JoinSet::new(), silent: SilentConnections::default(), errors }
+    }
+
+    /// Waits for the next connection. `None` after `stop`.
+    pub(crate) async fn accept(&mut self, stop: &CancellationToken) -> Option<L::Accepted> {
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return None,
+                Some(ended) = self.tasks.join_next() => report(ended, &mut self.errors),
+                accepted = self.accept_loop.accept() => return Some(accepted),
+            }
+        }
+    }
+
+    /// At the limit of `input`, closes the oldest connection that has not spoken yet.
+    pub(crate) async fn make_room(&mut self, clients: &Clients, input: Input) {
+        let most = clients.connections_max(input);
+        if self.tasks.len() >= most && self.silent.close_oldest().await {
+            self.wait_for_one().await;
+        }
+    }
+
+    /// Admits one more connection of `peer`.
+    pub(crate) fn enter(&self, clients: &Clients, peer: P, input: Input) -> Result<ConnectionPermit, Limit> {
+        let most = clients.connections_max(input);
+        if self.tasks.len() >= most {
+            return Err(Limit::All(most));
+        }
+        clients.enter(peer, input).map_err(Limit::OfClient)
+    }
+
+    /// Runs a `session`. It may have to make room for another one while its `silence` lives.
+    pub(crate) fn spawn(
+        &mut self,
+        silence: Weak<()>,
+        session: impl Future<Output = Ended<P>> + Send + 'static,
+    ) {
+        self.silent.add(silence, self.tasks.spawn(session));
+    }
+
+    /// The sessions that run.
+    pub(crate) fn count(&self) -> usize {
+        self.tasks.len()
+    }
+
+    /// Waits until one session has ended.
+    pub(crate) async fn wait_for_one(&mut self) {
+        if let Some(ended) = self.tasks.join_next().await {
+            report(ended, &mut self.errors);
+        }
+    }
+
+    /// Logs why `peer` got no session.
+    pub(crate) fn refused(&mut self, peer: P, why: &dyn Display) {
+        self.errors.log(peer, why);
+    }
+
+    /// Stops listening, and waits for the sessions. Returns how many it had to close after `limit`.
+    pub(crate) async fn finish(self, limit: Duration) -> usize {
+        let Self { accept_loop, mut tasks, mut errors, .. } = self;
+        drop(accept_loop);
+        let all_ended = async {
+            while let Some(ended) = tasks.join_next().await {
+                report(ended, &mut errors);
+            }
+        };
+        timeout(limit, all_ended).await.unwrap_or_default();
+        let late = tasks.len();
+        tasks.shutdown().await;
+        late
+    }
+}
+
+fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, errors: &mut SessionErrors) {
+    match ended {
+        Ok(None) => {}
+        Ok(Some((peer, why))) => errors.log(peer, &why),
+        // The listener has closed this silent connection to make room for a new one.
+        Err(error) if error.is_cancelled() => {}
+        Err(error) => {
+            tracing::error!(%error, "a {} session failed; its client got no receipt", errors.protocol())
+        }
+    }
+}

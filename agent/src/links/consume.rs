@@ -1,0 +1,123 @@
+//! Drains a queue of a broker or an agent into a database.
+//!
+//! A consumer acknowledges a message once the database has confirmed its good lines and its bad lines are on
+//! disk, as dead letters in its spool. While the disk is full, messages with bad lines wait at the
+//! broker, and the others go on. The spool also keeps the samples that a Prometheus refuses, and sends them again.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Result;
+use forwarder::sink::graphite::Tcp;
+use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
+use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, drain, keep_pumping};
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+use topology::model::{Consumer, Database, WhenFull};
+
+use crate::clients::neighbours::Neighbours;
+use crate::ingest::intake::Intake;
+use crate::line::Input;
+use crate::links::inspector::Inspector;
+use crate::links::uplink::{GraphiteUplink, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber};
+use crate::spool::{LinkConfig, LinkSet, QueueConfig, SpoolConfig, SpoolHandle, SpoolSource};
+
+/// The size limit of a spool that holds only dead letters. They may use half of it.
+pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// The backlog of the samples that the database has refused.
+const REFUSED: &str = "refused";
+
+/// The work of one consumer.
+pub(crate) struct Consuming {
+    /// The name of its mesh.
+    pub(crate) mesh: String,
+    pub(crate) consumer: Consumer,
+    /// Keeps the lines that are not valid.
+    pub(crate) intake: Intake,
+    pub(crate) neighbours: Neighbours,
+    pub(crate) clock: Clock,
+}
+
+impl Consuming {
+    /// Drains the queue until `stop`, and sends the refused samples in `spool` again.
+    pub(crate) async fn run(
+        &self,
+        spool: SpoolHandle,
+        watch: &LinkWatch,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        let lanes = async {
+            join_all(self.subscribers().into_iter().map(|subscriber| self.drain(subscriber, watch, stop)))
+                .await;
+            Ok(())
+        };
+        tokio::try_join!(lanes, self.send_refused(spool, stop)).map(drop)
+    }
+
+    /// The subscriptions to the queue, one for each lane.
+    pub(crate) fn subscribers(&self) -> Vec<Subscriber<Inspector>> {
+        let Self { mesh, consumer, intake, neighbours, clock } = self;
+        let settings = SubscriptionSettings {
+            queue: consumer.queue.clone(),
+            mesh: mesh.as_str().into(),
+            prefetch: PREFETCH,
+            prefetch_max: PREFETCH_MAX,
+            fresh_first: consumer.pacing.fresh_first,
+            subscribe_headers: consumer.broker.subscribe_headers.clone(),
+            hold_max: HOLD_MAX,
+            clock: clock.clone(),
+        };
+        let upstream = (&*consumer.from, &consumer.broker);
+        let inspector =
+            Inspector::new(upstream, intake.clone(), Input::Queue, neighbours.clone(), clock.clone());
+        Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector, consumer.pacing)
+    }
+
+    async fn drain(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {
+        let Consumer { name, database, pacing, .. } = &self.consumer;
+        let watch = subscriber.watch(watch);
+        let intake = self.intake.clone();
+        match database {
+            Database::Graphite(upstream) => {
+                let graphite = GraphiteUplink::new(name, upstream, *pacing, Arc::new(Tcp), intake);
+                drain(graphite, Retry::default(), subscriber, Retry::default(), &watch, stop).await;
+            }
+            Database::Prometheus(upstream) => {
+                let prometheus = PrometheusUplink::new(name, upstream.clone(), intake);
+                drain(prometheus, Retry::default(), subscriber, Retry::default(), &watch, stop).await;
+            }
+        }
+    }
+
+    async fn send_refused(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {
+        let Database::Prometheus(upstream) = &self.consumer.database else { return Ok(()) };
+        let mut source = SpoolSource::new(spool, 0, Lane::Backlog);
+        let uplink = PrometheusUplink::for_refused(upstream.clone());
+        let observer = self.intake.metrics().link_observer(REFUSED, "consumer");
+        let watch = LinkWatch::new(REFUSED, self.clock.clone(), observer);
+        Ok(keep_pumping(&mut source, uplink, Retry::default(), Blame::new(true), &watch, stop).await?)
+    }
+}
+
+/// The name of the backlog in the spool of `consumer`, if it has one.
+pub(crate) fn backlog(consumer: &Consumer) -> Option<&'static str> {
+    matches!(consumer.database, Database::Prometheus(_)).then_some(REFUSED)
+}
+
+/// The spool of `consumer`.
+pub(crate) fn spool(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
+    let refused = backlog(consumer).map(|name| LinkConfig { name: name.to_owned(), ..LinkConfig::default() });
+    SpoolConfig {
+        dir,
+        node: consumer.name.clone(),
+        queues: vec![QueueConfig { name: consumer.queue.clone(), refuse_at_bytes: None }],
+        link_sets: vec![LinkSet { queue: 0, links: refused.iter().map(|_| 0).collect() }],
+        max_size_bytes: refused.is_none().then_some(DEAD_LETTERS_BYTES_MAX),
+        links: Vec::from_iter(refused),
+        gathered: Vec::new(),
+        nodes: None,
+        when_full: WhenFull::DropOldest,
+        is_from_file: false,
+    }
+}

@@ -1,0 +1,307 @@
+//! Runs the jobs of a node: its links, its polls and the like. A job runs until a setup lacks it.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use anyhow::Result;
+use forwarder::sink::graphite::Tcp;
+use forwarder::{Clock, LinkWatch, Pace};
+use futures_util::FutureExt as _;
+use futures_util::future::try_join_all;
+use topology::model::{Link, Poll, PollTarget};
+
+use crate::clients::budget::Budget;
+use crate::clients::neighbours::Neighbours;
+use crate::ingest::intake::Intake;
+use crate::ingest::poll::munin::{ClaimedNames, MuninNode, MuninSettings, Positions};
+use crate::ingest::poll::prometheus::Scraper;
+use crate::ingest::poll::{self, Ask, Feed, Poller};
+use crate::ingest::self_metrics::{SelfMetrics, Totals};
+use crate::line::{Input, Sender};
+use crate::links::backlog_sender::BacklogSender;
+use crate::links::collect::Collector;
+use crate::links::consume::Consuming;
+use crate::metrics::Metrics;
+use crate::node::listeners::Guards;
+use crate::node::setup::{Job, Setup};
+use crate::node::steering::{Orders, unless_paused};
+use crate::node::task_group::TaskGroup;
+use crate::spool::{Report, SUBSCRIBER_RESTS, SpoolHandle, Subscribers};
+use crate::status::monitor::WatchedLink;
+use crate::status::next_hop::NextHop;
+use crate::tls::{self, LinkCertificates};
+
+/// The parts of a node that its jobs share.
+#[derive(Clone)]
+pub(super) struct Parts {
+    pub(super) clock: Clock,
+    pub(super) metrics: Arc<Metrics>,
+    /// It numbers the backlogs as the present setup does.
+    pub(super) spool: SpoolHandle,
+    pub(super) intake: Intake,
+    pub(super) neighbours: Neighbours,
+    pub(super) guards: Guards,
+    pub(super) orders: Orders,
+}
+
+/// The jobs that run.
+pub(super) struct Jobs {
+    running: Vec<(Job, TaskGroup)>,
+    /// By name. A link that starts again keeps its watch, and so its counters and its outage.
+    watches: HashMap<String, LinkWatch>,
+    /// By the name of their backlog.
+    subscribers: HashMap<String, Subscribers>,
+    /// The links that have series on the page for Prometheus.
+    counted: HashSet<String>,
+    polls: Polls,
+}
+
+/// The things that all polls share.
+struct Polls {
+    positions: Positions,
+    claimed: ClaimedNames,
+    memory: Budget,
+}
+
+/// One call of [`Jobs::start`].
+struct Start<'a> {
+    setup: &'a Setup,
+    parts: &'a Parts,
+    /// The spool at that time.
+    report: Report,
+    /// The polls that it has started.
+    polls: u32,
+}
+
+impl Jobs {
+    pub(super) async fn new(setup: &Setup) -> Self {
+        let positions = Positions::read(&setup.spool.dir).await;
+        Self {
+            running: Vec::new(),
+            watches: HashMap::new(),
+            subscribers: HashMap::new(),
+            counted: HashSet::new(),
+            polls: Polls {
+                positions,
+                claimed: ClaimedNames::default(),
+                memory: Budget::new(poll::MEMORY_BYTES),
+            },
+        }
+    }
+
+    pub(super) fn tasks(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
+        self.running.iter_mut().map(|(_, tasks)| tasks)
+    }
+
+    /// Stops the jobs of `old` that `new` lacks. Returns the backlogs of the others.
+    pub(super) async fn stop_others(
+        &mut self,
+        old: &Setup,
+        new: &Setup,
+        is_draining: bool,
+    ) -> Result<Vec<String>> {
+        // Each link tells the name of the mesh to its next hop.
+        let stays =
+            |job: &Job| old.mesh.name == new.mesh.name && new.jobs(is_draining).any(|other| other == job);
+        let stopped = self.running.extract_if(.., |(job, _)| !stays(job)).map(|(_, tasks)| tasks.finish());
+        try_join_all(Vec::from_iter(stopped)).await?;
+        Ok(self.running.iter().flat_map(|(job, _)| job.backlogs()).map(str::to_owned).collect())
+    }
+
+    /// Stops all jobs. Links wait for the receipts of their batches in flight.
+    pub(super) async fn finish(self) -> Result<()> {
+        try_join_all(self.running.into_iter().map(|(_, tasks)| tasks.finish())).await.map(drop)
+    }
+
+    /// Starts the jobs of `setup` that do not run yet. Returns the links of all jobs.
+    pub(super) async fn start(
+        &mut self,
+        setup: &Setup,
+        is_draining: bool,
+        parts: &Parts,
+    ) -> Result<Vec<WatchedLink>> {
+        let report = parts.spool.read(|spool| spool.report()).await??;
+        let mut start = Start { setup, parts, report, polls: 0 };
+        let mut links = Vec::new();
+        for job in setup.jobs(is_draining) {
+            if self.running.iter().all(|(other, _)| other != job) {
+                let tasks = self.start_job(job, &mut start);
+                self.running.push((job.clone(), tasks));
+            }
+            let watched = |(name, next_hops)| WatchedLink { watch: self.watch(name, &start), next_hops };
+            links.extend(links_of(job).into_iter().map(watched));
+        }
+        Ok(links)
+    }
+
+    /// Forgets the links that no job has any more. Their series would keep an alert firing.
+    pub(super) fn forget_removed_links(&mut self, metrics: &Metrics) {
+        let mut present = HashSet::new();
+        for (job, _) in &self.running {
+            let names = links_of(job).into_iter().map(|(name, _)| name).chain(job.backlogs());
+            present.extend(names.map(str::to_owned));
+        }
+        for name in self.counted.difference(&present) {
+            metrics.forget_link(name);
+            self.watches.remove(name);
+            self.subscribers.remove(name);
+        }
+        self.counted = present;
+    }
+
+    /// One entry for each queue. Empty if the node does not serve subscribers.
+    pub(super) fn subscribers(&self, setup: &Setup) -> Arc<[Subscribers]> {
+        setup.spool.links.iter().filter_map(|backlog| self.subscribers.get(&backlog.name).cloned()).collect()
+    }
+
+    fn start_job(&mut self, job: &Job, start: &mut Start<'_>) -> TaskGroup {
+        let Start { setup, parts, .. } = *start;
+        let Parts { clock, metrics, spool, intake, neighbours, guards, orders } = parts.clone();
+        let names = (&*setup.node.mesh, &*setup.node.name);
+        let name = job.name();
+        let mut tasks = TaskGroup::default();
+        match job {
+            Job::Forward { link, backlogs } => self.forward(link, backlogs, start, &mut tasks),
+            Job::Serve { backlog, .. } => {
+                let observer = metrics.link_observer(backlog, setup.node.kind);
+                observer.link_up(false);
+                let subscribers =
+                    Subscribers::new(spool, start.number(backlog), SUBSCRIBER_RESTS, observer, clock);
+                self.subscribers.insert(backlog.clone(), subscribers);
+            }
+            Job::Collect { from, origins } => {
+                let collector = Collector::new(names, from, origins.clone(), intake, neighbours, clock);
+                let watch = self.watch(&from.name, start);
+                tasks.try_start(name, |stop| async move {
+                    unless_paused(|stop| collector.run(&watch, stop).map(Ok), &watch, orders.wanted(), stop)
+                        .await
+                });
+            }
+            Job::Consume(consumer) => {
+                let watch = self.watch(&consumer.name, start);
+                let mesh = setup.node.mesh.clone();
+                let consuming = Consuming { mesh, consumer: consumer.clone(), intake, neighbours, clock };
+                tasks.try_start(name, |stop| async move { consuming.run(spool, &watch, &stop).await });
+            }
+            Job::Poll(poll) => self.polls.start(poll, start, &mut tasks),
+            Job::SelfMetrics => {
+                let sent = Totals::of(&start.report, metrics.refused_lines());
+                let reports =
+                    SelfMetrics { node: setup.node.name.clone(), spool, intake, metrics, clock, sent };
+                tasks.start(name, |stop| reports.keep_sending(stop));
+            }
+            Job::Certificates(_, identities) => {
+                let of_links = LinkCertificates::new(identities.iter().cloned(), clock, metrics);
+                tasks.start(name, |stop| tls::keep_looking(guards.certificates, of_links, stop));
+            }
+            Job::Users(_) => {
+                tasks.start(name, |stop| async move {
+                    _ = stop.run_until_cancelled(guards.users.keep_looking()).await
+                });
+            }
+        }
+        tasks
+    }
+
+    /// Starts a task for each backlog of `link`. They share its `max_rate`.
+    fn forward(
+        &mut self,
+        link: &Link,
+        backlogs: &[(String, String)],
+        start: &Start<'_>,
+        tasks: &mut TaskGroup,
+    ) {
+        let Start { setup, parts, .. } = start;
+        let pace = Pace::new(link.pacing.max_rate);
+        for (name, destination) in backlogs {
+            let sender = BacklogSender {
+                mesh: setup.node.mesh.clone(),
+                node: setup.node.name.clone(),
+                link: link.clone(),
+                destination: destination.clone(),
+                spool: parts.spool.clone(),
+                backlog: start.number(name),
+                pace: pace.for_another_queue(),
+                intake: parts.intake.clone(),
+                news: parts.neighbours.news(),
+                watch: self.watch(name, start),
+                network: Arc::new(Tcp),
+            };
+            let orders = parts.orders.wanted();
+            tasks.try_start(format!("link {name}"), |stop| async move {
+                unless_paused(|stop| sender.forward(stop), &sender.watch, orders, stop).await
+            });
+        }
+    }
+
+    /// The watch of the link `name`.
+    fn watch(&mut self, name: &str, Start { setup, parts, report, .. }: &Start<'_>) -> LinkWatch {
+        let new = || {
+            let observer = parts.metrics.link_observer(name, setup.node.kind);
+            let confirmed_ms =
+                report.links.iter().find(|link| link.name == name).and_then(|link| link.confirmed_ms);
+            let watch = LinkWatch::new(name, parts.clock.clone(), observer).confirmed_before(confirmed_ms);
+            // The status must show a pause before the task of the link has begun.
+            if let Some(since_ms) = parts.orders.wanted().borrow().paused_since_ms(name) {
+                watch.pause(since_ms);
+            }
+            watch
+        };
+        self.watches.entry(name.to_owned()).or_insert_with(new).clone()
+    }
+}
+
+/// The links of `job` that the status shows, with their next hops.
+fn links_of(job: &Job) -> Vec<(&str, Vec<NextHop>)> {
+    match job {
+        Job::Forward { link, backlogs } => {
+            backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::of_link(link)])).collect()
+        }
+        Job::Collect { from, .. } => vec![(&from.name, vec![NextHop::of_collect(from)])],
+        Job::Consume(consumer) => vec![(&consumer.name, NextHop::of_consumer(consumer))],
+        _ => Vec::new(),
+    }
+}
+
+impl Start<'_> {
+    /// The number of a backlog in the spool.
+    fn number(&self, backlog: &str) -> usize {
+        // The jobs and the spool of a setup have the same backlogs.
+        self.setup.spool.links.iter().position(|link| link.name == backlog).unwrap_or_default()
+    }
+}
+
+impl Polls {
+    fn start(&self, poll: &Poll, start: &mut Start<'_>, tasks: &mut TaskGroup) {
+        // The next question must not be missed because of a slow answer.
+        let limit = poll.every / 10 * 9;
+        match poll.target.clone() {
+            PollTarget::Munin { node, name, rate } => {
+                let settings = MuninSettings { name, rate, limit };
+                let node = MuninNode::new(node, settings, self.positions.clone(), self.claimed.clone());
+                self.ask(node, Input::Munin, poll, start, tasks);
+            }
+            PollTarget::Prometheus(exporter) => {
+                self.ask(Scraper::new(exporter, limit), Input::Prometheus, poll, start, tasks)
+            }
+        }
+        start.polls += 1;
+    }
+
+    fn ask(
+        &self,
+        asks: impl Ask + Sync + 'static,
+        input: Input,
+        poll: &Poll,
+        start: &Start<'_>,
+        tasks: &mut TaskGroup,
+    ) {
+        let Parts { clock, metrics, intake, .. } = start.parts.clone();
+        let target = poll.target.to_string();
+        let from = Sender { input, peer: target.as_str().into() };
+        let troubled = intake.troubled_clients();
+        let feed = Feed { intake, from, clock, memory: self.memory.clone() };
+        let poller = Poller { target, every: poll.every, asks, feed, troubled, metrics };
+        tasks.start(format!("poll {}", poll.target), |stop| poller.run(start.polls, stop));
+    }
+}

@@ -1,0 +1,254 @@
+//! The listeners of a node. They outlive a reload: their sessions get new [`Backends`], and nobody waits for that.
+//!
+//! A drain stops every server that takes metrics, so that it finishes what it has received. A protocol that has error messages
+//! gets a new server on the same sockets, which refuses metrics. The other sockets close. Their senders never read, but all of
+//! them understand a refused connection: they keep their metrics, or try another host.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use forwarder::Clock;
+use futures_util::future::try_join_all;
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
+use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport};
+
+use crate::clients::{Clients, bind, files};
+use crate::ingest::{graphite, post, remote_write};
+use crate::line::Input;
+use crate::node::setup::Setup;
+use crate::node::task_group::TaskGroup;
+use crate::status::monitor::Monitor;
+use crate::survey::Surveyor;
+use crate::tls::{Acceptor, Certificates, ClientCertificate, Listeners};
+use crate::users::Users;
+use crate::{http, stomp};
+
+/// The certificate and the users that protect the listeners. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(super) struct Guards {
+    pub(super) certificates: Option<Certificates>,
+    pub(super) users: Users,
+    /// Whether a user can log in with a passcode.
+    has_passcodes: bool,
+}
+
+/// Everything that the sessions need from the node.
+pub(super) struct Backends {
+    pub(super) stomp: Arc<stomp::Backend>,
+    pub(super) posts: post::Backend,
+    pub(super) guards: Guards,
+    pub(super) surveyor: Arc<Surveyor>,
+}
+
+/// The bound sockets of one protocol.
+pub(super) struct Sockets {
+    protocol: Protocol,
+    tcp: Listeners,
+    udp: Option<UdpSocket>,
+    unix: Option<graphite::UnixSocket>,
+}
+
+/// The servers of a node.
+pub(super) struct Listening {
+    /// With the TCP sockets of each.
+    servers: Vec<(Protocol, Listeners, TaskGroup)>,
+    stomp: watch::Sender<Arc<stomp::Backend>>,
+    posts: watch::Sender<post::Backend>,
+    guards: watch::Sender<Guards>,
+    surveyor: watch::Sender<Arc<Surveyor>>,
+    listen: Listen,
+    clients: Clients,
+    monitor: Monitor,
+    clock: Clock,
+}
+
+impl Guards {
+    /// Nothing protects the listeners.
+    pub(super) fn none() -> Self {
+        Self { certificates: None, users: Users::everybody(), has_passcodes: false }
+    }
+
+    /// The guards for `new`. Those that `old` had, too, stay in use, even if somebody is replacing their files right now.
+    pub(super) async fn reload(&self, old: Option<&Setup>, new: &Setup, clock: &Clock) -> Result<Self> {
+        let certificates = match &new.tls {
+            same if old.is_some_and(|old| old.tls == *same) => self.certificates.clone(),
+            Some(files) => {
+                let opened = Certificates::open(files, clock.clone()).await;
+                Some(opened.context("cannot set up TLS for the listeners")?)
+            }
+            None => None,
+        };
+        let users = if old.is_some_and(|old| old.users == new.users) {
+            self.users.clone()
+        } else {
+            self.users.reload(&new.users, clock).context("cannot use the `users` of the topology")?
+        };
+        Ok(Self { certificates, users, has_passcodes: new.users.iter().any(|user| user.passcode.is_some()) })
+    }
+
+    /// With a `client_ca`, a client needs a certificate unless it can log in with a passcode.
+    fn acceptor(&self, protocol: Protocol) -> Option<Acceptor> {
+        let is_optional = self.has_passcodes && protocol.row().has_logins;
+        let client = if is_optional { ClientCertificate::Optional } else { ClientCertificate::Required };
+        Some(self.certificates.as_ref()?.acceptor(client))
+    }
+}
+
+/// Whether a drain closes the sockets of `protocol`. One without logins has no error messages either.
+fn closes(protocol: Protocol) -> bool {
+    protocol.row().takes_metrics && !protocol.row().has_logins
+}
+
+impl Sockets {
+    /// Binds the sockets that a node has open.
+    pub(super) async fn bind_all(listen: &Listen, is_draining: bool) -> Result<Vec<Self>> {
+        Self::bind_those(listen, |protocol| !(is_draining && closes(protocol))).await
+    }
+
+    /// Binds the sockets that a drain has closed. A successor may have taken them.
+    pub(super) async fn bind_closed(listen: &Listen) -> Result<Vec<Self>> {
+        Self::bind_those(listen, closes).await
+    }
+
+    async fn bind_those(listen: &Listen, is_wanted: impl Fn(Protocol) -> bool) -> Result<Vec<Self>> {
+        let mut all = Vec::new();
+        for row in PROTOCOLS.iter().filter(|row| listen.has(row.protocol) && is_wanted(row.protocol)) {
+            all.push(Self::bind(listen, row.protocol).await?);
+        }
+        Ok(all)
+    }
+
+    async fn bind(listen: &Listen, protocol: Protocol) -> Result<Self> {
+        let tcp = |key: ListenKey| {
+            listen.ports.get(&key).map(|&address| bind::tcp(key.name(), address)).transpose()
+        };
+        let (plain, udp) = match protocol.row().transport {
+            Transport::TcpAndUdp => listen.plain(protocol).map(graphite::bind).transpose()?.unzip(),
+            _ => (tcp(protocol.plain())?, None),
+        };
+        let unix = match &listen.unix {
+            Some(path) if protocol == Protocol::Unix => Some(graphite::UnixSocket::bind(path).await?),
+            _ => None,
+        };
+        Ok(Self { protocol, tcp: Listeners::new(plain, tcp(protocol.tls())?), udp, unix })
+    }
+}
+
+impl Listening {
+    pub(super) fn start(
+        sockets: Vec<Sockets>,
+        Backends { stomp, posts, guards, surveyor }: Backends,
+        setup: &Setup,
+        clients: &Clients,
+        monitor: &Monitor,
+        clock: &Clock,
+    ) -> Self {
+        let mut listening = Self {
+            servers: Vec::new(),
+            stomp: watch::Sender::new(stomp),
+            posts: watch::Sender::new(posts),
+            guards: watch::Sender::new(guards),
+            surveyor: watch::Sender::new(surveyor),
+            listen: setup.listen.clone(),
+            clients: clients.clone(),
+            monitor: monitor.clone(),
+            clock: clock.clone(),
+        };
+        sockets.into_iter().for_each(|sockets| listening.serve(sockets));
+        listening
+    }
+
+    /// Starts the server of a protocol. A new input gets its arm here.
+    fn serve(&mut self, Sockets { protocol, tcp: sockets, udp, unix }: Sockets) {
+        let guards = self.guards.subscribe();
+        let tcp = sockets.clone().accepting_with(move || guards.borrow().acceptor(protocol));
+        let clients = self.clients.clone();
+        let clock = self.clock.clone();
+        let intake = self.posts.borrow().intake.clone();
+        let lines = |stop| graphite::SharedState::new(intake.clone(), self.clock.clone(), &self.listen, stop);
+        // Beyond the limit of the topology, a request still gets an answer.
+        let requests_max = |input| {
+            let clients = self.clients.clone();
+            let spare = files::for_pages();
+            move || clients.connections_max(input) + spare
+        };
+        let name = format!("the listener for {}", protocol.row().title);
+        let mut tasks = TaskGroup::default();
+        if let Some(udp) = udp {
+            tasks.start(&name, |stop| graphite::serve_udp(udp, intake.clone(), clock.clone(), stop));
+        }
+        match protocol {
+            Protocol::Stomp => {
+                tasks.start(name, |stop| stomp::serve(tcp, self.stomp.subscribe(), clients, clock, stop))
+            }
+            Protocol::Graphite => tasks.start(name, |stop| graphite::serve_tcp(tcp, clients, lines(stop))),
+            Protocol::Pickle => tasks.start(name, |stop| graphite::serve_pickle(tcp, clients, lines(stop))),
+            Protocol::Unix => {
+                if let Some(unix) = unix {
+                    tasks.start(name, |stop| graphite::serve_unix(unix, clients, lines(stop)));
+                }
+            }
+            Protocol::Post => {
+                let service = post::service(self.posts.subscribe(), clients, clock);
+                tasks.start(name, |stop| http::serve(tcp, service, requests_max(Input::Post), stop));
+            }
+            Protocol::RemoteWrite => {
+                let service = remote_write::service(self.posts.subscribe(), clients);
+                tasks.start(name, |stop| http::serve(tcp, service, requests_max(Input::RemoteWrite), stop));
+            }
+            Protocol::Pages => {
+                let pages = http::pages(self.monitor.clone(), self.surveyor.subscribe());
+                tasks.start(name, |stop| http::serve(tcp, pages, files::for_pages, stop));
+            }
+        }
+        // The sockets that a drain closes must close with their server.
+        self.servers.push((protocol, if closes(protocol) { Listeners::default() } else { sockets }, tasks));
+    }
+
+    pub(super) fn tasks(&mut self) -> impl Iterator<Item = &mut TaskGroup> {
+        self.servers.iter_mut().map(|(.., tasks)| tasks)
+    }
+
+    /// Lets all sessions go on with `backends`.
+    pub(super) fn publish(&self, Backends { stomp, posts, guards, surveyor }: Backends) {
+        self.stomp.send_replace(stomp);
+        self.posts.send_replace(posts);
+        self.guards.send_replace(guards);
+        self.surveyor.send_replace(surveyor);
+    }
+
+    /// Begins a drain, and waits until no session takes metrics any more. `backends` refuse them.
+    pub(super) async fn drain(&mut self, backends: Backends) -> Result<()> {
+        let inputs = self.stop_inputs();
+        self.publish(backends);
+        let mut ending = Vec::new();
+        for (protocol, tcp, tasks) in inputs {
+            if !closes(protocol) {
+                self.serve(Sockets { protocol, tcp, udp: None, unix: None });
+            }
+            ending.push(tasks.finish());
+        }
+        try_join_all(ending).await.map(drop)
+    }
+
+    /// Ends a drain.
+    pub(super) async fn reopen(&mut self, backends: Backends) -> Result<()> {
+        self.publish(backends);
+        Sockets::bind_closed(&self.listen).await?.into_iter().for_each(|sockets| self.serve(sockets));
+        Ok(())
+    }
+
+    /// Stops the servers that take metrics. Returns the tasks of the pages.
+    pub(super) async fn finish_inputs(&mut self) -> Result<TaskGroup> {
+        try_join_all(Vec::from_iter(self.stop_inputs().into_iter().map(|(.., tasks)| tasks.finish())))
+            .await?;
+        Ok(self.servers.pop().map(|(.., pages)| pages).unwrap_or_default())
+    }
+
+    /// Tells the servers that take metrics to stop, and returns them.
+    fn stop_inputs(&mut self) -> Vec<(Protocol, Listeners, TaskGroup)> {
+        let inputs = self.servers.extract_if(.., |(protocol, ..)| protocol.row().takes_metrics);
+        inputs.inspect(|(.., tasks)| tasks.stop()).collect()
+    }
+}

@@ -1,0 +1,339 @@
+//! Derives from the topology everything that one node runs with. Agents and consumers differ only here. Pure: a reload compares
+//! two setups.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use topology::model::{
+    Agent, Collect, Consumer, Database, Limits, Link, Listen, MeshView, Poll, Rule, TlsClient, TlsIdentity,
+    TlsServer, Upstream, User,
+};
+use topology::{Mesh, NoSuchNode};
+
+use crate::clients::files::InputFiles;
+use crate::ingest::route::Router;
+use crate::links::backlogs::{Backlogs, DrainedBy};
+use crate::links::consume;
+use crate::spool::SpoolConfig;
+use crate::status::monitor;
+use crate::stomp;
+use crate::users::Peers;
+
+/// A node as its topology describes it.
+#[derive(Debug, Clone)]
+pub(crate) struct Setup {
+    pub(super) mesh: MeshView,
+    pub(super) node: monitor::Node,
+    pub(super) listen: Listen,
+    pub(super) tls: Option<TlsServer>,
+    pub(super) client_tls: TlsClient,
+    pub(super) users: Vec<User>,
+    pub(super) limits: Limits,
+    pub(super) files: InputFiles,
+    pub(super) stomp: stomp::Settings,
+    pub(super) rules: Vec<Rule>,
+    /// It has no rules.
+    pub(super) router: Router,
+    pub(super) commit_interval: Duration,
+    pub(super) spool: SpoolConfig,
+    pub(super) jobs: Vec<Job>,
+}
+
+/// One thing that a node keeps doing, with all settings that it needs for that. A reload leaves a job running if the new
+/// setup has an equal one.
+#[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most jobs of a large node are links")]
+pub(super) enum Job {
+    /// Send the backlogs of a link. Each has its name, and its destination at the next hop.
+    Forward {
+        link: Link,
+        backlogs: Vec<(String, String)>,
+    },
+    /// Keep the backlog with this name for subscribers.
+    Serve {
+        backlog: String,
+        fresh_first: bool,
+    },
+    /// Collect from a node whose batches come from these origins.
+    Collect {
+        from: Collect,
+        origins: Vec<String>,
+    },
+    /// Drain a queue into a database.
+    Consume(Consumer),
+    Poll(Poll),
+    SelfMetrics,
+    /// Watch the certificate of the listeners, and those that links show.
+    Certificates(Option<TlsServer>, Vec<TlsIdentity>),
+    /// Watch the files with the hashes of these users.
+    Users(Vec<User>),
+}
+
+impl Job {
+    /// Its name in the log.
+    pub(super) fn name(&self) -> String {
+        match self {
+            Self::Forward { link: Link { name, .. }, .. }
+            | Self::Collect { from: Collect { name, .. }, .. }
+            | Self::Consume(Consumer { name, .. }) => format!("link {name}"),
+            Self::Serve { backlog, .. } => backlog.clone(),
+            Self::Poll(poll) => format!("poll {}", poll.target),
+            Self::SelfMetrics => "self_metrics".to_owned(),
+            Self::Certificates(..) => "tls".to_owned(),
+            Self::Users(_) => "users".to_owned(),
+        }
+    }
+
+    /// The names of the backlogs in the spool that it drains.
+    pub(super) fn backlogs(&self) -> Vec<&str> {
+        match self {
+            Self::Forward { backlogs, .. } => backlogs.iter().map(|(name, _)| &**name).collect(),
+            Self::Serve { backlog, .. } => vec![backlog],
+            Self::Consume(consumer) => Vec::from_iter(consume::backlog(consumer)),
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Setup {
+    /// The setup of the agent `name`.
+    pub(crate) fn of_agent(mesh: &Mesh, name: &str) -> Result<Self, NoSuchNode> {
+        let agent = mesh.agent(name)?;
+        let mesh = mesh.view(name);
+        let backlogs = Backlogs::of(&mesh, agent);
+        Ok(Self {
+            node: monitor::Node {
+                mesh: mesh.name.clone(),
+                name: name.to_owned(),
+                kind: "agent",
+                unit: agent.unit(),
+            },
+            listen: agent.listen.clone(),
+            tls: agent.tls.clone(),
+            client_tls: agent.client_tls.clone(),
+            users: agent.users.clone(),
+            limits: agent.limits,
+            files: InputFiles::of(agent, mesh.queues.len()),
+            stomp: stomp_settings(&mesh, agent),
+            rules: agent.rules.clone(),
+            commit_interval: agent.spool.commit_interval,
+            spool: backlogs.spool(&mesh, agent),
+            jobs: jobs(&mesh, agent, &backlogs),
+            router: backlogs.router,
+            mesh,
+        })
+    }
+
+    /// The setup of the consumer `name`, which keeps its dead letters in `dir`.
+    pub(crate) fn of_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, NoSuchNode> {
+        let mut consumer = mesh.consumer(name)?.clone();
+        let mesh = mesh.view(name);
+        let unit = format!("packetboat-consumer@{name}");
+        let identity = consumer.broker.tls.as_ref().and_then(|tls| tls.identity.clone());
+        let certificates = Job::Certificates(consumer.tls.clone(), Vec::from_iter(identity));
+        // The job gives up the settings that it does not need, so that it outlives their changes.
+        Ok(Self {
+            node: monitor::Node { mesh: mesh.name.clone(), name: name.to_owned(), kind: "consumer", unit },
+            listen: std::mem::take(&mut consumer.listen),
+            tls: consumer.tls.take(),
+            client_tls: std::mem::take(&mut consumer.client_tls),
+            users: Vec::new(),
+            limits: Limits::default(),
+            files: InputFiles::UNLIMITED,
+            stomp: stomp::Settings::new(&mesh.name, name, Vec::new()),
+            rules: std::mem::take(&mut consumer.rules),
+            router: Router::new(&[Vec::new()]),
+            commit_interval: Duration::ZERO,
+            spool: consume::spool(&consumer, dir),
+            jobs: vec![Job::Consume(consumer), certificates],
+            mesh,
+        })
+    }
+
+    pub(super) fn is_agent(&self) -> bool {
+        self.node.kind == "agent"
+    }
+
+    /// The setup of the same node in another `mesh`.
+    pub(super) fn find_in(&self, mesh: &Mesh) -> Result<Self, NoSuchNode> {
+        let name = &self.node.name;
+        if self.is_agent() {
+            Self::of_agent(mesh, name)
+        } else {
+            Self::of_consumer(mesh, name, self.spool.dir.clone())
+        }
+    }
+
+    /// The jobs to run. A drain ends those that take metrics in.
+    pub(super) fn jobs(&self, is_draining: bool) -> impl Iterator<Item = &Job> {
+        self.jobs
+            .iter()
+            .filter(move |job| !(is_draining && matches!(job, Job::Collect { .. } | Job::Poll(_))))
+    }
+
+    /// The names of the links that an operator can pause.
+    pub(super) fn link_names(&self) -> Vec<&str> {
+        let names = self.jobs.iter().filter_map(|job| match job {
+            Job::Forward { link, .. } => Some(&*link.name),
+            Job::Collect { from, .. } => Some(&*from.name),
+            _ => None,
+        });
+        names.collect()
+    }
+
+    /// Takes from `old` the settings that only a restart can change. Returns their keys, if they differ.
+    pub(super) fn keep_until_restart(&mut self, old: &Self) -> Vec<&'static str> {
+        let mut differ = Vec::new();
+        if self.listen != old.listen {
+            differ.push("listen");
+            if self.users != old.users || self.tls != old.tls {
+                differ.push("users and tls");
+            }
+            self.keep_listeners(old);
+        }
+        if self.spool.dir != old.spool.dir {
+            differ.push("spool.dir");
+            self.spool.dir.clone_from(&old.spool.dir);
+        }
+        differ
+    }
+
+    /// Takes the listeners of `old` with everything that protects them. The new file may not protect these addresses.
+    fn keep_listeners(&mut self, old: &Self) {
+        self.listen.clone_from(&old.listen);
+        self.files = old.files;
+        self.users.clone_from(&old.users);
+        self.tls.clone_from(&old.tls);
+        self.jobs.iter_mut().for_each(|job| match job {
+            Job::Certificates(tls, _) => tls.clone_from(&old.tls),
+            Job::Users(users) => users.clone_from(&old.users),
+            _ => {}
+        });
+        // The node's own entry decides whether `/mesh.json` shows what other nodes guard.
+        let name = &self.node.name;
+        let before = old.mesh.roster.members.iter().find(|member| member.name == *name);
+        let now = self.mesh.roster.members.iter_mut().find(|member| member.name == *name);
+        if let Some((now, before)) = now.zip(before) {
+            now.http = before.http;
+            now.https = before.https;
+            now.wants_certificate = before.wants_certificate;
+        }
+    }
+
+    /// Says in a few words what differs from `old`.
+    pub(super) fn differences(&self, old: &Self) -> Vec<String> {
+        let named = |setup: &'_ Self| Vec::from_iter(setup.jobs.iter().map(Job::name));
+        let (before, now) = (named(old), named(self));
+        let mut differences = Vec::new();
+        for (name, _) in before.iter().zip(&old.jobs).filter(|(_, job)| !self.jobs.contains(job)) {
+            differences.push(format!("{name} {}", if now.contains(name) { "changed" } else { "removed" }));
+        }
+        differences
+            .extend(now.iter().filter(|name| !before.contains(name)).map(|name| format!("{name} added")));
+        let spool = |it: &Self| (it.spool.max_size_bytes, it.spool.when_full, it.commit_interval);
+        let keys = [
+            ("mesh", self.mesh.name != old.mesh.name),
+            ("queues", self.mesh.queues != old.mesh.queues),
+            ("limits", self.limits != old.limits),
+            ("rules", self.rules != old.rules),
+            ("spool", spool(self) != spool(old)),
+        ];
+        differences.extend(keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()));
+        differences
+    }
+}
+
+fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
+    let forward = |link: &Link| Job::Forward { link: link.clone(), backlogs: Vec::new() };
+    let mut jobs: Vec<Job> = agent.forward.iter().map(forward).collect();
+    for backlog in &backlogs.all {
+        let name = backlog.link.name.clone();
+        match &backlog.drained_by {
+            DrainedBy::Link { link, destination } => {
+                if let Job::Forward { backlogs, .. } = &mut jobs[*link] {
+                    backlogs.push((name, destination.clone()));
+                }
+            }
+            DrainedBy::Subscribers => {
+                jobs.push(Job::Serve { backlog: name, fresh_first: backlog.link.fresh_first })
+            }
+        }
+    }
+    for from in &agent.collect {
+        let origins = mesh.collected.get(&from.from).cloned().unwrap_or_default();
+        jobs.push(Job::Collect { from: from.clone(), origins });
+    }
+    jobs.extend(agent.poll.iter().cloned().map(Job::Poll));
+    jobs.extend(mesh.self_metrics.then_some(Job::SelfMetrics));
+    jobs.push(Job::Certificates(agent.tls.clone(), identities(agent)));
+    jobs.push(Job::Users(agent.users.clone()));
+    jobs
+}
+
+/// The certificates that an agent shows to its upstreams.
+fn identities(agent: &Agent) -> Vec<TlsIdentity> {
+    let forward = agent.forward.iter().map(|link| match &link.upstream {
+        Upstream::Stomp(upstream) => upstream.tls.as_ref(),
+        Upstream::Database(Database::Prometheus(upstream)) => Some(&upstream.tls),
+        Upstream::Database(Database::Graphite(_)) => None,
+    });
+    let tls = forward.chain(agent.collect.iter().map(|collect| collect.upstream.tls.as_ref()));
+    tls.filter_map(|tls| tls?.identity.clone()).collect()
+}
+
+fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::Settings {
+    let destinations = mesh.queues.iter().map(|queue| queue.name.clone()).collect();
+    stomp::Settings {
+        serves: agent.serve,
+        needs_subscribers: mesh.drains.iter().any(Vec::is_empty),
+        peers: Peers::new(&mesh.peers),
+        next_hops: agent.forward.iter().flat_map(|link| link.to.clone()).collect(),
+        ..stomp::Settings::new(&mesh.name, &agent.name, destinations)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use topology::Topology;
+
+    use super::*;
+
+    fn agent(text: &str) -> Setup {
+        let text =
+            format!("mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ a: {{ {text} }} }}");
+        Setup::of_agent(&Topology::parse(&text).unwrap(), "a").unwrap()
+    }
+
+    /// Otherwise a reload could open a guarded port to everybody.
+    #[test]
+    fn listeners_that_stay_keep_their_guards() {
+        let old = agent("users: { x: { passcode_hash_file: /x } }, listen: { stomp: 0.0.0.0:1 }");
+        let mut new = agent("open: true, listen: { stomp: 0.0.0.0:2 }");
+        assert_eq!(new.keep_until_restart(&old), ["listen", "users and tls"]);
+        assert_eq!((&new.listen, &new.users, &new.jobs), (&old.listen, &old.users, &old.jobs));
+        let mut new = agent("listen: { stomp: 0.0.0.0:1 }, open: true");
+        assert!(new.keep_until_restart(&old).is_empty());
+        assert!(new.users.is_empty(), "the same listeners get the new guards");
+    }
+
+    /// Otherwise `/mesh.json` would take the open port for one on loopback.
+    #[test]
+    fn the_roster_has_the_listeners_that_stay() {
+        let old = agent("open: true, listen: { http: 0.0.0.0:1 }");
+        let mut new = agent("listen: { http: 127.0.0.1:1 }");
+        assert_eq!(new.keep_until_restart(&old), ["listen"]);
+        assert_eq!(new.mesh.roster, old.mesh.roster);
+    }
+
+    #[test]
+    fn the_log_names_each_difference() {
+        let old = agent("forward: [{ to: eu }, { name: g, to: 'graphite://g', match: 'a.**' }]");
+        let new = agent(
+            "forward: [{ to: eu, max_rate: 5/s }, { name: h, to: 'graphite://g', match: 'a.**' }], \
+             limits: { connections: 5 }, spool: { max_size: 1GiB }",
+        );
+        let expected = ["link eu changed", "link g removed", "link h added", "limits", "spool"];
+        assert_eq!(new.differences(&old), expected);
+        assert!(old.differences(&old).is_empty());
+    }
+}

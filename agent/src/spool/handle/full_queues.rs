@@ -1,0 +1,61 @@
+//! Tells senders which queues are full. Senders know a queue by its name, because a reload may change its number.
+
+use std::sync::Arc;
+
+use crate::spool::Spool;
+
+/// Stands for the first queue of the topology. Metrics that name no queue go there.
+pub const DEFAULT_QUEUE: &str = "";
+
+/// The queues of a spool, and whether each is full. A queue is full if it or the spool is at its limit, or if the disk is
+/// full. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct FullQueues {
+    names: Arc<[String]>,
+    is_full: Arc<[bool]>,
+}
+
+impl FullQueues {
+    pub(super) fn of(spool: &Spool) -> Self {
+        let names = spool.config.queues.iter().map(|queue| queue.name.clone()).collect();
+        Self { names, is_full: spool.full_queues() }
+    }
+
+    /// Takes the present state of `spool`. Returns whether it differs.
+    pub(super) fn update(&mut self, spool: &Spool) -> bool {
+        let names = spool.config.queues.iter().map(|queue| &queue.name);
+        let differs = self.is_full != spool.full_queues() || !self.names.iter().eq(names);
+        if differs {
+            *self = Self::of(spool);
+        }
+        differs
+    }
+
+    /// The present number of a queue. `None` if the spool has no such queue.
+    pub fn number(&self, queue: &str) -> Option<usize> {
+        if queue == DEFAULT_QUEUE { Some(0) } else { self.names.iter().position(|name| name == queue) }
+    }
+
+    /// Whether `queue` is full.
+    pub fn has(&self, queue: &str) -> bool {
+        self.number(queue).is_some_and(|number| self.is_full[number])
+    }
+
+    /// Whether each of `queues` is full.
+    pub fn among(self, queues: &[String]) -> Arc<[bool]> {
+        if *self.names == *queues {
+            self.is_full
+        } else {
+            queues.iter().map(|queue| self.has(queue)).collect()
+        }
+    }
+
+    /// Whether the spool takes nothing at all.
+    pub fn all(&self) -> bool {
+        !self.is_full.contains(&false)
+    }
+
+    pub(super) fn any(&self) -> bool {
+        self.is_full.contains(&true)
+    }
+}

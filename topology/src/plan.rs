@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Consumer, Mesh, MeshView, Paths};
+use crate::model::{Agent, Consumer, Mesh, MeshView, Paths, untagged};
 use crate::route::{Hop, Hops, Stop, Way};
 
 pub use limits::{Bound, Limit};
@@ -230,7 +230,7 @@ impl Changes {
 
     /// Compares the next hops of each place that both versions have.
     fn reroutes(&mut self, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
-        let (old_hops, new_hops) = (Hops::of(old), Hops::of(new));
+        let (old_hops, new_hops) = (Hops::of(old, untagged), Hops::of(new, untagged));
         let (old_nodes, new_nodes) = (nodes(old), nodes(new));
         let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
         let mut seen = HashSet::new();

@@ -2,14 +2,15 @@
 //!
 //! A checked mesh has no cycle, so every way ends.
 
+use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use crate::check::machines::{self, ListenerIndex};
-use crate::model::{Database, Endpoint, Link, Mesh, Protocol, Rule, Ruling, Upstream, User, try_rules};
-
-/// The beginning of the names under which nodes report themselves. An agent takes these from every node.
-const SELF_METRICS: &str = "carbon.packetboat.";
+use crate::model::{
+    Database, Endpoint, Link, LinkFilter, Mesh, Paths, Protocol, QueueLink, Routes, Rule, Ruling, Upstream,
+    User, try_rules,
+};
 
 /// A place where a metric can be.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -126,14 +127,16 @@ impl fmt::Display for Stop<'_> {
 pub struct Hops<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
-    from: HashMap<Stop<'m>, Vec<Hop<'m>>>,
+    from: HashMap<Stop<'m>, (Vec<Hop<'m>>, Routes)>,
+    paths: Paths<'m>,
+    stored_name: fn(&[u8]) -> Cow<'_, [u8]>,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
 }
 
 impl<'m> Hops<'m> {
-    /// Collects the hops of `mesh`.
-    pub fn of(mesh: &'m Mesh) -> Hops<'m> {
+    /// Collects the hops of `mesh`. `stored_name` is a [`StoredName`](crate::model::StoredName).
+    pub fn of(mesh: &'m Mesh, stored_name: fn(&[u8]) -> Cow<'_, [u8]>) -> Hops<'m> {
         let users = mesh
             .agents
             .iter()
@@ -145,12 +148,22 @@ impl<'m> Hops<'m> {
         let of_agents = mesh.agents.iter().map(|agent| (&*agent.name, &*agent.rules));
         let rules =
             of_agents.chain(mesh.consumers.iter().map(|consumer| (&*consumer.name, &*consumer.rules)));
-        Hops { users: users.collect(), from, rules: rules.collect() }
+        let from = from.into_iter().map(|(stop, hops)| {
+            let routes = routes(&hops);
+            (stop, (hops, routes))
+        });
+        Hops {
+            users: users.collect(),
+            from: from.collect(),
+            paths: Paths::of(mesh),
+            stored_name,
+            rules: rules.collect(),
+        }
     }
 
     /// Every hop that some metric can take from `stop`.
     pub(crate) fn all_from(&self, stop: &Stop<'m>) -> &[Hop<'m>] {
-        self.from.get(stop).map(Vec::as_slice).unwrap_or_default()
+        self.from.get(stop).map(|(hops, _)| hops.as_slice()).unwrap_or_default()
     }
 
     /// Whether every metric takes the same hops from `stop` as in `other`. It compares patterns as text, so `false` proves
@@ -229,23 +242,11 @@ impl<'m> Hops<'m> {
         (!rules.is_empty()).then_some(Ruled { node, rules, name })
     }
 
-    /// The hops that the metric `name` takes from `stop`. The first link whose `match` fits takes it alone. If none fits,
-    /// every link without a `match` does. The links of a ring count as one, and share the names. Nodes that fetch get all metrics.
+    /// The hops that the metric `name` takes from `stop`.
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
-        let all = self.all_from(stop);
-        let matching = all.iter().position(|hop| match hop.way {
-            Way::Link(link) => link.patterns.iter().any(|pattern| pattern.matches(name)),
-            Way::Fetch | Way::Write => false,
-        });
-        let is_taken = |(number, hop): &(usize, &Hop<'_>)| match (hop.way, matching) {
-            (Way::Link(Link { ring: Some(place), .. }), _) if !place.keeps(name.as_bytes()) => false,
-            (Way::Link(link), Some(matching)) => {
-                *number == matching + link.ring.as_ref().map_or(0, |place| place.store)
-            }
-            (Way::Link(link), None) => link.patterns.is_empty(),
-            (Way::Fetch | Way::Write, _) => true,
-        };
-        all.iter().enumerate().filter(is_taken).map(|(_, hop)| self.with_refusals(hop, name)).collect()
+        let Some((hops, routes)) = self.from.get(stop) else { return Vec::new() };
+        let taken = routes.links_for(name.as_bytes(), self.stored_name);
+        taken.iter().map(|&hop| self.with_refusals(&hops[hop], name)).collect()
     }
 
     /// The hop, with the dead letters of each agent that refuses the metric `name`.
@@ -255,12 +256,31 @@ impl<'m> Hops<'m> {
             let user = self.user(hop, stop)?;
             let allows = |prefix: &String| name.starts_with(prefix.as_str());
             let is_refused = !user.prefixes.is_empty() && !user.prefixes.iter().any(allows);
-            (is_refused && !name.starts_with(SELF_METRICS))
+            (is_refused && !self.is_own_metric(&hop.from, name))
                 .then_some(Stop::DeadLetters { node, user: &user.login })
         };
         let to = hop.to.iter().map(|stop| refused(stop).unwrap_or_else(|| stop.clone())).collect();
         Hop { to, ..hop.clone() }
     }
+
+    /// Whether the agent at `from`, or one behind it, reports itself under `name`. The next agent takes such a name from any user.
+    fn is_own_metric(&self, from: &Stop<'m>, name: &str) -> bool {
+        let reporter = name.strip_prefix("carbon.packetboat.").and_then(|rest| rest.split_once('.'));
+        reporter.is_some_and(|(node, _)| {
+            self.paths.origins(&from.to_string()).iter().any(|origin| origin == node)
+        })
+    }
+}
+
+/// The routes over the `hops` of one place. Nodes that fetch get all metrics.
+fn routes(hops: &[Hop<'_>]) -> Routes {
+    let links = hops.iter().enumerate().map(|(number, hop)| match hop.way {
+        Way::Link(link) => {
+            QueueLink { link: number, takes: LinkFilter::of(&link.patterns), ring: link.ring.clone() }
+        }
+        Way::Fetch | Way::Write => QueueLink { link: number, takes: LinkFilter::Everything, ring: None },
+    });
+    Routes::new(&links.collect::<Vec<_>>())
 }
 
 impl Mesh {
@@ -278,12 +298,8 @@ impl Mesh {
         let writes: Vec<_> = writes.collect();
         let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
         let links = links.flat_map(move |(agent, link)| {
-            let databases = match &link.upstream {
-                Upstream::Database(database) => {
-                    Some(self.databases(&listeners, database, agent.host.as_deref()))
-                }
-                Upstream::Stomp(_) => None,
-            };
+            let database = link.upstream.database();
+            let databases = database.map(|it| self.databases(&listeners, it, agent.host.as_deref()));
             link.queues.iter().map(move |carried| {
                 let nodes = link.to.iter().map(|node| Stop::Queue { node, queue: &carried.destination });
                 let to = databases.clone().unwrap_or_else(|| nodes.collect());
@@ -350,7 +366,7 @@ mod tests {
     fn route(mesh: &Mesh, from: &[&str], name: &str) -> (Vec<String>, Vec<String>, Outcome) {
         let starts =
             from.iter().map(|from| Stop::Queue { node: &mesh.agent(from).unwrap().name, queue: &mesh.queue });
-        let route = Hops::of(mesh).route(starts, name);
+        let route = Hops::of(mesh, crate::model::untagged).route(starts, name);
         let hop = |hop: &Hop<'_>| {
             let way = match hop.way {
                 Way::Link(link) => &link.name,
@@ -428,6 +444,7 @@ agents:
         check(text, &["us"], "us.cpu", &to_graphite, &["g:2003"], Outcome::Arrives);
         check(text, &["us"], "carbon.packetboat.us.backlog", &to_graphite, &["g:2003"], Outcome::Arrives);
         check(text, &["us"], "cpu", &to_graphite[..1], &["eu"], Outcome::Refused);
+        check(text, &["us"], "carbon.packetboat.eu.backlog", &to_graphite[..1], &["eu"], Outcome::Refused);
     }
 
     #[test]

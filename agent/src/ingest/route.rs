@@ -1,4 +1,4 @@
-//! Decides which links get a line, by its queue and its name. Lines are routed before they are batched. So a
+//! Sorts lines by the links that get them, as the [`Routes`] of their queue say. Lines are routed before they are batched. So a
 //! batch belongs to one queue and one set of links, and always travels whole. Pure.
 
 use std::borrow::Cow;
@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use forwarder::exporter_label;
 use memchr::{memchr, memchr_iter};
-use topology::model::{Pattern, Ring, RingPlace, Stores};
+use topology::model::Routes;
+pub use topology::model::{LinkFilter, QueueLink};
 
 use crate::ingest::rules::Rules;
 use crate::spool::LinkSet;
@@ -20,43 +21,12 @@ pub struct Router {
     rules: Arc<Rules>,
 }
 
-/// Decides which link set gets a line of one queue.
+/// The routes of one queue.
 #[derive(Debug, Clone)]
 struct QueueRoutes {
-    /// For lines that match no pattern.
-    rest: Choice,
-    /// Tried in order.
-    matching: Vec<(Vec<Pattern>, Choice)>,
-}
-
-/// The link sets for the lines of one `match`, or for all others.
-#[derive(Debug, Clone)]
-enum Choice {
-    One(usize),
-    /// One set for each answer of the ring.
-    ByRing(Arc<Ring>, BTreeMap<Stores, usize>),
-}
-
-/// One link of a queue, and the metrics that it takes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct QueueLink {
-    /// The number of the link in the spool.
-    pub link: usize,
-    /// The metrics that it takes.
-    pub takes: LinkFilter,
-    /// Its store, if it shares these metrics with the other links of a ring. Those stand beside it, in the order of the stores.
-    pub ring: Option<RingPlace>,
-}
-
-/// Which metrics of a queue a link takes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LinkFilter {
-    /// All metrics, including those that other links take.
-    Everything,
-    /// The metrics that match no pattern of another link.
-    Rest,
-    /// The metrics that match one of these patterns, unless an earlier link has taken them.
-    Matching(Vec<Pattern>),
+    routes: Routes,
+    /// The number of their first link set among those of all queues.
+    first_set: usize,
 }
 
 /// All lines that go to one set of links, in their order.
@@ -72,9 +42,13 @@ impl Router {
     /// A router for these queues, without rules. The links of each queue are in the order of the topology file.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
         let mut router = Self { link_sets: Vec::new(), queues: Vec::new(), rules: Arc::default() };
-        for (queue, ways) in queues.iter().enumerate() {
-            let routes = router.routes(queue, ways);
-            router.queues.push(routes);
+        for (queue, links) in queues.iter().enumerate() {
+            let routes = Routes::new(links);
+            let first_set = router.link_sets.len();
+            router
+                .link_sets
+                .extend(routes.link_sets().iter().map(|set| LinkSet { queue, links: set.clone() }));
+            router.queues.push(QueueRoutes { routes, first_set });
         }
         router
     }
@@ -94,41 +68,6 @@ impl Router {
         &self.rules
     }
 
-    fn routes(&mut self, queue: usize, ways: &[QueueLink]) -> QueueRoutes {
-        let those = |takes: LinkFilter| ways.iter().filter(move |way| way.takes == takes);
-        let always = || those(LinkFilter::Everything);
-        let rest = self.choice(queue, &those(LinkFilter::Rest).chain(always()).collect::<Vec<_>>());
-        let of_one_ring =
-            |_: &QueueLink, next: &QueueLink| next.ring.as_ref().is_some_and(|place| place.store > 0);
-        let mut matching = Vec::new();
-        for links in ways.chunk_by(of_one_ring) {
-            if let LinkFilter::Matching(patterns) = &links[0].takes {
-                matching.push((
-                    patterns.clone(),
-                    self.choice(queue, &links.iter().chain(always()).collect::<Vec<_>>()),
-                ));
-            }
-        }
-        QueueRoutes { rest, matching }
-    }
-
-    /// Adds the link sets for lines that go to these `ways`. At most one ring is among them.
-    fn choice(&mut self, queue: usize, ways: &[&QueueLink]) -> Choice {
-        let mut set = |stores: Stores| {
-            let is_chosen =
-                |way: &&&QueueLink| way.ring.as_ref().is_none_or(|place| stores & (1 << place.store) != 0);
-            let mut links: Vec<usize> = ways.iter().filter(is_chosen).map(|way| way.link).collect();
-            links.sort_unstable();
-            self.link_sets.push(LinkSet { queue, links });
-            self.link_sets.len() - 1
-        };
-        let Some(RingPlace { ring, .. }) = ways.iter().find_map(|way| way.ring.as_ref()) else {
-            return Choice::One(set(0));
-        };
-        let choices = ring.choices(usize::MAX).into_iter().flatten();
-        Choice::ByRing(Arc::clone(ring), choices.map(|stores| (stores, set(stores))).collect())
-    }
-
     /// Every set that a line can be routed to.
     pub fn link_sets(&self) -> &[LinkSet] {
         &self.link_sets
@@ -145,8 +84,8 @@ impl Router {
         if lines.is_empty() {
             return Vec::new();
         }
-        if let (Choice::One(link_set), []) = (&routes.rest, &*routes.matching) {
-            return vec![Piece { link_set: *link_set, lines: lines.into() }];
+        if routes.routes.link_sets().len() == 1 {
+            return vec![Piece { link_set: routes.first_set, lines: lines.into() }];
         }
         let (mut sorted, mut start) = (BTreeMap::<usize, Vec<u8>>::new(), 0);
         for end in memchr_iter(b'\n', lines).map(|lf| lf + 1) {
@@ -161,19 +100,14 @@ impl Router {
 impl QueueRoutes {
     fn link_set(&self, line: &[u8]) -> usize {
         let name = &line[..memchr(b' ', line).unwrap_or(line.len())];
-        let takes =
-            |(patterns, _): &&(Vec<Pattern>, Choice)| patterns.iter().any(|pattern| pattern.matches(name));
-        match self.matching.iter().find(takes).map_or(&self.rest, |(_, choice)| choice) {
-            Choice::One(link_set) => *link_set,
-            Choice::ByRing(ring, link_sets) => {
-                link_sets[&ring.stores_of(&exporter_label::for_graphite(name))]
-            }
-        }
+        self.first_set + self.routes.link_set(name, exporter_label::for_graphite)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use topology::model::Pattern;
+
     use super::*;
 
     fn matching(link: usize, pattern: &str) -> QueueLink {

@@ -90,7 +90,7 @@ proptest! {
         let Converted { text, notes, .. } = converted(&[("f", &text)]).unwrap();
         if notes.iter().all(|note| !note.is_missing) {
             let mesh = Topology::parse(&text.unwrap()).unwrap();
-            let hops = crate::route::Hops::of(&mesh);
+            let hops = crate::route::Hops::of(&mesh, crate::model::untagged);
             for name in &names {
                 let route = hops.route([crate::route::Stop::Queue { node: "a", queue: &mesh.queue }], name);
                 let new = route.ruled.iter().rev().find_map(|ruled| ruled.name.as_deref()).unwrap_or(name);

@@ -71,13 +71,6 @@ pub struct RingPlace {
     pub store: usize,
 }
 
-impl RingPlace {
-    /// Whether this store keeps the metric `name`.
-    pub fn keeps(&self, name: &[u8]) -> bool {
-        self.ring.stores_of(name) & (1 << self.store) != 0
-    }
-}
-
 impl Ring {
     /// The most stores of a ring.
     pub(crate) const STORES_MAX: usize = Stores::BITS as usize;

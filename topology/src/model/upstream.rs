@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{LabelTemplate, TlsClient};
 
@@ -127,7 +127,31 @@ pub enum Upstream {
     Database(Database),
 }
 
-/// A database that keeps metrics.
+impl Upstream {
+    /// The database, if it is one.
+    pub fn database(&self) -> Option<&Database> {
+        match self {
+            Self::Stomp(_) => None,
+            Self::Database(database) => Some(database),
+        }
+    }
+
+    /// Whether it is a Packetboat agent.
+    pub fn is_agent(&self) -> bool {
+        matches!(self, Self::Stomp(upstream) if upstream.is_agent)
+    }
+
+    /// Its settings for TLS.
+    pub fn tls(&self) -> Option<&TlsClient> {
+        match self {
+            Self::Stomp(upstream) => upstream.tls.as_ref(),
+            Self::Database(Database::Graphite(_)) => None,
+            Self::Database(Database::Prometheus(prometheus)) => Some(&prometheus.tls),
+        }
+    }
+}
+
+/// A database that keeps metrics. Other code asks its methods, so that a new kind needs no change there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Database {
     /// A Graphite.
@@ -150,6 +174,22 @@ impl Database {
         match self {
             Self::Graphite(_) => None,
             Self::Prometheus(prometheus) => prometheus.proxy.as_deref(),
+        }
+    }
+
+    /// The file with the passcode of its login.
+    pub fn passcode_file(&self) -> Option<&Path> {
+        match self {
+            Self::Graphite(_) => None,
+            Self::Prometheus(prometheus) => prometheus.passcode_file.as_deref(),
+        }
+    }
+
+    /// Whether it refuses a sample that is older than the last one of its series. Then the metrics must keep their order.
+    pub fn needs_order(&self) -> bool {
+        match self {
+            Self::Graphite(_) => false,
+            Self::Prometheus(_) => true,
         }
     }
 

@@ -8,6 +8,7 @@ use ::topology::text::without_mark;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
+use forwarder::exporter_label::for_graphite;
 
 use crate::cli::one_line::OneLine;
 use crate::cli::topology::TopologyFile;
@@ -43,7 +44,7 @@ pub(super) fn run(arguments: &RouteArguments) -> Result<(), Failure> {
         None => mesh.agents.iter().collect(),
     };
     let queue = queue(&mesh, arguments.queue.as_deref())?;
-    let (hops, mut out) = (Hops::of(&mesh), io::stdout().lock());
+    let (hops, mut out) = (Hops::of(&mesh, for_graphite), io::stdout().lock());
     let route =
         |name: &str| hops.route(agents.iter().map(|agent| Stop::Queue { node: &agent.name, queue }), name);
     if arguments.name == "-" {
@@ -179,6 +180,19 @@ mod tests {
         }
     }
 
+    /// The first `disk` carries a label for Prometheus. Graphite never sees it, so it must not move the series to another store.
+    #[test]
+    fn a_ring_places_the_name_that_graphite_stores() {
+        let mesh = Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [x, y, z] } } } }")
+            .unwrap();
+        let hops = Hops::of(&mesh, for_graphite);
+        let ends = |name: String| hops.route([Stop::Queue { node: "a", queue: &mesh.queue }], &name).ends;
+        for number in 0..20 {
+            let labelled = format!("free{number};disk=|disk=my%20disk;disk=my_disk");
+            assert_eq!(ends(labelled), ends(format!("free{number};disk=my_disk")));
+        }
+    }
+
     /// The answer must be that of the router which a running agent uses.
     #[test]
     fn a_route_agrees_with_the_router_of_each_agent() {
@@ -195,7 +209,7 @@ agents:
       - { to: eu, name: copy, queue: /queue/b }
       - { to: eu, name: all, match: '**', queue: /queue/b }";
         let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
-        let (agent, hops) = (&mesh.agents[0], Hops::of(&mesh));
+        let (agent, hops) = (&mesh.agents[0], Hops::of(&mesh, for_graphite));
         let backlogs = Backlogs::of(&mesh.view("a"), agent);
         for (number, queue) in mesh.queues.iter().enumerate() {
             for name in ["a.x", "a.x.y", "b", "b.x", "c", "a.x;tag=b"] {

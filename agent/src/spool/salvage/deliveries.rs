@@ -1,12 +1,11 @@
 //! Finds the links for which a batch of a corrupt file waits. If its deliveries are damaged, the names of its metrics
-//! decide, by the rule of `ingest/route.rs`.
+//! decide, by the [`Routes`] of their queue.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use forwarder::exporter_label;
 use rusqlite::{Connection, OptionalExtension, params};
-use topology::model::{Pattern, RingPlace};
+use topology::model::{LinkFilter, Pattern, QueueLink, RingPlace, Routes};
 
 use super::body;
 use crate::spool::tables::schema::{self, ASIDE, WAITING};
@@ -32,14 +31,6 @@ struct Candidate<'c> {
     takes_everything: bool,
     patterns: Vec<Pattern>,
     ring: Option<&'c RingPlace>,
-}
-
-impl Candidate<'_> {
-    /// Whether both are the same link, or stores of the same ring.
-    fn shares_match_with(&self, other: &Self) -> bool {
-        self.row == other.row
-            || self.ring.zip(other.ring).is_some_and(|(one, other)| Arc::ptr_eq(&one.ring, &other.ring))
-    }
 }
 
 /// The deliveries of batch `id` in `from`. `links` are in the order of the topology.
@@ -108,23 +99,24 @@ fn candidates<'c>(
 /// The links that take a line of `body`. Without its lines, these are all of them.
 fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let has_declared = links.iter().any(|link| link.is_declared);
-    let present = || links.iter().filter(|link| link.is_declared || !has_declared);
+    let is_present = |link: &Candidate<'_>| link.is_declared || !has_declared;
     let names_matter = links.iter().any(|link| !link.patterns.is_empty() || link.ring.is_some());
     let Some(lines) = body.filter(|_| names_matter).and_then(body::lines) else {
-        return present().map(|link| link.row).collect();
+        return links.iter().filter(|link| is_present(link)).map(|link| link.row).collect();
     };
-    let mut rows: BTreeSet<i64> =
-        present().filter(|link| link.takes_everything).map(|link| link.row).collect();
-    for line in lines.split_inclusive(|&byte| byte == b'\n') {
-        let name = line.split(|&byte| byte == b' ').next().unwrap_or_default();
-        let chosen: Vec<_> =
-            match links.iter().find(|link| link.patterns.iter().any(|pattern| pattern.matches(name))) {
-                Some(first) => links.iter().filter(|link| link.shares_match_with(first)).collect(),
-                None => present().filter(|link| link.patterns.is_empty()).collect(),
-            };
-        let name = exporter_label::for_graphite(name);
-        let keeps = |link: &&Candidate<'_>| link.ring.is_none_or(|store| store.keeps(&name));
-        rows.extend(chosen.into_iter().filter(keeps).map(|link| link.row));
-    }
-    rows
+    // A removed link gets only the names of its own `match`.
+    let routed = links.iter().enumerate().filter(|(_, link)| is_present(link) || !link.patterns.is_empty());
+    let routed = routed.map(|(number, link)| QueueLink {
+        link: number,
+        takes: if link.takes_everything { LinkFilter::Everything } else { LinkFilter::of(&link.patterns) },
+        ring: link.ring.cloned(),
+    });
+    let routes = Routes::new(&routed.collect::<Vec<_>>());
+    let names = lines
+        .split_inclusive(|&byte| byte == b'\n')
+        .filter_map(|line| line.split(|&byte| byte == b' ').next());
+    names
+        .flat_map(|name| routes.links_for(name, exporter_label::for_graphite))
+        .map(|&link| links[link].row)
+        .collect()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::model::{Database, Mesh, Protocol, Upstream};
+use crate::model::{Mesh, Protocol};
 
 /// The nodes of a mesh by their places on the roads.
 pub(crate) struct Roads {
@@ -25,21 +25,19 @@ impl Roads {
             hops.extend(agent.collect.iter().map(|collect| (&*collect.from, name)));
             for link in &agent.forward {
                 hops.extend(link.to.iter().map(|to| (name, &**to)));
-                if let Upstream::Database(database) = &link.upstream {
-                    writers.push((name, database));
-                }
+                writers.extend(link.upstream.database().map(|database| (name, database)));
             }
         }
         for consumer in &mesh.consumers {
             hops.push((&*consumer.from, &*consumer.name));
             writers.push((&*consumer.name, &consumer.database));
         }
-        let before = |is_graphite: bool| {
-            let last = writers.iter().filter(|(_, it)| matches!(it, Database::Graphite(_)) == is_graphite);
+        let before = |needs_order: bool| {
+            let last = writers.iter().filter(|(_, it)| it.needs_order() == needs_order);
             reached(last.map(|(name, _)| *name).collect(), hops.iter().map(|&(from, to)| (to, from)))
         };
         let after_listener = reached(listeners, hops.iter().copied());
-        Self { after_listener, before_prometheus: before(false), before_graphite: before(true) }
+        Self { after_listener, before_prometheus: before(true), before_graphite: before(false) }
     }
 
     /// Whether requests of remote write travel from one node to another, and then into such a database.

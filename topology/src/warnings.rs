@@ -1,7 +1,7 @@
 //! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt.
 
 use crate::Fault;
-use crate::model::{Broker, Database, Encoding, Mesh, Upstream};
+use crate::model::{Broker, Database, Encoding, Mesh};
 use crate::roads::Roads;
 
 const QUEUE_TYPE: &str = "x-queue-type";
@@ -34,10 +34,8 @@ impl Mesh {
 /// At its pickle port, carbon reads lines as a pickle that is too long, and closes. That close can pass for a receipt.
 fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     let of_agents = mesh.agents.iter().flat_map(|agent| {
-        agent.forward.iter().filter_map(|link| match &link.upstream {
-            Upstream::Database(database) => Some((format!("agents.{}.forward", agent.name), database)),
-            Upstream::Stomp(_) => None,
-        })
+        let databases = agent.forward.iter().filter_map(|link| link.upstream.database());
+        databases.map(|database| (format!("agents.{}.forward", agent.name), database))
     });
     let of_consumers = mesh.consumers.iter().map(|it| (format!("consumers.{}", it.name), &it.database));
     of_agents.chain(of_consumers).filter_map(|(path, database)| {
@@ -75,8 +73,9 @@ fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
             if link.pacing.fresh_first {
                 warn("forward", overtakes(&link.name), "remove `fresh_first`");
             }
-            let is_agent = matches!(&link.upstream, Upstream::Stomp(upstream) if upstream.is_agent);
-            if link.encoding == Encoding::Plain || link.encoding == Encoding::Zstd && !is_agent {
+            if link.encoding == Encoding::Plain
+                || link.encoding == Encoding::Zstd && !link.upstream.is_agent()
+            {
                 let message = format!(
                     "`{}` carries only lines, without native histograms, exemplars and metadata",
                     link.name

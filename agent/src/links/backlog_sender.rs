@@ -8,11 +8,11 @@ use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSinkSettings, WI
 use forwarder::wire::NewsFeed;
 use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
 use tokio_util::sync::CancellationToken;
-use topology::model::{Database, Link, StompUpstream, Upstream};
+use topology::model::{Link, StompUpstream, Upstream};
 
 use crate::ingest::intake::Intake;
 use crate::links::failover::Failover;
-use crate::links::uplink::{BacklogNeeds, GraphiteUplink, PrometheusUplink, StompUplink, WhileNeeded};
+use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
 use crate::spool::{SpoolHandle, SpoolSource};
 
 /// Sends one backlog over connections of its own.
@@ -34,10 +34,20 @@ pub(crate) struct BacklogSender {
     pub(crate) network: Arc<dyn Network>,
 }
 
+/// Sends the lanes of a backlog to a database until the token stops it.
+struct SendLanes<'a>(&'a BacklogSender, CancellationToken);
+
+impl SendJob for SendLanes<'_> {
+    type Output = Result<()>;
+
+    async fn run<C: Connect<Session: Sink> + Sync>(self, uplink: impl Fn() -> C + Send + Sync) -> Result<()> {
+        self.0.send_lanes(|_| uplink(), &self.1).await
+    }
+}
+
 impl BacklogSender {
     /// Sends the backlog until `stop`.
     pub(crate) async fn forward(&self, stop: CancellationToken) -> Result<()> {
-        let (name, intake) = (self.watch.name(), || self.intake.clone());
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
                 let failover = || Failover::new(upstream.clone(), &self.node);
@@ -47,16 +57,15 @@ impl BacklogSender {
                 )
                 .await
             }
-            Upstream::Database(Database::Graphite(upstream)) => {
-                let network = || Arc::clone(&self.network);
-                self.send_lanes(
-                    |_| GraphiteUplink::new(name, upstream, self.link.pacing, network(), intake()),
-                    &stop,
-                )
-                .await
-            }
-            Upstream::Database(Database::Prometheus(upstream)) => {
-                self.send_lanes(|_| PrometheusUplink::new(name, upstream.clone(), intake()), &stop).await
+            Upstream::Database(database) => {
+                let connector = DatabaseConnector {
+                    name: self.watch.name().to_owned(),
+                    database: database.clone(),
+                    pacing: self.link.pacing,
+                    network: Arc::clone(&self.network),
+                    intake: self.intake.clone(),
+                };
+                connector.run(SendLanes(self, stop)).await
             }
         }
     }

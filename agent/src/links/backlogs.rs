@@ -47,7 +47,11 @@ impl Backlogs {
                 let Some(carried) = link.queues.iter().find(|carried| carried.queue == declared.name) else {
                     continue;
                 };
-                ways[queue].push(QueueLink { link: all.len(), takes: takes(link), ring: link.ring.clone() });
+                ways[queue].push(QueueLink {
+                    link: all.len(),
+                    takes: LinkFilter::of(&link.patterns),
+                    ring: link.ring.clone(),
+                });
                 all.push(Backlog {
                     queue,
                     drained_by: DrainedBy::Link { link: number, destination: carried.destination.clone() },
@@ -60,7 +64,7 @@ impl Backlogs {
                         max_size_bytes: least(link.max_size_bytes, of_queue),
                         fresh_first: link.pacing.fresh_first,
                         is_by_site: link.pacing.is_by_site(),
-                        refuses_repeats: refuses_repeats(link),
+                        refuses_repeats: link.upstream.database().is_some_and(Database::needs_order),
                         max_age: link.max_age,
                         hold: link.hold,
                     },
@@ -118,11 +122,6 @@ impl Backlogs {
     }
 }
 
-/// Prometheus refuses a value that is older than its last one of the series.
-fn refuses_repeats(link: &Link) -> bool {
-    matches!(link.upstream, Upstream::Database(Database::Prometheus(_)))
-}
-
 fn queue(queue: &Queue) -> QueueConfig {
     let refuses = queue.when_full == WhenFull::Refuse;
     QueueConfig { name: queue.name.clone(), refuse_at_bytes: queue.max_size_bytes.filter(|_| refuses) }
@@ -132,10 +131,6 @@ fn queue(queue: &Queue) -> QueueConfig {
 /// added.
 fn name(link: &str, queue: usize, destination: &str) -> String {
     if queue == 0 { link.to_owned() } else { format!("{link}:{destination}") }
-}
-
-fn takes(link: &Link) -> LinkFilter {
-    if link.patterns.is_empty() { LinkFilter::Rest } else { LinkFilter::Matching(link.patterns.clone()) }
 }
 
 fn least(one: Option<u64>, other: Option<u64>) -> Option<u64> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use forwarder::sink::graphite::Tcp;
 use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
-use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, drain, keep_pumping};
+use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, WhenFull};
@@ -19,7 +19,9 @@ use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::line::Input;
 use crate::links::inspector::Inspector;
-use crate::links::uplink::{GraphiteUplink, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber};
+use crate::links::uplink::{
+    Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
+};
 use crate::spool::{LinkConfig, LinkSet, QueueConfig, SpoolConfig, SpoolHandle, SpoolSource};
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
@@ -77,17 +79,14 @@ impl Consuming {
     async fn drain(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {
         let Consumer { name, database, pacing, .. } = &self.consumer;
         let watch = subscriber.watch(watch);
-        let intake = self.intake.clone();
-        match database {
-            Database::Graphite(upstream) => {
-                let graphite = GraphiteUplink::new(name, upstream, *pacing, Arc::new(Tcp), intake);
-                drain(graphite, Retry::default(), subscriber, Retry::default(), &watch, stop).await;
-            }
-            Database::Prometheus(upstream) => {
-                let prometheus = PrometheusUplink::new(name, upstream.clone(), intake);
-                drain(prometheus, Retry::default(), subscriber, Retry::default(), &watch, stop).await;
-            }
-        }
+        let connector = DatabaseConnector {
+            name: name.clone(),
+            database: database.clone(),
+            pacing: *pacing,
+            network: Arc::new(Tcp),
+            intake: self.intake.clone(),
+        };
+        connector.run(Consume { subscriber, watch, stop: stop.clone() }).await;
     }
 
     async fn send_refused(&self, spool: SpoolHandle, stop: &CancellationToken) -> Result<()> {

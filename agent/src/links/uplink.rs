@@ -11,12 +11,13 @@ use forwarder::source::subscription::{
     DriverEnd, HOLD_MAX, Inspect, Overrun, Subscription, SubscriptionSettings,
 };
 use forwarder::stomp::{ConnectError, Connection, StompEnd};
-use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, SinkEnd, wire};
+use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, drain, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
-use topology::model::{GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
+use tokio_util::sync::CancellationToken;
+use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
 
 use crate::ingest::intake::Intake;
 use crate::ingest::refused_samples::{RefusedBefore, RefusedSamples};
@@ -27,12 +28,12 @@ mod stomp;
 
 pub(crate) use stomp::StompUplink;
 
-/// How soon a link looks for the first time whether it needs a connection for its backlog.
-const LOOK_SOON: Duration = Duration::from_millis(5);
+/// How soon a link checks for the first time whether it needs a connection for its backlog.
+const FIRST_POLL: Duration = Duration::from_millis(5);
 /// How often a link checks whether it has a backlog.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection for the backlog is closed after this many checks without one.
-const QUIET_LOOKS: u32 = 10;
+const IDLE_POLLS_MAX: u32 = 10;
 /// The messages that a subscription holds without an acknowledgement, at first. With full batches that is 8 MiB.
 pub(crate) const PREFETCH: u16 = 128;
 /// The most that it ever holds. With fewer small messages, the time of a receipt would limit the throughput.
@@ -41,6 +42,60 @@ pub(crate) const PREFETCH_MAX: u16 = 16 * 1024;
 const LINES_OF_FULL_BATCH: u64 = 1500;
 /// After this many failed attempts in a row, the next hop seems to allow only one connection.
 const REFUSED_MAX: u32 = 3;
+
+/// Connects a link or a consumer to its database. Only this type knows which uplink a kind of database needs.
+pub(crate) struct DatabaseConnector {
+    /// The name of the link or the consumer.
+    pub(crate) name: String,
+    pub(crate) database: Database,
+    pub(crate) pacing: Pacing,
+    /// The way to a Graphite.
+    pub(crate) network: Arc<dyn Network>,
+    /// Keeps the metrics that the database refuses.
+    pub(crate) intake: Intake,
+}
+
+/// Work that sends batches to a database of any kind. It is a generic closure: each kind has a sink of another type.
+pub(crate) trait SendJob {
+    type Output;
+
+    /// Does the work. Each call of `uplink` prepares one lane.
+    fn run<C: Connect<Session: Sink> + Sync>(
+        self,
+        uplink: impl Fn() -> C + Send + Sync,
+    ) -> impl Future<Output = Self::Output> + Send;
+}
+
+impl DatabaseConnector {
+    /// Runs `job` with uplinks to the database.
+    pub(crate) async fn run<J: SendJob>(&self, job: J) -> J::Output {
+        let Self { name, database, pacing, network, intake } = self;
+        match database {
+            Database::Graphite(upstream) => {
+                job.run(|| GraphiteUplink::new(name, upstream, *pacing, Arc::clone(network), intake.clone()))
+                    .await
+            }
+            Database::Prometheus(upstream) => {
+                job.run(|| PrometheusUplink::new(name, upstream.clone(), intake.clone())).await
+            }
+        }
+    }
+}
+
+/// Drains a subscription into the database until `stop`, as a consumer does.
+pub(crate) struct Consume<I> {
+    pub(crate) subscriber: Subscriber<I>,
+    pub(crate) watch: LinkWatch,
+    pub(crate) stop: CancellationToken,
+}
+
+impl<I: Inspect + 'static> SendJob for Consume<I> {
+    type Output = ();
+
+    async fn run<C: Connect<Session: Sink> + Sync>(self, uplink: impl Fn() -> C + Send + Sync) {
+        drain(uplink(), Retry::default(), self.subscriber, Retry::default(), &self.watch, &self.stop).await;
+    }
+}
 
 /// Connects to Graphite.
 pub(crate) struct GraphiteUplink {
@@ -153,18 +208,18 @@ impl BacklogNeeds {
 
     /// Completes once there is a backlog and the first connection is up, which takes only some ms after a start.
     async fn begin(&self) {
-        let mut look_again = LOOK_SOON;
+        let mut interval = FIRST_POLL;
         while !(self.link.has_session() && self.spool.has_backlog(self.backlog)) {
-            sleep(look_again).await;
-            look_again = LOOK_AGAIN.min(look_again * 2);
+            sleep(interval).await;
+            interval = POLL_INTERVAL.min(interval * 2);
         }
     }
 
     /// Completes once there was no backlog for a while.
     async fn end(&self) {
         let mut quiet = 0;
-        while quiet < QUIET_LOOKS {
-            sleep(LOOK_AGAIN).await;
+        while quiet < IDLE_POLLS_MAX {
+            sleep(POLL_INTERVAL).await;
             quiet = if self.spool.has_backlog(self.backlog) { 0 } else { quiet + 1 };
         }
     }

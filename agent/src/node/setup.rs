@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use topology::model::{
-    Agent, Collect, Consumer, Database, Limits, Link, Listen, MeshView, Poll, Rule, TlsClient, TlsIdentity,
-    TlsServer, Upstream, User,
+    Agent, Collect, Consumer, Limits, Link, Listen, MeshView, Poll, Rule, TlsClient, TlsIdentity, TlsServer,
+    User,
 };
 use topology::{Mesh, NoSuchNode};
 
@@ -272,11 +272,7 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
 
 /// The certificates that an agent shows to its upstreams.
 fn identities(agent: &Agent) -> Vec<TlsIdentity> {
-    let forward = agent.forward.iter().map(|link| match &link.upstream {
-        Upstream::Stomp(upstream) => upstream.tls.as_ref(),
-        Upstream::Database(Database::Prometheus(upstream)) => Some(&upstream.tls),
-        Upstream::Database(Database::Graphite(_)) => None,
-    });
+    let forward = agent.forward.iter().map(|link| link.upstream.tls());
     let tls = forward.chain(agent.collect.iter().map(|collect| collect.upstream.tls.as_ref()));
     tls.filter_map(|tls| tls?.identity.clone()).collect()
 }

@@ -97,7 +97,7 @@ impl<'c> ConsumerDraft<'c> {
             Err(reported) => Err(*reported),
         };
         let pacing = pacing::read(&section);
-        let is_strict = matches!(database, Ok(Database::Prometheus(_)));
+        let is_strict = database.as_ref().is_ok_and(Database::needs_order);
         Ok(ConsumerDraft {
             host: section.read("host", machines::host),
             listeners,

@@ -122,8 +122,7 @@ impl<'c> Upstreams<'_, 'c> {
         let hold = by_ref(&agent.spool).and_then(|spool| link.hold(&spool.settings));
         let (max_size_bytes, when_full) = limit?;
         let upstream = upstream?;
-        let is_agent = matches!(&upstream, Upstream::Stomp(upstream) if upstream.is_agent);
-        let usual = if is_agent { Encoding::Zstd } else { Encoding::Plain };
+        let usual = if upstream.is_agent() { Encoding::Zstd } else { Encoding::Plain };
         Ok(Link {
             name: link.name.clone()?,
             to: link.nodes().map(str::to_owned).collect(),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use ::topology::Mesh;
 use ::topology::flows::Server;
-use ::topology::model::{Database, Protocol};
+use ::topology::model::Protocol;
 use ::topology::text::shell_word;
 
 use crate::cli::TOPOLOGY;
@@ -45,11 +45,11 @@ impl fmt::Display for NextSteps<'_> {
 impl NextSteps<'_> {
     fn passcode_file(&self) -> Option<&Path> {
         let file = match self.mesh.agents[0].dials().first()?.server {
-            Server::Stomp(broker) => &broker.passcode_file,
-            Server::Database(Database::Prometheus(database)) => &database.passcode_file,
-            Server::Database(Database::Graphite(_)) | Server::Polled(_) => &None,
+            Server::Stomp(broker) => broker.passcode_file.as_deref(),
+            Server::Database(database) => database.passcode_file(),
+            Server::Polled(_) => None,
         };
-        file.as_deref().filter(|file| !file.exists())
+        file.filter(|file| !file.exists())
     }
 
     /// A unit that runs already has the old listeners, so only a restart helps. One that is gone may hold their ports.

@@ -36,6 +36,23 @@ pub(super) struct BrokerHost {
     pub(super) running: Option<bool>,
 }
 
+/// An entry of the list of nodes. Only this list tells the alarms of a RabbitMQ before 3.8.10.
+#[derive(Debug, Deserialize)]
+struct ListedHost {
+    #[serde(flatten)]
+    host: BrokerHost,
+    disk_free_alarm: Option<bool>,
+    mem_alarm: Option<bool>,
+}
+
+impl ListedHost {
+    fn alarms(&self) -> impl Iterator<Item = Alarm> {
+        let flags = [("disk", self.disk_free_alarm), ("memory", self.mem_alarm)];
+        let raised = flags.into_iter().filter(|(_, flag)| *flag == Some(true));
+        raised.map(|(resource, _)| Alarm { node: self.host.name.clone(), resource: resource.to_owned() })
+    }
+}
+
 /// A node that is short of a resource.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Alarm {
@@ -95,15 +112,15 @@ pub(super) async fn ask(
 impl Api<'_> {
     async fn state(&self, broker: &ListedBroker) -> Result<BrokerState, NoAnswer> {
         let denied = "Write its passcode into `passcode_file`, and give it the tag: `rabbitmqctl set_user_tags LOGIN monitoring`";
-        let hosts = self.get("nodes?columns=name,running", denied).await?;
+        let hosts: Option<Vec<ListedHost>> =
+            self.get("nodes?columns=name,running,disk_free_alarm,mem_alarm", denied).await?;
         let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; correct `urls` of `management`"))?;
         let alarms = match self.get(ALARMS, denied).await? {
             Some(Health::Ok) => Vec::new(),
             Some(Health::Failed { alarms }) => alarms,
-            None => {
-                return Err(self.wrong(&format!("has no /api/{ALARMS}; it needs RabbitMQ 3.8.10 or later")));
-            }
+            None => hosts.iter().flat_map(ListedHost::alarms).collect(),
         };
+        let hosts = hosts.into_iter().map(|listed| listed.host).collect();
         let mut state = BrokerState { hosts, alarms, queues: Vec::new() };
         let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let vhost = &broker.vhost;
@@ -154,5 +171,42 @@ impl Api<'_> {
 
     fn wrong(&self, what: &str) -> NoAnswer {
         NoAnswer { cause: Cause::Wrong, text: format!("{} {what}", self.url) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::routing::get;
+    use tokio::net::TcpListener;
+    use topology::Topology;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_rabbitmq_without_the_check_for_alarms_shows_its_queues_and_alarms() {
+        let nodes = r#"[{"name":"a","running":true,"disk_free_alarm":true,"mem_alarm":false},{"name":"b"}]"#;
+        let routes = Router::new()
+            .route("/api/nodes", get(async move || nodes))
+            .route("/api/queues/{vhost}/graphite", get(async || r#"{"messages":7,"consumers":1}"#));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let text = format!(
+            "mesh: m
+brokers: {{ mq: {{ urls: [stomp://mq], management: {{ urls: 'http://{address}', login: l, passcode_file: /p }} }} }}
+agents: {{ us: {{ forward: {{ to: mq }} }} }}"
+        );
+        let roster = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).roster();
+        let broker = &roster.brokers[0];
+        let url = &broker.management.as_ref().unwrap().urls[0];
+        let api = Api { url, headers: &[], tls: &TlsOnce::default(), limit: Duration::from_secs(120) };
+        let state = tokio::select! {
+            state = api.state(broker) => state.unwrap(),
+            _ = axum::serve(listener, routes).into_future() => unreachable!(),
+        };
+        let name = "/queue/graphite".to_owned();
+        assert_eq!(state.queues, [QueueState { name, messages: Some(7), consumers: Some(1) }]);
+        let alarms: Vec<_> = state.alarms.iter().map(|alarm| (&*alarm.node, &*alarm.resource)).collect();
+        assert_eq!(alarms, [("a", "disk")]);
     }
 }

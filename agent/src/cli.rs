@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::cli::one_line::OneLine;
+use crate::status::RELEASE;
 
 /// `EX_CONFIG` of sysexits.h. After this exit code systemd does not restart the service.
 const WRONG_TOPOLOGY: u8 = 78;
@@ -45,7 +46,7 @@ const WORKERS_MAX: usize = 4;
 
 /// Takes metrics in, keeps them while the link is down, and forwards them.
 #[derive(Debug, Parser)]
-#[command(name = "packetboat", version)]
+#[command(name = "packetboat", version = RELEASE)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

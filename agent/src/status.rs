@@ -33,6 +33,11 @@ use crate::status::next_hop::NextHop;
 use crate::status::problems::Problem;
 use crate::users::LockedOutUser;
 
+/// The commit that this program was built from.
+pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");
+/// The version of this program with its commit, as people read it.
+pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("PACKETBOAT_REVISION"), ")");
+
 /// A spool fills for real if its oldest metric has waited for this long.
 const FILLS_AFTER_MS: i64 = 5 * 60 * 1000;
 /// A spool that would be full later than this does not fill.
@@ -51,6 +56,8 @@ pub(crate) struct Status {
     #[serde(skip)]
     pub(crate) unit: String,
     pub(crate) version: String,
+    /// The commit that the program was built from. Releases before 0.2.0 do not tell it.
+    pub(crate) revision: Option<String>,
     pub(crate) now_ms: i64,
     /// Everything that is wrong, worst first.
     pub(crate) problems: Vec<Problem>,

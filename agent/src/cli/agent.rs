@@ -9,12 +9,15 @@ use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
 use crate::spool::{stored_version, warn_of_siblings};
+use crate::status::RELEASE;
 
 pub(super) fn run(arguments: &NodeArguments) -> Result<(), Failure> {
     let NodeArguments { name, topology } = arguments;
     let mesh = load(topology)?;
-    let found = mesh.agent(name).and_then(|agent| Ok((agent, Setup::of_agent(&mesh, name)?)));
-    let (agent, setup) = found.map_err(|missing| Failure::wrong_node(topology, &missing))?;
+    let wrong_node = |missing| Failure::wrong_node(topology, &missing);
+    let agent = mesh.agent(name).map_err(wrong_node)?;
+    tracing::info!("packetboat {RELEASE}");
+    let setup = Setup::of_agent(&mesh, name).map_err(wrong_node)?;
     warn_of_siblings(&agent.spool.dir, name);
     warn_of_label_order(agent);
     drop(mesh);

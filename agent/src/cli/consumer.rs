@@ -10,6 +10,7 @@ use crate::cli::{Failure, NodeArguments, agent, load, until_told_to_stop};
 use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
+use crate::status::RELEASE;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ConsumerArguments {
@@ -32,6 +33,7 @@ pub(super) fn run(arguments: &ConsumerArguments) -> Result<(), Failure> {
     let setup =
         Setup::of_consumer(&mesh, name, dir).map_err(|missing| Failure::wrong_node(topology, &missing))?;
     drop(mesh);
+    tracing::info!("packetboat {RELEASE}");
     // One task does all the work of a consumer. With several threads it would move between them, and memory
     // that one thread frees is not available to the others.
     let runtime = Builder::new_current_thread();

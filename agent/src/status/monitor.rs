@@ -324,6 +324,7 @@ impl Monitor {
             kind: node.kind.to_owned(),
             unit: node.unit,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            revision: Some(super::REVISION.to_owned()),
             now_ms,
             problems: Vec::new(),
             links: links.map(|link| link.with_history(&spool, &forecast, &outages)).collect(),

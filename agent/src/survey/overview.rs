@@ -16,6 +16,7 @@ use super::digest::{Figures, PRODUCERS_MAX, Producer};
 use super::fetch::Cause;
 use super::rabbitmq::QueueState;
 use super::seen::Seen;
+use crate::status::REVISION;
 use crate::status::problems::{Problem, Severity, Tense};
 
 /// A text names at most so many nodes.
@@ -29,6 +30,8 @@ pub(crate) struct Overview {
     pub(crate) seen_from: Option<String>,
     /// The version of the program that has asked.
     version: &'static str,
+    /// Its commit.
+    revision: &'static str,
     pub(crate) now_ms: i64,
     /// The number of problems, also of those that are not listed.
     problem_count: usize,
@@ -126,8 +129,17 @@ impl Overview {
                 .then_with(|| one.node.cmp(&other.node))
         });
         producers.truncate(PRODUCERS_MAX);
-        let (mesh, version, problem_count) = (mesh.to_owned(), env!("CARGO_PKG_VERSION"), problems.len());
-        Self { mesh, seen_from: None, version, now_ms, problem_count, problems, nodes, producers }
+        Self {
+            mesh: mesh.to_owned(),
+            seen_from: None,
+            version: env!("CARGO_PKG_VERSION"),
+            revision: REVISION,
+            now_ms,
+            problem_count: problems.len(),
+            problems,
+            nodes,
+            producers,
+        }
     }
 }
 

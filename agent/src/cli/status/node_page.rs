@@ -26,8 +26,10 @@ const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
 
 /// Formats everything that a node knows about itself.
 pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
-    let Status { kind, name, mesh, version, now_ms, .. } = status;
-    let title = format!("{kind} {name} of mesh {mesh}, packetboat {version}, at {} UTC", minute(*now_ms));
+    let Status { kind, name, mesh, version, revision, now_ms, .. } = status;
+    let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
+    let title =
+        format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now_ms));
     let mut page = screen.paint(Tone::Strong, &OneLine(title).to_string()) + "\n" + &screen.separator();
     if status.problems.is_empty() {
         page += &screen.paragraph((Tone::Good, "OK"), "nothing is wrong");

@@ -23,7 +23,7 @@ function showAll() {
   show(at("name"), `mesh ${plain(mesh.mesh)}`);
   show(at("identity"), tally(nodes));
   show(at("other"), `seen from ${plain(mesh.seen_from)}`);
-  show(at("time"), `${second(now_ms)} UTC`);
+  show(at("time"), `packetboat ${plain(mesh.version)} (${plain(mesh.revision)}), ${second(now_ms)} UTC`);
   show(at("problems"), problem_count > 0 ? [problems({ problems: first("problems"), now_ms }), more("problems", problem_count)] : calm(nodes));
   show(at("regions"), regions(nodes));
   show(at("nodes"), html("ul", {}, first("nodes").map(tile)), more("nodes", nodes.length));

@@ -32,11 +32,11 @@ async function refresh() {
 }
 
 function showAll({ status, letters }) {
-  const { name, kind, mesh, version, now_ms } = status;
+  const { name, kind, mesh, version, revision, now_ms } = status;
   const urgent = status.problems.filter(({ severity }) => severity !== "info").length;
   document.title = `${urgent > 0 ? `(${urgent}) ` : ""}${plain(name)} · Packetboat`;
   show(at("name"), plain(name));
-  show(at("identity"), `${kind} of mesh ${plain(mesh)}, packetboat ${plain(version)}`);
+  show(at("identity"), `${kind} of mesh ${plain(mesh)}, packetboat ${plain(version)} (${plain(revision)})`);
   show(at("time"), `${second(now_ms)} UTC`);
   show(at("problems"), problems(status));
   show(at("picture"), picture(status));

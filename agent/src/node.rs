@@ -42,7 +42,7 @@ use crate::metrics::Metrics;
 use crate::spool::{OpenError, Spool, SpoolClosed, SpoolHandle};
 use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
-use crate::survey::Sightings;
+use crate::survey::SurveyHistory;
 
 /// How long a start waits for a process that owns the spool.
 const OWNED_TIME: Duration = Duration::from_secs(5);
@@ -103,7 +103,7 @@ struct Node {
     rules: Arc<Rules>,
     clients: Clients,
     monitor: Monitor,
-    sightings: Sightings,
+    surveys: SurveyHistory,
     /// The drain that is in force.
     draining_since_ms: Option<i64>,
 }
@@ -139,7 +139,7 @@ impl Node {
             rules,
             clients,
             monitor,
-            sightings: Sightings::default(),
+            surveys: SurveyHistory::default(),
             draining_since_ms,
         })
     }
@@ -250,7 +250,7 @@ impl Node {
                 subscribers: self.jobs.subscribers(setup),
             }),
             guards: guards.clone(),
-            surveyor: Arc::new(self.sightings.surveyor(
+            surveyor: Arc::new(self.surveys.surveyor(
                 &setup.mesh,
                 &setup.node.name,
                 &setup.client_tls,

@@ -14,9 +14,11 @@ mod problem_log;
 pub(crate) mod problems;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use forwarder::fault::LinkFault;
 use forwarder::{LinkState, LinkWatch};
 use serde::{Deserialize, Serialize};
 
@@ -50,8 +52,8 @@ const FILLS_WITHIN_SECONDS: u64 = 365 * 24 * 3600;
 pub(crate) struct Status {
     pub(crate) mesh: String,
     pub(crate) name: String,
-    /// `agent` or `consumer`.
-    pub(crate) kind: String,
+    #[serde(with = "as_word")]
+    pub(crate) kind: NodeKind,
     /// The systemd unit, for remedies.
     #[serde(skip)]
     pub(crate) unit: String,
@@ -90,6 +92,52 @@ pub(crate) struct Status {
     pub(crate) spool: Report,
 }
 
+/// The role of a node in its mesh.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum NodeKind {
+    Agent,
+    Broker,
+    Consumer,
+    /// Another release has told a kind that this one does not know.
+    #[default]
+    Unknown,
+}
+
+impl fmt::Display for NodeKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Agent => "agent",
+            Self::Broker => "broker",
+            Self::Consumer => "consumer",
+            Self::Unknown => "node",
+        })
+    }
+}
+
+impl From<&str> for NodeKind {
+    fn from(word: &str) -> Self {
+        [Self::Agent, Self::Broker, Self::Consumer]
+            .into_iter()
+            .find(|kind| kind.to_string() == word)
+            .unwrap_or_default()
+    }
+}
+
+/// Puts a kind into JSON as the text that people read. Each text is some kind, so that the pages of all releases can be read.
+pub(crate) mod as_word {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(kind: &impl std::fmt::Display, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(kind)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: for<'a> From<&'a str>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        Ok(T::from(&String::deserialize(from)?))
+    }
+}
+
 /// A reload that did not apply the whole topology, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -108,8 +156,8 @@ pub(crate) struct StaleTopology {
 #[serde(default)]
 pub(crate) struct LinkShown {
     pub(crate) name: String,
-    /// `up`, `down`, `stalled`, `refused` or `paused`.
-    pub(crate) state: String,
+    #[serde(with = "as_word")]
+    pub(crate) state: LinkState,
     pub(crate) since_ms: i64,
     /// Whether a few batches pass, although the link is stalled.
     pub(crate) trickles: bool,
@@ -121,14 +169,14 @@ pub(crate) struct LinkShown {
     /// The age of its batches, if all of them have been late for a while.
     pub(crate) late_seconds: Option<u64>,
     /// The samples that it has left out because they have no line, and when it last did so.
-    #[serde(default)]
     pub(crate) left_out_metrics: u64,
-    #[serde(default)]
     pub(crate) left_out_ms: Option<i64>,
     /// The metrics a second that the next hop takes, if it is slow and more are waiting.
-    #[serde(default)]
     pub(crate) slow_metrics_per_second: Option<u64>,
     pub(crate) last_error: Option<String>,
+    /// The cause of that error. Only the node itself needs it, for its remedies.
+    #[serde(skip)]
+    pub(crate) fault: LinkFault,
     pub(crate) reconnects: u64,
     pub(crate) confirmed_batches: u64,
     pub(crate) confirmed_lines: u64,
@@ -168,12 +216,11 @@ impl LinkShown {
     /// restart.
     pub(crate) fn with_history(self, spool: &Report, forecast: &ForecastShown, outages: &[Outage]) -> Self {
         let lasting = outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none());
-        let began_ms =
-            lasting.filter(|_| !matches!(&*self.state, "up" | "paused")).map(|outage| outage.began_ms);
+        let began_ms = lasting.filter(|_| self.state.is_failing()).map(|outage| outage.began_ms);
         let report = spool.links.iter().find(|report| report.name == self.name);
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
-        let drain = |lines| match &*self.state {
-            "up" => forecast.drain_seconds.get(&self.name).copied(),
+        let drain = |lines| match self.state {
+            LinkState::Up => forecast.drain_seconds.get(&self.name).copied(),
             _ => Some(outages::drain_seconds(&self.name, lines, max_rate, outages)),
         };
         let drain_seconds = report.and_then(|report| drain(report.backlog.lines));
@@ -184,16 +231,9 @@ impl LinkShown {
     pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now_ms: i64) -> Self {
         let status = watch.status();
         let sent_ms = |age: Duration| now_ms - i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-        let state = match status.state {
-            LinkState::Down => "down",
-            LinkState::Up => "up",
-            LinkState::Stalled => "stalled",
-            LinkState::Refused => "refused",
-            LinkState::Paused => "paused",
-        };
         Self {
             name: watch.name().to_owned(),
-            state: state.to_owned(),
+            state: status.state,
             since_ms: status.since_ms,
             trickles: status.trickles,
             next_hops: next_hops.to_vec(),
@@ -204,6 +244,7 @@ impl LinkShown {
             left_out_ms: status.left_out.map(|(_, at_ms)| at_ms),
             late_seconds: status.late_by.map(|age| age.as_secs()),
             last_error: status.last_error,
+            fault: status.fault,
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,
             confirmed_lines: status.confirmed_lines,

@@ -10,10 +10,10 @@
 pub(crate) mod asker;
 mod digest;
 pub(crate) mod fetch;
+mod history;
 pub(crate) mod overview;
 mod rabbitmq;
 pub(crate) mod seen;
-mod sightings;
 #[cfg(test)]
 mod tests;
 
@@ -31,9 +31,9 @@ use crate::clients::files;
 use crate::status::Status;
 use asker::{Asker, Place};
 use fetch::{Cause, Fetcher, NoAnswer, Patience};
+pub(crate) use history::SurveyHistory;
 use overview::Overview;
 use seen::Seen;
-pub(crate) use sightings::Sightings;
 
 /// How long a survey waits for the status of a node.
 pub(crate) const PATIENCE: Patience =
@@ -59,7 +59,7 @@ pub(crate) struct Surveyor {
     roster: Roster,
     place: Place,
     tls: TlsClient,
-    sightings: Sightings,
+    history: SurveyHistory,
     clock: Clock,
     latest: Mutex<Latest>,
 }
@@ -72,7 +72,7 @@ struct Latest {
     page: Option<(Bytes, Instant)>,
 }
 
-impl Sightings {
+impl SurveyHistory {
     /// The surveyor of the node `own`, which has these settings for TLS.
     pub(crate) fn surveyor(&self, mesh: &MeshView, own: &str, tls: &TlsClient, clock: &Clock) -> Surveyor {
         let member = mesh.roster.members.iter().find(|member| member.name == own);
@@ -87,7 +87,7 @@ impl Sightings {
                 shows_certificate: identity.is_some(),
             },
             tls: TlsClient { ca: tls.ca.clone(), identity },
-            sightings: self.clone(),
+            history: self.clone(),
             clock: clock.clone(),
             latest: Mutex::default(),
         }
@@ -130,7 +130,7 @@ impl Surveyor {
         let asker = asker.with_files(files::for_pages(), &self.roster.members).at_most(NODES_AT_ONCE);
         let mut others: Vec<_> =
             self.roster.members.iter().filter(|member| member.name != self.own).collect();
-        self.sightings.order(&mut others);
+        self.history.order(&mut others);
         let mut seen = Seen::new(&self.roster);
         let own = async {
             let failed = |cause, text| NoAnswer { cause, text };
@@ -143,7 +143,7 @@ impl Surveyor {
         seen.excuse_other_machines(&asker);
         seen.note(&self.own, own.as_ref());
         let now_ms = self.clock.now_ms();
-        self.sightings.compare(&mut seen, now_ms);
+        self.history.compare(&mut seen, now_ms);
         Overview::of(&self.mesh, seen, now_ms)
     }
 }

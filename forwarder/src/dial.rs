@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout};
 use topology::model::Endpoint;
 
 use crate::duration::Rounded;
+use crate::fault::{Fault, FaultKind, LinkFault};
 pub use kernel::TcpState;
 pub use names::name_moved;
 pub use path::{Progress, has_sent_within};
@@ -63,6 +64,23 @@ impl fmt::Display for Unreachable {
         }
         f.write_str(if self.attempts.is_empty() { "" } else { ")" })
     }
+}
+
+impl Fault for Unreachable {
+    fn fault(&self) -> LinkFault {
+        let kinds = self.attempts.iter().map(|(address, error)| match address {
+            None => FaultKind::Name,
+            Some(_) if is_unanswered(error) => FaultKind::Unreachable,
+            Some(_) => FaultKind::Other,
+        });
+        kinds.min().unwrap_or_default().at(&self.endpoint)
+    }
+}
+
+/// Whether `error` says that packets do not reach the peer.
+pub(crate) fn is_unanswered(error: &io::Error) -> bool {
+    use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
+    matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable)
 }
 
 /// Connects to one endpoint. Looks its name up and tries every address in turn. The addresses share `limit`, but each gets a

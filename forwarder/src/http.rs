@@ -20,6 +20,7 @@ use topology::model::{Endpoint, Proxy};
 
 use crate::dial::path::PathWatch;
 use crate::dial::{ProxyError, Transport, Unreachable, dial_watched, tunnel};
+use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::tls::{FileError, TlsError, TlsOnce};
 pub use get::{ANSWER_BYTES_MAX, GetError, Page, endpoint, get};
 
@@ -52,6 +53,18 @@ pub enum HttpError {
     /// The answer broke off, or is too long.
     #[error("the answer cannot be read: {0}")]
     Body(String),
+}
+
+impl Fault for HttpError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Unreachable(unreachable) => unreachable.fault(),
+            Self::Proxy(_) => FaultKind::Proxy.into(),
+            Self::File(_) | Self::Tls(_) => FaultKind::Credentials.into(),
+            Self::Broken(_) => FaultKind::HungUp.into(),
+            Self::Host(_) | Self::Body(_) => LinkFault::default(),
+        }
+    }
 }
 
 impl From<hyper::Error> for HttpError {

@@ -9,6 +9,7 @@ mod clock;
 pub mod dial;
 mod duration;
 pub mod exporter_label;
+pub mod fault;
 pub mod http;
 pub mod log_throttle;
 mod pump;

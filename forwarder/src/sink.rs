@@ -13,6 +13,8 @@ use tokio::time::Instant;
 use crate::batch::{Lease, Receipt};
 use crate::dial::Progress;
 use crate::duration::Rounded;
+use crate::fault::{Fault, FaultKind, LinkFault};
+use crate::stomp::refusal;
 
 pub mod prometheus;
 pub mod stomp;
@@ -59,7 +61,38 @@ pub enum SinkEnd {
     Closed(String),
     /// Every endpoint has failed. The text tells how the last one did.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(String, LinkFault),
+}
+
+impl Fault for SinkEnd {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Silent(_) => FaultKind::Silent.into(),
+            Self::Error(text) => {
+                database_answer(text).or_else(|| refusal::cause(text)).unwrap_or_default().into()
+            }
+            Self::Closed(_) => LinkFault::default(),
+            Self::Unavailable(_, fault) => fault.clone(),
+        }
+    }
+}
+
+impl Fault for prometheus::WriteError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Passcode(_) => FaultKind::Credentials.into(),
+            Self::Http(error) => error.fault(),
+            Self::Rejected(answer) => database_answer(&answer.to_string()).unwrap_or_default().into(),
+            Self::ImportPath => FaultKind::WrongPath.into(),
+            _ => LinkFault::default(),
+        }
+    }
+}
+
+/// The status in the answer of a database. The sink for remote write ends with the text of that answer only.
+fn database_answer(text: &str) -> Option<FaultKind> {
+    let (_, status) = text.split_once("the database answers ")?;
+    status.get(..3)?.parse().ok().map(FaultKind::Database)
 }
 
 /// Takes batches and reports what became of them.

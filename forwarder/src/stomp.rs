@@ -13,6 +13,7 @@ use topology::model::{Endpoint, Proxy, StompUpstream};
 
 use crate::dial::passcode::PasscodeError;
 use crate::dial::{self, ProxyError, Transport, Unreachable};
+use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::tls::{FileError, TlsError, TlsFiles};
 
 mod codec;
@@ -27,15 +28,17 @@ mod message;
 mod outbox;
 #[cfg(test)]
 pub(crate) mod peer;
+pub(crate) mod refusal;
 mod version;
 
 pub use codec::{Connected, ReceiptFrame};
 pub use connection::{Connection, Incoming, StompEnd};
-pub use handshake::{DRAINED, GRAPHITE_PORT, HandshakeError, Spelling};
+pub use handshake::HandshakeError;
 pub use head::{put_head, read_length};
 pub use heartbeat::{agreed_interval, read_intervals};
-pub use login::Login;
+pub use login::{Login, Spelling};
 pub use message::{AckToken, Headers, Message};
+pub use refusal::{DRAINED, GRAPHITE_PORT};
 pub use version::Version;
 
 /// Time limits and size limits of a connection.
@@ -100,6 +103,22 @@ pub enum EndpointError {
     /// There is a connection, but no STOMP session.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
+}
+
+impl Fault for ConnectError {
+    fn fault(&self) -> LinkFault {
+        let Self::Upstream { failures } = self else { return FaultKind::Credentials.into() };
+        let faults = failures.iter().map(|(endpoint, error)| {
+            let kind = match error {
+                EndpointError::Dial(unreachable) => unreachable.fault().kind,
+                EndpointError::Proxy(_) => FaultKind::Proxy,
+                EndpointError::Tls(_) => FaultKind::Credentials,
+                EndpointError::Handshake(error) => error.fault().kind,
+            };
+            kind.at(endpoint)
+        });
+        faults.min_by_key(|fault| fault.kind).unwrap_or_default()
+    }
 }
 
 struct Listed<'a>(&'a [(Endpoint, EndpointError)]);

@@ -17,6 +17,7 @@ withPage(LIMIT, async (page, errors, asked) => {
   await page.getByRole("link", { name: "the whole mesh" }).click();
   await page.getByText("All is well").waitFor();
   assert.equal(await tiles.count(), 4);
+  assert.match(await text("#time"), /^packetboat \d+\.\d+\.\d+ \(\w+\)/, "version and commit");
   assert.match(await text("#regions"), /<b>west<\/b>/, "a region became HTML");
   assert.equal(await page.getByRole("link", { name: "seen from eu" }).evaluate(({ href }) => href), url);
   await checkAllScreens(page);

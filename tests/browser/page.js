@@ -14,6 +14,7 @@ withPage(LIMIT, async (page, errors, asked) => {
 
   await page.goto(url);
   await page.locator("#problems li", { hasText: "link graphite" }).first().waitFor();
+  assert.match(await text("#identity"), /packetboat \d+\.\d+\.\d+ \(\w+\)$/, "version and commit");
   assert.match(await text(".hops"), /graphite[^]*waiting\s*3\b/, "the backlog");
   assert.match(await text("#letters"), /<script>alert\(1\)<\/script>/);
   assert.equal(await page.locator("#letters script").count(), 0, "a dead letter became HTML");

@@ -66,7 +66,7 @@ impl Options<'_> {
         let place = Place::Command { urls: urls.collect(), prefers_tls: self.tls.is_used() };
         let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
         let fetcher = Fetcher::new(self.patience, TlsOnce::new(self.tls.client()));
-        Asker::new(mesh, place, fetcher)
+        Asker::new(mesh, place, fetcher.when_late("; a slow link needs a longer --timeout"))
             .with_files(files.unwrap_or(usize::MAX).saturating_sub(FILES_KEPT_BACK), members)
     }
 

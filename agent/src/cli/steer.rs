@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use forwarder::LinkState;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
@@ -21,9 +22,9 @@ use crate::node::steering::{Order, covers};
 use crate::spool::{DropReason, Loss, is_owned};
 use crate::status::Status;
 use crate::status::losses;
-use crate::status::problems::{Problem, Severity};
+use crate::status::problems::{Problem, Severity, Subject};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 /// An agent needs less than this to follow an order, or to start again.
 const ANSWER_TIME: Duration = Duration::from_secs(60);
 /// The time between two lines about the progress of a drain.
@@ -167,7 +168,7 @@ fn may_run(dir: &Path) -> bool {
 fn is_in_force(order: &Order, status: &Status) -> bool {
     let all_are = |name: &str, is_paused| {
         let mut links = status.links.iter().filter(|link| covers(name, &link.name));
-        links.all(|link| (link.state == "paused") == is_paused)
+        links.all(|link| (link.state == LinkState::Paused) == is_paused)
     };
     match order {
         Order::Drain => status.draining_since_ms.is_some(),
@@ -184,7 +185,7 @@ async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
         match ask_agent(dir, request) {
             Ok(Some(answer)) => return Ok(answer),
             Err(error) if !error.chain().any(<dyn std::error::Error>::is::<io::Error>) => return Err(error),
-            _ if Instant::now() < deadline => sleep(LOOK_EVERY).await,
+            _ if Instant::now() < deadline => sleep(POLL_EVERY).await,
             Ok(None) => bail!("the agent has stopped; start it, and run this command again"),
             Err(error) => return Err(error),
         }
@@ -193,7 +194,7 @@ async fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<T> {
 
 /// The status of the agent a moment later.
 async fn next_status(dir: &Path) -> Result<Status> {
-    sleep(LOOK_EVERY).await;
+    sleep(POLL_EVERY).await;
     ask(dir, &Request::Status).await
 }
 
@@ -212,7 +213,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
         if status.spool.waiting_lines() == 0 && status.spool.links.iter().any(|link| !link.refused.is_empty())
         {
             for problem in status.problems.iter().filter(|it| holds_up(it) && !told.contains(&it.remedy)) {
-                write!(io::stdout(), "{}", problem_paragraphs(problem, "", status.now_ms, &screen))?;
+                write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
             }
             bail!(
                 "a database refuses metrics, and {} are set aside, so the host must stay; the drain goes on",
@@ -225,7 +226,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
         }
         for problem in status.problems.iter().filter(|it| holds_up(it)) {
             if told.insert(problem.remedy.clone()) {
-                write!(io::stdout(), "{}", problem_paragraphs(problem, "", status.now_ms, &screen))?;
+                write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
             }
         }
         if timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
@@ -236,14 +237,14 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
 }
 
 fn holds_up(problem: &Problem) -> bool {
-    problem.severity != Severity::Info && ["link ", "queue "].iter().any(|it| problem.subject.starts_with(it))
+    problem.severity != Severity::Info && matches!(problem.subject, Subject::Link(_) | Subject::Queue(_))
 }
 
 /// The last line of a drain. It is an error if metrics were lost instead of sent.
 fn farewell(status: &Status) -> Result<String> {
     let (discarded, lost): (Vec<&Loss>, Vec<&Loss>) = (status.losses.iter())
         .filter(|loss| Some(loss.ended_ms) >= status.draining_since_ms)
-        .partition(|loss| loss.reason == DropReason::Discarded.as_str());
+        .partition(|loss| losses::reason(loss) == Some(DropReason::Discarded));
     if !lost.is_empty() {
         let each: Vec<_> =
             lost.iter().map(|loss| format!("{} ({})", losses::count(loss), losses::cause(loss))).collect();

@@ -35,7 +35,7 @@ impl From<Status> for NodeSnapshot {
             backlog: count(spool.waiting_lines()),
             oldest: Duration::from_millis(count(now_ms - spool.oldest_ms().unwrap_or(now_ms))),
             spool_bytes: spool.used_bytes,
-            link: links.into_iter().next().map(|link| link.state).unwrap_or_default(),
+            link: links.into_iter().next().map(|link| link.state.to_string()).unwrap_or_default(),
         }
     }
 }

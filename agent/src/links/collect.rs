@@ -93,7 +93,7 @@ struct SpoolStore {
 impl Store for SpoolStore {
     async fn append(&self, batch: &Batch) -> Result<Durable, StoreError> {
         if self.intake.full().has(&self.queue) {
-            return Err(full());
+            return Err(StoreError::Full);
         }
         // The lines would make an open batch fail, which other senders share.
         if let Some(failure) = self.chain.failure() {
@@ -122,10 +122,6 @@ impl Store for SpoolStore {
     }
 }
 
-fn full() -> StoreError {
-    StoreError::Closed("the spool is full: collected batches go back to the upstream".to_owned())
-}
-
 /// Opens the spool for a link. This fails while the spool is full, so that the agent takes no message that
 /// would have to wait.
 #[derive(Clone)]
@@ -137,7 +133,7 @@ impl Connect for SpoolConnector {
 
     async fn connect(&mut self) -> Result<Self::Session, StoreError> {
         if self.0.intake.full().has(&self.0.queue) {
-            return Err(full());
+            return Err(StoreError::Full);
         }
         Ok(StoreSink::new(Arc::new(SpoolStore { chain: CommitChain::default(), ..self.0.clone() })))
     }

@@ -70,7 +70,7 @@ mod tests {
         assert_eq!(status_line(&status), "no problems; 3,100,000 metrics wait");
         status.problems.push(Problem {
             severity: Severity::Critical,
-            subject: "link eu".to_owned(),
+            subject: "link eu".into(),
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: None,
             remedy: String::new(),

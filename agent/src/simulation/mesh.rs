@@ -193,7 +193,7 @@ impl Mesh {
         for agent in &self.agents {
             agent.spool.tick().await.unwrap();
         }
-        self.watches.iter().for_each(|watch| watch.look(0));
+        self.watches.iter().for_each(|watch| watch.tick(0));
     }
 
     /// Lets time pass in which nothing comes. The spool takes a minute without a tick for no step of the clock.

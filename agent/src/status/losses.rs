@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::figures::{ShellWord, grouped};
-use crate::spool::Loss;
+use crate::spool::{DropReason, Loss};
 
 /// The time between two warnings about one loss.
 const WARNING_APART_MS: i64 = 60_000;
@@ -107,49 +107,56 @@ pub(crate) fn minute(ms: i64) -> String {
 
 /// Returns why metrics were dropped.
 pub(crate) fn cause(loss: &Loss) -> &str {
-    cause_and_remedy(&loss.reason).0
+    cause_and_remedy(loss).0
 }
 
 /// Returns what helps against a loss of the spool in `dir`.
 pub(crate) fn remedy(loss: &Loss, dir: &Path) -> String {
-    cause_and_remedy(&loss.reason).1.replace("DIR", &ShellWord::path(dir).to_string())
+    cause_and_remedy(loss).1.replace("DIR", &ShellWord::path(dir).to_string())
+}
+
+/// The reason of a loss. `None` if only another release knows it.
+pub(crate) fn reason(loss: &Loss) -> Option<DropReason> {
+    DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE).find(|known| known.as_str() == loss.reason)
 }
 
 /// The texts for a [`Loss::reason`]. `DIR` stands for the spool's directory.
-fn cause_and_remedy(reason: &str) -> (&str, &'static str) {
-    match reason {
-        "spool_limit" => {
+fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
+    match reason(loss) {
+        Some(DropReason::SpoolLimit) => {
             ("spool full, drop_oldest", "raise the spool's `max_size`, and repair the link that is behind")
         }
-        "link_limit" => (
+        Some(DropReason::LinkLimit) => (
             "link at its own limit, drop_oldest",
             "raise the `max_size` of the link or queue, and repair the link",
         ),
-        "set_aside_limit" => (
+        Some(DropReason::SetAsideLimit) => (
             "too many set-aside batches",
             "correct what the next hop refuses, then run `packetboat spool retry --dir DIR`",
         ),
-        "expired" => ("older than the link's max_age", "repair the link sooner, or raise its `max_age`"),
-        "discarded" => ("discarded by command", "`packetboat spool discard` was run"),
-        "corrupt" => ("spool file damaged", "check the disk of the spool"),
-        "udp_buffer" => (
+        Some(DropReason::Expired) => {
+            ("older than the link's max_age", "repair the link sooner, or raise its `max_age`")
+        }
+        Some(DropReason::Discarded) => ("discarded by command", "`packetboat spool discard` was run"),
+        Some(DropReason::Corrupt) => ("spool file damaged", "check the disk of the spool"),
+        Some(DropReason::UdpBuffer) => (
             "UDP came faster than the agent reads; each datagram counts as one",
             "run `sysctl -w net.core.rmem_max=4194304` and restart, or send over TCP",
         ),
-        "refused" => (
+        Some(DropReason::Refused) => (
             "refused, and too many for the dead letters",
             "`packetboat spool dead-letters --dir DIR` shows some; with the reason not_allowed, add their names to the `prefixes` of the \
              node's user; with name or too_long, check the `rename` rules",
         ),
-        "spool_full" => (
+        Some(DropReason::SpoolFull) => (
             "spool full, and the sender did not wait, as over UDP",
             "raise the spool's `max_size`, or send over STOMP and wait for the receipt",
         ),
-        "drained" => (
+        Some(DropReason::Drained) => (
             "sent without a receipt during a drain",
             "let the producers send to another agent, or run `packetboat drain --cancel --dir DIR`",
         ),
-        other => (other, "`packetboat outages` lists every loss"),
+        None => (&loss.reason, "`packetboat outages` lists every loss"),
     }
 }
 

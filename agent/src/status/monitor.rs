@@ -187,7 +187,7 @@ impl Monitor {
             let backlog = report.links.iter().find(|it| it.name == watch.name());
             let late = backlog
                 .filter(|it| it.oldest_ms.is_some_and(|oldest_ms| now_ms - oldest_ms >= LATE_AFTER_MS));
-            watch.look(late.map_or(0, |it| it.backlog.lines.unsigned_abs()));
+            watch.tick(late.map_or(0, |it| it.backlog.lines.unsigned_abs()));
         }
     }
 
@@ -242,7 +242,7 @@ impl Monitor {
             recent().outages = Some(OutageLog::new(known));
         }
         let links = self.links(now_ms);
-        let due = recent().outages.as_mut().map(|log| log.look(&links, report, now_ms)).unwrap_or_default();
+        let due = recent().outages.as_mut().map(|log| log.tick(&links, report, now_ms)).unwrap_or_default();
         if !due.is_empty()
             && self.0.spool.write_outages(due).await?
             && let Some(log) = &mut recent().outages
@@ -321,7 +321,7 @@ impl Monitor {
         let status = Status {
             mesh: node.mesh,
             name: node.name,
-            kind: node.kind.to_owned(),
+            kind: node.kind.into(),
             unit: node.unit,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: Some(super::REVISION.to_owned()),

@@ -19,6 +19,9 @@ pub(crate) struct NextHop {
     /// Whether the link reaches it only through a proxy.
     #[serde(skip)]
     pub(crate) is_behind_proxy: bool,
+    /// Whether the link uses TLS.
+    #[serde(skip)]
+    pub(crate) has_tls: bool,
     /// The file with the passcode that the link sends.
     #[serde(skip)]
     pub(crate) passcode_file: Option<PathBuf>,
@@ -63,6 +66,7 @@ impl NextHop {
             passcode_file: upstream.passcode_file.clone(),
             max_rate: None,
             is_behind_proxy: upstream.proxy.is_some(),
+            has_tls: upstream.tls.is_some(),
         }
     }
 
@@ -75,6 +79,7 @@ impl NextHop {
             kind,
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
+            has_tls: matches!(database, Database::Prometheus(upstream) if upstream.url.is_tls),
             addresses: database.endpoints().iter().map(ToString::to_string).collect(),
             ..Self::default()
         }

@@ -3,6 +3,8 @@
 
 use std::collections::HashMap;
 
+use forwarder::LinkState;
+
 use crate::spool::{Loss, OUTAGES_MAX, Outage, Report};
 use crate::status::LinkShown;
 
@@ -48,7 +50,7 @@ impl OutageLog {
     }
 
     /// Takes over the state of all links at `now_ms`. Returns the outages to write: all open ones, or none.
-    pub(crate) fn look(&mut self, links: &[LinkShown], spool: &Report, now_ms: i64) -> Vec<Outage> {
+    pub(crate) fn tick(&mut self, links: &[LinkShown], spool: &Report, now_ms: i64) -> Vec<Outage> {
         // The clock may have been ahead before this process started.
         for open in &mut self.open {
             let ahead_ms = open.outage.ended_ms.unwrap_or(open.outage.began_ms) - now_ms;
@@ -59,7 +61,7 @@ impl OutageLog {
         for link in links {
             let report = spool.links.iter().find(|report| report.name == link.name);
             let waiting = report.map_or(0, |report| report.backlog.lines);
-            if link.state == "up" {
+            if link.state == LinkState::Up {
                 self.failing_since_ms.remove(&link.name);
                 self.works(link, waiting, report.and_then(|report| report.oldest_ms), now_ms);
             } else {
@@ -79,7 +81,7 @@ impl OutageLog {
         self.open.iter().filter(|_| is_due).map(|it| it.outage.clone()).collect()
     }
 
-    /// Notes that everything that the last [`Self::look`] returned is written.
+    /// Notes that everything that the last [`Self::tick`] returned is written.
     pub(crate) fn written(&mut self, now_ms: i64) {
         let due = self.open.iter_mut().filter(|it| it.is_due(now_ms));
         due.for_each(|it| it.written_ms = Some(now_ms));
@@ -92,10 +94,10 @@ impl OutageLog {
                 && outage.ended_ms.is_none_or(|ended_ms| now_ms - ended_ms < FAILS_AGAIN_MS)
         };
         if let Some(open) = self.open.iter_mut().rev().find(|it| goes_on(&it.outage)) {
-            if open.outage.ended_ms.take().is_some() || open.outage.state != link.state {
+            if open.outage.ended_ms.take().is_some() || LinkState::from(&*open.outage.state) != link.state {
                 open.written_ms = None;
             }
-            open.outage.state.clone_from(&link.state);
+            open.outage.state = link.state.to_string();
             open.outage.error.clone_from(&link.last_error);
             open.outage.waited_lines = open.outage.waited_lines.max(waiting);
             return;
@@ -104,7 +106,7 @@ impl OutageLog {
         if now_ms - since_ms >= OUTAGE_AFTER_MS {
             let outage = Outage {
                 link: link.name.clone(),
-                state: link.state.clone(),
+                state: link.state.to_string(),
                 error: link.last_error.clone(),
                 began_ms: link.since_ms,
                 waited_lines: waiting,
@@ -187,14 +189,14 @@ mod tests {
 
     impl Rig {
         fn new() -> Self {
-            let link = LinkShown { name: "eu".to_owned(), ..LinkShown::default() };
+            let link = LinkShown { name: "eu".to_owned(), state: LinkState::Unknown, ..LinkShown::default() };
             Self { log: OutageLog::new(Vec::new()), list: Vec::new(), writes: 0, link }
         }
 
         /// Lets the link be in `state` for these seconds. `waiting` is the backlog, whose oldest line is from `oldest`.
         fn pass(&mut self, seconds: std::ops::Range<i64>, state: &str, waiting: i64, oldest: Option<i64>) {
-            if self.link.state != state {
-                (self.link.state, self.link.since_ms) = (state.to_owned(), seconds.start * SECOND_MS);
+            if self.link.state != state.into() {
+                (self.link.state, self.link.since_ms) = (state.into(), seconds.start * SECOND_MS);
             }
             let backlog = Amount { lines: waiting, ..Amount::default() };
             let oldest_ms = oldest.map(|second| second * SECOND_MS);
@@ -202,7 +204,7 @@ mod tests {
             let spool = Report { links: vec![report], ..Report::default() };
             for second in seconds {
                 let now_ms = second * SECOND_MS;
-                let due = self.log.look(std::slice::from_ref(&self.link), &spool, now_ms);
+                let due = self.log.tick(std::slice::from_ref(&self.link), &spool, now_ms);
                 self.writes += usize::from(!due.is_empty());
                 for outage in due {
                     self.list.retain(|known| known.began_ms != outage.began_ms);
@@ -272,7 +274,7 @@ mod tests {
     fn the_outage_of_a_removed_link_ends() {
         let mut rig = Rig::new();
         rig.pass(100..200, "down", 7, Some(100));
-        let ended = rig.log.look(&[], &Report::default(), 300 * SECOND_MS);
+        let ended = rig.log.tick(&[], &Report::default(), 300 * SECOND_MS);
         assert_eq!((ended[0].ended_ms, ended[0].drained_ms), (Some(300_000), Some(300_000)));
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::status::problems::{Problem, Severity, Tense};
+use crate::status::problems::{Problem, Severity, Subject, Tense};
 
 /// A problem that comes back within this time is not logged again.
 const REMEMBERED_MS: i64 = 10 * 60 * 1000;
@@ -35,8 +35,10 @@ impl ProblemLog {
 fn identity(problem: &Problem) -> String {
     let words = problem.text.split(|char: char| char.is_ascii_digit()).next().unwrap_or_default();
     // The names of several clients change often.
-    let subject = problem.subject.strip_prefix("client ").map_or(&*problem.subject, |_| "client");
-    format!("{subject}: {words}")
+    match &problem.subject {
+        Subject::Client(_) => format!("client: {words}"),
+        subject => format!("{subject}: {words}"),
+    }
 }
 
 #[cfg(test)]
@@ -47,7 +49,7 @@ mod tests {
     fn a_problem_is_logged_when_it_appears_and_when_it_gets_worse() {
         let mut log = ProblemLog::default();
         let mut is_due = |severity, text: &str, minute: i64| {
-            let (subject, text, remedy) = ("link eu".to_owned(), text.to_owned(), String::new());
+            let (subject, text, remedy) = ("link eu".into(), text.to_owned(), String::new());
             let problem = Problem { severity, subject, text, since_ms: None, remedy, tense: Tense::Present };
             !log.due(&[problem], minute * 60_000).is_empty()
         };

@@ -5,19 +5,21 @@
 
 mod clients;
 mod databases;
+mod far_end;
 mod links;
 mod node;
 mod spool;
 mod steering;
 
 use std::cmp::Reverse;
+use std::fmt;
 use std::time::Duration;
 
 use forwarder::Rounded;
 use serde::{Deserialize, Serialize};
 
 use crate::figures::grouped;
-use crate::status::Status;
+use crate::status::{Status, as_word};
 
 pub(crate) use node::wrong_clock;
 
@@ -30,7 +32,8 @@ const NAMED_MAX: usize = 3;
 pub(crate) struct Problem {
     pub(crate) severity: Severity,
     /// The part that has the problem, such as `link eu`.
-    pub(crate) subject: String,
+    #[serde(with = "as_word")]
+    pub(crate) subject: Subject,
     /// The problem in a few words, such as `down for 2h; 3,100,000 metrics wait`.
     pub(crate) text: String,
     /// When it began, in ms since the Unix epoch, if that is known.
@@ -39,6 +42,46 @@ pub(crate) struct Problem {
     pub(crate) remedy: String,
     #[serde(default)]
     pub(crate) tense: Tense,
+}
+
+/// The part of a node that has a problem. The variants have its name.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Subject {
+    Link(String),
+    Queue(String),
+    /// Another node.
+    Node(String),
+    Client(String),
+    /// The clock of this host.
+    Clock,
+    /// A part that no decision depends on, as it is shown.
+    Other(String),
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Link(name) => write!(f, "link {name}"),
+            Self::Queue(name) => write!(f, "queue {name}"),
+            Self::Node(name) => write!(f, "node {name}"),
+            Self::Client(name) => write!(f, "client {name}"),
+            Self::Clock => f.write_str("clock"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+impl From<&str> for Subject {
+    fn from(text: &str) -> Self {
+        match text.split_once(' ') {
+            Some(("link", name)) => Self::Link(name.to_owned()),
+            Some(("queue", name)) => Self::Queue(name.to_owned()),
+            Some(("node", name)) => Self::Node(name.to_owned()),
+            Some(("client", name)) => Self::Client(name.to_owned()),
+            None if text == "clock" => Self::Clock,
+            _ => Self::Other(text.to_owned()),
+        }
+    }
 }
 
 /// How bad a problem is, worst first.

@@ -126,9 +126,6 @@ impl Asker {
     /// Adds what the options of a command mean for a failure.
     fn advised(&self, member: &Member, mut why: NoAnswer) -> NoAnswer {
         let Place::Command { urls, .. } = &self.place else { return why };
-        if why.text.contains("no answer within") {
-            why.text += "; a slow link needs a longer --timeout";
-        }
         // The end of a tunnel takes or refuses connections whatever the node does.
         if urls.contains_key(&member.name) && matches!(why.cause, Cause::Refused | Cause::Hangs) {
             why.cause = Cause::Unreached;

@@ -1,11 +1,12 @@
 //! The part of a node's status that the view of the mesh needs. Its size is bounded, whatever the node has sent.
 
+use forwarder::LinkState;
 use serde::Serialize;
 
 use crate::line::Input;
 use crate::status::next_hop::NextHopKind;
-use crate::status::problems::{self, Problem};
-use crate::status::{LinkShown, Status};
+use crate::status::problems::{self, Problem, Subject};
+use crate::status::{LinkShown, NodeKind, Status, as_word};
 
 const PROBLEMS_MAX: usize = 16;
 const LINKS_MAX: usize = 16;
@@ -42,7 +43,8 @@ pub(crate) struct Figures {
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct LinkFigures {
     pub(crate) name: String,
-    pub(crate) state: String,
+    #[serde(with = "as_word")]
+    pub(crate) state: LinkState,
     /// For how long it has this state.
     pub(crate) state_seconds: u64,
     /// The agent or broker at the far end. Empty for a database.
@@ -74,16 +76,16 @@ impl Digest {
         // Other releases have another order.
         problems.sort_by_key(Problem::rank);
         let problem = |problem: &Problem| Problem {
-            subject: cut(&problem.subject, TEXT_CHARS_MAX),
+            subject: cut(&problem.subject.to_string(), TEXT_CHARS_MAX).as_str().into(),
             text: cut(&problem.text, TEXT_CHARS_MAX),
             remedy: cut(&problem.remedy, TEXT_CHARS_MAX),
             ..problem.clone()
         };
         let mut links: Vec<_> = status.links.iter().collect();
-        links.sort_by_key(|link| link.state == "up");
+        links.sort_by_key(|link| link.state == LinkState::Up);
         let figures = Figures {
             version: Some(cut(&status.version, NAME_CHARS_MAX)),
-            waiting_metrics: (status.kind != "consumer").then(|| status.spool.waiting_lines()),
+            waiting_metrics: (status.kind != NodeKind::Consumer).then(|| status.spool.waiting_lines()),
             oldest_seconds: status.spool.oldest_ms().map(|oldest_ms| seconds(status.now_ms, oldest_ms)),
             full_seconds: status.forecast.full_seconds,
             draining_since_ms: status.draining_since_ms,
@@ -111,7 +113,7 @@ impl Digest {
 fn judged(status: &Status) -> Vec<Problem> {
     let mut problems = problems::find(status);
     for problem in &mut problems {
-        let link = status.links.iter().find(|link| problem.subject.strip_prefix("link ") == Some(&link.name));
+        let link = status.links.iter().find(|link| problem.subject == Subject::Link(link.name.clone()));
         let error =
             link.and_then(|link| link.last_error.as_ref()).map(|error| problems::foreign(error) + ". ");
         problem.remedy =
@@ -127,7 +129,7 @@ impl LinkFigures {
             link.next_hops.iter().find(|it| matches!(it.kind, NextHopKind::Agent | NextHopKind::Broker));
         Self {
             name: cut(&link.name, NAME_CHARS_MAX),
-            state: cut(&link.state, NAME_CHARS_MAX),
+            state: link.state,
             state_seconds: seconds(status.now_ms, link.since_ms),
             node: node.map(|node| cut(&node.name, NAME_CHARS_MAX)).unwrap_or_default(),
             database: link.next_hops.iter().find_map(|next_hop| match next_hop.kind {

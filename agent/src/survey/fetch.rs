@@ -33,6 +33,8 @@ pub(crate) struct Fetcher {
     tls: TlsOnce,
     bytes_max: usize,
     large_pages: Semaphore,
+    /// Follows the text of a timeout.
+    when_late: &'static str,
 }
 
 /// Why a node gave no page.
@@ -64,7 +66,12 @@ impl Fetcher {
     /// A fetcher without a limit on the memory for pages, as a command needs it.
     pub(crate) fn new(patience: Patience, tls: TlsOnce) -> Self {
         let large_pages = Semaphore::new(Semaphore::MAX_PERMITS);
-        Self { patience, tls, bytes_max: http::ANSWER_BYTES_MAX, large_pages }
+        Self { patience, tls, bytes_max: http::ANSWER_BYTES_MAX, large_pages, when_late: "" }
+    }
+
+    /// Adds `advice` to the text of each timeout.
+    pub(crate) fn when_late(self, advice: &'static str) -> Self {
+        Self { when_late: advice, ..self }
     }
 
     /// Reads only `at_once` large pages at a time, each of at most `bytes_max`.
@@ -88,7 +95,8 @@ impl Fetcher {
                 }
                 _ => String::new(),
             };
-            NoAnswer { cause, text: format!("cannot read {url}: {doubt}{error}") }
+            let advice = if is_timeout(&error) { self.when_late } else { "" };
+            NoAnswer { cause, text: format!("cannot read {url}: {doubt}{error}{advice}") }
         })
     }
 
@@ -134,6 +142,15 @@ fn page_url(node: &str, name: &str) -> Result<Uri, NoAnswer> {
         cause: Cause::Unreached,
         text: format!("`{node}` is not the address of a node; write it like https://eu.example.net:9613"),
     })
+}
+
+fn is_timeout(error: &GetError) -> bool {
+    match error {
+        GetError::Http(HttpError::Unreachable(it)) => {
+            it.attempts.iter().any(|(_, error)| error.kind() == ErrorKind::TimedOut)
+        }
+        _ => matches!(error, GetError::Silent(_)),
+    }
 }
 
 fn cause(error: &GetError, is_connected: bool) -> Cause {

@@ -16,8 +16,8 @@ use super::digest::{Figures, PRODUCERS_MAX, Producer};
 use super::fetch::Cause;
 use super::rabbitmq::QueueState;
 use super::seen::Seen;
-use crate::status::REVISION;
-use crate::status::problems::{Problem, Severity, Tense};
+use crate::status::problems::{Problem, Severity, Subject, Tense};
+use crate::status::{NodeKind, REVISION, as_word};
 
 /// A text names at most so many nodes.
 const NAMED_MAX: usize = 3;
@@ -69,8 +69,8 @@ enum Reach {
 #[derive(Debug, Serialize)]
 pub(crate) struct NodeShown {
     pub(crate) name: String,
-    /// `agent`, `broker` or `consumer`.
-    pub(crate) kind: &'static str,
+    #[serde(with = "as_word")]
+    pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
     pub(crate) level: Level,
     /// Its state in a word, such as `dead` or `heard`.
@@ -145,7 +145,14 @@ impl Overview {
 
 impl MeshProblem {
     fn new(reach: Reach, severity: Severity, node: &str, [subject, text, remedy]: [String; 3]) -> Self {
-        let problem = Problem { severity, subject, text, since_ms: None, remedy, tense: Tense::Present };
+        let problem = Problem {
+            severity,
+            subject: Subject::Other(subject),
+            text,
+            since_ms: None,
+            remedy,
+            tense: Tense::Present,
+        };
         Self { problem, nodes: vec![node.to_owned()], reach }
     }
 
@@ -158,7 +165,7 @@ impl MeshProblem {
 
 impl NodeShown {
     /// A node of which nothing is known yet.
-    fn unknown(name: &str, kind: &'static str) -> Self {
+    fn unknown(name: &str, kind: NodeKind) -> Self {
         Self {
             name: name.to_owned(),
             kind,
@@ -218,7 +225,7 @@ fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
         }
     }
     for MeshProblem { problem, nodes, .. } in joined.iter_mut().filter(|it| it.reach == Reach::Part) {
-        problem.subject = format!("{}, {}", nodes[0], problem.subject);
+        problem.subject = Subject::Other(format!("{}, {}", nodes[0], problem.subject));
         if nodes.len() > 1 {
             problem.text += &format!("; likewise at {}", named(&nodes[1..]));
         }

@@ -16,7 +16,7 @@ use super::*;
 fn surveyor(own: &str, agents: &str) -> Surveyor {
     let text = format!("mesh: m\nagents:\n  own: {{ host: own, {own} }}\n{agents}");
     let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}"));
-    Sightings::default().surveyor(&mesh.view("own"), "own", &mesh.agents[0].client_tls, &Clock::system())
+    SurveyHistory::default().surveyor(&mesh.view("own"), "own", &mesh.agents[0].client_tls, &Clock::system())
 }
 
 /// A port on loopback that refuses connections, until somebody listens on it.

@@ -50,13 +50,6 @@ pub enum ProxyError {
     },
 }
 
-impl ProxyError {
-    /// Whether the text of an error holds one of these.
-    pub fn is_in(text: &str) -> bool {
-        text.contains("the way to the proxy ") || text.contains("the way from the proxy ")
-    }
-}
-
 /// The half of the way that failed, with the cause and the remedy.
 #[derive(Debug, PartialEq, Eq)]
 enum Failed {

@@ -4,7 +4,6 @@
 //! is dialled. [`drain`] runs a consumer. It opens the pool to Graphite first, and subscribes once the pool is connected.
 //! The subscription then outlives the pool, because some brokers drop a message that came back too often.
 
-use std::error::Error;
 use std::fmt::Display;
 use std::future::Future;
 use std::pin::pin;
@@ -13,9 +12,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::fault::{Fault, LinkFault};
 use crate::pump::{Blame, End, LinkWatch, Retry, pump};
 use crate::sink::{Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
+use crate::stomp::refusal;
 
 /// How long the driver of a dropped source may take to send the last confirmations. The driver has a shorter
 /// limit of its own. This one is for a driver that hangs.
@@ -31,7 +32,7 @@ pub trait Connect: Send {
     /// The opened session or pool.
     type Session: Send;
     /// Why nothing could be opened. The error names the address, and its causes are shown too.
-    type Error: Error + Send;
+    type Error: Fault + Send;
 
     /// Tries once, over the whole list of addresses. The attempt needs a time limit. If it waits for ever,
     /// the link is shown as down, but without the reason. May be dropped halfway.
@@ -47,6 +48,23 @@ pub trait Connect: Send {
     /// closes that session in order. By default this never completes. May be dropped halfway.
     fn better(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
+    }
+}
+
+impl Fault for SourceEnd {
+    fn fault(&self) -> LinkFault {
+        let Self::Lost(text) = self else { return LinkFault::default() };
+        LinkFault { is_of_source: true, ..refusal::cause(text).unwrap_or_default().into() }
+    }
+}
+
+impl Fault for End {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Stopped => LinkFault::default(),
+            Self::Source(end) => end.fault(),
+            Self::Sink(end) => end.fault(),
+        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! Reports the state of a link. Status pages read a [`LinkStatus`], counters are fed through a
 //! [`LinkObserver`], and the log lines of a link are written here. This module does not know prometheus.
 
-mod headway;
 mod lateness;
 mod speed;
+mod stall;
 
 use std::error::Error;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,12 +16,13 @@ use tokio::time::Instant;
 use crate::batch::{Batch, Lane};
 use crate::clock::Clock;
 use crate::duration::Rounded;
+use crate::fault::{Fault, LinkFault};
 use crate::log_throttle::LogThrottle;
 use crate::pump::flight::Flight;
 use crate::remote_write::LeftOut;
-use headway::Headway;
 use lateness::Lateness;
 use speed::Speed;
+use stall::StallDetector;
 
 /// A link is stalled if its next hop has not answered for this long while a batch was in flight.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -58,6 +60,40 @@ pub enum LinkState {
     Refused,
     /// An operator has paused the link.
     Paused,
+    /// Another release has told a state that this one does not know.
+    Unknown,
+}
+
+impl LinkState {
+    /// The word that pages and the list of outages have for it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Down => "down",
+            Self::Up => "up",
+            Self::Stalled => "stalled",
+            Self::Refused => "refused",
+            Self::Paused => "paused",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    /// Whether the link should carry metrics, and does not.
+    pub fn is_failing(self) -> bool {
+        !matches!(self, Self::Up | Self::Paused)
+    }
+}
+
+impl From<&str> for LinkState {
+    fn from(word: &str) -> Self {
+        let known = [Self::Down, Self::Up, Self::Stalled, Self::Refused, Self::Paused];
+        known.into_iter().find(|state| state.as_str() == word).unwrap_or(Self::Unknown)
+    }
+}
+
+impl fmt::Display for LinkState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
 }
 
 /// The status of a link at one moment.
@@ -82,6 +118,8 @@ pub struct LinkStatus {
     pub slow_rate: Option<u64>,
     /// Why the last attempt or session ended, even if the link is up again.
     pub last_error: Option<String>,
+    /// The cause of that error.
+    pub fault: LinkFault,
     /// Sessions after the first one.
     pub reconnects: u64,
     /// Batches that the next hop has confirmed.
@@ -121,7 +159,7 @@ struct WatchData {
     confirmed_ms: Option<i64>,
     /// Since when the link has a session and nothing to send.
     idle_since: Option<Instant>,
-    headway: Headway,
+    detector: StallDetector,
     lateness: Lateness,
     speed: Speed,
     outage: LogThrottle,
@@ -163,18 +201,6 @@ impl LinkWatch {
         self
     }
 
-    /// Sets since when the link is down, in ms since the Unix epoch.
-    pub fn down_since(self, since_ms: i64) -> Self {
-        self.data().status.since_ms = self.steady_ms(since_ms);
-        self
-    }
-
-    /// Lets a stall go on that began at this time, in ms since the Unix epoch.
-    pub fn stalled_since(self, since_ms: i64) -> Self {
-        self.data().headway.fell_silent(self.steady_ms(since_ms));
-        self.down_since(since_ms)
-    }
-
     /// Shows the link as paused since this time, in ms since the Unix epoch. Nobody may run it until [`Self::resume`].
     pub fn pause(&self, since_ms: i64) {
         self.begin_anew(LinkState::Paused, self.steady_ms(since_ms));
@@ -188,7 +214,13 @@ impl LinkWatch {
     /// Forgets all troubles of a link that does not run, and keeps its counters.
     fn begin_anew(&self, state: LinkState, since_ms: i64) {
         let mut data = self.data();
-        let status = LinkStatus { state, since_ms, last_error: None, ..data.status.clone() };
+        let status = LinkStatus {
+            state,
+            since_ms,
+            last_error: None,
+            fault: LinkFault::default(),
+            ..data.status.clone()
+        };
         *data = WatchData { status, ..WatchData::default() };
         self.inner.flight.answered();
     }
@@ -212,10 +244,10 @@ impl LinkWatch {
     /// The current status of the link.
     pub fn status(&self) -> LinkStatus {
         let data = self.data();
-        let mut status = LinkStatus { trickles: data.headway.trickles(), ..data.status.clone() };
+        let mut status = LinkStatus { trickles: data.detector.trickles(), ..data.status.clone() };
         let stepped_ms = self.inner.clock.read().stepped_ms;
         status.since_ms += stepped_ms;
-        status.stalled_since_ms = data.headway.stalled_since_ms().map(|since_ms| since_ms + stepped_ms);
+        status.stalled_since_ms = data.detector.stalled_since_ms().map(|since_ms| since_ms + stepped_ms);
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
         status.late_by = data.lateness.late_by(Instant::now());
@@ -225,7 +257,7 @@ impl LinkWatch {
 
     /// Notices when a stall begins and ends. Call this about once a second. `late_lines` is the backlog of the link, or 0 if
     /// none of it has waited for long.
-    pub fn look(&self, late_lines: u64) {
+    pub fn tick(&self, late_lines: u64) {
         let mut data = self.data();
         let is_idle = self.inner.flight.is_empty();
         if data.stands && !is_idle && self.is_silent() && data.status.state != LinkState::Refused {
@@ -234,7 +266,7 @@ impl LinkWatch {
         let confirmed_lines = data.status.confirmed_lines;
         data.speed.note(!is_idle && self.inner.flight.is_full(), confirmed_lines, Instant::now());
         let has_session = data.stands;
-        if data.headway.look(late_lines, has_session && is_idle, Instant::now()) {
+        if data.detector.tick(late_lines, has_session && is_idle, Instant::now()) {
             if let Some(stall) = data.stalls.recovered(Instant::now()) {
                 tracing::info!(link = self.name(), lasted = %Rounded(stall.lasted), "the next hop answers again");
             }
@@ -246,7 +278,7 @@ impl LinkWatch {
         data.idle_since = has_nothing.then(|| data.idle_since.unwrap_or_else(Instant::now));
         if data.idle_since.take_if(|since| since.elapsed() >= IDLE_MAX).is_some() {
             self.inner.flight.answered();
-            data.headway = Headway::default();
+            data.detector = StallDetector::default();
             data.stalls.recovered(Instant::now());
             self.show_session(&mut data);
         }
@@ -281,12 +313,13 @@ impl LinkWatch {
     }
 
     /// An attempt failed, or the session ended because of `error`.
-    pub(crate) fn failed(&self, error: &dyn Error, refused: bool) {
+    pub(crate) fn failed(&self, error: &dyn Fault, refused: bool) {
         let mut text = describe(error);
         if refused {
             text.insert_str(0, "every batch is refused: ");
         }
         let mut data = self.data();
+        data.status.fault = error.fault();
         if self.lane == Lane::Backlog {
             if data.backlog_outage.failed(Instant::now(), &text).is_some() {
                 tracing::warn!(
@@ -313,9 +346,9 @@ impl LinkWatch {
         data.status.last_error = Some(text);
         let has_stood = std::mem::take(&mut data.stands);
         if has_stood && !refused {
-            data.headway.session_failed(self.inner.clock.steady_ms());
+            data.detector.session_failed(self.inner.clock.steady_ms());
         }
-        match data.headway.stalled_since_ms() {
+        match data.detector.stalled_since_ms() {
             _ if refused => self.change(&mut data, LinkState::Refused),
             // The next attempt shows whether the next hop can be reached.
             Some(since_ms) if has_stood => self.stalled(&mut data, since_ms),
@@ -387,7 +420,7 @@ impl LinkWatch {
         }
         let silence_ms = i64::try_from(silence.as_millis()).unwrap_or(i64::MAX);
         let now_ms = self.inner.clock.steady_ms();
-        data.headway.fell_silent(data.confirmed_ms.unwrap_or_else(|| now_ms.saturating_sub(silence_ms)));
+        data.detector.fell_silent(data.confirmed_ms.unwrap_or_else(|| now_ms.saturating_sub(silence_ms)));
         self.show_session(data);
     }
 
@@ -399,12 +432,12 @@ impl LinkWatch {
     /// The next hop has answered for a batch.
     fn answered(&self, data: &mut WatchData) {
         self.inner.flight.answered();
-        data.headway.answered();
+        data.detector.answered();
     }
 
     /// Shows a link whose session refuses nothing: it is up, unless a stall goes on.
     fn show_session(&self, data: &mut WatchData) {
-        if let Some(since_ms) = data.headway.stalled_since_ms() {
+        if let Some(since_ms) = data.detector.stalled_since_ms() {
             return self.stalled(data, since_ms);
         }
         if let Some(outage) = data.outage.recovered(Instant::now()) {

@@ -8,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use crate::batch::{Batch, Lease, Receipt};
+use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::sink::{Event, Sink, SinkEnd};
 
 /// The sink takes batches while those that are being stored have a lower [`Batch::weight`] than this.
@@ -32,6 +33,15 @@ pub enum StoreError {
     /// The store accepts no batches now. All of them are released.
     #[error("{0}")]
     Closed(String),
+    /// Like [`Self::Closed`], because the store has no room.
+    #[error("the spool is full: collected batches go back to the upstream")]
+    Full,
+}
+
+impl Fault for StoreError {
+    fn fault(&self) -> LinkFault {
+        if *self == Self::Full { FaultKind::SpoolFull.into() } else { LinkFault::default() }
+    }
 }
 
 /// Puts batches into a [`Store`], in order. It appends one at a time, and waits for their commits together.
@@ -59,8 +69,8 @@ impl<S: Store> Sink for StoreSink<S> {
         }
         let durable = match self.store.append(lease.batch()).await {
             Ok(durable) => durable,
-            Err(StoreError::Closed(reason)) => {
-                self.closed = Some(reason);
+            Err(closed @ (StoreError::Closed(_) | StoreError::Full)) => {
+                self.closed = Some(closed.to_string());
                 return Ok(());
             }
             Err(refused) => std::future::ready(Err(refused)).boxed(),
@@ -79,7 +89,7 @@ impl<S: Store> Sink for StoreSink<S> {
                     return Ok(Event::Confirmed(lease, receipt));
                 }
                 Err(StoreError::Refused(reason)) => return Ok(Event::Refused(lease, reason)),
-                Err(StoreError::Closed(reason)) => _ = self.closed.get_or_insert(reason),
+                Err(closed) => _ = self.closed.get_or_insert(closed.to_string()),
             }
         }
         match &self.closed {

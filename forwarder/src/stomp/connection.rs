@@ -21,6 +21,7 @@ use super::outbox::Outbox;
 use super::{AckToken, Headers, Message, StompSettings, Version};
 use crate::dial::path::{PathWatch, Progress, Traffic, VANISHED_AFTER};
 use crate::duration::Rounded;
+use crate::fault::{Fault, FaultKind, LinkFault};
 
 /// The read buffer grows by this much once less than [`READ_BYTES_MIN`] is left. Bodies are slices of this
 /// buffer. With a new buffer for each read, a small message would keep 64 KiB in memory.
@@ -67,6 +68,18 @@ pub enum StompEnd {
     /// The upstream sent something that is not STOMP.
     #[error("the upstream sent something that is not STOMP: {0}")]
     Malformed(String),
+}
+
+impl Fault for StompEnd {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Silent(_) => FaultKind::Silent.into(),
+            Self::Error(text) | Self::Refused { text, .. } => {
+                super::refusal::cause(text).unwrap_or_default().into()
+            }
+            Self::Closed(_) | Self::Malformed(_) => LinkFault::default(),
+        }
+    }
 }
 
 /// A STOMP session. Dropping it closes the stream without DISCONNECT.

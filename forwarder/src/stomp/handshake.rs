@@ -10,25 +10,12 @@ use super::codec::{Connected, Frame};
 use super::connection::{Connection, StompEnd};
 use super::head::put_head;
 use super::heartbeat::Beats;
-use super::login::Login;
+use super::login::{Login, Spelling};
+use super::refusal;
 use super::{StompSettings, Version};
-use crate::dial::passcode::Passcode;
 use crate::duration::Rounded;
+use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
-
-/// An agent says this to a client of another protocol at its port for Graphite.
-pub const GRAPHITE_PORT: &str = "this port takes Graphite lines";
-/// An agent says this while it is drained.
-pub const DRAINED: &str = "this agent is being drained, and takes no new metrics";
-
-/// How CONNECT writes a backslash in a value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spelling {
-    /// As `\\`, because RabbitMQ and ActiveMQ unescape CONNECT.
-    Doubled,
-    /// As it is, because the specification has no escapes in CONNECT.
-    AsIs,
-}
 
 /// Why a stream did not become a STOMP session.
 #[derive(Debug, thiserror::Error)]
@@ -53,41 +40,26 @@ pub enum HandshakeError {
     Value(&'static str),
 }
 
-impl Login {
-    /// The different ways to write this login, the likeliest first. Most logins have only one.
-    ///
-    /// RabbitMQ and ActiveMQ unescape the values of CONNECT, against the specification, and other brokers do not. Blanks
-    /// around a passcode are usually a slip, but an upstream may have stored them.
-    pub(super) fn ways(&self) -> Vec<(Self, Spelling)> {
-        let trimmed = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
-        let mut ways = vec![(trimmed, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
-        ways.dedup();
-        if self.values().any(|(_, value)| value.contains('\\')) {
-            ways.extend(ways.clone().into_iter().map(|(login, _)| (login, Spelling::AsIs)));
+impl Fault for HandshakeError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Refused(text) => refusal::cause(text).unwrap_or(FaultKind::Login).into(),
+            Self::Drained => FaultKind::Drained.into(),
+            Self::Answer(_) => FaultKind::WrongPort.into(),
+            Self::Lost(StompEnd::Closed(_)) => FaultKind::HungUp.into(),
+            Self::Lost(end) => end.fault(),
+            Self::Timeout(_) | Self::Value(_) => LinkFault::default(),
         }
-        ways
     }
+}
 
-    /// Header names and values in the order of CONNECT.
-    fn values(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let login = self.login.as_deref().map(|login| ("login", login));
-        let passcode = self.passcode.as_ref().map(Passcode::expose).map(|passcode| ("passcode", passcode));
-        [("host", self.host.as_str())].into_iter().chain(login).chain(passcode)
-    }
-
-    fn spelled(&self, spelling: Spelling) -> Result<Vec<(&'static str, String)>, HandshakeError> {
-        self.values()
-            .map(|(name, value)| {
-                if value.contains(['\n', '\r', '\0']) {
-                    return Err(HandshakeError::Value(name));
-                }
-                Ok(match spelling {
-                    Spelling::Doubled => (name, value.replace('\\', "\\\\")),
-                    Spelling::AsIs => (name, value.to_owned()),
-                })
-            })
-            .collect()
-    }
+fn spelled(login: &Login, spelling: Spelling) -> Result<Vec<(&'static str, String)>, HandshakeError> {
+    let spell = |(name, value): (&'static str, &str)| match spelling {
+        _ if value.contains(['\n', '\r', '\0']) => Err(HandshakeError::Value(name)),
+        Spelling::Doubled => Ok((name, value.replace('\\', "\\\\"))),
+        Spelling::AsIs => Ok((name, value.to_owned())),
+    };
+    login.values().map(spell).collect()
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -120,13 +92,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Err(_) => Err(HandshakeError::Timeout(settings.handshake_timeout)),
             Ok(Err(StompEnd::Malformed(what))) => Err(HandshakeError::Answer(what)),
             Ok(Err(end)) => Err(HandshakeError::Lost(end)),
-            Ok(Ok(Frame::Error(error))) if error.contains(GRAPHITE_PORT) => {
-                Err(HandshakeError::Answer(error))
-            }
-            Ok(Ok(Frame::Error(error))) if error.contains(DRAINED) => Err(HandshakeError::Drained),
-            Ok(Ok(Frame::Error(error) | Frame::Refused { text: error, .. })) => {
-                Err(HandshakeError::Refused(error))
-            }
+            Ok(Ok(Frame::Error(text) | Frame::Refused { text, .. })) => Err(match refusal::cause(&text) {
+                Some(FaultKind::WrongPort) => HandshakeError::Answer(text),
+                Some(FaultKind::Drained) => HandshakeError::Drained,
+                _ => HandshakeError::Refused(text),
+            }),
             Ok(Ok(Frame::Connected(connected))) => {
                 let beats = agreed_beats(&connected, settings)?;
                 connection.establish(connected, beats);
@@ -146,7 +116,7 @@ fn connect_frame(
 ) -> Result<BytesMut, HandshakeError> {
     let beat_ms = settings.heart_beat.as_millis();
     let offer = format!("{beat_ms},{beat_ms}");
-    let values = login.spelled(spelling)?;
+    let values = spelled(login, spelling)?;
     let mut headers = vec![("accept-version", &b"1.0,1.1,1.2"[..]), ("heart-beat", offer.as_bytes())];
     headers.extend(values.iter().map(|(name, value)| (*name, value.as_bytes())));
     // The topology allows only plain names for nodes. Brokers ignore headers that they do not know.

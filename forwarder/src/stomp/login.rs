@@ -4,6 +4,15 @@ use topology::model::StompUpstream;
 
 use crate::dial::passcode::{self, Passcode, PasscodeError};
 
+/// How CONNECT writes a backslash in a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Spelling {
+    /// As `\\`, because RabbitMQ and ActiveMQ unescape CONNECT.
+    Doubled,
+    /// As it is, because the specification has no escapes in CONNECT.
+    AsIs,
+}
+
 /// The identity that CONNECT sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
@@ -28,6 +37,27 @@ impl Login {
         let login = upstream.login.clone();
         let node = node.map(str::to_owned);
         Ok(Self { host, login, passcode, node })
+    }
+
+    /// The different ways to write this login, the likeliest first. Most logins have only one.
+    ///
+    /// RabbitMQ and ActiveMQ unescape the values of CONNECT, against the specification, and other brokers do not. Blanks
+    /// around a passcode are usually a slip, but an upstream may have stored them.
+    pub(super) fn ways(&self) -> Vec<(Self, Spelling)> {
+        let trimmed = Self { passcode: self.passcode.as_ref().map(Passcode::trimmed), ..self.clone() };
+        let mut ways = vec![(trimmed, Spelling::Doubled), (self.clone(), Spelling::Doubled)];
+        ways.dedup();
+        if self.values().any(|(_, value)| value.contains('\\')) {
+            ways.extend(ways.clone().into_iter().map(|(login, _)| (login, Spelling::AsIs)));
+        }
+        ways
+    }
+
+    /// Header names and values in the order of CONNECT.
+    pub(super) fn values(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let login = self.login.as_deref().map(|login| ("login", login));
+        let passcode = self.passcode.as_ref().map(Passcode::expose).map(|passcode| ("passcode", passcode));
+        [("host", self.host.as_str())].into_iter().chain(login).chain(passcode)
     }
 }
 

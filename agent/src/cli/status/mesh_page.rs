@@ -7,8 +7,8 @@ use serde::Serialize;
 use super::node_page::{problem_paragraphs, seconds_shown};
 use super::screen::{Cell, Screen, Tone};
 use crate::figures::grouped;
-use crate::status::Status;
 use crate::status::losses::minute;
+use crate::status::{NodeKind, Status};
 use crate::survey::overview::{Level, NodeShown, Overview};
 
 /// The state of a mesh.
@@ -45,12 +45,12 @@ impl MeshStatus {
 
     pub(super) fn page(&self, screen: &Screen) -> String {
         let Overview { mesh, now_ms, problems, nodes, .. } = &self.overview;
-        let all = nodes.iter().filter(|node| node.kind != "broker").count();
+        let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let answered = all - self.unreachable.len();
         let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now_ms));
         let mut page = screen.paint(Tone::Strong, &title) + "\n" + &screen.separator();
         for found in problems {
-            page += &problem_paragraphs(&found.problem, "", *now_ms, screen);
+            page += &problem_paragraphs(&found.problem, *now_ms, screen);
         }
         if !problems.is_empty() {
             page += &screen.separator();

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use forwarder::Rounded;
+use forwarder::{LinkState, Rounded};
 
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
@@ -16,13 +16,16 @@ use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
 use crate::status::losses::{day, minute, range};
 use crate::status::problems::{Problem, Severity};
-use crate::status::{LinkShown, Status};
+use crate::status::{LinkShown, NodeKind, Status};
 
 const LINK_HEAD: [&str; 10] =
     ["LINK", "STATE", "WAITING", "OLDEST", "DRAIN", "RATE/S", "DELIVERED", "SET ASIDE", "HELD", "IN FLIGHT"];
 
 /// Nobody needs to know how many more days a spool holds.
 const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
+
+/// The head of a table, and its rows.
+type Table = (&'static [&'static str], Vec<Vec<Cell>>);
 
 /// Formats everything that a node knows about itself.
 pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
@@ -35,33 +38,22 @@ pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
         page += &screen.paragraph((Tone::Good, "OK"), "nothing is wrong");
     }
     for problem in &status.problems {
-        page += &problem_paragraphs(problem, "", *now_ms, screen);
+        page += &problem_paragraphs(problem, *now_ms, screen);
     }
     page += &screen.separator();
     page += &links(status, screen);
-    if !status.neighbours.is_empty() {
-        page += &screen.separator();
-        page += &neighbours(status, screen);
-    }
-    if !status.producers.is_empty() {
-        page += &screen.separator();
-        page += &producers(status, screen);
-    }
-    if !status.rules.is_empty() {
-        page += &screen.separator();
-        page += &rules(status, screen);
+    for (head, rows) in [neighbours(status), producers(status), rules(status)] {
+        if !rows.is_empty() {
+            page += &screen.separator();
+            page += &screen.table(head, &rows);
+        }
     }
     page += &screen.separator();
     page + &facts(status, screen)
 }
 
-/// Formats a problem, and below it the remedy. `of` names the node, where that is not clear.
-pub(in crate::cli) fn problem_paragraphs(
-    problem: &Problem,
-    of: &str,
-    now_ms: i64,
-    screen: &Screen,
-) -> String {
+/// Formats a problem, and below it the remedy.
+pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now_ms: i64, screen: &Screen) -> String {
     let label = match problem.severity {
         Severity::Critical => (Tone::Bad, "CRITICAL"),
         Severity::Warning => (Tone::Doubtful, "WARNING"),
@@ -70,7 +62,7 @@ pub(in crate::cli) fn problem_paragraphs(
     let since =
         problem.since_ms.map(|since_ms| format!(" (since {})", range(since_ms, since_ms, &day(now_ms))));
     let Problem { subject, text, remedy, .. } = problem;
-    let text = format!("{of}{subject}: {text}{}", since.unwrap_or_default());
+    let text = format!("{subject}: {text}{}", since.unwrap_or_default());
     screen.paragraph(label, &OneLine(text).to_string())
         + &screen.paragraph((Tone::Plain, ""), &OneLine(remedy).to_string())
 }
@@ -86,9 +78,9 @@ fn links(status: &Status, screen: &Screen) -> String {
 }
 
 fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now_ms: i64) -> Vec<Cell> {
-    let tone = match &*link.state {
-        "up" => Tone::Good,
-        "paused" => Tone::Doubtful,
+    let tone = match link.state {
+        LinkState::Up => Tone::Good,
+        LinkState::Paused => Tone::Doubtful,
         _ => Tone::Bad,
     };
     let state = Cell::text(format!("{} {}", link.state, age(now_ms, link.since_ms))).tone(tone);
@@ -137,7 +129,7 @@ fn backlog(
 }
 
 /// The nodes that send metrics to this one.
-fn neighbours(status: &Status, screen: &Screen) -> String {
+fn neighbours(status: &Status) -> Table {
     let row = |node: &NeighbourShown| {
         let heard = match node.backlog_metrics.is_some() || node.silent_since_ms.is_some() {
             true => format!("{} ago", age(status.now_ms, node.last_seen_ms)),
@@ -152,12 +144,11 @@ fn neighbours(status: &Status, screen: &Screen) -> String {
             Cell::number(oldest.unwrap_or_default()),
         ]
     };
-    let rows: Vec<Vec<Cell>> = status.neighbours.iter().map(row).collect();
-    screen.table(&["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST"], &rows)
+    (&["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST"], status.neighbours.iter().map(row).collect())
 }
 
 /// The producers that have sent most in the last minutes.
-fn producers(status: &Status, screen: &Screen) -> String {
+fn producers(status: &Status) -> Table {
     let row = |it: &ProducerShown| {
         let digits = usize::from(it.metrics_per_second < 10.0);
         vec![
@@ -168,17 +159,16 @@ fn producers(status: &Status, screen: &Screen) -> String {
             Cell::text(&it.example),
         ]
     };
-    let rows: Vec<Vec<Cell>> = status.producers.iter().map(row).collect();
-    screen.table(&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], &rows)
+    (&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], status.producers.iter().map(row).collect())
 }
 
 /// The rules that have taken most metrics.
-fn rules(status: &Status, screen: &Screen) -> String {
+fn rules(status: &Status) -> Table {
     let mut rules: Vec<_> = status.rules.iter().collect();
     rules.sort_by_key(|it| Reverse(it.metrics));
     let rows: Vec<_> =
         rules.iter().take(RULES_SHOWN).map(|it| vec![number(it.metrics), Cell::text(&it.rule)]).collect();
-    screen.table(&["METRICS", "RULE"], &rows)
+    (&["METRICS", "RULE"], rows)
 }
 
 /// The state of the spool and of the inputs.
@@ -189,7 +179,7 @@ fn facts(status: &Status, screen: &Screen) -> String {
     if let Some(seconds) = forecast.full_seconds {
         _ = write!(text, ", full in {}", seconds_shown(seconds));
     }
-    if let Some(seconds) = forecast.holds_seconds.filter(|_| status.kind != "consumer") {
+    if let Some(seconds) = forecast.holds_seconds.filter(|_| status.kind != NodeKind::Consumer) {
         let more = if seconds > HOLDS_SHOWN_MAX { "more than " } else { "" };
         let holds = seconds_shown(seconds.min(HOLDS_SHOWN_MAX));
         _ = write!(text, "; it holds {more}{holds} of metrics at today's rate");
@@ -241,12 +231,17 @@ mod tests {
     fn status(kind: &str) -> Status {
         let text = |text: &str| text.to_owned();
         let (mesh, name, version) = (text("acme"), text("us-east"), text("0.1.0"));
-        Status { mesh, name, kind: text(kind), version, now_ms: NOW_MS, ..Status::default() }
+        Status { mesh, name, kind: kind.into(), version, now_ms: NOW_MS, ..Status::default() }
     }
 
     fn link(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkShown {
-        let (name, state) = (name.to_owned(), state.to_owned());
-        LinkShown { name, state, since_ms: NOW_MS - 2 * HOUR_MS, drain_seconds, ..LinkShown::default() }
+        LinkShown {
+            name: name.to_owned(),
+            state: state.into(),
+            since_ms: NOW_MS - 2 * HOUR_MS,
+            drain_seconds,
+            ..LinkShown::default()
+        }
     }
 
     fn report(name: &str, backlog: i64, held: i64) -> LinkReport {
@@ -265,7 +260,7 @@ mod tests {
     fn an_agent_with_a_problem() {
         let problem = Problem {
             severity: Severity::Critical,
-            subject: "link eu".to_owned(),
+            subject: "link eu".into(),
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
             since_ms: Some(NOW_MS - 2 * HOUR_MS),
             remedy: "try `nc -vz mq 61613`".to_owned(),

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use forwarder::fault::{Fault, FaultKind, LinkFault};
 use forwarder::sink::stomp::queue::{self, Found};
 use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::stomp::{ConnectError, StompEnd};
@@ -34,9 +35,19 @@ pub(crate) enum UplinkError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("the session that looks for the queue: {0}")]
-    Look(#[from] StompEnd),
+    Find(#[from] StompEnd),
     #[error("RabbitMQ has no queue `{0}`, and would lose metrics for {READY_MADE}{0}")]
     NoQueue(String),
+}
+
+impl Fault for UplinkError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Connect(error) => error.fault(),
+            Self::Find(end) => end.fault(),
+            Self::NoQueue(_) => FaultKind::NoQueue.into(),
+        }
+    }
 }
 
 impl StompUplink {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Problem, Severity, Tense, age, foreign, some_of};
+use super::{Problem, Severity, Subject, Tense, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::figures::{ShellWord, grouped};
+use crate::line::Input;
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 
@@ -51,14 +52,14 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
                 (format!("does not tell all its metrics: {count} polls failed"), foreign(reason))
             }
         };
-        let kind = match trouble {
-            Trouble::Polls => "polled",
-            Trouble::Samples => "link",
-            Trouble::Lines | Trouble::Sessions => "client",
+        let subject = match trouble {
+            Trouble::Polls => Subject::Other(format!("polled {named}")),
+            Trouble::Samples => Subject::Link(named),
+            Trouble::Lines | Trouble::Sessions => Subject::Client(named),
         };
         Problem {
             severity: Severity::Warning,
-            subject: format!("{kind} {named}"),
+            subject,
             text,
             since_ms: clients.iter().map(|client| client.first_ms).min(),
             remedy,
@@ -74,7 +75,7 @@ pub(super) fn locked_out_users(status: &Status) -> Option<Problem> {
     let is_tried = status.troubled_clients.iter().any(|client| fault(&client.reason) == WRONG_LOGIN);
     Some(Problem {
         severity: if is_tried { Severity::Critical } else { Severity::Warning },
-        subject: format!("user {}", locked_out(status)),
+        subject: Subject::Other(format!("user {}", locked_out(status))),
         text: "cannot log in, because the agent cannot use its passcode_hash_file".to_owned(),
         since_ms: None,
         remedy: format!("{} {}; no restart is needed", first.file, first.fault),
@@ -96,16 +97,16 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
     let takes_metrics = !status.spool.is_full && status.draining_since_ms.is_none();
     let quiet = status.inputs.iter().filter(|input| input.is_quiet && takes_metrics);
     let problem = |input: &InputShown| {
-        let remedy = match &*input.name {
-            "stomp" | "graphite" | "post" | "remote_write" | "pickle" => {
+        let remedy = match Input::ALL.into_iter().find(|known| known.as_str() == input.name)? {
+            Input::Stomp | Input::Graphite | Input::Post | Input::RemoteWrite | Input::Pickle => {
                 format!(
                     "do its producers run, and do they reach `listen.{}`? `ss -tn` lists them",
                     input.name
                 )
             }
-            "unix" => "do its producers run, and may they open the socket of `listen.unix`?".to_owned(),
-            "udp" => "do its producers run? `tcpdump -n udp` shows whether anything comes".to_owned(),
-            "queue" => {
+            Input::Unix => "do its producers run, and may they open the socket of `listen.unix`?".to_owned(),
+            Input::Udp => "do its producers run? `tcpdump -n udp` shows whether anything comes".to_owned(),
+            Input::Queue => {
                 "do the agents that fill the queue run? Run `packetboat status` on their hosts".to_owned()
             }
             // The links and the neighbours tell more.
@@ -113,7 +114,7 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
         };
         Some(Problem {
             severity: Severity::Warning,
-            subject: format!("input {}", input.name),
+            subject: Subject::Other(format!("input {}", input.name)),
             text: format!("no metrics for {}", age(status, input.last_ms)),
             since_ms: Some(input.last_ms),
             remedy,

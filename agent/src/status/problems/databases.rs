@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use forwarder::sink::prometheus::SampleFault;
 
-use super::{MINUTE_MS, Problem, Severity, Tense, metrics, some_of};
+use super::{MINUTE_MS, Problem, Severity, Subject, Tense, metrics, some_of};
 use crate::figures::{ShellWord, grouped};
 use crate::spool::{LinkReport, Refusal};
 use crate::status::losses::{day, range};
@@ -33,7 +33,7 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
         let (dir, name) = (ShellWord::path(&status.spool_dir), ShellWord::of(&link.name));
         Some(Problem {
             severity: Severity::Warning,
-            subject: format!("link {}", link.name),
+            subject: Subject::Link(link.name.clone()),
             text: format!(
                 "its database refuses {count} of {sites} for {times} UTC, reason {reason}; they are set aside"
             ),
@@ -100,7 +100,7 @@ fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
     let count = grouped(link.left_out_metrics);
     Some(Problem {
         severity,
-        subject: format!("link {}", link.name),
+        subject: Subject::Link(link.name.clone()),
         text: format!(
             "carries only lines, and has left out {count} native histograms or samples with very long labels"
         ),

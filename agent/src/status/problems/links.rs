@@ -1,12 +1,13 @@
 //! The problems of links and of their backlogs.
 
-use forwarder::dial::ProxyError;
+use forwarder::LinkState;
+use forwarder::fault::LinkFault;
 
-use super::{MINUTE_MS, Problem, Severity, Tense, age, foreign, metrics};
+use super::far_end::FarEnd;
+use super::{MINUTE_MS, Problem, Severity, Subject, Tense, age, foreign, metrics};
 use crate::figures::ShellWord;
 use crate::spool::LinkReport;
-use crate::status::next_hop::{NextHop, NextHopKind};
-use crate::status::{LinkShown, Status};
+use crate::status::{LinkShown, NodeKind, Status};
 
 /// A link that is down for less than this is no problem yet. It may just connect again.
 const BLIP_MS: i64 = 10 * 1000;
@@ -27,34 +28,30 @@ pub(super) fn links(status: &Status) -> Vec<Problem> {
 }
 
 fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
-    if link.state == "up" {
+    if link.state == LinkState::Up {
         return behind(status, link);
     }
     let lasted_ms = status.now_ms - link.since_ms;
-    if lasted_ms < BLIP_MS || link.state == "paused" {
+    if lasted_ms < BLIP_MS || link.state == LinkState::Paused {
         return None;
     }
     let lasted = age(status, link.since_ms);
     let error = &foreign(link.last_error.as_deref().unwrap_or(NOT_DIALLED));
-    let (next_hop, address) = far_end(link, error);
-    let probe = &probe(status, next_hop, address);
-    let (text, remedy) = match &*link.state {
-        "stalled" if link.trickles => (
+    let far_end = FarEnd::of(link, &link.fault, &status.name);
+    let (text, remedy) = match link.state {
+        LinkState::Stalled if link.trickles => (
             format!("moves less than comes in for {lasted}"),
-            when_trickling(error, next_hop, address, probe),
+            far_end.when_trickling(link.last_error.as_ref().map(|_| &**error)),
         ),
-        "stalled" => (format!("confirms nothing for {lasted}"), when_stalled(next_hop, address, probe)),
-        "refused" => (
-            format!("refuses everything for {lasted}"),
-            format!("{error}. {}", when_refused(error, next_hop, address)),
-        ),
-        _ => {
-            (format!("down for {lasted}"), format!("{error}. {}", when_down(error, next_hop, address, probe)))
+        LinkState::Stalled => (format!("confirms nothing for {lasted}"), far_end.when_stalled()),
+        LinkState::Refused => {
+            (format!("refuses everything for {lasted}"), format!("{error}. {}", far_end.when_refused()))
         }
+        _ => (format!("down for {lasted}"), format!("{error}. {}", far_end.when_down())),
     };
     Some(Problem {
         severity: if lasted_ms < CRITICAL_AFTER_MS { Severity::Warning } else { Severity::Critical },
-        subject: format!("link {}", link.name),
+        subject: Subject::Link(link.name.clone()),
         text: text + &waits(status, link),
         since_ms: Some(link.since_ms),
         remedy,
@@ -87,7 +84,7 @@ fn report<'a>(status: &'a Status, link: &str) -> Option<&'a LinkReport> {
 
 /// A link that is up, and whose metrics wait all the same.
 fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
-    let (next_hop, address) = far_end(link, "");
+    let far_end = FarEnd::of(link, &LinkFault::default(), &status.name);
     let slow = link.slow_metrics_per_second.map(|rate| match rate {
         0 => "slow".to_owned(),
         rate => format!("slow, {} a second", metrics(rate.cast_signed())),
@@ -95,7 +92,7 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
     let problem = |severity, text: String, since_ms, remedy| {
         Some(Problem {
             severity,
-            subject: format!("link {}", link.name),
+            subject: Subject::Link(link.name.clone()),
             text: slow.iter().cloned().chain([text]).collect::<Vec<_>>().join("; "),
             since_ms: Some(since_ms),
             remedy,
@@ -108,19 +105,18 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
         if let Some(seconds) = link.late_seconds.filter(|_| !is_clock) {
             let text = format!("is behind: its metrics arrive {} late", rounded_seconds(seconds));
             let since_ms = status.now_ms.saturating_sub_unsigned(seconds.saturating_mul(1000));
-            return problem(Severity::Warning, text, since_ms, when_slow(next_hop, address));
+            return problem(Severity::Warning, text, since_ms, far_end.when_slow());
         }
         let sent_ms = link.oldest_in_flight_ms?;
         if status.now_ms - sent_ms < SLOW_AFTER_MS {
             let text = format!("takes them as fast as it can{}", waits(status, link));
-            return problem(Severity::Info, text, sent_ms, when_slow(next_hop, address))
-                .filter(|_| slow.is_some());
+            return problem(Severity::Info, text, sent_ms, far_end.when_slow()).filter(|_| slow.is_some());
         }
         let rate = link.slow_metrics_per_second.filter(|&rate| rate > 0);
         let rate =
             rate.map(|rate| format!("; {} a second leave", metrics(rate.cast_signed()))).unwrap_or_default();
         let text = format!("slow: a batch has waited {} for its receipt{rate}", age(status, sent_ms));
-        let warning = problem(Severity::Warning, String::new(), sent_ms, when_slow(next_hop, address))?;
+        let warning = problem(Severity::Warning, String::new(), sent_ms, far_end.when_slow())?;
         return Some(Problem { text, ..warning });
     };
     let behind_after_ms = if slow.is_some() { 0 } else { BEHIND_AFTER_MS };
@@ -137,7 +133,7 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
     if drained.is_none() && is_old && status.now_ms - link.since_ms >= CRITICAL_AFTER_MS {
         let text =
             format!("slower than the metrics come: {waits} wait, the oldest {}", age(status, oldest_ms));
-        return problem(Severity::Warning, text, oldest_ms, when_slow(next_hop, address));
+        return problem(Severity::Warning, text, oldest_ms, far_end.when_slow());
     }
     let done = drained.map(|&seconds| format!(", done in {}", rounded_seconds(seconds)));
     let text = format!("catches up: {waits} wait{}", done.unwrap_or_default());
@@ -165,7 +161,7 @@ pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
 /// The problem of a backlog that other nodes or clients should fetch.
 fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
     if !report.is_configured
-        || status.kind == "consumer"
+        || status.kind == NodeKind::Consumer
         || status.links.iter().any(|link| link.name == report.name)
     {
         return None;
@@ -179,7 +175,7 @@ fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
     let (waits, oldest) = (metrics(report.backlog.lines), age(status, oldest_ms));
     (!status.forecast.drain_seconds.contains_key(&report.name)).then(|| Problem {
         severity: Severity::Warning,
-        subject: format!("queue {}", report.name.trim_start_matches("subscribers:")),
+        subject: served_queue(report),
         text: format!("its subscribers do not keep up: {waits} wait, the oldest {oldest}"),
         since_ms: Some(oldest_ms),
         remedy: "run `packetboat status` on the node that collects them, and look at its `max_rate`"
@@ -195,7 +191,7 @@ fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
     let waits = metrics(report.backlog.lines);
     Some(Problem {
         severity: if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning },
-        subject: format!("queue {}", report.name.trim_start_matches("subscribers:")),
+        subject: served_queue(report),
         text: format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest_ms)),
         since_ms: Some(since_ms),
         remedy: "start the node that collects them, or give this agent a `forward` link".to_owned(),
@@ -203,10 +199,15 @@ fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
     })
 }
 
+/// The queue whose subscribers fetch the backlog of `report`.
+fn served_queue(report: &LinkReport) -> Subject {
+    Subject::Queue(report.name.trim_start_matches("subscribers:").to_owned())
+}
+
 fn orphaned(report: &LinkReport) -> Option<Problem> {
     Some(Problem {
         severity: Severity::Warning,
-        subject: format!("link {}", report.name),
+        subject: Subject::Link(report.name.clone()),
         text: format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines())),
         since_ms: report.oldest_ms,
         remedy: format!("to send them over another link, run `{}`", report.remedy.as_ref()?),
@@ -219,7 +220,7 @@ fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
     let lines = report.aside.lines - report.refused.iter().map(|it| it.lines).sum::<i64>();
     (report.is_configured && lines > 0).then(|| Problem {
         severity: Severity::Warning,
-        subject: format!("link {}", report.name),
+        subject: Subject::Link(report.name.clone()),
         text: format!(
             "{} are set aside, because the next hop did not take the whole of their batches",
             metrics(lines)
@@ -232,205 +233,4 @@ fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
         ),
         tense: Tense::Present,
     })
-}
-
-/// The node at the far end that `error` speaks of, with its address.
-fn far_end<'a>(link: &'a LinkShown, error: &str) -> (Option<&'a NextHop>, &'a str) {
-    let ends =
-        || link.next_hops.iter().flat_map(|end| end.addresses.iter().map(move |address| (end, address)));
-    let named = ends().find(|(_, address)| error.contains(address.as_str()));
-    // A consumer has a database, and a source that it drains.
-    let is_source = |end: &NextHop| matches!(end.kind, NextHopKind::Broker | NextHopKind::Agent);
-    let source = || ends().find(|(end, _)| error.contains("the source was lost") && is_source(end));
-    match named.or_else(source).or_else(|| ends().next()) {
-        Some((end, address)) => (Some(end), address),
-        None => (link.next_hops.first(), ""),
-    }
-}
-
-/// The name of the agent at `address`. The agents of a failover list have one address each.
-fn name_at<'a>(next_hop: &'a NextHop, address: &str) -> &'a str {
-    let place = next_hop.addresses.iter().position(|known| known == address);
-    place.and_then(|place| next_hop.name.split(',').nth(place)).unwrap_or(&next_hop.name)
-}
-
-/// Splits `HOST:PORT`.
-fn host_and_port(address: &str) -> (&str, &str) {
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    (host.trim_matches(['[', ']']), port)
-}
-
-/// The command that tries the way to `address`. `nc` would not go through a proxy.
-fn probe(status: &Status, next_hop: Option<&NextHop>, address: &str) -> String {
-    if next_hop.is_some_and(|next_hop| next_hop.is_behind_proxy) {
-        return format!("`packetboat topology check --node {}`", status.name);
-    }
-    let (host, port) = host_and_port(address);
-    format!("`nc -vz {host} {port}`")
-}
-
-/// Advice for a link without a session. Most errors of the links say themselves what is wrong.
-fn when_down(error: &str, next_hop: Option<&NextHop>, address: &str, probe: &str) -> String {
-    let (host, port) = host_and_port(address);
-    if let Some(advice) = when_broker_refuses(error, host) {
-        return advice;
-    }
-    let says = |texts: &[&str]| texts.iter().any(|text| error.contains(text));
-    let passcode_file = next_hop.and_then(|next_hop| next_hop.passcode_file.as_ref());
-    match passcode_file {
-        _ if says(&["the database answers "]) => when_database_answers(error).to_owned(),
-        Some(file) if says(&["login was refused"]) => {
-            let file = file.display();
-            let there = match next_hop.map(|next_hop| next_hop.kind) {
-                Some(NextHopKind::Agent) => format!(". If it is right, run `packetboat status` on {host}"),
-                _ => String::new(),
-            };
-            format!("Write the passcode that {host} expects now into {file}; no restart is needed{there}")
-        }
-        _ if says(&["is being drained"]) => {
-            format!("Give this link another next hop, or run `packetboat drain --cancel` on {host}")
-        }
-        _ if ProxyError::is_in(error) => "The link tries again by itself".to_owned(),
-        _ if says(&["passcode file", "certificate", "TLS"]) => {
-            "The link reads its files again at each attempt; no restart is needed".to_owned()
-        }
-        // Only a node that collects says so, of its own spool.
-        _ if says(&["the spool is full"]) => {
-            "The metrics wait there until the spool of this node has room. Nothing is wrong with the other end".to_owned()
-        }
-        _ if says(&["takes no remote write"]) => "Correct the address in the topology".to_owned(),
-        _ if says(&["has no queue"]) => {
-            "Make it on the broker. Or write `/queue/` in place of `/amq/queue/` in the topology, then RabbitMQ makes it"
-                .to_owned()
-        }
-        _ if says(&["a wrong answer to CONNECT"]) => {
-            format!("Is {port} its port for STOMP? By default that is 61613")
-        }
-        _ if says(&["looking up the name"]) => format!("Does `getent hosts {host}` print the right address?"),
-        _ if says(&["no answer within", "silent for", "no route to host", "unreachable", "timed out"]) => {
-            format!("The network or a firewall drops the packets: try {probe}")
-        }
-        _ => match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
-            NextHopKind::Agent => {
-                let name = next_hop.map_or("", |next_hop| name_at(next_hop, address));
-                format!("Does the agent run? On {host}: `systemctl status packetboat@{name}`")
-            }
-            NextHopKind::Broker => format!("Does the broker run on {host}? Try {probe}"),
-            NextHopKind::Graphite => format!("Does carbon run? On {host}: `systemctl status carbon-cache`"),
-            NextHopKind::Prometheus => format!("Does the database run on {host}? Try {probe}"),
-        },
-    }
-}
-
-/// Advice for a next hop that takes batches and confirms none. If there are several, any of them may be meant.
-fn when_stalled(next_hop: Option<&NextHop>, address: &str, probe: &str) -> String {
-    let all = next_hop.map_or(&[][..], |next_hop| &next_hop.addresses);
-    let (which, host, network) = match all {
-        [_, _, ..] => {
-            (format!("one of {}", all.join(", ")), "its host", "the network drops the packets".to_owned())
-        }
-        _ => {
-            (address.to_owned(), host_and_port(address).0, format!("the network drops the packets: {probe}"))
-        }
-    };
-    let what = match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
-        NextHopKind::Agent => format!("its spool is full, or it hangs: on {host}, run `packetboat status`"),
-        NextHopKind::Broker => format!(
-            "it has a memory or disk alarm, or it hangs: on {host}, run `rabbitmq-diagnostics alarms` and `df -h`"
-        ),
-        NextHopKind::Graphite => format!(
-            "carbon-cache reads nothing while its cache is full, and a restart would lose that cache; or it hangs: on {host}, look \
-             for \"MetricCache is full\" in its log, at `iostat -x 5`, and at its MAX_RECEIVER_CONNECTIONS"
-        ),
-        NextHopKind::Prometheus => format!("the database on {host} hangs: look at its log and its disk"),
-    };
-    format!("{which} takes metrics and confirms none. Either {what}; or {network}")
-}
-
-/// Advice for a next hop that takes a few batches on each connection. `error` tells how the last one ended.
-fn when_trickling(error: &str, next_hop: Option<&NextHop>, address: &str, probe: &str) -> String {
-    let (host, _) = host_and_port(address);
-    match next_hop.map(|next_hop| next_hop.kind) {
-        Some(NextHopKind::Broker) if error.contains("silent for") => format!(
-            "{address} takes a few batches on each connection, and then blocks it. RabbitMQ does so during a memory or disk \
-             alarm: on {host}, run `rabbitmq-diagnostics alarms`, then free memory or disk, or start the consumers"
-        ),
-        _ if error != NOT_DIALLED && !error.contains("silent for") => format!(
-            "each connection passes only a few batches, and ends: {error}. {}",
-            when_slow(next_hop, address)
-        ),
-        _ => when_stalled(next_hop, address, probe),
-    }
-}
-
-/// Advice for a next hop that answers each batch with an error.
-fn when_refused(error: &str, next_hop: Option<&NextHop>, address: &str) -> String {
-    let (host, _) = host_and_port(address);
-    match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
-        NextHopKind::Agent => format!("On {host}, run `packetboat status`"),
-        NextHopKind::Broker => when_broker_refuses(error, host).unwrap_or_else(|| {
-            format!(
-                "The queue may be full because nobody drains it: on {host}, run `rabbitmqctl list_queues name messages consumers`"
-            )
-        }),
-        NextHopKind::Graphite => {
-            format!("Is {address} Graphite's port for lines? That of carbon is 2003 by default, and 2004 takes only pickles")
-        }
-        NextHopKind::Prometheus => when_database_answers(error).to_owned(),
-    }
-}
-
-/// Advice for a database that answers with an error. A proxy may answer in its place.
-fn when_database_answers(error: &str) -> &'static str {
-    let (_, status) = error.split_once("the database answers ").unwrap_or_default();
-    match status.get(..3).unwrap_or_default() {
-        "301" | "302" | "307" | "308" => {
-            "The address has moved: correct it in the topology. It may have to begin with `prometheus+https://`"
-        }
-        "401" | "403" => "Correct the login, the passcode or the `headers` of the link",
-        "429" | "503" => {
-            "It starts, has too much to do, or limits requests: look at its limits, and at those of a proxy before it"
-        }
-        _ => "Look at the log of the database, and at that of a proxy before it",
-    }
-}
-
-/// Advice for the errors with which brokers refuse metrics or a subscription.
-fn when_broker_refuses(error: &str, host: &str) -> Option<String> {
-    let says = |text| error.contains(text);
-    if says("does not have permission") {
-        Some(format!(
-            "On {host}, give the user of the link this right in the `security-setting` of broker.xml"
-        ))
-    } else if says("inequivalent arg") {
-        let advice = "The queue was made with other headers: correct the `headers` of the broker in the topology. Or drain and \
-                      delete the queue, then the link makes a new one";
-        Some(advice.to_owned())
-    } else if says("ACCESS_REFUSED") {
-        Some(format!(
-            "The user lacks a right: on {host}, run `rabbitmqctl list_permissions`. It needs all three rights for the queue, and \
-             `write` for `amq.default`"
-        ))
-    } else if says("max-disk-usage") {
-        Some(format!("Make room on the disk of {host}"))
-    } else if says("is down or inaccessible") {
-        let advice =
-            "Start that node. A quorum queue works without it: `packetboat topology check` shows its headers";
-        Some(advice.to_owned())
-    } else {
-        None
-    }
-}
-
-/// Advice for a next hop that is slower than the metrics come.
-fn when_slow(next_hop: Option<&NextHop>, address: &str) -> String {
-    let (host, _) = host_and_port(address);
-    match next_hop.map_or(NextHopKind::Agent, |next_hop| next_hop.kind) {
-        NextHopKind::Graphite => {
-            format!(
-                "carbon is the limit, or the `max_rate` of the link: on {host}, look at `top` and `iostat -x 5`"
-            )
-        }
-        _ => format!("the limit is {host}, the network, or the `max_rate` of the link"),
-    }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use forwarder::Rounded;
+use forwarder::{LinkState, Rounded};
 
-use super::{Problem, Severity, Tense, age, foreign, metrics, some_of};
+use super::{Problem, Severity, Subject, Tense, age, foreign, metrics, some_of};
 use crate::clients::clocks::ClockShown;
 use crate::figures::ShellWord;
 use crate::metrics::CertificateShown;
@@ -18,7 +18,7 @@ const SET_CLOCK: &str = "run `timedatectl`, and turn on NTP with `timedatectl se
 /// Agents that send nothing. If this node collects from such an agent and cannot reach it, the link tells.
 pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
     let is_unreached = |name: &str| {
-        let mut links = status.links.iter().filter(|link| link.state != "up");
+        let mut links = status.links.iter().filter(|link| link.state != LinkState::Up);
         links.any(|link| link.next_hops.iter().any(|next_hop| next_hop.name == name))
     };
     let mut problems = Vec::new();
@@ -27,7 +27,7 @@ pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
         let waited = node.backlog_metrics.map(|lines| format!("; {} waited there", metrics(lines)));
         problems.push(Problem {
             severity: Severity::Critical,
-            subject: format!("node {}", node.name),
+            subject: Subject::Node(node.name.clone()),
             text: format!("has sent nothing for {}{}", age(status, since_ms), waited.unwrap_or_default()),
             since_ms: Some(since_ms),
             remedy: format!(
@@ -44,7 +44,7 @@ pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Optio
     let has_expired = certificate.expiry_seconds.is_some_and(|left| left < 0);
     let tense = if has_expired { Tense::Present } else { Tense::Future };
     let problem = |severity, text, remedy| {
-        let subject = format!("certificate {}", certificate.file);
+        let subject = Subject::Other(format!("certificate {}", certificate.file));
         Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
     };
     if certificate.is_stale {
@@ -82,7 +82,8 @@ pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
             format!("run `systemctl restart {unit}`; until then the old settings stay in use"),
         ),
     };
-    let (subject, since_ms) = ("topology".to_owned(), Some(stale.since_ms));
+    let subject = Subject::Other("topology".to_owned());
+    let since_ms = Some(stale.since_ms);
     Some(Problem { severity: Severity::Warning, subject, text, since_ms, remedy, tense: Tense::Present })
 }
 
@@ -98,17 +99,17 @@ pub(super) fn wrong_clocks(status: &Status) -> Vec<Problem> {
     let place = if agreeing.is_empty() { "One of the two is wrong: on both hosts" } else { "On its host" };
     let of_node = |clock: &ClockShown| {
         let text = format!("its clock is {} this host's", ahead(clock.ahead_ms));
-        of_clock(format!("node {}", foreign(&clock.node)), text, place)
+        of_clock(Subject::Node(foreign(&clock.node)), text, place)
     };
     differing.into_iter().map(of_node).collect()
 }
 
 /// The clock of this host is so far ahead of those of `others`.
 pub(crate) fn wrong_clock(ahead_ms: i64, others: &str) -> Problem {
-    of_clock("clock".to_owned(), format!("this host is {} {others}", ahead(ahead_ms)), "Here")
+    of_clock(Subject::Clock, format!("this host is {} {others}", ahead(ahead_ms)), "Here")
 }
 
-fn of_clock(subject: String, text: String, place: &str) -> Problem {
+fn of_clock(subject: Subject, text: String, place: &str) -> Problem {
     let remedy = format!("metrics from a host with a wrong clock get wrong times. {place}, {SET_CLOCK}");
     Problem { severity: Severity::Warning, subject, text, since_ms: None, remedy, tense: Tense::Present }
 }

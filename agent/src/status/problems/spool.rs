@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use forwarder::Rounded;
+use forwarder::{LinkState, Rounded};
 
-use super::{MINUTE_MS, Problem, Severity, Tense};
+use super::{MINUTE_MS, Problem, Severity, Subject, Tense};
 use crate::figures::{ShellWord, size};
 use crate::spool::{DropReason, Loss};
 use crate::status::Status;
-use crate::status::losses::{accepted, cause, count, day, remedy};
+use crate::status::losses::{accepted, cause, count, day, reason, remedy};
 
 const MIB: u64 = 1024 * 1024;
 pub(super) const HOUR_SECONDS: u64 = 3600;
@@ -30,13 +30,17 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
     let problem = |loss: &&Loss| {
         let (cause, remedy) = (cause(loss), remedy(loss, &status.spool_dir));
         let severity = match () {
-            () if loss.reason == DropReason::Discarded.as_str() => Severity::Info,
+            () if reason(loss) == Some(DropReason::Discarded) => Severity::Info,
             () if loss.ended_ms > now_ms - LOSS_CRITICAL_MS => Severity::Critical,
             () => Severity::Warning,
         };
         Problem {
             severity,
-            subject: if loss.link.is_empty() { "spool".to_owned() } else { format!("link {}", loss.link) },
+            subject: if loss.link.is_empty() {
+                Subject::Other("spool".to_owned())
+            } else {
+                Subject::Link(loss.link.clone())
+            },
             text: match loss.lines {
                 0 => format!("may have lost metrics, and cannot count them ({cause})"),
                 _ => format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now_ms))),
@@ -50,7 +54,7 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
     if let more @ 1.. = recent.len().saturating_sub(LOSSES_MAX) {
         problems.push(Problem {
             severity: Severity::Warning,
-            subject: "spool".to_owned(),
+            subject: Subject::Other("spool".to_owned()),
             text: format!("lost metrics {more} more times in the last day"),
             since_ms: recent.last().map(|loss| loss.began_ms),
             remedy: "`packetboat outages` lists every loss".to_owned(),
@@ -74,7 +78,7 @@ pub(super) fn full(status: &Status) -> Vec<Problem> {
     if !spool.is_full {
         let queue = |queue: &String| {
             let remedy = "repair the link that is behind, or raise the queue's `max_size`".to_owned();
-            problem(format!("queue {queue}"), "full: its producers have to wait", remedy)
+            problem(Subject::Queue(queue.clone()), "full: its producers have to wait", remedy)
         };
         return spool.full_queues.iter().map(queue).collect();
     }
@@ -90,14 +94,14 @@ pub(super) fn full(status: &Status) -> Vec<Problem> {
             format!("repair the link that is behind, or raise the spool's `max_size` above {limit}")
         }),
     };
-    vec![problem("spool".to_owned(), "full: producers have to wait, and UDP is lost", remedy)]
+    vec![problem(Subject::Other("spool".to_owned()), "full: producers have to wait, and UDP is lost", remedy)]
 }
 
 /// The remedy if dead or slow links fill the spool, while another link is up and gets nothing.
 fn when_starved(status: &Status) -> Option<String> {
     let (mut behind, idle) = status.spool.behind_and_idle();
     let link = |name: &str| status.links.iter().find(|link| link.name == name);
-    let starved = idle.iter().find(|it| link(&it.name).is_some_and(|link| link.state == "up"))?;
+    let starved = idle.iter().find(|it| link(&it.name).is_some_and(|link| link.state == LinkState::Up))?;
     // The backlog of subscribers has no entry under `forward`.
     behind.retain(|it| link(&it.name).is_some());
     let count = behind.len() as u64;
@@ -156,7 +160,7 @@ pub(super) fn filling(status: &Status) -> Option<Problem> {
     };
     Some(Problem {
         severity,
-        subject: "spool".to_owned(),
+        subject: Subject::Other("spool".to_owned()),
         text,
         since_ms: None,
         remedy,

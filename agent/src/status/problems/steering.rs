@@ -1,13 +1,16 @@
 //! Drains and pauses. An operator has asked for them, so they are a warning only once they seem forgotten.
 
-use super::{MINUTE_MS, Problem, Severity, Tense, age, links, metrics};
+use forwarder::LinkState;
+
+use super::{MINUTE_MS, Problem, Severity, Subject, Tense, age, links, metrics};
 use crate::figures::ShellWord;
 use crate::status::{LinkShown, Status};
 
 const FORGOTTEN_AFTER_MS: i64 = 4 * 60 * MINUTE_MS;
 
 pub(super) fn all(status: &Status) -> Vec<Problem> {
-    let pauses = status.links.iter().filter(|link| link.state == "paused").map(|link| pause(status, link));
+    let pauses =
+        status.links.iter().filter(|link| link.state == LinkState::Paused).map(|link| pause(status, link));
     status.draining_since_ms.map(|since_ms| drain(status, since_ms)).into_iter().chain(pauses).collect()
 }
 
@@ -19,17 +22,18 @@ fn drain(status: &Status, since_ms: i64) -> Problem {
     let text = format!("has taken no new metrics for {}; {left}", age(status, since_ms));
     let dir = ShellWord::path(&status.spool_dir);
     let remedy = format!("to take metrics again, run `packetboat drain --cancel --dir {dir}`");
-    problem(status, "drain".to_owned(), text, since_ms, remedy)
+    problem(status, Subject::Other("drain".to_owned()), text, since_ms, remedy)
 }
 
 fn pause(status: &Status, link: &LinkShown) -> Problem {
     let text = format!("paused for {}{}", age(status, link.since_ms), links::waits(status, link));
     // A link that was paused as a whole has a part for each further queue.
-    let mut others = status.links.iter().filter(|it| it.state == "paused" && it.since_ms == link.since_ms);
+    let mut others =
+        status.links.iter().filter(|it| it.state == LinkState::Paused && it.since_ms == link.since_ms);
     let whole = others.find(|it| link.name.starts_with(&format!("{}:", it.name))).unwrap_or(link);
     let (name, dir) = (ShellWord::of(&whole.name), ShellWord::path(&status.spool_dir));
     let remedy = format!("to go on, run `packetboat resume {name} --dir {dir}`");
-    let mut problem = problem(status, format!("link {}", link.name), text, link.since_ms, remedy);
+    let mut problem = problem(status, Subject::Link(link.name.clone()), text, link.since_ms, remedy);
     // A drain cannot end meanwhile.
     if status.draining_since_ms.is_some() && links::waiting(status, link) > 0 {
         problem.severity = Severity::Warning;
@@ -37,7 +41,7 @@ fn pause(status: &Status, link: &LinkShown) -> Problem {
     problem
 }
 
-fn problem(status: &Status, subject: String, text: String, since_ms: i64, remedy: String) -> Problem {
+fn problem(status: &Status, subject: Subject, text: String, since_ms: i64, remedy: String) -> Problem {
     let severity =
         if status.now_ms - since_ms < FORGOTTEN_AFTER_MS { Severity::Info } else { Severity::Warning };
     Problem { severity, subject, text, since_ms: Some(since_ms), remedy, tense: Tense::Present }

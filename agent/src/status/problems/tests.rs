@@ -1,5 +1,10 @@
 //! The situations in which an operator is called at night. Each must name its cause and a remedy.
 
+use forwarder::fault::{Fault, FaultKind};
+use forwarder::sink::store::StoreError;
+use forwarder::{SinkEnd, SourceEnd};
+use topology::model::Endpoint;
+
 use super::clients::WRONG_LOGIN;
 use super::spool::HOUR_SECONDS;
 use super::*;
@@ -31,7 +36,7 @@ fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -
     let since_ms = NOW_MS - lasted_ms;
     let link = LinkShown {
         name: "eu".to_owned(),
-        state: state.to_owned(),
+        state: state.into(),
         since_ms,
         last_error: Some(last_error.to_owned()),
         next_hops: vec![next_hop],
@@ -42,6 +47,19 @@ fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -
     let report = LinkReport { backlog, is_configured, oldest_ms: Some(since_ms), ..report("eu") };
     let spool = Report { links: vec![report], ..Report::default() };
     Status { links: vec![link], spool, ..Status::default() }
+}
+
+/// The same, if the error has a known cause.
+fn caused(kind: FaultKind, mut status: Status) -> Status {
+    status.links[0].fault = kind.into();
+    status
+}
+
+/// The same, for a link that has failed with `error`.
+fn failed(state: &str, error: &dyn Fault, next_hop: NextHop) -> Status {
+    let mut status = with_link(state, 5 * MINUTE_MS, &error.to_string(), next_hop);
+    status.links[0].fault = error.fault();
+    status
 }
 
 fn report(name: &str) -> LinkReport {
@@ -96,11 +114,14 @@ fn a_link_that_is_cut() {
 #[test]
 fn a_link_whose_packets_are_dropped() {
     check(
-        with_link(
-            "down",
-            HOUR_MS,
-            "cannot reach carbon:2003 (192.0.2.1:2003: no answer within 5s)",
-            graphite(),
+        caused(
+            FaultKind::Unreachable,
+            with_link(
+                "down",
+                HOUR_MS,
+                "cannot reach carbon:2003 (192.0.2.1:2003: no answer within 5s)",
+                graphite(),
+            ),
         ),
         &[
             "Critical link eu: down for 1h; 3,100,000 metrics wait | cannot reach carbon:2003 (192.0.2.1:2003: no \
@@ -111,23 +132,41 @@ fn a_link_whose_packets_are_dropped() {
 
 #[test]
 fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
-    let remedy = |state, error: &str| {
-        let status = with_link(state, HOUR_MS, error, NextHop { is_behind_proxy: true, ..broker() });
+    let remedy = |state, error: &dyn Fault| {
+        let status = failed(state, error, NextHop { is_behind_proxy: true, ..broker() });
         find(&Status { now_ms: NOW_MS, name: "edge".into(), ..status }).remove(0).remedy
     };
-    for (state, error) in [("down", "silent for 25s"), ("down", "connection lost"), ("stalled", "")] {
+    let silent = SinkEnd::Silent(Duration::from_secs(25));
+    let lost = SinkEnd::Closed(String::new());
+    for (state, error) in [("down", &silent), ("down", &lost), ("stalled", &lost)] {
         let remedy = remedy(state, error);
         assert!(remedy.ends_with(" `packetboat topology check --node edge`"), "{remedy}");
     }
     let reason = "cannot reach p:1 (looking up the name: no answer within 30s)".to_owned();
-    let error = forwarder::dial::ProxyError::ToProxy { proxy: "http://p:1".into(), reason }.to_string();
+    let error = forwarder::dial::ProxyError::ToProxy { proxy: "http://p:1".into(), reason };
+    let error = forwarder::http::HttpError::from(error);
     assert_eq!(remedy("down", &error), format!("{error}. The link tries again by itself"));
 }
 
 #[test]
+fn the_words_of_an_error_choose_no_remedy() {
+    let error = SinkEnd::Closed("TLS.example.net is unreachable, says a certificate".to_owned());
+    let problems = find(&Status { now_ms: NOW_MS, ..failed("down", &error, broker()) });
+    assert!(problems[0].remedy.contains("Does the broker run"), "{problems:?}");
+}
+
+#[test]
+fn the_kinds_of_another_release_can_be_read() {
+    let problem = r#"{"severity":"warning","subject":"moon 1","text":"","remedy":""}"#;
+    let json = format!(r#"{{"kind":"relay","links":[{{"state":"dozing"}}],"problems":[{problem}]}}"#);
+    let status: Status = serde_json::from_str(&json).unwrap();
+    assert_eq!(status.links[0].state, forwarder::LinkState::Unknown);
+    assert_eq!(status.problems[0].subject.to_string(), "moon 1");
+}
+
+#[test]
 fn a_collecting_node_with_a_full_spool() {
-    let error = "the spool is full: collected batches go back to the upstream";
-    let status = with_link("down", HOUR_MS, error, next_hop(NextHopKind::Agent, "edge", "edge:61613"));
+    let status = failed("down", &StoreError::Full, next_hop(NextHopKind::Agent, "edge", "edge:61613"));
     let problems = find(&Status { now_ms: NOW_MS, ..status });
     assert!(problems[0].remedy.contains("until the spool of this node has room"), "{problems:?}");
 }
@@ -135,7 +174,7 @@ fn a_collecting_node_with_a_full_spool() {
 #[test]
 fn a_link_with_the_old_passcode() {
     check(
-        with_link("down", HOUR_MS, "the login was refused: Bad CONNECT", broker()),
+        caused(FaultKind::Login, with_link("down", HOUR_MS, "the login was refused: Bad CONNECT", broker())),
         &[
             "Critical link eu: down for 1h; 3,100,000 metrics wait | the login was refused: Bad CONNECT. Write the \
            passcode that mq.example.net expects now into /etc/eu.passcode; no restart is needed",
@@ -175,7 +214,7 @@ fn a_frozen_graphite_and_a_full_broker() {
         ("ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused", "list_permissions"),
         ("AMQ229119: Free storage space is beyond the configured <max-disk-usage>", "Make room"),
     ] {
-        let status = with_link("refused", 5 * MINUTE_MS, error, broker());
+        let status = failed("refused", &SinkEnd::Error(error.to_owned()), broker());
         let problems = find(&Status { now_ms: NOW_MS, ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
     }
@@ -190,8 +229,7 @@ fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
         ),
         ("connection closed", "Does the broker run on mq.example.net?"),
     ] {
-        let mut status =
-            with_link("down", 5 * MINUTE_MS, &format!("the source was lost: {error}"), graphite());
+        let mut status = failed("down", &SourceEnd::Lost(error.to_owned()), graphite());
         status.links[0].next_hops.push(broker());
         let problems = find(&Status { now_ms: NOW_MS, ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
@@ -208,8 +246,8 @@ fn a_database_that_answers_is_not_said_to_be_away() {
     ] {
         for state in ["down", "refused"] {
             let database = next_hop(NextHopKind::Prometheus, "", "db:9090");
-            let error = format!("the upstream says: the database answers {answer}");
-            let status = with_link(state, 5 * MINUTE_MS, &error, database);
+            let error = SinkEnd::Error(format!("the database answers {answer}"));
+            let status = failed(state, &error, database);
             let problems = find(&Status { now_ms: NOW_MS, ..status });
             assert!(problems[0].remedy.contains(remedy), "{problems:?}");
         }
@@ -261,7 +299,8 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
            of the link: on carbon, look at `top` and `iostat -x 5`",
         ],
     );
-    cut.links[0].state = "down".to_owned();
+    cut.links[0].state = "down".into();
+    cut.links[0].fault = FaultKind::Other.at(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 });
     cut.links[0].last_error = Some("cannot reach mq.example.net:61613".to_owned());
     check(
         cut,
@@ -505,7 +544,7 @@ fn the_newer_of_two_outages_comes_first() {
     let newer =
         LinkShown { name: "us".to_owned(), since_ms: NOW_MS - 5 * MINUTE_MS, ..status.links[0].clone() };
     status.links.push(newer);
-    assert_eq!(find(&Status { now_ms: NOW_MS, ..status })[0].subject, "link us");
+    assert_eq!(find(&Status { now_ms: NOW_MS, ..status })[0].subject.to_string(), "link us");
 }
 
 #[test]

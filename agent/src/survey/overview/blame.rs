@@ -3,7 +3,9 @@
 
 use std::collections::HashSet;
 
-use crate::status::problems::{self, Problem, Severity};
+use forwarder::LinkState;
+
+use crate::status::problems::{self, Problem, Severity, Subject};
 use crate::survey::digest::Digest;
 use crate::survey::seen::{Seen, SeenNode};
 
@@ -26,7 +28,7 @@ impl<'s> Blame<'s> {
         clocks.sort_unstable();
         let median_ms = now_ms.clamp(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
         let links = digests().flat_map(|digest| &digest.figures.links);
-        let paused = links.filter(|link| link.fetches && link.state == "paused");
+        let paused = links.filter(|link| link.fetches && link.state == LinkState::Paused);
         Self { seen, median_ms, uncollected: paused.map(|link| &*link.node).collect() }
     }
 
@@ -34,7 +36,7 @@ impl<'s> Blame<'s> {
     pub(super) fn problems(&self, name: &str, digest: &Digest) -> Vec<Problem> {
         let mut own: Vec<_> =
             digest.problems.iter().filter(|it| !self.is_explained(name, it)).cloned().collect();
-        if self.has_wrong_clock(digest) && !own.iter().any(|problem| problem.subject == "clock") {
+        if self.has_wrong_clock(digest) && !own.iter().any(|problem| problem.subject == Subject::Clock) {
             own.push(problems::wrong_clock(digest.now_ms.saturating_sub(self.median_ms), "the mesh"));
             own.sort_by_key(Problem::rank);
         }
@@ -47,10 +49,11 @@ impl<'s> Blame<'s> {
 
     /// Whether the state of another node explains this problem of the node `name`.
     fn is_explained(&self, name: &str, problem: &Problem) -> bool {
-        if problem.subject.starts_with("queue ") {
-            return self.uncollected.contains(name);
-        }
-        let neighbour = problem.subject.strip_prefix("node ").and_then(|name| self.seen.nodes.get(name));
+        let neighbour = match &problem.subject {
+            Subject::Queue(_) => return self.uncollected.contains(name),
+            Subject::Node(neighbour) => self.seen.nodes.get(&**neighbour),
+            _ => None,
+        };
         // Its silence is critical, and its clock is a warning.
         let is_silence = problem.severity == Severity::Critical;
         match neighbour {
@@ -59,11 +62,9 @@ impl<'s> Blame<'s> {
                 is_silence && heard.as_ref().is_some_and(|it| it.is_silent)
             }
             Some(SeenNode { answer: Ok(digest), .. }) if is_silence => {
-                digest.figures.links.iter().any(|link| link.node == name && link.state == "paused")
+                digest.figures.links.iter().any(|link| link.node == name && link.state == LinkState::Paused)
             }
-            Some(SeenNode { answer: Ok(digest), .. }) => {
-                problem.text.starts_with("its clock") && self.has_wrong_clock(digest)
-            }
+            Some(SeenNode { answer: Ok(digest), .. }) => self.has_wrong_clock(digest),
         }
     }
 }

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use forwarder::LinkState;
 use topology::model::{ListedBroker, Member};
 
 use super::members::{host, unit};
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named};
 use crate::figures::grouped;
+use crate::status::NodeKind;
 use crate::status::problems::{Severity, foreign};
 use crate::survey::digest::{LinkFigures, cut};
 use crate::survey::fetch::Cause;
@@ -54,16 +56,17 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut 
 
 /// A broker as the nodes see it that dial it.
 fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
-    let mut shown = NodeShown::unknown(&broker.name, "broker");
-    let up = links.iter().filter(|(_, link)| link.state == "up").count();
+    let mut shown = NodeShown::unknown(&broker.name, NodeKind::Broker);
+    let up = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
     // The link of a consumer also breaks with its database.
     let is_broken = |(node, link): &&(&NodeShown, &LinkFigures)| {
-        node.kind == "agent" && node.level < Level::Unknown && !matches!(&*link.state, "up" | "paused")
+        node.kind == NodeKind::Agent && node.level < Level::Unknown && link.state.is_failing()
     };
     let broken: Vec<_> = links.iter().filter(is_broken).collect();
-    let is_up_for_agents = links.iter().any(|(node, link)| node.kind == "agent" && link.state == "up");
+    let is_up_for_agents =
+        links.iter().any(|(node, link)| node.kind == NodeKind::Agent && link.state == LinkState::Up);
     match broken.iter().min_by_key(|(node, _)| node.level) {
-        Some((node, link)) if up == 0 || (link.state != "down" && !is_up_for_agents) => {
+        Some((node, link)) if up == 0 || (link.state != LinkState::Down && !is_up_for_agents) => {
             let what = format!(
                 "no agent gets metrics through: link {} of {} is {}",
                 link.name, node.name, link.state

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use forwarder::LinkState;
 use topology::model::Member;
 
 use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER_MS;
 use crate::figures::grouped;
-use crate::status::problems::{Problem, Severity, foreign};
+use crate::status::NodeKind;
+use crate::status::problems::{Problem, Severity, Subject, foreign};
 use crate::survey::digest::{Digest, seconds};
 use crate::survey::fetch::{Cause, NoAnswer};
 use crate::survey::seen::{Heard, Seen, SeenNode};
@@ -24,7 +26,10 @@ pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshPr
             region: member.region.clone(),
             sends_to: member.sends_to.to_vec(),
             fetches_from: member.drains.iter().map(|(from, _)| from.clone()).collect(),
-            ..NodeShown::unknown(&member.name, if member.is_consumer { "consumer" } else { "agent" })
+            ..NodeShown::unknown(
+                &member.name,
+                if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent },
+            )
         };
         let node = &seen.nodes[&*member.name];
         match &node.answer {
@@ -45,7 +50,7 @@ fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<Me
     });
     let state = match level {
         Level::Ok if digest.figures.draining_since_ms.is_some() => "draining",
-        Level::Ok if digest.figures.links.iter().any(|link| link.state == "paused") => "paused",
+        Level::Ok if digest.figures.links.iter().any(|link| link.state == LinkState::Paused) => "paused",
         _ => level.word(),
     };
     shown.is(level, state, what.unwrap_or_default());
@@ -76,7 +81,8 @@ fn unanswered(
         let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER_MS.unsigned_abs() / 1000);
         heard.waiting_metrics.is_some() && heard.ago_seconds < limit
     };
-    let (look, error) = (look_at(member), foreign(&why.text));
+    let check = status_command(member);
+    let error = foreign(&why.text);
     let mut since_ms = node.lost_since_ms;
     let (severity, state, text, remedy) = match (why.cause, heard) {
         (Cause::Refused, _) => {
@@ -85,13 +91,13 @@ fn unanswered(
         (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
             since_ms = Some(now_ms.saturating_sub_unsigned(ago_seconds.saturating_mul(1000)));
             let text = format!("{by} has heard nothing from it for {}", rounded(*ago_seconds));
-            (Severity::Critical, "silent", text, format!("{look} and `packetboat status`"))
+            (Severity::Critical, "silent", text, format!("{check} and `packetboat status`"))
         }
         (Cause::Hangs, _) => (
             lasting,
             "hangs",
             "it takes the connection, and does not answer".to_owned(),
-            format!("{look} and `top` ({error})"),
+            format!("{check} and `top` ({error})"),
         ),
         (Cause::Wrong, _) => {
             (Severity::Warning, "no status", "its address answers with something else".to_owned(), error)
@@ -106,7 +112,7 @@ fn unanswered(
             return None;
         }
         _ if lost_seconds.is_some() => {
-            let remedy = format!("Is its host up, and the network to it? {look} ({error})");
+            let remedy = format!("Is its host up, and the network to it? {check} ({error})");
             (lasting, "lost", "it has stopped answering".to_owned(), remedy)
         }
         _ => {
@@ -123,7 +129,7 @@ fn unanswered(
 
 /// Makes one problem of many nodes that are gone in the same way, as when a site loses its power. The order stays.
 pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
-    let gone = nodes.iter().filter(|node| !node.answers && node.kind != "broker");
+    let gone = nodes.iter().filter(|node| !node.answers && node.kind != NodeKind::Broker);
     let states: HashMap<_, _> = gone.map(|node| (&*node.name, (node.level, node.state))).collect();
     let state =
         |it: &MeshProblem| states.get(&**it.nodes.first()?).copied().filter(|_| it.reach == Reach::Node);
@@ -142,7 +148,8 @@ pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<Mes
         first.nodes = std::mem::take(names);
         let Problem { subject, text, remedy, .. } = &mut first.problem;
         *remedy = format!("For {}: {text}. {remedy}", first.nodes.first()?);
-        *subject = format!("{} nodes {}", grouped(first.nodes.len() as u64), verdict(state)[1]);
+        *subject =
+            Subject::Other(format!("{} nodes {}", grouped(first.nodes.len() as u64), verdict(state)[1]));
         *text = named(&first.nodes);
         Some(first)
     };
@@ -163,7 +170,7 @@ fn when_dead(member: &Member) -> String {
     format!("On {}, run `systemctl start {unit}`; `journalctl -u {unit}` tells why it ended", host(member))
 }
 
-fn look_at(member: &Member) -> String {
+fn status_command(member: &Member) -> String {
     format!("On {}, run `systemctl status {}`", host(member), unit(member))
 }
 

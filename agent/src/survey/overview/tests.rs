@@ -5,7 +5,7 @@ use topology::Topology;
 use topology::model::Roster;
 
 use super::*;
-use crate::survey::Sightings;
+use crate::survey::SurveyHistory;
 use crate::survey::fetch::NoAnswer;
 use crate::survey::rabbitmq::{Alarm, BrokerHost, BrokerState};
 
@@ -185,12 +185,12 @@ fn the_broker_tells_of_consumers_that_cannot_be_asked() {
 fn a_node_that_has_answered_before_is_missed_for_a_day() {
     let roster = roster();
     let level_after = |minutes| {
-        let sightings = Sightings::default();
-        sightings.compare(&mut seen(&roster), 0);
+        let history = SurveyHistory::default();
+        history.compare(&mut seen(&roster), 0);
         let survey = |cause, now_ms| {
             let mut seen = seen(&roster);
             fails(&mut seen, "dmz", cause);
-            sightings.compare(&mut seen, now_ms);
+            history.compare(&mut seen, now_ms);
             Overview::of("m", seen, now_ms).nodes.iter().find(|node| node.name == "dmz").unwrap().level
         };
         survey(Cause::Unreached, 0);

@@ -106,7 +106,7 @@ fn a_refused_link_stays_refused_until_a_batch_is_confirmed() {
 async fn send_and_wait(rig: &Rig, key: u64, seconds: u64) {
     rig.watch.flight().insert(LeaseKey(key));
     tokio::time::advance(Duration::from_secs(seconds)).await;
-    rig.watch.look(0);
+    rig.watch.tick(0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -117,7 +117,7 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     rig.watch.flight().remove(&LeaseKey(1));
     rig.at(3000).confirmed(&carried(5, 3000), Duration::ZERO);
     tokio::time::advance(Duration::from_secs(3600)).await;
-    rig.watch.look(0);
+    rig.watch.tick(0);
     assert_eq!(rig.state(), (LinkState::Up, 2000), "an idle link is not stalled");
 
     send_and_wait(&rig, 2, 20).await;
@@ -140,7 +140,7 @@ async fn a_link_is_stalled_while_the_next_hop_confirms_no_batches() {
     rig.at(64_000).stands(false);
     assert_eq!(rig.state(), (LinkState::Stalled, 3000));
     rig.at(65_000).confirmed(&carried(5, 3000), Duration::ZERO);
-    rig.watch.look(0);
+    rig.watch.tick(0);
     assert_eq!(rig.state(), (LinkState::Up, 65_000));
 }
 
@@ -191,6 +191,11 @@ fn an_error_is_shown_with_its_causes() {
     #[derive(Debug, thiserror::Error)]
     #[error("no session with mq1:61613")]
     struct Outer(#[source] SinkEnd);
+    impl Fault for Outer {
+        fn fault(&self) -> LinkFault {
+            self.0.fault()
+        }
+    }
     let rig = rig();
     rig.watch.failed(&Outer(lost()), false);
     let expected = "no session with mq1:61613: connection lost: end of stream";
@@ -248,7 +253,7 @@ async fn a_link_whose_backlog_is_gone_is_neither_stalled_nor_refused_for_ever() 
         rig.watch.flight().remove(&LeaseKey(1));
         for (late_lines, expected) in [(5, state), (5, state), (0, state), (0, LinkState::Up)] {
             tokio::time::advance(IDLE_MAX).await;
-            rig.watch.look(late_lines);
+            rig.watch.tick(late_lines);
             assert_eq!(rig.state().0, expected);
         }
         send_and_wait(&rig, 2, 1).await;

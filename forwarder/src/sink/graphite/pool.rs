@@ -13,18 +13,19 @@ use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing};
 use super::connection::{Action, ConnectionId, Input, Timer};
 use super::queue::{OnLine, Queue};
 use super::receiver::{Receiver, Session, Settings, Work};
-use super::verdict::RIPE;
+use super::verdict::PROVEN_AGE;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Lease};
 use crate::duration::Rounded;
+use crate::fault::LinkFault;
 use crate::log_throttle::{LogThrottle, Summary};
 use crate::sink::{Event, SinkEnd};
 use crate::window::BYTES_MAX;
 
-/// The source has run dry if the next lease is overdue by this time.
-const DRY_AFTER: Duration = Duration::from_millis(50);
+/// The source is idle if the next lease is overdue by this time.
+const IDLE_AFTER: Duration = Duration::from_millis(50);
 /// The pool then asks for its receipts at once if the leases weigh this much. A broker may push nothing more before it has an
 /// ACK. A trickle weighs less, so it does not cost a connection each time it pauses.
-const DRY_WEIGHT_MIN: usize = 32 * 1024;
+const IDLE_WEIGHT_MIN: usize = 32 * 1024;
 
 pub(super) struct Pool {
     name: String,
@@ -41,7 +42,7 @@ pub(super) struct Pool {
     due_at: Instant,
     is_hurried: bool,
     usual_pause: Duration,
-    last_error: String,
+    last_error: (String, LinkFault),
     errors: LogThrottle,
     ended: Option<SinkEnd>,
 }
@@ -68,7 +69,7 @@ impl Pool {
             due_at: Instant::now(),
             is_hurried: false,
             usual_pause: Duration::ZERO,
-            last_error: String::new(),
+            last_error: Default::default(),
             errors: LogThrottle::default(),
             ended: None,
         }
@@ -144,9 +145,9 @@ impl Pool {
     /// Whether no lease has come for a moment, or none comes before some have their receipts.
     fn has_stopped(&self, timer: &Timer) -> bool {
         let queue = &self.work.queue;
-        let is_dry =
-            || self.room > 0 && queue.weight() >= DRY_WEIGHT_MIN && timer.reached(self.due_at + DRY_AFTER);
-        !queue.has_waiting() && (self.is_hurried || self.is_heavy() || is_dry())
+        let is_idle =
+            || self.room > 0 && queue.weight() >= IDLE_WEIGHT_MIN && timer.reached(self.due_at + IDLE_AFTER);
+        !queue.has_waiting() && (self.is_hurried || self.is_heavy() || is_idle())
     }
 
     /// Whether more leases could exceed the memory of a sink. The pump fills its room, and may go beyond it by one lease.
@@ -157,17 +158,18 @@ impl Pool {
     /// Ends the session if all receivers have failed, and its owner reports that. Otherwise logs the errors.
     fn report_errors(&mut self, now: Instant) {
         let is_down = self.receivers.iter().all(|it| it.session.retry_at.is_some() && !it.is_loaded());
-        for (error, batches_to_send_again) in self.work.errors.drain(..) {
+        for (error, fault, batches_to_send_again) in self.work.errors.drain(..) {
             if !is_down && let Some(Summary { lasted, attempts }) = self.errors.failed(now, &error) {
                 let (link, lasted) = (&self.name, Rounded(lasted));
                 tracing::warn!(link, error, attempts, %lasted, batches_to_send_again, "a connection to Graphite failed");
             }
             let is_unconnected = batches_to_send_again == 0;
-            self.last_error =
-                if is_unconnected { format!("no connection to Graphite: {error}") } else { error };
+            let error = if is_unconnected { format!("no connection to Graphite: {error}") } else { error };
+            self.last_error = (error, fault);
         }
         if is_down {
-            self.ended = Some(SinkEnd::Unavailable(self.last_error.clone()));
+            let (error, fault) = self.last_error.clone();
+            self.ended = Some(SinkEnd::Unavailable(error, fault));
         }
     }
 
@@ -200,7 +202,7 @@ impl Pool {
     /// Graphite cannot answer before the half-close. So the wait for that counts as a pause, too.
     pub(super) fn usual_pause(&self) -> Duration {
         match self.settings.confirm {
-            GraphiteConfirm::HalfClose => self.usual_pause + RIPE,
+            GraphiteConfirm::HalfClose => self.usual_pause + PROVEN_AGE,
             GraphiteConfirm::Kernel => self.usual_pause,
         }
     }

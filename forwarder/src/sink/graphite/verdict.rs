@@ -3,16 +3,17 @@
 use std::io;
 use std::time::Duration;
 
-use crate::dial::Unreachable;
 use crate::dial::path::VANISHED_AFTER;
+use crate::dial::{Unreachable, is_unanswered};
 use crate::duration::Rounded;
+use crate::fault::{Fault as _, FaultKind};
 
 /// A process that ends closes all its connections within this time. So a FIN is judged this long after it came.
 pub(super) const SETTLES: Duration = Duration::from_millis(250);
 /// A proxy that cannot reach Graphite takes fewer bytes than this. HAProxy takes about 100 KiB.
 pub(super) const READ_AHEAD_BYTES: usize = 256 * 1024;
 /// Such a proxy closes a connection before this age.
-pub(super) const RIPE: Duration = Duration::from_secs(5);
+pub(super) const PROVEN_AGE: Duration = Duration::from_secs(5);
 /// With its default settings, HAProxy closes it at this age.
 pub(super) const GIVES_UP: Duration = Duration::from_secs(3);
 /// The timer of a proxy strikes with at most this delay.
@@ -55,11 +56,19 @@ pub(super) enum Loss {
 }
 
 impl Loss {
+    pub(super) fn kind(&self) -> FaultKind {
+        match self {
+            Self::Unreachable(unreachable) => unreachable.fault().kind,
+            Self::Broken(error) if is_unanswered(error) => FaultKind::Unreachable,
+            Self::Vanished => FaultKind::Silent,
+            _ => FaultKind::Other,
+        }
+    }
+
     /// Whether the peer has ended the connection by itself.
     pub(super) fn is_by_peer(&self) -> bool {
-        use io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
         match self {
-            Self::Broken(error) => !matches!(error.kind(), TimedOut | HostUnreachable | NetworkUnreachable),
+            Self::Broken(error) => !is_unanswered(error),
             Self::ClosedEarly | Self::ClosedUnread(_) | Self::TalksBack => true,
             _ => false,
         }
@@ -138,7 +147,7 @@ pub(super) fn judge(fin: Fin, evidence: Evidence) -> Result<(), Loss> {
         return Err(Loss::Unwitnessed);
     }
     // A proxy that tries in vain to reach Graphite. A balancer may have led the witness to another one.
-    let has_reached = fin.bytes >= READ_AHEAD_BYTES || fin.age - fin.answered_in >= RIPE;
+    let has_reached = fin.bytes >= READ_AHEAD_BYTES || fin.age - fin.answered_in >= PROVEN_AGE;
     if !has_reached && (evidence.is_doubted || fin.may_have_given_up() && !evidence.is_slow) {
         return Err(Loss::Proxy);
     }

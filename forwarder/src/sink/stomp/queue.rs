@@ -11,7 +11,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::CLOSE_TIMEOUT;
-use crate::stomp::{Connection, StompEnd};
+use crate::fault::{BrokerFault, Fault as _, FaultKind};
+use crate::stomp::{Connection, StompEnd, refusal};
 
 /// How long to wait for the ERROR about a queue. RabbitMQ does not answer if the queue is right.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
@@ -67,8 +68,10 @@ pub async fn find<S: AsyncRead + AsyncWrite + Unpin>(
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
     match timeout(FOUND_WITHIN, connection.next()).await {
-        Ok(Err(StompEnd::Error(text))) if text.contains("NOT_FOUND") => Ok(Found::No),
-        Ok(Err(StompEnd::Error(text))) if text.contains("ACCESS_REFUSED") => Ok(Found::Forbidden),
+        Ok(Err(StompEnd::Error(text))) if refusal::is_not_found(&text) => Ok(Found::No),
+        Ok(Err(end)) if end.fault().kind == FaultKind::Broker(BrokerFault::AccessRefused) => {
+            Ok(Found::Forbidden)
+        }
         Ok(Ok(_) | Err(StompEnd::Error(_))) => Ok(Found::Yes),
         Ok(Err(end)) => Err(end),
         Err(_) => Err(StompEnd::Silent(FOUND_WITHIN)),

@@ -11,7 +11,7 @@ use crate::demo::poller::DemoSnapshot;
 /// The most backlogs that are kept, which is more than a terminal has columns.
 const BACKLOGS_MAX: usize = 1000;
 /// The number of polls that a rate covers, which take about a second.
-const RATE_LOOKS: usize = 4;
+const RATE_POLLS: usize = 4;
 
 /// The demo as the picture shows it.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ impl View {
         self.backlogs.push_front(seen.us.backlog);
         self.backlogs.truncate(BACKLOGS_MAX);
         self.lately.push_back(std::mem::replace(&mut self.seen, seen));
-        if self.lately.len() > RATE_LOOKS {
+        if self.lately.len() > RATE_POLLS {
             self.lately.pop_front();
         }
     }
@@ -108,6 +108,6 @@ mod tests {
         for _ in 0..3 * BACKLOGS_MAX {
             view.take(view.seen().clone());
         }
-        assert_eq!((view.backlogs.len(), view.lately.len()), (BACKLOGS_MAX, RATE_LOOKS));
+        assert_eq!((view.backlogs.len(), view.lately.len()), (BACKLOGS_MAX, RATE_POLLS));
     }
 }

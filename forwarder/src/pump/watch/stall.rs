@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A link works again once the next hop has answered before this many looks, and the backlog has not grown.
-const ANSWERED_LOOKS: u32 = 3;
+/// A link works again once the next hop has answered before this many ticks, and the backlog has not grown.
+const ANSWERED_TICKS: u32 = 3;
 /// A session that gets answers for this long is slow, not stalled.
 const STEADY: Duration = Duration::from_secs(120);
 /// A link is stalled once this many sessions in a row have each left a larger backlog.
@@ -16,8 +16,8 @@ const SHORT_SESSIONS: u32 = 2;
 
 /// How a link gets on, over all its sessions.
 #[derive(Debug, Default)]
-pub(super) struct Headway {
-    /// The late lines at the last look.
+pub(super) struct StallDetector {
+    /// The late lines at the last tick.
     late_lines: u64,
     /// The late lines at the end of the last session. 0 if the link has caught up since.
     left_lines: u64,
@@ -31,7 +31,7 @@ struct Stall {
     since_ms: i64,
     /// Whether the next hop has answered during the stall.
     trickles: bool,
-    /// Whether it has answered since the last look.
+    /// Whether it has answered since the last tick.
     has_answered: bool,
     trial: Option<Trial>,
 }
@@ -41,10 +41,10 @@ struct Stall {
 struct Trial {
     began: Instant,
     late_lines: u64,
-    answered_looks: u32,
+    answered_ticks: u32,
 }
 
-impl Headway {
+impl StallDetector {
     /// Since when the link is stalled, on the steady clock.
     pub(super) fn stalled_since_ms(&self) -> Option<i64> {
         self.stall.as_ref().map(|stall| stall.since_ms)
@@ -82,7 +82,7 @@ impl Headway {
 
     /// Takes the backlog, about once a second. `is_idle` means that the link has a session, and no batch in flight. Returns
     /// whether that ends a stall.
-    pub(super) fn look(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
+    pub(super) fn tick(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         self.late_lines = late_lines;
         if late_lines == 0 {
             (self.left_lines, self.short_sessions) = (0, 0);
@@ -99,13 +99,13 @@ impl Stall {
     fn is_over(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
         let is_on_trial = self.trial.is_some();
         if std::mem::take(&mut self.has_answered) {
-            self.trial.get_or_insert(Trial { began: now, late_lines, answered_looks: 0 }).answered_looks += 1;
+            self.trial.get_or_insert(Trial { began: now, late_lines, answered_ticks: 0 }).answered_ticks += 1;
         }
         let Some(trial) = &self.trial else { return false };
         // Late lines beside an idle link rest, or wait for its `max_rate`.
         let has_sent_all = is_idle && (late_lines == 0 || is_on_trial);
         let keeps_up = late_lines <= trial.late_lines || now - trial.began >= STEADY;
-        has_sent_all || (trial.answered_looks >= ANSWERED_LOOKS && keeps_up)
+        has_sent_all || (trial.answered_ticks >= ANSWERED_TICKS && keeps_up)
     }
 }
 
@@ -114,15 +114,15 @@ mod tests {
     use super::*;
 
     /// A link that has been silent since the time 7.
-    fn stalled() -> Headway {
-        let mut headway = Headway::default();
-        headway.fell_silent(7);
-        headway
+    fn stalled() -> StallDetector {
+        let mut detector = StallDetector::default();
+        detector.fell_silent(7);
+        detector
     }
 
-    /// Lets a session run, with a look each second. Returns the second in which the stall ends.
+    /// Lets a session run, with a tick each second. Returns the second in which the stall ends.
     fn session(
-        headway: &mut Headway,
+        detector: &mut StallDetector,
         seconds: u64,
         answers: impl Fn(u64) -> bool,
         late_lines: impl Fn(u64) -> u64,
@@ -130,9 +130,9 @@ mod tests {
         let began = Instant::now();
         (0..seconds).find(|&second| {
             if answers(second) {
-                headway.answered();
+                detector.answered();
             }
-            headway.look(late_lines(second), false, began + Duration::from_secs(second))
+            detector.tick(late_lines(second), false, began + Duration::from_secs(second))
         })
     }
 
@@ -140,14 +140,14 @@ mod tests {
     fn a_few_batches_on_each_connection_do_not_end_a_stall() {
         let backlogs: [fn(u64) -> u64; 2] = [|second| 1000 + 50 * second, |second| 9000 - second / 20];
         for backlog in backlogs {
-            let mut headway = stalled();
+            let mut detector = stalled();
             for minute in 0..15 {
                 // Each lane has a connection of its own.
                 let answers = |second| second == 0 || second == 20;
-                assert_eq!(session(&mut headway, 60, answers, |second| backlog(60 * minute + second)), None);
-                headway.session_failed(99);
+                assert_eq!(session(&mut detector, 60, answers, |second| backlog(60 * minute + second)), None);
+                detector.session_failed(99);
             }
-            assert_eq!((headway.stalled_since_ms(), headway.trickles()), (Some(7), true));
+            assert_eq!((detector.stalled_since_ms(), detector.trickles()), (Some(7), true));
         }
     }
 
@@ -166,21 +166,21 @@ mod tests {
 
     #[test]
     fn a_stall_ends_at_once_if_the_link_has_sent_everything() {
-        let mut headway = stalled();
-        assert!(!headway.look(0, true, Instant::now()), "the next hop has not answered");
-        headway.answered();
-        assert!(headway.look(0, true, Instant::now()));
+        let mut detector = stalled();
+        assert!(!detector.tick(0, true, Instant::now()), "the next hop has not answered");
+        detector.answered();
+        assert!(detector.tick(0, true, Instant::now()));
     }
 
     #[test]
     fn sessions_that_each_leave_more_behind_are_a_stall() {
         let after = |backlogs: &[u64]| {
-            let mut headway = Headway::default();
+            let mut detector = StallDetector::default();
             for (now_ms, &late_lines) in (0..).zip(backlogs) {
-                headway.look(late_lines, false, Instant::now());
-                headway.session_failed(now_ms);
+                detector.tick(late_lines, false, Instant::now());
+                detector.session_failed(now_ms);
             }
-            headway.stalled_since_ms()
+            detector.stalled_since_ms()
         };
         assert_eq!(after(&[10, 20, 30, 40]), Some(2));
         assert_eq!(after(&[40, 30, 20, 10]), None);

@@ -15,10 +15,10 @@ const LOST_FOR_MS: i64 = 24 * 3600 * 1000;
 
 /// The results of earlier surveys, by node. They outlive a reload. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sightings(Arc<Mutex<HashMap<String, Sighting>>>);
+pub(crate) struct SurveyHistory(Arc<Mutex<HashMap<String, NodeHistory>>>);
 
 #[derive(Debug, Default)]
-struct Sighting {
+struct NodeHistory {
     /// When a survey last had the time to ask it.
     asked_ms: i64,
     /// Why it did not answer then.
@@ -28,7 +28,7 @@ struct Sighting {
     lost_since_ms: Option<i64>,
 }
 
-impl Sightings {
+impl SurveyHistory {
     /// Puts the nodes first that answer, because they take little time. The others take turns.
     pub(super) fn order(&self, members: &mut [&Member]) {
         let known = self.0.lock();
@@ -43,8 +43,8 @@ impl Sightings {
         known.retain(|name, _| seen.nodes.contains_key(&**name));
         for (name, node) in &mut seen.nodes {
             let earlier = known.remove(*name);
-            let sighting = match (&mut node.answer, earlier) {
-                (Ok(_), _) => Sighting { asked_ms: now_ms, has_answered: true, ..Sighting::default() },
+            let entry = match (&mut node.answer, earlier) {
+                (Ok(_), _) => NodeHistory { asked_ms: now_ms, has_answered: true, ..NodeHistory::default() },
                 (Err(why), _) if why.cause == Cause::Closed => continue,
                 (Err(why), None) if why.cause == Cause::Skipped => continue,
                 // An old failure may stand in for a new one. An old answer never does.
@@ -53,13 +53,13 @@ impl Sightings {
                     earlier
                 }
                 (Err(why), earlier) => {
-                    let Sighting { has_answered, lost_since_ms, .. } = earlier.unwrap_or_default();
+                    let NodeHistory { has_answered, lost_since_ms, .. } = earlier.unwrap_or_default();
                     let lost_since_ms = lost_since_ms.or(has_answered.then_some(now_ms));
-                    Sighting { asked_ms: now_ms, failure: Some(why.clone()), has_answered, lost_since_ms }
+                    NodeHistory { asked_ms: now_ms, failure: Some(why.clone()), has_answered, lost_since_ms }
                 }
             };
-            node.lost_since_ms = sighting.lost_since_ms.filter(|since_ms| now_ms - since_ms < LOST_FOR_MS);
-            known.insert((*name).to_owned(), sighting);
+            node.lost_since_ms = entry.lost_since_ms.filter(|since_ms| now_ms - since_ms < LOST_FOR_MS);
+            known.insert((*name).to_owned(), entry);
         }
     }
 }

@@ -9,7 +9,7 @@ resources:
 images:
   - name: localhost/packetboat
     newName: registry.example.net/packetboat # CHANGE THIS
-    newTag: 0.1.0
+    newTag: 0.2.0
 # The name of the ConfigMap ends in a hash of the file. So a changed topology restarts the pods, one after the other.
 configMapGenerator:
   - name: packetboat-topology

@@ -40,7 +40,7 @@ def notices(folder):
 
 def linked_packages():
     """Cargo's packages in the binary. Macros and build scripts only run on the build host."""
-    tree = output("cargo", "tree", "--locked", "-p", "packetboat", "--no-default-features", "--prefix=none",
+    tree = output("cargo", "tree", "--locked", "-p", "packetboat", "--prefix=none",
                   "--edges=normal,no-proc-macro", *(f"--target={target}" for target in TARGETS))
     linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
     metadata = output("cargo", "metadata", "--locked", "--format-version=1",

@@ -1,5 +1,5 @@
 //! Everything that was released keeps working: its spools, its names, and its binaries beside today's.
-//! `tests/released/` has a folder for each released commit.
+//! `tests/released/` has a folder for each released commit, and `commits.txt` there has their order.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

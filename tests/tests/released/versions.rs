@@ -1,8 +1,9 @@
 //! The released versions, and today's.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use tests::{packetboat, programs};
+use tests::{packetboat, programs, short_or_full};
 
 /// A version that can be run.
 #[derive(Debug, Clone)]
@@ -16,10 +17,12 @@ impl Version {
         Self { name: "today".to_owned(), binary: packetboat::binary() }
     }
 
-    /// The released versions that `tests/run` could build.
+    /// The released versions that `tests/run` builds: the newest, and in the full form all. An earlier run may have
+    /// left older ones on this machine, and the short form ignores them.
     pub(crate) fn released() -> Vec<Self> {
         let built = |name: String| Some(Self { binary: programs::released(&name)?, name });
-        commits().into_iter().filter_map(built).collect()
+        let count = short_or_full(1, usize::MAX);
+        commits().into_iter().rev().take(count).filter_map(built).collect()
     }
 }
 
@@ -33,12 +36,17 @@ pub(crate) fn spools(commit: &str) -> PathBuf {
     folder().join(commit).join("spools.tar.gz")
 }
 
-/// The released commits.
+/// The released commits, the oldest first.
 pub(crate) fn commits() -> Vec<String> {
+    include_str!("../../released/commits.txt").lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn the_list_has_each_commit_with_spools() {
     let names = folder().read_dir().unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let commits: Vec<String> = names.filter(|name| spools(name).is_file()).collect();
-    assert!(!commits.is_empty(), "{} has no spools", folder().display());
-    commits
+    let with_spools: BTreeSet<String> = names.filter(|name| spools(name).is_file()).collect();
+    assert!(!with_spools.is_empty(), "{} has no spools", folder().display());
+    assert_eq!(BTreeSet::from_iter(commits()), with_spools);
 }
 
 /// Runs `test` with a sender and a receiver: each released version with today's, in both directions.

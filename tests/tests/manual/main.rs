@@ -1,10 +1,12 @@
 //! The manual is true: its topologies are valid, the program takes its commands, its links lead somewhere, and the
-//! first steps work as the page says.
+//! first steps and the recipes work as the pages say.
 //!
 //! A fenced block `yaml` is a topology, or a part of one. If another word follows, such as `yaml prometheus.yml`, the
 //! block is a file of another program.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod sites;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,10 +16,15 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use tests::broker::{self, Broker, Kind};
+use tests::load::plaintext;
+use tests::mesh_agent_fixture::MeshAgentFixture;
 use tests::network::{Network, can_make_networks};
 use tests::packetboat::binary;
+use tests::points::Points;
 use tests::process::Process;
 use tests::scratch::Scratch;
+use tests::sink::Sink;
 use tests::wait::{until, when};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -46,6 +53,10 @@ impl Page {
         Self { path, text }
     }
 
+    fn of_manual(file: &str) -> Self {
+        Self::read(Path::new(ROOT).join("docs").join(file))
+    }
+
     /// README.md and all pages in `docs/`.
     fn all() -> Vec<Self> {
         let mut pages = vec![Self::read(Path::new(ROOT).join("README.md"))];
@@ -61,6 +72,19 @@ impl Page {
     fn blocks(&self) -> Vec<Block> {
         let fences = self.text.split("\n```").skip(1).step_by(2).filter_map(|fence| fence.split_once('\n'));
         fences.map(|(kind, text)| Block { kind: kind.to_owned(), text: format!("{text}\n") }).collect()
+    }
+
+    /// The text of the first block of this kind.
+    fn block(&self, kind: &str) -> String {
+        let block = self.blocks().into_iter().find(|block| block.kind == kind);
+        block.unwrap_or_else(|| panic!("{} lacks a block `{kind}`", self.path.display())).text
+    }
+
+    /// The part below a heading of the second level.
+    fn section(&self, heading: &str) -> Self {
+        let text = self.text.split("\n## ").find(|section| section.lines().next() == Some(heading));
+        let text = text.unwrap_or_else(|| panic!("{} lacks `{heading}`", self.path.display()));
+        Self { path: self.path.clone(), text: text.to_owned() }
     }
 
     /// The text without its fenced blocks.
@@ -229,7 +253,7 @@ fn the_program_takes_every_command() {
 /// The questions about a topology need no node, so they run as they are.
 #[test]
 fn questions_about_a_topology_have_the_answers_of_the_page() {
-    let page = Page::read(Path::new(ROOT).join("docs/topology.md"));
+    let page = Page::of_manual("topology.md");
     let answered = page.blocks().into_iter().filter(|block| block.kind == "console");
     let mut count = 0;
     for block in answered {
@@ -262,6 +286,34 @@ fn every_link_leads_to_a_page_and_a_heading() {
     assert!(faults.is_empty(), "{faults:#?}");
 }
 
+#[test]
+fn the_readme_lists_every_page() {
+    let listed = Page::read(Path::new(ROOT).join("README.md")).section("Manual").links();
+    let name = |page: Page| format!("docs/{}", page.path.file_name().unwrap().display());
+    let missing: Vec<String> =
+        Page::of_folder("docs").map(name).filter(|page| !listed.contains(page)).collect();
+    // This page only leads on, for the topologies that name it.
+    assert_eq!(missing, ["docs/switching.md"]);
+}
+
+/// One table tells which commit a release is. All other texts use the name of the release.
+#[test]
+fn only_the_table_of_versions_names_commits() {
+    let table = Page::of_manual("formats.md").section("Versions").text;
+    for commit in include_str!("../../released/commits.txt").lines() {
+        assert!(table.contains(commit), "the table of versions lacks {commit}");
+    }
+    let changelog = Page::read(Path::new(ROOT).join("CHANGELOG.md"));
+    for text in [&table, &changelog.text] {
+        assert!(text.contains(env!("CARGO_PKG_VERSION")), "this version is missing in {text}");
+    }
+    let is_commit = |word: &String| word.len() == 7 && word.chars().all(|char| char.is_ascii_hexdigit());
+    for mut page in Page::all().into_iter().chain([changelog]) {
+        page.text = page.text.replace(&table, "");
+        assert_eq!(page.inline().into_iter().find(is_commit), None, "{}", page.path.display());
+    }
+}
+
 /// The package has the manual in the same tree as the repository.
 #[test]
 fn the_package_has_every_page_that_a_text_names() {
@@ -292,7 +344,7 @@ fn every_key_of_a_topology_is_explained() {
     keys(&serde_json::from_str(&schema).unwrap(), &mut missing);
     assert!(missing.len() > 50, "{missing:?}");
     for page in ["topology.md", "senders.md", "security.md", "rules.md", "clusters.md"] {
-        let page = Page::read(Path::new(ROOT).join("docs").join(page));
+        let page = Page::of_manual(page);
         let words = page.inline().join(" ");
         let words: BTreeSet<&str> = words.split([' ', ':', ',']).collect();
         missing.retain(|key| !words.contains(key.as_str()));
@@ -363,6 +415,22 @@ impl Tutorial {
             when(words.next() == Some(count) && lines(&shown).is_subset(&lines(&said)), said)
         });
     }
+
+    /// Waits until the status has the problem and the state of the link that the page shows.
+    fn sees_the_outage(&self) {
+        let beginnings = |text: &str| -> Vec<String> {
+            let lines =
+                text.lines().filter(|line| line.starts_with("WARNING") || line.starts_with("graphite "));
+            let before_the_time =
+                |line: &str| line.split(|char: char| char.is_ascii_digit()).next().unwrap().to_owned();
+            lines.map(before_the_time).collect()
+        };
+        until(LIMIT, "the outage of the page", || {
+            let (said, shown) = self.run("packetboat status");
+            assert!(shown.contains("graphite  down"), "{shown}");
+            when(beginnings(&said) == beginnings(&shown), said)
+        });
+    }
 }
 
 #[test]
@@ -372,9 +440,9 @@ fn the_first_steps_work_as_the_page_says() {
     }
     let (_network, [host]) = Network::of(["user"]);
     host.inside(|| {
-        let page = Page::read(Path::new(ROOT).join("docs/first-steps.md"));
+        let page = Page::of_manual("first-steps.md");
         let user = Tutorial { page, scratch: Scratch::new("first-steps") };
-        let topology = user.page.blocks().into_iter().find(|block| block.kind == "yaml").unwrap().text;
+        let topology = user.page.block("yaml");
         let own = user.scratch.path().display().to_string();
         user.scratch.write("first.yaml", &topology.replace("/tmp/packetboat", &own));
         let (said, shown) = user.run("packetboat topology check");
@@ -392,6 +460,7 @@ fn the_first_steps_work_as_the_page_says() {
         sink.wait(LIMIT);
         user.run("packetboat emit --to 127.0.0.1:61614 hello 43");
         user.waiting("1");
+        user.sees_the_outage();
         let sink = user.start("packetboat sink", "sink");
         prints(&sink, ".hello 43 ");
         user.waiting("0");
@@ -399,9 +468,47 @@ fn the_first_steps_work_as_the_page_says() {
 }
 
 #[test]
+fn the_recipe_for_rabbitmq_works_on_debian_12_and_13() {
+    let recipe = Page::of_manual("brokers.md").section("Set up RabbitMQ").blocks();
+    // The second block is for RabbitMQ 4 only.
+    for (kind, blocks) in [(Kind::RabbitMq, &recipe[..1]), (Kind::RabbitMq4, &recipe[..])] {
+        if kind.is_passed_over() {
+            continue;
+        }
+        let mut broker = Broker::start(kind);
+        broker.control(&["delete_user", broker::LOGIN]);
+        let typed =
+            blocks.iter().flat_map(|block| commands(&block.text.replace("sea-mail", broker::PASSCODE)));
+        for words in typed.filter(|words| words.first().is_some_and(|program| program == "rabbitmqctl")) {
+            broker.control(&words[1..].iter().map(String::as_str).collect::<Vec<_>>());
+        }
+        carries_a_metric(&broker);
+    }
+}
+
+fn carries_a_metric(broker: &Broker) {
+    let (scratch, edge, sink) = (Scratch::new("recipe"), MeshAgentFixture::new("edge"), Sink::alone());
+    let mq = broker::topology_entry("mq", broker.address(), &broker::passcode_file(&scratch));
+    let agent = edge.entry(&scratch, &["forward: mq"]);
+    let consumer = format!("consumers: {{ graphite: {{ from: mq, graphite: '{}' }} }}", sink.address());
+    scratch.write("topology.yaml", &format!("mesh: test\nbrokers:\n{mq}agents:\n{agent}{consumer}\n"));
+    let _nodes = ["agent edge", "consumer graphite --dead-letters letters"].map(|node| {
+        let mut command = Process::command(binary());
+        command.args(node.split(' ')).args(["-t", "topology.yaml"]).current_dir(scratch.path());
+        Process::spawn(node, &mut command, &scratch.path().join("nodes.log"))
+    });
+    let points = Points::new("recipe", 1, 1);
+    until(LIMIT, "the agent", || plaintext(edge.graphite(), &points, points.all()));
+    let missing = || sink.ledger().compare(&points, points.all()).missing.len();
+    until(LIMIT, "the metric behind the broker", || when(missing() == 0, "it is missing"));
+}
+
+#[test]
 fn the_sum_of_the_limits_fits_into_the_unit() {
-    let (page, unit) =
-        (include_str!("../../docs/limits.md"), include_str!("../../deploy/systemd/packetboat@.service"));
+    let (page, unit) = (
+        include_str!("../../../docs/limits.md"),
+        include_str!("../../../deploy/systemd/packetboat@.service"),
+    );
     let section = page.split("\n## ").find(|section| section.starts_with("The sum")).unwrap();
     let mib = |row: &str| row.rsplit('|').nth(1)?.trim_matches([' ', '*']).parse::<u32>().ok();
     let mut parts: Vec<u32> = section.lines().filter_map(mib).collect();

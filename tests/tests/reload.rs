@@ -136,7 +136,15 @@ fn a_reload_under_load_leaves_other_links_subscribers_and_counters_alone() {
     let [hub_agent, mut agent, collecting] =
         [&hub, &edge, &collector].map(|it| it.start(&topology, &scratch));
     let sessions = |agent: &Packetboat| {
-        let links = [agent.link_status("hub"), collecting.link_status("edge")];
+        let links = [(agent, "hub"), (&collecting, "edge")].map(|(node, name)| {
+            node.status()["links"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|link| link["name"] == name)
+                .unwrap()
+                .clone()
+        });
         links.map(|link| ["state", "since_ms", "reconnects"].map(|key| link[key].clone()))
     };
     let at_first = until(LIMIT, "both links", || {

@@ -163,7 +163,7 @@ impl Jobs {
         match job {
             Job::Forward { link, backlogs } => self.forward(link, backlogs, start, &mut tasks),
             Job::Serve { backlog, .. } => {
-                let observer = metrics.link_observer(backlog, setup.node.kind);
+                let observer = metrics.link_observer(backlog, &setup.node.kind.to_string());
                 observer.link_up(false);
                 let subscribers =
                     Subscribers::new(spool, start.number(backlog), SUBSCRIBER_RESTS, observer, clock);
@@ -237,7 +237,7 @@ impl Jobs {
     /// The watch of the link `name`.
     fn watch(&mut self, name: &str, Start { setup, parts, report, .. }: &Start<'_>) -> LinkWatch {
         let new = || {
-            let observer = parts.metrics.link_observer(name, setup.node.kind);
+            let observer = parts.metrics.link_observer(name, &setup.node.kind.to_string());
             let confirmed_ms =
                 report.links.iter().find(|link| link.name == name).and_then(|link| link.confirmed_ms);
             let watch = LinkWatch::new(name, parts.clock.clone(), observer).confirmed_before(confirmed_ms);

@@ -15,7 +15,7 @@ use crate::ingest::route::Router;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume;
 use crate::spool::SpoolConfig;
-use crate::status::monitor;
+use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::Peers;
 
@@ -105,7 +105,7 @@ impl Setup {
             node: monitor::Node {
                 mesh: mesh.name.clone(),
                 name: name.to_owned(),
-                kind: "agent",
+                kind: NodeKind::Agent,
                 unit: agent.unit(),
             },
             listen: agent.listen.clone(),
@@ -133,7 +133,12 @@ impl Setup {
         let certificates = Job::Certificates(consumer.tls.clone(), Vec::from_iter(identity));
         // The job gives up the settings that it does not need, so that it outlives their changes.
         Ok(Self {
-            node: monitor::Node { mesh: mesh.name.clone(), name: name.to_owned(), kind: "consumer", unit },
+            node: monitor::Node {
+                mesh: mesh.name.clone(),
+                name: name.to_owned(),
+                kind: NodeKind::Consumer,
+                unit,
+            },
             listen: std::mem::take(&mut consumer.listen),
             tls: consumer.tls.take(),
             client_tls: std::mem::take(&mut consumer.client_tls),
@@ -151,7 +156,7 @@ impl Setup {
     }
 
     pub(super) fn is_agent(&self) -> bool {
-        self.node.kind == "agent"
+        self.node.kind == NodeKind::Agent
     }
 
     /// The setup of the same node in another `mesh`.
@@ -315,8 +320,8 @@ mod tests {
     /// Otherwise `/mesh.json` would take the open port for one on loopback.
     #[test]
     fn the_roster_has_the_listeners_that_stay() {
-        let old = agent("open: true, listen: { http: 0.0.0.0:1 }");
-        let mut new = agent("listen: { http: 127.0.0.1:1 }");
+        let old = agent("open: true, listen: { stomp: 127.0.0.1:2, http: 0.0.0.0:1 }");
+        let mut new = agent("listen: { stomp: 127.0.0.1:2, http: 127.0.0.1:1 }");
         assert_eq!(new.keep_until_restart(&old), ["listen"]);
         assert_eq!(new.mesh.roster, old.mesh.roster);
     }

@@ -22,7 +22,9 @@ use crate::status::gauges::Gauges;
 use crate::status::memory::Recent;
 use crate::status::next_hop::NextHop;
 use crate::status::outages::OutageLog;
-use crate::status::{ForecastShown, LinkShown, OutageShown, StaleTopology, Status, losses, problems};
+use crate::status::{
+    ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, losses, problems,
+};
 use crate::users::Users;
 
 /// The latest dead letters, as far as the page shows them.
@@ -73,8 +75,8 @@ pub(crate) struct Node {
     pub mesh: String,
     /// The node's name.
     pub name: String,
-    /// `agent` or `consumer`.
-    pub kind: &'static str,
+    #[serde(with = "super::as_word")]
+    pub kind: NodeKind,
     /// Its systemd unit.
     #[serde(skip)]
     pub unit: String,
@@ -155,22 +157,22 @@ impl Monitor {
     /// calls it about once a second.
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
         self.0.intake.producers().look(self.0.clock.steady_ms());
-        self.look(false).await
+        self.update(false).await
     }
 
     /// Updates the forecasts a last time before the node ends, and logs every loss that no warning has
     /// covered yet.
     pub(crate) async fn last_tick(&self) -> Result<(), SpoolClosed> {
-        self.look(true).await
+        self.update(true).await
     }
 
-    async fn look(&self, is_last: bool) -> Result<(), SpoolClosed> {
+    async fn update(&self, is_last: bool) -> Result<(), SpoolClosed> {
         let since_ms = self.0.clock.now_ms() - losses::WARNED_WITHIN_MS;
         // A read error is not logged here. Every request for a page gets it as its answer.
         if let Ok((mut report, losses, dir)) = self.report(since_ms).await? {
             let now_ms = self.correct(&mut report).wall_ms;
             self.0.neighbours.report(report.waiting(), now_ms);
-            self.look_at_links(&report, now_ms);
+            self.tick_links(&report, now_ms);
             self.measure(&report, now_ms);
             self.remember(&report, now_ms);
             self.warn_of(&losses, &dir, now_ms, is_last);
@@ -182,7 +184,7 @@ impl Monitor {
         Ok(())
     }
 
-    fn look_at_links(&self, report: &Report, now_ms: i64) {
+    fn tick_links(&self, report: &Report, now_ms: i64) {
         for WatchedLink { watch, .. } in &self.watched().links {
             let backlog = report.links.iter().find(|it| it.name == watch.name());
             let late = backlog
@@ -207,7 +209,7 @@ impl Monitor {
     fn remember(&self, report: &Report, now_ms: i64) {
         let sent = match self.watched().node.kind {
             // The spool of a consumer holds no metrics.
-            "consumer" => self
+            NodeKind::Consumer => self
                 .watched()
                 .links
                 .iter()
@@ -264,7 +266,7 @@ impl Monitor {
             |link: &WatchedLink| (link.watch.name().to_owned(), link.watch.status().confirmed_lines);
         let confirmed: Vec<(String, u64)> = self.watched().links.iter().map(confirmed).collect();
         let mut metrics = self.0.intake.metrics().accepted_by_input();
-        if self.watched().node.kind == "consumer" {
+        if self.watched().node.kind == NodeKind::Consumer {
             metrics[Input::Queue as usize] += confirmed.iter().map(|(_, lines)| lines).sum::<u64>();
         }
         let mut recent = self.recent();
@@ -291,7 +293,7 @@ impl Monitor {
         let now = self.correct(&mut report);
         let now_ms = now.wall_ms;
         let Watched { node, links, .. } = &*self.watched();
-        self.0.intake.metrics().name_node(&node.mesh, &node.name, node.kind);
+        self.0.intake.metrics().name_node(&node.mesh, &node.name, &node.kind.to_string());
         self.0.gauges.clear();
         self.0.gauges.show_spool(&report, &forecast, now_ms);
         let mut neighbours = self.0.neighbours.shown_at(now);
@@ -321,7 +323,7 @@ impl Monitor {
         let status = Status {
             mesh: node.mesh,
             name: node.name,
-            kind: node.kind.into(),
+            kind: node.kind,
             unit: node.unit,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: Some(super::REVISION.to_owned()),

@@ -478,7 +478,7 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     let session = session::Session::new(
         stream,
         (peer, permit),
-        agent.intake.clone().into(),
+        agent.intake.clone(),
         Clock::system(),
         scratches,
         Arc::default(),

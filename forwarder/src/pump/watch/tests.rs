@@ -235,13 +235,17 @@ fn a_link_is_not_down_since_a_time_in_the_future() {
     assert_eq!(rig().watch.confirmed_before(Some(9000)).status().since_ms, 1000);
 }
 
-#[test]
-fn a_stall_goes_on_after_a_reload() {
-    let watch = rig().watch.stalled_since(100);
-    watch.stands(false);
-    assert_eq!((watch.status().state, watch.status().since_ms), (LinkState::Stalled, 100));
-    watch.stopped();
-    assert_eq!(watch.status().stalled_since_ms, Some(100));
+#[tokio::test(start_paused = true)]
+async fn a_stall_goes_on_after_a_reload() {
+    let rig = rig();
+    rig.watch.stands(false);
+    send_and_wait(&rig, 1, 30).await;
+    rig.watch.flight().remove(&LeaseKey(1));
+    let since_ms = rig.watch.status().stalled_since_ms.unwrap();
+    rig.at(5000).stopped();
+    assert_eq!(rig.watch.status().stalled_since_ms, Some(since_ms));
+    rig.at(6000).stands(false);
+    assert_eq!(rig.state(), (LinkState::Stalled, since_ms));
 }
 
 #[tokio::test(start_paused = true)]

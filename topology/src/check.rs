@@ -3,6 +3,9 @@
 //!
 //! `read` turns each node into a draft. `compare` checks the rules that concern several nodes. `resolve`
 //! turns names into addresses, and the drafts into the model. Each of them uses only those before it.
+//!
+//! A draft holds the model of its node, as far as that needs no other node. A faulty value has its default there. Beside
+//! it, the draft keeps only the values on which other checks depend, so that one mistake gives one fault.
 
 mod compare;
 mod read;
@@ -13,7 +16,7 @@ use compare::ports::Ports;
 use compare::{cycles, spool_dirs};
 use read::agents::AgentDraft;
 use read::consumers::ConsumerDraft;
-use read::fault_list::{Checked, FaultList, by_ref, every};
+use read::fault_list::{Checked, FaultList, by_ref};
 use read::node_index::{Kind, NodeIndex};
 use read::section::Section;
 use read::shape::{Key, Shape};
@@ -24,7 +27,7 @@ use resolve::{Logins, Upstreams};
 pub(crate) use read::{addresses, machines, measures, prometheus, shape};
 
 use crate::fault::Fault;
-use crate::model::{Agent, Broker, Consumer, LinkQueue, Mesh, Queue};
+use crate::model::{Broker, LinkQueue, Mesh, Queue};
 use crate::yaml::{Document, Node};
 
 /// The keys at the top of the file.
@@ -99,16 +102,20 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
     drafts.check_shared(known_queues, &dialers);
     compare::queues::check_limits(&top, known_queues, &drafts.readable());
     let upstreams = drafts.upstreams(&node_index, default_queue, known_queues, &dialers);
-    let (agents, consumers) = (drafts.agents(&upstreams), drafts.consumers(&upstreams));
-    let brokers = drafts.brokers();
-    let queues = queues?;
-    let (mut agents, (consumers, ring_agents)) = (agents?, consumers?);
-    agents.extend(ring_agents);
+    let mut agents: Vec<_> = drafts.readable().into_iter().map(|agent| upstreams.agent(agent)).collect();
+    let mut consumers = Vec::new();
+    for draft in drafts.consumers.iter().flatten() {
+        let Some(consumer) = upstreams.consumer(draft) else { continue };
+        match upstreams.ring_agent(draft, &consumer) {
+            Some(agent) => agents.push(agent),
+            None => consumers.push(consumer),
+        }
+    }
     let mut mesh = Mesh {
         queue: default_queue.to_owned(),
-        queues,
+        queues: queues?,
         self_metrics: self_metrics?.unwrap_or(true),
-        brokers: brokers?,
+        brokers: drafts.brokers.into_iter().flat_map(|(_, broker)| broker).collect(),
         agents,
         consumers,
         name: name?,
@@ -147,18 +154,12 @@ impl<'c> Drafts<'c> {
     fn check_shared(&self, queues: &[Queue], dialers: &Dialers<'_>) {
         let agents = self.readable();
         let mut ports = Ports::default();
-        for agent in &agents {
-            ports.take(&agent.host, &agent.listeners);
-        }
-        for consumer in self.consumers.iter().flatten() {
-            ports.take(&consumer.host, &consumer.listeners);
-        }
+        agents.iter().for_each(|agent| ports.take(&agent.node));
+        self.consumers.iter().flatten().for_each(|consumer| ports.take(&consumer.node));
         spool_dirs::check(&agents);
-        let urls = |broker: &'_ Checked<Broker>| {
-            broker.as_ref().map_or_else(|_| Vec::new(), |broker| broker.stomp.endpoints.clone())
-        };
-        let brokers: Vec<_> = self.brokers.iter().map(|(name, broker)| (*name, urls(broker))).collect();
-        let brokers: Vec<_> = brokers.iter().map(|(name, urls)| (*name, urls.as_slice())).collect();
+        let urls =
+            self.brokers.iter().map(|(name, broker)| (*name, broker.as_ref().map(|it| &*it.stomp.endpoints)));
+        let brokers: Vec<_> = urls.map(|(name, urls)| (name, urls.unwrap_or_default())).collect();
         let consumers: Vec<_> = self.consumers.iter().flatten().collect();
         cycles::check(&agents, &consumers, &brokers, queues);
         for agent in &agents {
@@ -177,33 +178,12 @@ impl<'c> Drafts<'c> {
             self.brokers.iter().map(|(name, broker)| (*name, by_ref(broker).map(|broker| &broker.stomp)));
         let agents = self.agents.iter().map(|(name, agent)| (*name, by_ref(agent)));
         let (brokers, agents) = (brokers.collect(), agents.collect());
-        let logins = self.readable().into_iter().filter_map(|it| Some((it.name, Logins::of(it)?))).collect();
+        let logins =
+            self.readable().into_iter().filter_map(|it| Some((it.node.name, Logins::of(it)?))).collect();
         let carried =
             |queue: &Queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() };
         let all_carried = queues.iter().map(carried).collect();
         Upstreams { node_index, brokers, agents, logins, queue, queues, all_carried, dialers }
-    }
-
-    fn brokers(&self) -> Checked<Vec<Broker>> {
-        every(self.brokers.iter().map(|(_, broker)| by_ref(broker).cloned()))
-    }
-
-    fn agents(&self, upstreams: &Upstreams<'_, 'c>) -> Checked<Vec<Agent>> {
-        every(self.agents.iter().map(|(_, agent)| upstreams.agent(by_ref(agent)?)))
-    }
-
-    /// The consumers without a ring, and the agents that stand for the others.
-    fn consumers(&self, upstreams: &Upstreams<'_, 'c>) -> Checked<(Vec<Consumer>, Vec<Agent>)> {
-        let (mut consumers, mut agents) = (Vec::new(), Vec::new());
-        every(self.consumers.iter().map(|draft| {
-            let (draft, consumer) = (by_ref(draft)?, upstreams.consumer(by_ref(draft)?)?);
-            match upstreams.ring_agent(draft, &consumer)? {
-                Some(agent) => agents.push(agent),
-                None => consumers.push(consumer),
-            }
-            Ok(())
-        }))?;
-        Ok((consumers, agents))
     }
 }
 

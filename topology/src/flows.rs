@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use crate::check::machines::{Machine, is_loopback};
 use crate::model::{
-    Agent, Consumer, Database, Endpoint, ListenKey, Mesh, PollTarget, Protocol, Proxy, StompUpstream,
-    Transport, Upstream,
+    Agent, Consumer, Database, Endpoint, Entry, ListenKey, Mesh, Node, PollTarget, Protocol, Proxy,
+    StompUpstream, Transport, Upstream,
 };
 
 /// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
@@ -110,15 +110,22 @@ impl Consumer {
     }
 }
 
+impl<'m> Node<'m> {
+    /// Every server that the node dials.
+    pub fn dials(self) -> Vec<Dial<'m>> {
+        match self.entry {
+            Entry::Agent(agent) => agent.dials(),
+            Entry::Consumer(consumer) => consumer.dials(),
+        }
+    }
+}
+
 impl Mesh {
     /// All connections between machines: first those that nodes open, then those of other clients, then the optional ones.
     pub fn flows(&self) -> Vec<Flow<'_>> {
-        let agents = self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), &it.listen));
-        let consumers =
-            self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), it.dials(), &it.listen));
         let (mut opened, mut accepted) = (Opened::default(), Vec::new());
-        for (name, host, dials, listen) in agents.chain(consumers) {
-            dials.iter().for_each(|dial| opened.add_dial((name, host), dial));
+        for node @ Node { name, host, listen, .. } in self.nodes() {
+            node.dials().iter().for_each(|dial| opened.add_dial((name, host), dial));
             accepted.extend(
                 listen.ports.iter().flat_map(|(key, address)| from_clients(name, host, *key, *address)),
             );
@@ -128,10 +135,8 @@ impl Mesh {
 
     /// The connections of a node whose page `/mesh` is open. Metrics flow without them.
     fn optional_flows(&self) -> Vec<Flow<'_>> {
-        let agents = self.agents.iter().map(|it| (&*it.name, it.host.as_deref(), &it.listen));
-        let consumers = self.consumers.iter().map(|it| (&*it.name, it.host.as_deref(), &it.listen));
         let has_others = self.agents.len() + self.consumers.len() > 1;
-        let pages = agents.chain(consumers).filter(|_| has_others).filter_map(|(name, host, listen)| {
+        let pages = self.nodes().filter(|_| has_others).filter_map(|Node { name, host, listen, .. }| {
             listen
                 .addresses(Protocol::Pages)
                 .find_map(|it| from_clients(name, host, Protocol::Pages.plain(), it).next())

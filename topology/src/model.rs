@@ -6,6 +6,7 @@ mod label_template;
 mod listen;
 mod lookup;
 mod name_template;
+mod node;
 mod paths;
 mod pattern;
 mod pattern_list;
@@ -28,6 +29,7 @@ pub use listen::*;
 pub use lookup::NoSuchNode;
 pub(crate) use name_template::NamePart;
 pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
+pub use node::{Entry, Node};
 pub use paths::Paths;
 pub use pattern::{Pattern, PatternError, takes_metrics_of};
 pub use pattern_list::PatternList;
@@ -123,7 +125,7 @@ pub struct TlsServer {
 }
 
 /// One store-and-forward agent.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Agent {
     /// The key under `agents`. It is the origin of all batches that the agent numbers.
     pub name: String,
@@ -250,7 +252,7 @@ pub struct Limits {
 }
 
 /// How fast a link or a consumer may send, and in which order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pacing {
     /// Whether fresh metrics go ahead of the backlog. Otherwise all go in strict order.
     pub fresh_first: bool,
@@ -354,7 +356,7 @@ impl fmt::Debug for PasscodeHash {
 pub const SPOOL_BYTES_DEFAULT: u64 = 4 << 30;
 
 /// The durable queue of one agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SpoolSettings {
     /// The directory of the spool. Only one process may own it at a time.
     pub dir: PathBuf,
@@ -367,16 +369,17 @@ pub struct SpoolSettings {
 }
 
 /// How a spool, queue or link acts at its limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WhenFull {
     /// Accept nothing more until there is room.
+    #[default]
     Refuse,
     /// Drop the oldest unleased batch, and count it.
     DropOldest,
 }
 
 /// A link from an agent to the next node.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Link {
     /// The `to` label of its metrics, and the name of its backlog. Unique within the agent.
     pub name: String,
@@ -424,9 +427,10 @@ pub struct LinkQueue {
 }
 
 /// The encoding of message bodies on a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Encoding {
     /// Newline-joined lines without a final LF, for any consumer.
+    #[default]
     Plain,
     /// The zstd frames as they are stored. Only Packetboat can read them.
     Zstd,

@@ -10,10 +10,11 @@ mod places;
 mod settings;
 
 use std::collections::{HashMap, HashSet};
+use std::mem::discriminant;
 use std::path::Path;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Consumer, Mesh, MeshView, Paths, untagged};
+use crate::model::{Agent, Entry, Mesh, MeshView, Node, Paths, untagged};
 use crate::route::{Hop, Hops, Stop, Way};
 
 pub use limits::{Bound, Limit};
@@ -60,31 +61,29 @@ pub enum Effect {
 /// Everything that changes between two versions of a topology, with the worst first.
 pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     let mut changes = Changes(Vec::new());
-    let (gets_ring, loses_ring) = (consumers_with_ring_in(new, old), consumers_with_ring_in(old, new));
-    let of_other_kind = &gets_ring | &loses_ring;
-    changes.reroutes(old, new, &of_other_kind);
-    let (old_paths, new_paths) = (Paths::of(old), Paths::of(new));
+    let new_units: HashMap<_, _> = new.nodes().map(|node| (node.unit(), node)).collect();
+    let pairs: Vec<_> = old.nodes().map(|node| (node, new_units.get(&node.unit()).copied())).collect();
+    let changes_kind = |(before, now): &&(Node<'_>, Option<Node<'_>>)| {
+        now.is_some_and(|now| discriminant(&now.entry) != discriminant(&before.entry))
+    };
+    changes.reroutes(old, new, &pairs.iter().filter(changes_kind).map(|(node, _)| node.name).collect());
+    let paths = [old, new].map(Paths::of);
     let is_common_same = old.common_view() == new.common_view();
-    let spools: HashMap<_, _> = new.agents.iter().map(|agent| (spool_place(agent), agent)).collect();
-    for agent in &old.agents {
-        match new_paths.agent(&agent.name) {
-            Some(now) => changes.agent((&old_paths, agent), (&new_paths, now), is_common_same),
-            None if loses_ring.contains(&*agent.name) => changes.ring_is_gone(agent),
-            None => changes.agent_is_gone((old, agent), new, spools.get(&spool_place(agent)).copied()),
+    let spools: HashMap<_, _> = new.nodes().filter_map(|node| Some((spool_place(node)?, node))).collect();
+    for &(before, now) in &pairs {
+        match now {
+            Some(now) => changes.node(&paths, before, now, is_common_same),
+            None => changes.node_is_gone(
+                &paths,
+                before,
+                spool_place(before).and_then(|it| spools.get(&it).copied()),
+            ),
         }
     }
-    for agent in new.agents.iter().filter(|agent| old_paths.agent(&agent.name).is_none()) {
-        if gets_ring.contains(&*agent.name) {
-            changes.ring_is_new(agent);
-        } else {
-            changes.add(
-                Effect::Start,
-                &agent.name,
-                format!("is new: systemctl enable --now {}", agent.unit()),
-            );
-        }
+    let old_units: HashSet<_> = old.nodes().map(|node| node.unit()).collect();
+    for node in new.nodes().filter(|node| !old_units.contains(&node.unit())) {
+        changes.add(Effect::Start, node.name, format!("is new: systemctl enable --now {}", node.unit()));
     }
-    changes.consumers(old, new, is_common_same, &of_other_kind);
     changes.queues(old, new);
     changes.brokers(old, new);
     changes.firewall(old, new);
@@ -102,44 +101,59 @@ impl Changes {
         self.0.push(Change { effect, node: node.to_owned(), text: text.into(), limit: None });
     }
 
-    /// Compares an agent that both versions have.
-    fn agent(
-        &mut self,
-        (old, before): (&Paths<'_>, &Agent),
-        (new, now): (&Paths<'_>, &Agent),
-        is_common_same: bool,
-    ) {
-        let (name, unit) = (&now.name, now.unit());
-        let (hosts, dir) =
-            ([before.host.as_deref(), now.host.as_deref()], before.spool.dir.display().to_string());
-        self.host(name, hosts, &unit, Some(dir));
-        let surroundings = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
-        let (listens, dir) = (before.listen != now.listen, before.spool.dir != now.spool.dir);
-        if dir {
-            let (from, to) = (before.spool.dir.display(), now.spool.dir.display());
+    /// Compares a node that both versions have. A consumer counts as an agent in a version in which it has a ring.
+    fn node(&mut self, paths: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>, is_common_same: bool) {
+        let Node { name, .. } = now;
+        let unit = now.unit();
+        let dirs = match (before.entry, now.entry) {
+            (Entry::Consumer(_), Entry::Agent(consumer)) => return self.ring_is_new(consumer),
+            (Entry::Agent(consumer), Entry::Consumer(_)) => return self.ring_is_gone(consumer),
+            (Entry::Agent(old), Entry::Agent(new)) => Some([&old.spool.dir, &new.spool.dir]),
+            (Entry::Consumer(_), Entry::Consumer(_)) => None,
+        };
+        self.host(name, [before.host, now.host], &unit, dirs.map(|[old, _]| old.display().to_string()));
+        let moved = dirs.filter(|[old, new]| old != new).map(|dirs| dirs.map(|dir| dir.display()));
+        if let Some([from, to]) = &moved {
             let text = format!(
                 "its backlog stays in {from}; while the agent is stopped, move that directory to {to}"
             );
             self.add(Effect::Orphan, name, text);
         }
-        self.successor((old.mesh(), before), (new.mesh(), now));
-        if listens || dir {
-            let keys = [("listen", listens), ("spool.dir", dir)];
-            let keys: Vec<_> = keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
-            let text = format!("another {}: systemctl restart {unit}", keys.join(" and "));
-            self.add(Effect::Restart, name, text);
-        } else if before != now || !is_common_same || surroundings(old) != surroundings(new) {
+        self.successor(paths, before, now);
+        let keys = [("listen", before.listen != now.listen), ("spool.dir", moved.is_some())];
+        let keys: Vec<_> = keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
+        let surroundings = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
+        if !keys.is_empty() {
+            self.add(
+                Effect::Restart,
+                name,
+                format!("another {}: systemctl restart {unit}", keys.join(" and ")),
+            );
+        } else if before.entry != now.entry
+            || !is_common_same
+            || surroundings(&paths[0]) != surroundings(&paths[1])
+        {
             self.add(Effect::Reload, name, format!("systemctl reload {unit}"));
         }
     }
 
-    /// Compares an agent with the one that has its spool afterwards.
-    fn successor(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
-        self.backlogs(before, now);
-        if before.1 != now.1 {
-            self.spool_limit(before.1, now.1);
-            self.clients(before.1, now.1);
-            self.agent_settings(before.1, now.1);
+    /// Compares a node with the one that has its spool and its clients afterwards.
+    fn successor(&mut self, [old, new]: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>) {
+        match (before.entry, now.entry) {
+            (Entry::Agent(old_agent), Entry::Agent(agent)) => {
+                self.backlogs((old.mesh(), old_agent), (new.mesh(), agent));
+                if old_agent != agent {
+                    self.spool_limit(old_agent, agent);
+                    self.listeners(before, now);
+                    self.clients(old_agent, agent);
+                    self.agent_settings(old_agent, agent);
+                }
+            }
+            (Entry::Consumer(old_consumer), Entry::Consumer(consumer)) => {
+                self.listeners(before, now);
+                self.consumer_settings(old_consumer, consumer);
+            }
+            _ => {}
         }
     }
 
@@ -152,20 +166,18 @@ impl Changes {
         }
     }
 
-    /// An agent that the new version does not have. `heir` is the agent with a new name that uses its spool.
-    fn agent_is_gone(&mut self, (old, agent): (&Mesh, &Agent), new: &Mesh, heir: Option<&Agent>) {
-        let (name, dir) = (&agent.name, agent.spool.dir.display());
-        let stop = format!("systemctl disable --now {}", agent.unit());
-        match heir {
-            Some(heir) => {
-                self.add(Effect::Stop, name, format!("`{}` takes over its spool: {stop}", heir.name));
-                self.successor((old, agent), (new, heir));
-            }
-            None => {
-                self.add(Effect::Stop, name, format!("is gone: {stop}"));
-                let text = format!("its backlog stays in {dir}; let it drain before you stop the agent");
-                self.add(Effect::Orphan, name, text);
-            }
+    /// A node that the new version does not have. `successor` is the agent with a new name that uses its spool.
+    fn node_is_gone(&mut self, paths: &[Paths<'_>; 2], node: Node<'_>, successor: Option<Node<'_>>) {
+        let stop = format!("systemctl disable --now {}", node.unit());
+        if let Some(successor) = successor {
+            self.add(Effect::Stop, node.name, format!("`{}` takes over its spool: {stop}", successor.name));
+            return self.successor(paths, node, successor);
+        }
+        self.add(Effect::Stop, node.name, format!("is gone: {stop}"));
+        if let Some((_, dir)) = spool_place(node) {
+            let text =
+                format!("its backlog stays in {}; let it drain before you stop the agent", dir.display());
+            self.add(Effect::Orphan, node.name, text);
         }
     }
 
@@ -183,49 +195,6 @@ impl Changes {
             format!("the backlogs of its ring stay in {dir}; let them drain first"),
         );
         self.add(Effect::Restart, name, format!("no ring: systemctl restart {}", consumer.unit()));
-    }
-
-    /// Compares the consumers without a ring. Those `of_other_kind` have a ring in one version.
-    fn consumers(&mut self, old: &Mesh, new: &Mesh, is_common_same: bool, of_other_kind: &HashSet<&str>) {
-        let is_same_kind = |consumer: &&Consumer| !of_other_kind.contains(&*consumer.name);
-        let unit = |consumer: &Consumer| format!("packetboat-consumer@{}", consumer.name);
-        let [old_consumers, new_consumers]: [HashMap<_, _>; 2] =
-            [old, new].map(|mesh| mesh.consumers.iter().map(|consumer| (&consumer.name, consumer)).collect());
-        for consumer in old.consumers.iter().filter(is_same_kind) {
-            let name = &consumer.name;
-            if let Some(now) = new_consumers.get(name) {
-                self.host(name, [consumer.host.as_deref(), now.host.as_deref()], &unit(now), None);
-                self.listeners(name, (&consumer.listen, &consumer.tls), (&now.listen, &now.tls));
-                self.consumer_settings(consumer, now);
-            }
-            match new_consumers.get(name).copied() {
-                None => self.add(
-                    Effect::Stop,
-                    name,
-                    format!("is gone: systemctl disable --now {}", unit(consumer)),
-                ),
-                Some(now) if now.listen != consumer.listen => {
-                    self.add(
-                        Effect::Restart,
-                        name,
-                        format!("another listen: systemctl restart {}", unit(now)),
-                    );
-                }
-                Some(now) if now != consumer || !is_common_same => {
-                    self.add(Effect::Reload, name, format!("systemctl reload {}", unit(now)));
-                }
-                Some(_) => {}
-            }
-        }
-        for consumer in
-            new.consumers.iter().filter(is_same_kind).filter(|now| !old_consumers.contains_key(&now.name))
-        {
-            self.add(
-                Effect::Start,
-                &consumer.name,
-                format!("is new: systemctl enable --now {}", unit(consumer)),
-            );
-        }
     }
 
     /// Compares the next hops of each place that both versions have.
@@ -294,22 +263,16 @@ fn targets(hops: &[Hop<'_>]) -> String {
     if all.is_empty() { NOWHERE.to_owned() } else { format!("to {}", all.join(" and ")) }
 }
 
-/// The consumers that have a ring in `one` version, where they count as agents, and none in the `other`.
-fn consumers_with_ring_in<'m>(one: &'m Mesh, other: &Mesh) -> HashSet<&'m str> {
-    let with_ring = one.agents.iter().filter(|agent| agent.is_consumer).map(|agent| &*agent.name);
-    with_ring.filter(|name| other.consumers.iter().any(|consumer| consumer.name == *name)).collect()
-}
-
 /// The names of all nodes.
 fn nodes(mesh: &Mesh) -> HashSet<&str> {
     let brokers = mesh.brokers.iter().map(|broker| &*broker.name);
-    let agents = mesh.agents.iter().map(|agent| &*agent.name);
-    brokers.chain(agents).chain(mesh.consumers.iter().map(|consumer| &*consumer.name)).collect()
+    brokers.chain(mesh.nodes().map(|node| node.name)).collect()
 }
 
 /// Where the spool of an agent is. No two agents of a mesh have the same place.
-fn spool_place(agent: &Agent) -> (Machine, &Path) {
-    (Machine::of(agent.host.as_deref()), &agent.spool.dir)
+fn spool_place(node: Node<'_>) -> Option<(Machine, &Path)> {
+    let Entry::Agent(agent) = node.entry else { return None };
+    Some((Machine::of(node.host), &agent.spool.dir))
 }
 
 #[cfg(test)]

@@ -145,9 +145,7 @@ impl<'m> Hops<'m> {
         for hop in mesh.hops() {
             from.entry(hop.from.clone()).or_default().push(hop);
         }
-        let of_agents = mesh.agents.iter().map(|agent| (&*agent.name, &*agent.rules));
-        let rules =
-            of_agents.chain(mesh.consumers.iter().map(|consumer| (&*consumer.name, &*consumer.rules)));
+        let rules = mesh.nodes().map(|node| (node.name, node.rules));
         let from = from.into_iter().map(|(stop, hops)| {
             let routes = routes(&hops);
             (stop, (hops, routes))

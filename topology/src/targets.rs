@@ -51,17 +51,9 @@ pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
 impl Mesh {
     /// All agents and consumers, in the order of the file.
     pub fn targets(&self, scraper: Scraper<'_>) -> Vec<Target<'_>> {
-        let agents = self.agents.iter().map(|it| Target {
-            name: &it.name,
-            region: it.region.as_deref(),
-            url: scraper.url(it.host.as_deref(), &it.listen),
-        });
-        let consumers = self.consumers.iter().map(|it| Target {
-            name: &it.name,
-            region: None,
-            url: scraper.url(it.host.as_deref(), &it.listen),
-        });
-        agents.chain(consumers).collect()
+        self.nodes()
+            .map(|it| Target { name: it.name, region: it.region, url: scraper.url(it.host, it.listen) })
+            .collect()
     }
 }
 

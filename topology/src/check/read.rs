@@ -16,6 +16,7 @@ pub(crate) mod machines;
 pub(crate) mod measures;
 mod name_templates;
 pub(crate) mod node_index;
+pub(crate) mod nodes;
 pub(crate) mod pacing;
 pub(crate) mod polls;
 pub(crate) mod prometheus;

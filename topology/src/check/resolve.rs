@@ -1,7 +1,6 @@
 //! Builds the model from the drafts. The names of nodes become addresses.
 
 mod admission;
-mod agents;
 mod consumers;
 mod reach;
 mod upstreams;

@@ -112,6 +112,11 @@ impl Ring {
         &self.stores
     }
 
+    /// The addresses of the stores.
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        self.stores.iter().map(|store| store.endpoint.clone()).collect()
+    }
+
     /// Whether each name has the same caches as in the `other` ring. Their ports may differ.
     pub(crate) fn places_names_as(&self, other: &Self) -> bool {
         let without_ports = |ring: &Self| {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Agent, Broker, Consumer, Management, Mesh, Protocol, TlsServer};
+use super::{Broker, Entry, Management, Mesh, Node, Protocol};
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -53,12 +53,7 @@ pub struct ListedBroker {
 impl Mesh {
     /// All its nodes.
     pub fn roster(&self) -> Roster {
-        let members: Vec<_> = self
-            .agents
-            .iter()
-            .map(Member::agent)
-            .chain(self.consumers.iter().map(Member::consumer))
-            .collect();
+        let members: Vec<_> = self.nodes().map(Member::of).collect();
         let mut queues: HashMap<&str, BTreeSet<&String>> =
             self.brokers.iter().map(|broker| (&*broker.name, BTreeSet::new())).collect();
         for link in self.agents.iter().flat_map(|agent| &agent.forward) {
@@ -84,42 +79,28 @@ impl Mesh {
 }
 
 impl Member {
-    fn agent(agent: &Agent) -> Self {
-        let sends_to: BTreeSet<_> = agent.forward.iter().flat_map(|link| &link.to).collect();
+    fn of(node: Node<'_>) -> Self {
+        let (sends_to, drains): (BTreeSet<_>, Box<[_]>) = match node.entry {
+            Entry::Agent(agent) => (
+                agent.forward.iter().flat_map(|link| &link.to).collect(),
+                agent.collect.iter().map(|collect| (collect.from.clone(), collect.queue.clone())).collect(),
+            ),
+            Entry::Consumer(consumer) => {
+                (BTreeSet::new(), Box::from([(consumer.from.clone(), consumer.queue.clone())]))
+            }
+        };
         Self {
-            name: agent.name.clone(),
-            is_consumer: false,
-            region: agent.region.clone(),
-            host: agent.host.clone(),
-            http: agent.listen.plain(Protocol::Pages),
-            https: agent.listen.tls(Protocol::Pages),
-            wants_certificate: wants_certificate(agent.tls.as_ref()),
+            name: node.name.to_owned(),
+            is_consumer: matches!(node.entry, Entry::Consumer(_)),
+            region: node.region.map(str::to_owned),
+            host: node.host.map(str::to_owned),
+            http: node.listen.plain(Protocol::Pages),
+            https: node.listen.tls(Protocol::Pages),
+            wants_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
             sends_to: sends_to.into_iter().cloned().collect(),
-            drains: agent
-                .collect
-                .iter()
-                .map(|collect| (collect.from.clone(), collect.queue.clone()))
-                .collect(),
+            drains,
         }
     }
-
-    fn consumer(consumer: &Consumer) -> Self {
-        Self {
-            name: consumer.name.clone(),
-            is_consumer: true,
-            region: None,
-            host: consumer.host.clone(),
-            http: consumer.listen.plain(Protocol::Pages),
-            https: consumer.listen.tls(Protocol::Pages),
-            wants_certificate: wants_certificate(consumer.tls.as_ref()),
-            sends_to: Box::default(),
-            drains: [(consumer.from.clone(), consumer.queue.clone())].into(),
-        }
-    }
-}
-
-fn wants_certificate(tls: Option<&TlsServer>) -> bool {
-    tls.is_some_and(|tls| tls.client_ca.is_some())
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::{LabelTemplate, TlsClient};
 
 /// How to connect to a STOMP upstream, and which headers to send there.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct StompUpstream {
     /// In failover order, never empty.
     pub endpoints: Vec<Endpoint>,
@@ -127,6 +127,13 @@ pub enum Upstream {
     Database(Database),
 }
 
+/// A STOMP upstream without endpoints. It stands in until the names of nodes are resolved.
+impl Default for Upstream {
+    fn default() -> Self {
+        Self::Stomp(StompUpstream::default())
+    }
+}
+
 impl Upstream {
     /// The database, if it is one.
     pub fn database(&self) -> Option<&Database> {
@@ -219,14 +226,6 @@ pub struct PrometheusUpstream {
     pub labels: Vec<LabelTemplate>,
     /// `None`: the node connects straight to the database. The box keeps [`Database`] small.
     pub proxy: Option<Box<Proxy>>,
-}
-
-impl PrometheusUpstream {
-    /// Remote write to `url` without any settings.
-    pub(crate) fn plain(url: HttpUrl) -> Self {
-        let (tls, headers, labels) = Default::default();
-        Self { url, login: None, passcode_file: None, tls, headers, labels, proxy: None }
-    }
 }
 
 /// A Graphite and the pool of connections to it.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::limits::tighter;
 use super::{ALL, Changes, Effect};
-use crate::model::{Agent, Listen, ListenKey, Mesh, Protocol, TlsServer, User};
+use crate::model::{Agent, Listen, ListenKey, Mesh, Node, Protocol, User};
 
 impl Changes {
     pub(super) fn queues(&mut self, old: &Mesh, new: &Mesh) {
@@ -21,7 +21,6 @@ impl Changes {
 
     pub(super) fn clients(&mut self, before: &Agent, now: &Agent) {
         let name = &now.name;
-        self.listeners(name, (&before.listen, &before.tls), (&now.listen, &now.tls));
         self.users(before, now);
         if before.serve && !now.serve {
             self.add(Effect::Refuse, name, "refuses subscribers");
@@ -53,12 +52,9 @@ impl Changes {
         }
     }
 
-    pub(super) fn listeners(
-        &mut self,
-        name: &str,
-        (before, old_tls): (&Listen, &Option<TlsServer>),
-        (now, new_tls): (&Listen, &Option<TlsServer>),
-    ) {
+    pub(super) fn listeners(&mut self, old: Node<'_>, new: Node<'_>) {
+        let Node { name, listen: now, .. } = new;
+        let before = old.listen;
         for (key, address) in before.ports.iter().filter(|&listener| !is_covered(listener, now)) {
             self.add(Effect::Refuse, name, format!("clients of `{key}` at {address} need another address"));
         }
@@ -79,7 +75,7 @@ impl Changes {
                 format!("other hosts can reach `{key}` at {address}, if the firewall lets them"),
             );
         }
-        let (Some(old_tls), Some(new_tls)) = (old_tls, new_tls) else { return };
+        let (Some(old_tls), Some(new_tls)) = (old.tls, new.tls) else { return };
         match &new_tls.client_ca {
             ca if *ca == old_tls.client_ca => {}
             Some(ca) => {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use super::{ALL, Changes, Effect};
 use crate::check::machines::Machine;
 use crate::flows::ANY_NODE;
-use crate::model::{Broker, Mesh, StompUpstream};
+use crate::model::{Broker, Mesh, Node, StompUpstream};
 use crate::targets::Scraper;
 
 impl Changes {
@@ -128,8 +128,6 @@ impl Changes {
 
 /// The brokers that a node dials.
 fn used_brokers(mesh: &Mesh) -> Vec<&Broker> {
-    let dials =
-        mesh.agents.iter().flat_map(|it| it.dials()).chain(mesh.consumers.iter().flat_map(|it| it.dials()));
-    let dialled: HashSet<&str> = dials.flat_map(|dial| dial.to).collect();
+    let dialled: HashSet<&str> = mesh.nodes().flat_map(Node::dials).flat_map(|dial| dial.to).collect();
     mesh.brokers.iter().filter(|broker| dialled.contains(&*broker.name)).collect()
 }

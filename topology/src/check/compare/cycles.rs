@@ -104,7 +104,7 @@ impl EndpointKind {
 impl<'d, 'c> Lookalikes<'d, 'c> {
     fn of(agents: &[&'d AgentDraft<'c>], said: EndpointKind) -> Self {
         let readable = agents.iter().enumerate().filter_map(|(number, agent)| {
-            Some((number, agent.listeners.as_ref().ok()?, agent.host.as_ref().ok()?.as_deref()))
+            Some((number, agent.node.listeners.as_ref().ok()?, agent.node.host.as_ref().ok()?.as_deref()))
         });
         let listeners = readable.flat_map(|(number, listeners, host)| {
             said.listeners(listeners).map(move |listener| ((number, listener), listener.addr, host))
@@ -133,10 +133,10 @@ impl<'d, 'c> Edges<'d, 'c> {
         queues: &'d [Queue],
     ) -> Edges<'d, 'c> {
         let mut edges = Edges {
-            names: agents.iter().map(|agent| agent.name).collect(),
+            names: agents.iter().map(|agent| agent.node.name).collect(),
             from: vec![Vec::new(); agents.len()],
             ends: HashSet::new(),
-            agents: agents.iter().enumerate().map(|(number, agent)| (agent.name, number)).collect(),
+            agents: agents.iter().enumerate().map(|(number, agent)| (agent.node.name, number)).collect(),
             brokers: brokers.iter().map(|(name, _)| (*name, HashMap::new())).collect(),
         };
         let urls: HashMap<&str, &[Endpoint]> = brokers.iter().copied().collect();
@@ -145,7 +145,9 @@ impl<'d, 'c> Edges<'d, 'c> {
         let mut written = Vec::new();
         for consumer in consumers {
             let Some((from, queue)) = consumer.from().zip(consumer.queue(queues)) else { continue };
-            for edge in like_graphite.behind(consumer.endpoints(), &consumer.host, consumer.graphite_at()) {
+            for edge in
+                like_graphite.behind(consumer.endpoints(), &consumer.node.host, consumer.graphite_at())
+            {
                 written.extend(edges.node(from, queue).map(|from| (from, edge)));
             }
         }
@@ -156,9 +158,9 @@ impl<'d, 'c> Edges<'d, 'c> {
         for (number, agent) in agents.iter().enumerate() {
             for link in &agent.links {
                 edges.add_link(number, link, queues);
-                let mut met = like_graphite.behind(&link.graphite(), &agent.host, link.to());
+                let mut met = like_graphite.behind(link.graphite(), &agent.node.host, link.to());
                 for urls in link.nodes().filter_map(|to| urls.get(to)) {
-                    met.extend(like_broker.behind(urls, &agent.host, link.to()));
+                    met.extend(like_broker.behind(urls, &agent.node.host, link.to()));
                 }
                 met.into_iter().for_each(|(to, place)| edges.add(number, to, place));
             }

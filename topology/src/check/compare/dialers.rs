@@ -20,15 +20,15 @@ impl<'c> Dialers<'c> {
         let mut dialers = Dialers::default();
         for agent in agents {
             for to in agent.links.iter().flat_map(|link| link.nodes()) {
-                dialers.add(to, agent.name, false);
+                dialers.add(to, agent.node.name, false);
             }
             for collect in &agent.collects {
-                dialers.add(collect.from, agent.name, true);
+                dialers.add(collect.from, agent.node.name, true);
             }
         }
         for consumer in consumers {
             if let Some(from) = consumer.from() {
-                dialers.add(from, consumer.name, true);
+                dialers.add(from, consumer.node.name, true);
             }
         }
         dialers
@@ -42,7 +42,7 @@ impl<'c> Dialers<'c> {
     /// Whether clients may subscribe to the queues of `agent`. They may if `serve` says so, if the agent has
     /// no links, or if a node subscribes to it.
     pub(crate) fn serves(&self, agent: &AgentDraft<'_>) -> Checked<bool> {
-        Ok(agent.serve?.unwrap_or(false) || agent.links.is_empty() || self.drained.contains(agent.name))
+        Ok(agent.serve?.unwrap_or(false) || agent.links.is_empty() || self.drained.contains(agent.node.name))
     }
 
     /// Whether `node` dials `agent`.

@@ -5,9 +5,9 @@ use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use crate::check::read::fault_list::Checked;
-use crate::check::read::listeners::{Listener, Listeners};
+use crate::check::read::listeners::Listener;
 use crate::check::read::machines::Machine;
+use crate::check::read::nodes::NodeDraft;
 use crate::check::read::value::Value;
 
 /// The ports and the Unix sockets that are taken, by machine.
@@ -21,8 +21,8 @@ pub(crate) struct Ports<'c> {
 
 impl<'c> Ports<'c> {
     /// Takes the ports of a node. A node with a faulty `host` or `listen` is left out.
-    pub(crate) fn take(&mut self, host: &Checked<Option<String>>, listeners: &Checked<Listeners<'c>>) {
-        let (Ok(host), Ok(listeners)) = (host, listeners) else {
+    pub(crate) fn take(&mut self, node: &NodeDraft<'c>) {
+        let (Ok(host), Ok(listeners)) = (&node.host, &node.listeners) else {
             return;
         };
         let machine = Machine::of(host.as_deref());

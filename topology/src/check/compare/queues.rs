@@ -22,7 +22,7 @@ pub(crate) fn check_limits(top: &Section<'_>, queues: &[Queue], agents: &[&Agent
         // The limit is for all agents, so one agent with a larger spool is enough.
         let counts = bytes <= SPOOL_BYTES_DEFAULT || agents.iter().any(|agent| said(agent).is_some());
         if let Some(agent) = too_small.or(agents.first().filter(|_| !counts)) {
-            let agent = plain(agent.name);
+            let agent = plain(agent.node.name);
             let message =
                 format!("is more than the whole spool of `{agent}` may hold, so it would never count");
             at.fault_at(

@@ -10,7 +10,7 @@ use crate::check::read::spools::Spool;
 pub(crate) fn check(agents: &[&AgentDraft<'_>]) {
     let mut by_machine: HashMap<Machine, Vec<&Spool<'_>>> = HashMap::new();
     for agent in agents {
-        if let (Ok(host), Ok(spool)) = (&agent.host, &agent.spool) {
+        if let (Ok(host), Ok(spool)) = (&agent.node.host, &agent.spool) {
             by_machine.entry(Machine::of(host.as_deref())).or_default().push(spool);
         }
     }

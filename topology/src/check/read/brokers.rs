@@ -103,8 +103,7 @@ pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
         subscribe_headers,
         tls: tls?.or_else(|| is_tls.then(TlsClient::default)),
         prefer_first: prefer_first?.unwrap_or(false),
-        is_agent: false,
-        proxy: None,
+        ..StompUpstream::default()
     };
     Ok(Broker { name: name.to_owned(), stomp, management: management? })
 }

@@ -3,16 +3,17 @@
 use std::collections::HashMap;
 
 use super::brokers::{PREFER_FIRST, TLS};
-use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
+use super::credentials::{LOGIN, PASSCODE_FILE};
 use super::fault_list::Checked;
 use super::links::{LinkDraft, node_name};
+use super::nodes::DialDraft;
 use super::pacing::{FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::value::Value;
-use super::{pacing, queues};
-use crate::model::{Pacing, Queue, TlsClient};
+use super::{pacing, queues, tls};
+use crate::model::{Pacing, Queue};
 use crate::yaml::Node;
 
 const KEYS: &[Key] = &[
@@ -41,10 +42,8 @@ pub(crate) struct CollectDraft<'c> {
     pub(crate) from_at: Value<'c>,
     pub(crate) name: Checked<String>,
     pub(crate) queue: Checked<Option<String>>,
-    pub(crate) credentials: Checked<Credentials>,
-    pub(crate) tls: Checked<Option<TlsClient>>,
-    pub(crate) prefer_first: Checked<Option<bool>>,
-    pub(crate) pacing: Checked<Pacing>,
+    pub(crate) dial: DialDraft<'c>,
+    pub(crate) pacing: Pacing,
     pub(crate) section: Section<'c>,
 }
 
@@ -57,14 +56,9 @@ impl CollectDraft<'_> {
 }
 
 /// Reads one entry or a list of entries.
-pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<Vec<CollectDraft<'c>>> {
-    let items = match at.node() {
-        Node::List(list) if list.is_empty() => Vec::new(),
-        Node::List(_) => at.items(FIX)?,
-        _ => vec![at.clone()],
-    };
+pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Vec<CollectDraft<'c>> {
     // A faulty entry does not hide the others.
-    Ok(items.iter().filter_map(|item| one(item, queues).ok()).collect())
+    at.zero_or_more().iter().filter_map(|item| one(item, queues).ok()).collect()
 }
 
 fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
@@ -80,9 +74,7 @@ fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
         from_at,
         name: section.get("name").map_or(Ok(from.to_owned()), Value::name),
         queue,
-        credentials: Credentials::read(&section),
-        tls: section.read("tls", super::tls::client),
-        prefer_first: section.read("prefer_first", Value::flag),
+        dial: DialDraft::read(&section, tls::client),
         pacing: pacing::read(&section),
         section,
     })

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use super::brokers::PREFER_FIRST;
-use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
-use super::fault_list::{Checked, FaultText, every};
-use super::listeners::{CONSUMER_KEYS, Guards, Listeners};
+use super::credentials::{LOGIN, PASSCODE_FILE};
+use super::fault_list::{Checked, FaultText, by_ref, every};
+use super::listeners::{CONSUMER_KEYS, Listeners};
+use super::nodes::{DialDraft, NodeDraft};
 use super::pacing::{FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::spools::{self, Spool};
-use super::tls::{self, NodeTls};
+use super::tls;
 use super::value::Value;
-use super::{addresses, graphite, machines, pacing, prometheus, rings, rules};
-use crate::model::{Database, Endpoint, GraphiteUpstream, Pacing, PrometheusUpstream, Queue, Ring, Rule};
+use super::{addresses, graphite, pacing, prometheus, rings, rules};
+use crate::model::{Consumer, Database, Endpoint, Queue, Ring, StompUpstream};
 use crate::names::plain;
 use crate::yaml::Node;
 
@@ -57,61 +58,46 @@ const CONNECTIONS: usize = 4;
 
 /// A consumer whose `from` is not resolved yet.
 pub(crate) struct ConsumerDraft<'c> {
-    pub(crate) host: Checked<Option<String>>,
-    pub(crate) listeners: Checked<Listeners<'c>>,
-    pub(crate) name: &'c str,
-    pub(crate) tls: Checked<Option<NodeTls>>,
-    pub(crate) credentials: Checked<Credentials>,
-    pub(crate) prefer_first: Checked<Option<bool>>,
-    pub(crate) pacing: Checked<Pacing>,
+    /// The consumer without the node and the queue that it drains. With a ring, its database has the addresses of all stores.
+    /// `None` if its database is faulty.
+    pub(crate) model: Option<Consumer>,
+    pub(crate) node: NodeDraft<'c>,
+    pub(crate) dial: DialDraft<'c>,
     pub(crate) section: Section<'c>,
     pub(crate) from: Checked<Value<'c>>,
-    /// With a ring, it has the addresses of all stores.
-    pub(crate) database: Checked<Database>,
     /// Its ring, and the spool that a ring needs.
-    pub(crate) ring: Checked<Option<(Arc<Ring>, Spool<'c>)>>,
-    pub(crate) rules: Checked<Vec<Rule>>,
+    pub(crate) ring: Option<(Arc<Ring>, Spool<'c>)>,
 }
 
 impl<'c> ConsumerDraft<'c> {
     pub(crate) fn read(name: &'c str, at: &Value<'c>) -> Checked<ConsumerDraft<'c>> {
         let section = Section::open(at.clone(), KEYS)?;
-        let listeners = Listeners::of_consumer(&section, name);
-        let tls = section.read("tls", tls::node);
-        if let Ok(listeners) = &listeners {
-            let guards = Guards { users: false, certificates: tls::asks_for_certificates(&tls) };
-            if let Ok(open) = section.read("open", Value::flag) {
-                listeners.check_open(open.unwrap_or(false), guards);
-            }
-            if let Ok(tls) = &tls {
-                listeners.check_tls(&section, tls.as_ref());
-            }
-        }
+        let node = NodeDraft::read(&section, name, Listeners::of_consumer);
         let from = section.need("from", "name the broker or agent to drain", |at| Ok(at.clone()));
         let ring = ring(&section, name);
         let database = match &ring {
-            Ok(Some((ring, _))) => {
-                pool(&section, Ok(ring.stores().iter().map(|store| store.endpoint.clone()).collect()))
-            }
+            Ok(Some((ring, _))) => pool(&section, Ok(ring.endpoints())),
             Ok(None) => database(&section),
-            Err(reported) => Err(*reported),
+            Err(_) => None,
         };
         let pacing = pacing::read(&section);
-        let is_strict = database.as_ref().is_ok_and(Database::needs_order);
-        Ok(ConsumerDraft {
-            host: section.read("host", machines::host),
-            listeners,
-            name,
-            tls,
-            credentials: Credentials::read(&section),
-            prefer_first: section.read("prefer_first", Value::flag),
-            pacing: if is_strict { pacing.map(Pacing::strict) } else { pacing },
-            from,
+        let mut dial = DialDraft::read(&section, |_| by_ref(&node.tls).map(|_| node.client_tls()));
+        dial.tls_at.take_if(|_| node.listeners.as_ref().map_or(true, |it| it.has(|key| key.is_tls)));
+        let rules = rules::read(&section).unwrap_or_default();
+        let model = database.map(|database| Consumer {
+            name: name.to_owned(),
+            host: node.host.clone().unwrap_or_default(),
+            from: String::new(),
+            broker: StompUpstream::default(),
+            queue: String::new(),
+            pacing: if database.needs_order() { pacing.strict() } else { pacing },
             database,
-            ring,
-            rules: rules::read(&section),
-            section,
-        })
+            rules,
+            listen: node.listen(),
+            tls: node.server_tls(),
+            client_tls: node.client_tls(),
+        });
+        Ok(ConsumerDraft { model, node, dial, section, from, ring: ring.unwrap_or_default() })
     }
 
     /// The name of the node that it drains.
@@ -133,9 +119,9 @@ impl<'c> ConsumerDraft<'c> {
 
     /// The addresses of its Graphite.
     pub(crate) fn endpoints(&self) -> &[Endpoint] {
-        match &self.database {
-            Ok(Database::Graphite(graphite)) => &graphite.endpoints,
-            Ok(Database::Prometheus(_)) | Err(_) => &[],
+        match self.model.as_ref().map(|consumer| &consumer.database) {
+            Some(Database::Graphite(graphite)) => &graphite.endpoints,
+            _ => &[],
         }
     }
 
@@ -157,7 +143,7 @@ fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spo
     }
 }
 
-fn database(section: &Section<'_>) -> Checked<Database> {
+fn database(section: &Section<'_>) -> Option<Database> {
     let Some(to) = section.get("to") else {
         let fix = "write a list such as [127.0.0.1:2003], or name the database under `to`";
         let endpoints = section.need("graphite", fix, |at| graphites(at, listed_graphite));
@@ -169,11 +155,11 @@ fn database(section: &Section<'_>) -> Checked<Database> {
     if names_graphite(to) {
         return pool(section, graphites(to, pooled_graphite));
     }
-    let upstream = remote_write(to)?;
+    let database = remote_write(to)?;
     for at in ["connections", "confirm", "fresh_first"].iter().filter_map(|key| section.get(key)) {
         at.fault("has no effect on Prometheus remote write", "remove the key");
     }
-    Ok(Database::Prometheus(upstream))
+    Some(database)
 }
 
 /// Whether `to` is meant for Graphite. No other database has a list of addresses.
@@ -208,7 +194,7 @@ fn pooled_graphite(text: &str) -> Result<Endpoint, FaultText> {
 }
 
 /// The address of remote write, or a map with its settings.
-fn remote_write(at: &Value<'_>) -> Checked<PrometheusUpstream> {
+fn remote_write(at: &Value<'_>) -> Option<Database> {
     let url = |at: &Value<'_>| {
         at.parse(|text| match prometheus::url(text)? {
             Some(url) => Ok(url),
@@ -218,21 +204,17 @@ fn remote_write(at: &Value<'_>) -> Checked<PrometheusUpstream> {
             None => Err(FaultText::new(format!("`{}` is no address of a database", plain(text)), TO_FIX)),
         })
     };
-    let Node::Map(_) = at.node() else { return Ok(PrometheusUpstream::plain(url(at)?)) };
-    let section = Section::open(at.clone(), prometheus::KEYS)?;
+    let section = match at.node() {
+        Node::Map(_) => Section::open(at.clone(), prometheus::KEYS).ok()?,
+        _ => Section::short("url", at),
+    };
     let url = section.need("url", "write prometheus+https://HOST/api/v1/write", url);
-    let (credentials, tls) = (Credentials::read(&section), section.read("tls", tls::client));
-    prometheus::Extras::read(&section)?.upstream(url?, credentials?, tls?, &section)
+    prometheus::database(&section, url.ok(), &DialDraft::read(&section, tls::client))
 }
 
-fn pool(section: &Section<'_>, endpoints: Checked<Vec<Endpoint>>) -> Checked<Database> {
-    let connections = section.read("connections", graphite::connections);
-    let confirm = graphite::confirm(section);
-    Ok(Database::Graphite(GraphiteUpstream {
-        endpoints: endpoints?,
-        connections: connections?.unwrap_or(CONNECTIONS),
-        confirm: confirm?,
-    }))
+fn pool(section: &Section<'_>, endpoints: Checked<Vec<Endpoint>>) -> Option<Database> {
+    Some(graphite::pool(section, endpoints.unwrap_or_default(), CONNECTIONS))
+        .filter(|it| !it.endpoints().is_empty())
 }
 
 #[cfg(test)]

@@ -1,10 +1,8 @@
 //! Reads the Graphite settings of a link or a consumer.
 
-use super::fault_list::Checked;
 use super::section::Section;
 use super::shape::{Key, Shape};
-use super::value::Value;
-use crate::model::GraphiteConfirm;
+use crate::model::{Database, Endpoint, GraphiteConfirm, GraphiteUpstream};
 
 /// A larger pool does not make carbon faster.
 const CONNECTIONS_MAX: usize = 64;
@@ -20,14 +18,12 @@ pub(crate) const CONFIRM: Key = Key::new(
     "The signal that counts as Graphite's receipt: it answers a half-close, or its kernel has every byte.",
 );
 
-/// Reads the number of connections.
-pub(crate) fn connections(at: &Value<'_>) -> Checked<usize> {
-    at.count(CONNECTIONS_MAX)
-}
-
-/// Reads the signal that counts as a receipt. The default is the FIN that answers a half-close.
-pub(crate) fn confirm(section: &Section<'_>) -> Checked<GraphiteConfirm> {
-    let choices = [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
-    let given = section.read("confirm", |at| at.choice(&choices))?;
-    Ok(given.unwrap_or(GraphiteConfirm::HalfClose))
+/// Reads the pool of connections to `endpoints`. It has so many `connections` by default.
+pub(crate) fn pool(section: &Section<'_>, endpoints: Vec<Endpoint>, connections: usize) -> Database {
+    let receipts = [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
+    Database::Graphite(GraphiteUpstream {
+        endpoints,
+        connections: section.value("connections", |at| at.count(CONNECTIONS_MAX)).unwrap_or(connections),
+        confirm: section.value("confirm", |at| at.choice(&receipts)).unwrap_or(GraphiteConfirm::HalfClose),
+    })
 }

@@ -4,9 +4,9 @@ use super::fault_list::Checked;
 use super::measures;
 use super::section::Section;
 use super::shape::{Key, Shape};
-use super::spools::MAX_SIZE;
+use super::spools::{MAX_SIZE, Spool};
 use super::value::Value;
-use crate::model::{Hold, SPOOL_BYTES_DEFAULT, SpoolSettings};
+use crate::model::Hold;
 
 pub(crate) const KEYS: &[Key] = &[
     Key::required(
@@ -17,32 +17,13 @@ pub(crate) const KEYS: &[Key] = &[
     MAX_SIZE,
 ];
 
-/// The `hold` of a link as written.
-pub(crate) struct HoldDraft<'c> {
-    hold: Hold,
-    section: Section<'c>,
-}
-
-impl<'c> HoldDraft<'c> {
-    pub(crate) fn read(at: &Value<'c>) -> Checked<HoldDraft<'c>> {
-        let section = Section::open(at.clone(), KEYS)?;
-        let time = section.need("for", "write how long to keep confirmed metrics, such as 24h", |value| {
-            value.parse(measures::age)
-        });
-        let max_size = section.read("max_size", |value| value.parse(measures::size));
-        Ok(HoldDraft { hold: Hold { time: time?, max_size_bytes: max_size? }, section })
-    }
-
-    /// The checked settings. Held batches lie in the spool, so they cannot take more than the spool may.
-    pub(crate) fn within(&self, spool: &SpoolSettings) -> Checked<Hold> {
-        let spool_bytes = spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT);
-        if self.hold.max_size_bytes.is_some_and(|bytes| bytes > spool_bytes) {
-            let message = "is more than the whole spool may hold, so it would never count";
-            let fix = "lower it, or raise the spool's `max_size`";
-            return Err(self.section.at().fault_at("max_size", message, fix));
-        }
-        Ok(self.hold)
-    }
+/// Reads the `hold` of a link whose batches lie in `spool`.
+pub(crate) fn read(at: &Value<'_>, spool: &Checked<Spool<'_>>) -> Checked<Hold> {
+    let section = Section::open(at.clone(), KEYS)?;
+    let time = section
+        .need("for", "write how long to keep confirmed metrics, such as 24h", |at| at.parse(measures::age));
+    let max_size = Spool::share(spool, &section);
+    Ok(Hold { time: time?, max_size_bytes: max_size? })
 }
 
 #[cfg(test)]

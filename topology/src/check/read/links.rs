@@ -2,22 +2,21 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::addresses;
 use super::brokers::{PREFER_FIRST, TLS};
-use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
-use super::fault_list::{Checked, FaultText, Reported, by_ref, every};
+use super::credentials::{LOGIN, PASSCODE_FILE};
+use super::fault_list::{Checked, FaultText, Reported, every};
+use super::nodes::DialDraft;
 use super::pacing::{FRESH_FIRST, MAX_RATE};
 use super::proxies::{self, PROXY};
 use super::section::Section;
 use super::shape::{Key, Shape, TEXTS};
-use super::spools::{MAX_SIZE, WHEN_FULL, when_full};
+use super::spools::{MAX_SIZE, Spool, WHEN_FULL, when_full};
 use super::value::Value;
-use super::{graphite, holds, holds::HoldDraft, measures, pacing, prometheus, queues, rings};
+use super::{graphite, holds, measures, pacing, prometheus, queues, rings, tls};
 use crate::model::{
-    Encoding, Endpoint, GraphiteConfirm, Hold, HttpUrl, LinkQueue, Pacing, Pattern, Queue, Ring,
-    SPOOL_BYTES_DEFAULT, SpoolSettings, TlsClient, WhenFull,
+    Database, Encoding, Endpoint, HttpUrl, Link, LinkQueue, Pattern, Queue, Ring, Upstream, WhenFull,
 };
 use crate::names::plain;
 use crate::yaml::Node;
@@ -68,6 +67,8 @@ pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
     Shape::Map(KEYS),
     Shape::List(&Shape::AnyOf(&[Shape::Text, Shape::Map(KEYS)])),
 ]);
+/// Default number of connections to a Graphite.
+const CONNECTIONS: usize = 2;
 /// The name of a ring that has none.
 pub(crate) const RING: &str = "graphite";
 const TO_FIX: &str = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
@@ -79,25 +80,15 @@ const NOT_FOR_GRAPHITE: &[&str] =
 const NOT_FOR_PROMETHEUS: &[&str] =
     &["queue", "prefer_first", "encoding", "connections", "confirm", "fresh_first"];
 
-/// A link as written.
+/// A link whose target is not resolved yet.
 pub(crate) struct LinkDraft<'c> {
+    /// The link without its queues, and without a STOMP upstream.
+    pub(crate) model: Link,
     pub(crate) name: Checked<String>,
     pub(crate) target: Checked<Target<'c>>,
-    pub(crate) patterns: Checked<Vec<Pattern>>,
     pub(crate) queue: Checked<Option<String>>,
-    pub(crate) credentials: Checked<Credentials>,
-    pub(crate) tls: Checked<Option<TlsClient>>,
-    pub(crate) prefer_first: Checked<Option<bool>>,
-    pub(crate) encoding: Checked<Option<Encoding>>,
-    pub(crate) connections: Checked<Option<usize>>,
-    pub(crate) confirm: Checked<GraphiteConfirm>,
-    pub(crate) remote_write: Checked<prometheus::Extras>,
-    pub(crate) pacing: Checked<Pacing>,
-    pub(crate) max_age: Checked<Option<Duration>>,
-    hold: Checked<Option<HoldDraft<'c>>>,
+    pub(crate) dial: DialDraft<'c>,
     pub(crate) section: Section<'c>,
-    max_size: Checked<Option<u64>>,
-    when_full: Checked<Option<WhenFull>>,
 }
 
 /// The target of a link.
@@ -115,7 +106,11 @@ pub(crate) enum Target<'c> {
 }
 
 impl<'c> LinkDraft<'c> {
-    pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<LinkDraft<'c>> {
+    pub(crate) fn read(
+        at: &Value<'c>,
+        queues: &[Queue],
+        spool: &Checked<Spool<'_>>,
+    ) -> Checked<LinkDraft<'c>> {
         let section = match at.node() {
             Node::Text(_) => Section::short("to", at),
             _ => Section::open(at.clone(), KEYS)?,
@@ -131,26 +126,29 @@ impl<'c> LinkDraft<'c> {
         if let Ok(target) = &target {
             check_options(&section, target);
         }
+        let name = name(&section, &target);
+        let queue = section.read("queue", |at| carried(at, queues));
+        let dial = DialDraft::read(&section, tls::client);
+        let database = database(&section, &target, &dial);
         let pacing = pacing::read(&section);
-        Ok(LinkDraft {
-            name: name(&section, &target),
-            pacing: if let Ok(Target::Prometheus(_)) = target { pacing.map(Pacing::strict) } else { pacing },
-            target,
-            patterns: section.read("match", patterns).map(Option::unwrap_or_default),
-            queue: section.read("queue", |at| carried(at, queues)),
-            credentials: Credentials::read(&section),
-            tls: section.read("tls", super::tls::client),
-            prefer_first: section.read("prefer_first", Value::flag),
-            encoding: section.read("encoding", encoding),
-            connections: section.read("connections", graphite::connections),
-            confirm: graphite::confirm(&section),
-            remote_write: prometheus::Extras::read(&section),
-            max_age: section.read("max_age", |value| value.parse(measures::age)),
-            hold: section.read("hold", HoldDraft::read),
-            max_size: section.read("max_size", |value| value.parse(measures::size)),
-            when_full: section.read("when_full", when_full),
-            section,
-        })
+        let (max_size_bytes, when_full) = limit(&section, spool).unwrap_or_default();
+        let model = Link {
+            name: name.clone().unwrap_or_default(),
+            patterns: section.value("match", patterns).unwrap_or_default(),
+            encoding: section.value("encoding", encoding).unwrap_or_default(),
+            max_size_bytes,
+            when_full,
+            pacing: if database.as_ref().is_some_and(Database::needs_order) {
+                pacing.strict()
+            } else {
+                pacing
+            },
+            max_age: section.value("max_age", |at| at.parse(measures::age)),
+            hold: section.value("hold", |at| holds::read(at, spool)),
+            upstream: database.map(Upstream::Database).unwrap_or_default(),
+            ..Link::default()
+        };
+        Ok(LinkDraft { model, name, target, queue, dial, section })
     }
 
     /// Whether the link carries `queue`. A link without a `queue` of its own carries all queues. If the mesh
@@ -193,11 +191,10 @@ impl<'c> LinkDraft<'c> {
     }
 
     /// The addresses of the Graphite that it leads to, if any.
-    pub(crate) fn graphite(&self) -> Vec<Endpoint> {
-        match &self.target {
-            Ok(Target::Graphite(endpoint)) => vec![endpoint.clone()],
-            Ok(Target::Ring(ring)) => ring.stores().iter().map(|store| store.endpoint.clone()).collect(),
-            Ok(Target::Nodes(_) | Target::Prometheus(_)) | Err(Reported { .. }) => Vec::new(),
+    pub(crate) fn graphite(&self) -> &[Endpoint] {
+        match self.model.upstream.database() {
+            Some(Database::Graphite(graphite)) => &graphite.endpoints,
+            _ => &[],
         }
     }
 
@@ -206,44 +203,44 @@ impl<'c> LinkDraft<'c> {
         self.section.get("to").or(self.section.get("graphite")).unwrap_or(self.section.at())
     }
 
-    /// The link's own limit, and how the link acts there. It drops its own oldest batches, because it must
-    /// not stop the other links.
-    pub(crate) fn limit(&self, spool: &SpoolSettings) -> Checked<(Option<u64>, WhenFull)> {
-        match (self.max_size?, self.when_full?) {
-            (None, None) => Ok((None, spool.when_full)),
-            (None, Some(_)) => {
-                let fix = "add the link's own `max_size`, or set it under `spool`";
-                Err(self.fault_at("when_full", "has no effect without a `max_size`", fix))
-            }
-            (Some(bytes), _) if bytes > spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT) => {
-                let message = "is more than the whole spool may hold, so it would never count";
-                Err(self.fault_at("max_size", message, "lower it, or raise the spool's `max_size`"))
-            }
-            (Some(_), Some(WhenFull::Refuse)) => {
-                let message =
-                    "would let one link stop the others; a link can only drop its own oldest metrics";
-                let fix = "write `drop_oldest`, or set `when_full: refuse` under `spool`";
-                Err(self.fault_at("when_full", message, fix))
-            }
-            (Some(bytes), _) => Ok((Some(bytes), WhenFull::DropOldest)),
-        }
-    }
-
-    /// How long the link keeps confirmed batches.
-    pub(crate) fn hold(&self, spool: &SpoolSettings) -> Checked<Option<Hold>> {
-        by_ref(&self.hold)?.as_ref().map(|hold| hold.within(spool)).transpose()
-    }
-
     fn fault_at(&self, key: &str, message: &str, fix: &str) -> Reported {
         self.section.at().fault_at(key, message, fix)
     }
 
+    /// A faulty `match` counts as none, because nobody knows which metrics it would take.
     pub(crate) fn takes_what_is_left(&self) -> bool {
-        match &self.patterns {
-            Ok(patterns) => patterns.is_empty() || patterns.iter().any(Pattern::matches_all),
-            // Nobody knows which metrics a faulty `match` would take.
-            Err(Reported { .. }) => true,
-        }
+        self.model.patterns.is_empty() || self.model.patterns.iter().any(Pattern::matches_all)
+    }
+}
+
+/// The database that a link leads to. It checks the keys of each kind, whatever the target is.
+fn database(section: &Section<'_>, target: &Checked<Target<'_>>, dial: &DialDraft<'_>) -> Option<Database> {
+    let (endpoints, url) = match target {
+        Ok(Target::Graphite(endpoint)) => (vec![endpoint.clone()], None),
+        Ok(Target::Ring(ring)) => (ring.endpoints(), None),
+        Ok(Target::Prometheus(url)) => (Vec::new(), Some(url.clone())),
+        Ok(Target::Nodes(_)) | Err(_) => (Vec::new(), None),
+    };
+    let pool = Some(graphite::pool(section, endpoints, CONNECTIONS)).filter(|it| !it.endpoints().is_empty());
+    pool.or(prometheus::database(section, url, dial))
+}
+
+/// The link's own limit, and how the link acts there. It drops its own oldest batches, because it must not stop the other links.
+fn limit(section: &Section<'_>, spool: &Checked<Spool<'_>>) -> Checked<(Option<u64>, WhenFull)> {
+    let max_size = Spool::share(spool, section);
+    let when_full = section.read("when_full", when_full)?;
+    let fault = |message, fix| Err(section.at().fault_at("when_full", message, fix));
+    match (max_size?, when_full) {
+        (None, None) => Ok((None, spool.as_ref().map(|it| it.settings.when_full).unwrap_or_default())),
+        (None, Some(_)) => fault(
+            "has no effect without a `max_size`",
+            "add the link's own `max_size`, or set it under `spool`",
+        ),
+        (Some(_), Some(WhenFull::Refuse)) => fault(
+            "would let one link stop the others; a link can only drop its own oldest metrics",
+            "write `drop_oldest`, or set `when_full: refuse` under `spool`",
+        ),
+        (Some(bytes), _) => Ok((Some(bytes), WhenFull::DropOldest)),
     }
 }
 
@@ -385,7 +382,7 @@ pub(crate) fn check_names(links: &[LinkDraft<'_>]) {
 
 /// Reports two rings that would both get the same metrics. Each choice of stores in one would meet each choice in the other.
 pub(crate) fn check_rings(links: &[LinkDraft<'_>]) {
-    let takes_the_rest = |link: &&LinkDraft<'_>| link.patterns.as_ref().is_ok_and(Vec::is_empty);
+    let takes_the_rest = |link: &&LinkDraft<'_>| link.section.get("match").is_none();
     let mut rings =
         links.iter().filter(takes_the_rest).filter(|link| matches!(link.target, Ok(Target::Ring(_))));
     if let Some(second) = rings.nth(1) {

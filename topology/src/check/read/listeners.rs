@@ -111,11 +111,10 @@ impl<'c> Listeners<'c> {
         listeners
     }
 
-    /// Their addresses, if all could be read.
-    pub(crate) fn listen(&self) -> Checked<Listen> {
-        let ports = self.ports.iter().map(|(key, listener)| Ok((*key, by_ref(listener)?.addr)));
-        let unix = by_ref(&self.unix)?.as_ref().map(|socket| socket.path.clone());
-        Ok(Listen { ports: ports.collect::<Checked<_>>()?, unix })
+    /// The addresses of those that could be read.
+    pub(crate) fn listen(&self) -> Listen {
+        let ports = self.all().map(|listener| (listener.key, listener.addr)).collect();
+        Listen { ports, unix: self.unix.iter().flatten().next().map(|socket| socket.path.clone()) }
     }
 
     pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {

@@ -98,34 +98,24 @@ impl<'c> NodeIndex<'c> {
         self.nodes.iter().any(|node| node.kind == kind)
     }
 
-    /// Reports that `name` is no node of a wanted kind. `owner` is the node whose settings contain the name,
-    /// so it is not suggested.
-    pub(crate) fn missing(&self, at: &Value<'c>, name: &str, wanted: &[Kind], owner: &str) -> Reported {
-        match self.kinds.get(name) {
-            Some((kind, _)) => wrong_kind(at, name, *kind),
-            None => self.dangling(at, name, wanted, owner),
+    /// Reports that `name` is no broker and no agent. `owner` is the node whose settings contain the name, so it is not suggested.
+    pub(crate) fn missing(&self, at: &Value<'c>, name: &str, owner: &str) -> Reported {
+        if self.kinds.contains_key(name) {
+            let message = format!("`{name}` is a consumer, and consumers fetch for themselves");
+            return at.fault(message, "name the node that it drains");
         }
-    }
-
-    fn dangling(&self, at: &Value<'c>, name: &str, wanted: &[Kind], owner: &str) -> Reported {
-        let known = || {
-            self.nodes
-                .iter()
-                .filter(|node| wanted.contains(&node.kind) && node.name != owner)
-                .map(|node| node.name)
-        };
-        let sections: Vec<_> = wanted.iter().map(|kind| format!("`{}`", kind.section())).collect();
-        let fix = match closest(name, known()) {
+        let others = self.nodes.iter().filter(|node| node.kind != Kind::Consumer && node.name != owner);
+        let known = others.map(|node| node.name);
+        let fix = match closest(name, known.clone()) {
             Some(meant) => format!("did you mean `{}`?", plain(meant)),
             None => {
                 let listed: Vec<_> =
-                    known().take(LISTED_MAX).map(|name| format!("`{}`", plain(name))).collect();
+                    known.take(LISTED_MAX).map(|name| format!("`{}`", plain(name))).collect();
                 let or_name = if listed.is_empty() { "" } else { ", or name one that is there, such as " };
-                format!("declare it under {}{or_name}{}", sections.join(" or "), listed.join(", "))
+                format!("declare it under `brokers` or `agents`{or_name}{}", listed.join(", "))
             }
         };
-        let kinds: Vec<_> = wanted.iter().map(|kind| kind.section().trim_end_matches('s')).collect();
-        at.fault(format!("no {} is called `{}`", kinds.join(" or "), plain(name)), fix)
+        at.fault(format!("no broker or agent is called `{}`", plain(name)), fix)
     }
 }
 
@@ -135,17 +125,6 @@ fn namesake(name: &str, kind: Kind, at: &Value<'_>, (first_kind, first): &(Kind,
     }
     let message = format!("`{}` is already {first_kind}{}", plain(name), first.on_line());
     at.fault(message, "give each broker, agent and consumer a name of its own")
-}
-
-fn wrong_kind(at: &Value<'_>, name: &str, kind: Kind) -> Reported {
-    match kind {
-        Kind::Consumer => at.fault(
-            format!("`{name}` is a consumer, and consumers fetch for themselves"),
-            "name the node that it drains",
-        ),
-        Kind::Agent => at.fault(format!("`{name}` is an agent"), "name a broker"),
-        Kind::Broker => at.fault(format!("`{name}` is a broker"), "name an agent"),
-    }
 }
 
 #[cfg(test)]

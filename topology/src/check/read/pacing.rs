@@ -1,6 +1,5 @@
 //! Reads how fast a link or a consumer may send, and in which order.
 
-use super::fault_list::Checked;
 use super::measures;
 use super::section::Section;
 use super::shape::{Key, Shape};
@@ -16,14 +15,13 @@ pub(crate) const MAX_RATE: Key =
     Key::new("max_rate", Shape::Text, "Maximum number of metrics per second, such as 50000/s.");
 
 /// Reads `fresh_first` and `max_rate`.
-pub(crate) fn read(section: &Section<'_>) -> Checked<Pacing> {
-    let fresh_first = section.read("fresh_first", Value::flag);
-    let max_rate = section.read("max_rate", |at| at.parse(measures::rate));
-    Ok(Pacing {
-        fresh_first: fresh_first?.unwrap_or(true),
-        is_order_given: fresh_first?.is_some(),
-        max_rate: max_rate?,
-    })
+pub(crate) fn read(section: &Section<'_>) -> Pacing {
+    let fresh_first = section.value("fresh_first", Value::flag);
+    Pacing {
+        fresh_first: fresh_first.unwrap_or(true),
+        is_order_given: fresh_first.is_some(),
+        max_rate: section.value("max_rate", |at| at.parse(measures::rate)),
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use super::shape::{Key, Shape, TEXTS};
 use super::value::Value;
 use super::{addresses, measures, name_templates, tls};
 use crate::model::{Endpoint, Exporter, HttpUrl, NameTemplate, Poll, PollTarget, write_word};
-use crate::yaml::Node;
 
 const KEYS: &[Key] = &[
     Key::new("munin", TEXTS, "The munin-nodes to ask, such as web1 or web1:4949."),
@@ -47,12 +46,8 @@ const EVERY: Duration = Duration::from_secs(60);
 
 /// Reads one entry or a list of entries. The result has one [`Poll`] for each program.
 pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Poll>> {
-    let items = match at.node() {
-        Node::List(list) if list.is_empty() => Vec::new(),
-        _ => at.one_or_more(FIX)?,
-    };
     let mut taken = Taken::default();
-    let mut polls = every(items.iter().map(|item| entry(item, &mut taken)))?.concat();
+    let mut polls = every(at.zero_or_more().iter().map(|item| entry(item, &mut taken)))?.concat();
     // Only exporters that share host and port need the path in their names.
     let mut programs: HashMap<Endpoint, usize> = HashMap::new();
     for poll in &polls {

@@ -2,13 +2,14 @@
 
 use super::addresses;
 use super::brokers::TLS;
-use super::credentials::{Credentials, LOGIN, PASSCODE_FILE};
+use super::credentials::{LOGIN, PASSCODE_FILE};
 use super::fault_list::{Checked, FaultText, every};
+use super::nodes::DialDraft;
 use super::proxies::{self, PROXY};
 use super::section::{Section, check_repeats};
 use super::shape::{Key, Shape, TEXTS};
 use super::value::Value;
-use crate::model::{HttpUrl, LabelPart, LabelTemplate, PrometheusUpstream, TlsClient};
+use crate::model::{Database, HttpUrl, LabelPart, LabelTemplate, PrometheusUpstream};
 use crate::names::plain;
 
 pub(crate) const HEADERS: Key = Key::new(
@@ -65,39 +66,22 @@ pub(crate) fn url(text: &str) -> Result<Option<HttpUrl>, FaultText> {
     addresses::http_url(is_tls, rest, PATH).map(Some)
 }
 
-/// The settings of remote write besides those that every upstream has.
-#[derive(Clone)]
-pub(crate) struct Extras {
-    headers: Vec<(String, String)>,
-    labels: Vec<LabelTemplate>,
-}
-
-impl Extras {
-    pub(crate) fn read(section: &Section<'_>) -> Checked<Extras> {
-        let (headers, labels) = (section.read("headers", headers), section.read("labels", labels));
-        Ok(Extras { headers: headers?.unwrap_or_default(), labels: labels?.unwrap_or_default() })
+/// Reads the database at `url`. If there is no such address, it only reports the faults of `headers` and `labels`.
+pub(crate) fn database(
+    section: &Section<'_>,
+    url: Option<HttpUrl>,
+    dial: &DialDraft<'_>,
+) -> Option<Database> {
+    let headers = section.value("headers", headers).unwrap_or_default();
+    let labels = section.value("labels", labels).unwrap_or_default();
+    let url = url?;
+    let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
+    let tls = dial.tls.clone().ok()?.unwrap_or_default();
+    let (login, passcode_file) = dial.credentials.clone().ok()?.for_http(section).ok()?;
+    if let (Some(at), false) = (section.get("tls"), url.is_tls) {
+        at.fault("has no effect on prometheus+http://", "write prometheus+https://, or remove the key");
     }
-
-    /// Puts the settings of `section` together.
-    pub(crate) fn upstream(
-        self,
-        url: HttpUrl,
-        credentials: Credentials,
-        tls: Option<TlsClient>,
-        section: &Section<'_>,
-    ) -> Checked<PrometheusUpstream> {
-        let Extras { headers, labels } = self;
-        let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint));
-        let (login, passcode_file) = credentials.for_http(section)?;
-        if let (Some(at), false) = (section.get("tls"), url.is_tls) {
-            return Err(at.fault(
-                "has no effect on prometheus+http://",
-                "write prometheus+https://, or remove the key",
-            ));
-        }
-        let (tls, proxy) = (tls.unwrap_or_default(), proxy?.map(Box::new));
-        Ok(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy })
-    }
+    Some(Database::Prometheus(PrometheusUpstream { url, login, passcode_file, tls, headers, labels, proxy }))
 }
 
 fn headers(at: &Value<'_>) -> Checked<Vec<(String, String)>> {

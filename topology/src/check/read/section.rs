@@ -37,6 +37,11 @@ impl<'c> Section<'c> {
         Section { at: at.clone(), entries: vec![(key, at.clone())] }
     }
 
+    /// A map that the file leaves out. Its faults stand `at` the map around it.
+    pub(crate) fn empty(at: &Value<'c>) -> Section<'c> {
+        Section { at: at.clone(), entries: Vec::new() }
+    }
+
     /// The map itself.
     pub(crate) fn at(&self) -> &Value<'c> {
         &self.at
@@ -59,6 +64,12 @@ impl<'c> Section<'c> {
         reader: impl FnOnce(&Value<'c>) -> Checked<T>,
     ) -> Checked<Option<T>> {
         self.get(key).map(reader).transpose()
+    }
+
+    /// Like [`Section::read`], for a value on which no other check depends. A faulty value counts as missing. Its fault is in
+    /// the list, so the default in its place never reaches a node.
+    pub(crate) fn value<T>(&self, key: &str, reader: impl FnOnce(&Value<'c>) -> Checked<T>) -> Option<T> {
+        reader(self.get(key)?).ok()
     }
 
     /// Like [`Section::read`], for a required key. `fix` says what to write if the key is missing.

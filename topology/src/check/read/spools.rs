@@ -1,6 +1,6 @@
 //! Reads the spool settings of agents.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use super::credentials::absolute;
@@ -9,7 +9,7 @@ use super::measures;
 use super::section::Section;
 use super::shape::{Key, Shape};
 use super::value::Value;
-use crate::model::{SpoolSettings, WhenFull};
+use crate::model::{SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
 
 pub(crate) const KEYS: &[Key] = &[
     Key::new("dir", Shape::Text, "The directory of the spool, by default /var/lib/packetboat/NAME."),
@@ -40,34 +40,34 @@ pub(crate) struct Spool<'c> {
 
 impl<'c> Spool<'c> {
     pub(crate) fn read(agent: &Section<'c>, name: &str) -> Checked<Spool<'c>> {
-        let default_dir = Path::new(HOME).join(name);
-        let Some(at) = agent.get("spool") else {
-            let settings = settings(default_dir, None, None, None);
-            return Ok(Spool { settings, dir_at: agent.at().clone() });
+        let section = agent.get("spool").map(|at| Section::open(at.clone(), KEYS)).transpose()?;
+        let section = section.unwrap_or_else(|| Section::empty(agent.at()));
+        let dir = section.read("dir", |at| at.parse(absolute));
+        let max_size = section.read("max_size", |at| at.parse(measures::size));
+        let settings = SpoolSettings {
+            when_full: section.value("when_full", when_full).unwrap_or_default(),
+            commit_interval: section
+                .value("commit_interval", |at| at.parse(measures::interval))
+                .unwrap_or(COMMIT_INTERVAL),
+            dir: dir?.unwrap_or_else(|| Path::new(HOME).join(name)),
+            max_size_bytes: max_size?,
         };
-        let section = Section::open(at.clone(), KEYS)?;
-        let dir = section.read("dir", |value| value.parse(absolute));
-        let max_size = section.read("max_size", |value| value.parse(measures::size));
-        let when_full = section.read("when_full", when_full);
-        let commit_interval = section.read("commit_interval", |value| value.parse(measures::interval));
-        Ok(Spool {
-            settings: settings(dir?.unwrap_or(default_dir), max_size?, when_full?, commit_interval?),
-            dir_at: section.get("dir").unwrap_or(at).clone(),
-        })
+        Ok(Spool { settings, dir_at: section.get("dir").unwrap_or(section.at()).clone() })
     }
-}
 
-fn settings(
-    dir: PathBuf,
-    max_size_bytes: Option<u64>,
-    when_full: Option<WhenFull>,
-    commit_interval: Option<Duration>,
-) -> SpoolSettings {
-    SpoolSettings {
-        dir,
-        max_size_bytes,
-        when_full: when_full.unwrap_or(WhenFull::Refuse),
-        commit_interval: commit_interval.unwrap_or(COMMIT_INTERVAL),
+    /// Reads the `max_size` of a link or of its `hold`. Their batches lie in the spool, so they cannot take more than the spool may.
+    pub(crate) fn share(spool: &Checked<Self>, section: &Section<'_>) -> Checked<Option<u64>> {
+        section.read("max_size", |at| {
+            let bytes = at.parse(measures::size)?;
+            if spool
+                .as_ref()
+                .is_ok_and(|it| bytes > it.settings.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT))
+            {
+                let message = "is more than the whole spool may hold, so it would never count";
+                return Err(at.fault(message, "lower it, or raise the spool's `max_size`"));
+            }
+            Ok(bytes)
+        })
     }
 }
 

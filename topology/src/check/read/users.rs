@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::credentials::absolute;
-use super::fault_list::{Checked, by_ref, every};
+use super::fault_list::{Checked, every};
 use super::queues;
 use super::section::{Section, check_repeats, repeated};
 use super::shape::{Key, Shape, TEXTS};
@@ -38,7 +38,7 @@ pub(crate) struct UserDraft<'c> {
     pub(crate) certificate: Option<Value<'c>>,
     /// The node that logs in as this user, and the value that says so.
     pub(crate) node: Option<(String, Value<'c>)>,
-    user: Checked<User>,
+    pub(crate) user: Checked<User>,
 }
 
 /// The users of an agent.
@@ -67,17 +67,6 @@ fn check_certificates(users: &[UserDraft<'_>]) {
                 repeated(at, earlier);
             }
         }
-    }
-}
-
-impl UserDraft<'_> {
-    pub(crate) fn finish(&self) -> Checked<User> {
-        self.user.clone()
-    }
-
-    /// The user, if it could be read.
-    pub(crate) fn user(&self) -> Checked<&User> {
-        by_ref(&self.user)
     }
 }
 

@@ -158,10 +158,7 @@ impl<'c> Value<'c> {
     pub(crate) fn items(&self, fix: &str) -> Checked<Vec<Value<'c>>> {
         match self.node() {
             Node::List(list) if list.is_empty() => Err(self.fault("is an empty list", fix)),
-            Node::List(list) => {
-                let item = |(index, item)| self.inner(item, item_path(&self.path, index));
-                Ok(list.iter().enumerate().map(item).collect())
-            }
+            Node::List(_) => Ok(self.zero_or_more()),
             _ => Err(self.wrong_type("a list", fix)),
         }
     }
@@ -172,6 +169,12 @@ impl<'c> Value<'c> {
             Node::List(_) => self.items(fix),
             _ => Ok(vec![self.clone()]),
         }
+    }
+
+    /// Like [`Value::one_or_more`], but the list may be empty.
+    pub(crate) fn zero_or_more(&self) -> Vec<Value<'c>> {
+        let Node::List(list) = self.node() else { return vec![self.clone()] };
+        list.iter().enumerate().map(|(index, item)| self.inner(item, item_path(&self.path, index))).collect()
     }
 
     /// The entries of a map in the order of the file, including duplicate keys. An empty value (`brokers:`)

@@ -26,11 +26,11 @@ pub(crate) struct Logins<'m> {
 impl<'m> Logins<'m> {
     /// `None` if the agent has no users, or a faulty one.
     pub(crate) fn of(agent: &'m AgentDraft<'_>) -> Option<Self> {
-        let drafts = agent.users.as_ref().ok().filter(|drafts| !drafts.is_empty())?;
-        let users: Vec<&User> = drafts.iter().map(|draft| draft.user().ok()).collect::<Option<_>>()?;
+        let drafts = Some(&agent.users).filter(|drafts| !drafts.is_empty())?;
+        let users: Vec<&User> = drafts.iter().map(|draft| draft.user.as_ref().ok()).collect::<Option<_>>()?;
         // The first of several users with one login counts.
         let by_login = users.iter().rev().map(|user| (&*user.login, *user)).collect();
-        Some(Self { agent: agent.name, users, by_login })
+        Some(Self { agent: agent.node.name, users, by_login })
     }
 }
 

@@ -14,15 +14,15 @@ pub(crate) fn reach(
     from_host: Option<&str>,
     at: &Value<'_>,
 ) -> Checked<(Endpoint, bool)> {
-    let name = next.name;
-    let listeners = by_ref(&next.listeners)?;
+    let name = next.node.name;
+    let listeners = by_ref(&next.node.listeners)?;
     let over_tls = listeners.get(Protocol::Stomp.tls())?;
     let is_tls = over_tls.is_some();
     let Some(listener) = over_tls.or(listeners.get(Protocol::Stomp.plain())?) else {
         let message = format!("agent `{name}` has no stomp listener");
         return Err(at.fault(message, format!("add `stomp: 0.0.0.0:61613` to the `listen` of `{name}`")));
     };
-    let host = next.host.clone()?;
+    let host = next.node.host.clone()?;
     let machine = Machine::of(host.as_deref());
     let same_machine = machine == Machine::of(from_host);
     let port = listener.addr.port();

@@ -81,10 +81,7 @@ impl NextSteps<'_> {
 
 /// The units of the nodes that name no other host.
 fn units(mesh: &Mesh) -> Vec<String> {
-    let agents =
-        mesh.agents.iter().filter(|it| it.host.is_none()).map(|it| format!("packetboat@{}", it.name));
-    let consumers = mesh.consumers.iter().filter(|it| it.host.is_none());
-    agents.chain(consumers.map(|it| format!("packetboat-consumer@{}", it.name))).collect()
+    mesh.nodes().filter(|node| node.host.is_none()).map(|node| node.unit()).collect()
 }
 
 #[cfg(test)]

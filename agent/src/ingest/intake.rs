@@ -4,8 +4,8 @@
 //! Backpressure: [`Intake::accept`] waits while the spool is at its limit or has enough to commit. Meanwhile
 //! the listener does not read, so TCP slows the producer down.
 //!
-//! A batch names its links by number, and a reload changes the numbers. So callers hold the [`Routes`] from routing a line
-//! until the line is in a batch, and a reload [pauses](Intake::pause) them. Nobody waits for a client meanwhile.
+//! A batch names its links by number, and a reload changes the numbers. So callers hold the `Routes` from routing a line
+//! until the line is in a batch, and a reload pauses them. Nobody waits for a client meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;

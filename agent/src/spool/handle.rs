@@ -41,7 +41,7 @@ const SHARES_OF_A_SLOT: usize = 16;
 /// [`SpoolHandle::close`].
 ///
 /// A handle knows the links by the numbers that they had when it was made. It stays valid for all links that
-/// [`SpoolHandle::reconfigure`] leaves running.
+/// a reload leaves running.
 #[derive(Clone)]
 pub struct SpoolHandle {
     commands: mpsc::Sender<Command>,

@@ -61,7 +61,8 @@ impl<R: Reader> SessionReader<R> {
             return Ok(Event::Reloaded);
         }
         if let Some(queue) = self.held.take() {
-            return self.wait_for_room(queue).await;
+            // Boxed, so that the thousands of sessions that wait for their next line stay small.
+            return Box::pin(self.wait_for_room(queue)).await;
         }
         let began = Instant::now();
         if stop.is_cancelled() && began >= *self.stop_due.get_or_insert(began + STOP_READING) {
@@ -200,7 +201,7 @@ impl From<Refusal> for Unread {
 /// Waits for `stop`, and then until nothing comes for a while.
 async fn stopped_and_quiet(stop: &CancellationToken) {
     stop.cancelled().await;
-    sleep(STOP_QUIET).await;
+    Box::pin(sleep(STOP_QUIET)).await;
 }
 
 /// Waits for the next backend. A session that is about to end keeps its backend, so that a drain still takes the lines that

@@ -4,12 +4,15 @@
 //! it. The backlog gets what they leave of the rate, and at least a tenth. While the next hop keeps fresh batches
 //! waiting, the backlog gets one turn in ten.
 
+mod catch_up;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
+use self::catch_up::CatchUp;
 use crate::batch::{FRESH_PER_BACKLOG, Lane, Lease, Receipt};
 use crate::source::{Source, SourceEnd};
 
@@ -22,7 +25,7 @@ const ASKED_LATELY: Duration = Duration::from_secs(1);
 /// The next hop keeps fresh batches waiting if one of them waits for this much longer than the quickest.
 const WAITS_MAX: Duration = Duration::from_secs(1);
 /// How often the backlog checks whether it has its turn.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The quickest receipt is forgotten over about so many receipts, because the way may have become longer.
 const QUICKEST_MEMORY: u32 = 1024;
 
@@ -87,8 +90,8 @@ impl Pace {
         }
         rate.backlog_asked_at = Some(now);
         // Without this lead, small batches would leave only as often as the backlog checks.
-        let has_rate = rate.paid_up - LOOK_AGAIN <= now || rate.backlog_due <= now;
-        (!has_rate || self.turns().is_held_up(now)).then_some(now + LOOK_AGAIN)
+        let has_rate = rate.paid_up - POLL_INTERVAL <= now || rate.backlog_due <= now;
+        (!has_rate || self.turns().is_held_up(now)).then_some(now + POLL_INTERVAL)
     }
 
     fn sent(&self, lane: Lane, lines: u64, now: Instant) {
@@ -141,12 +144,18 @@ pub struct Paced<S> {
     source: S,
     lane: Lane,
     pace: Pace,
+    catch_up: Option<CatchUp>,
 }
 
 impl<S> Paced<S> {
     /// Leases from `source`, which is `lane` of a link with this `pace`.
     pub fn new(source: S, lane: Lane, pace: Pace) -> Self {
-        Self { source, lane, pace }
+        Self { source, lane, pace, catch_up: None }
+    }
+
+    /// Also limits the speed at which a backlog of remote write leaves, so that it does not pile up in a broker.
+    pub fn limit_catching_up(&mut self) {
+        self.catch_up = Some(CatchUp::new(Instant::now()));
     }
 }
 
@@ -155,7 +164,16 @@ impl<S: Source> Source for Paced<S> {
         while let Some(at) = self.pace.next_turn(self.lane, Instant::now()) {
             sleep_until(at).await;
         }
+        // Without the lead, small batches would leave only as often as the timer ticks.
+        if let Some(at) = self.catch_up.as_ref().map(|it| it.next_turn() - POLL_INTERVAL)
+            && at > Instant::now()
+        {
+            sleep_until(at).await;
+        }
         let lease = self.source.lease().await?;
+        if let Some(catch_up) = &mut self.catch_up {
+            catch_up.sent(lease.batch(), Instant::now());
+        }
         self.pace.sent(self.lane, lease.batch().lines(), Instant::now());
         Ok(lease)
     }

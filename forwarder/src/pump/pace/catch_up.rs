@@ -1,0 +1,113 @@
+//! The pace at which requests of remote write go to a broker after an outage. Pure.
+//!
+//! All sites share the queue of a broker, so a backlog in it keeps their fresh samples waiting. The backlog therefore stays in
+//! the spool of its site, and leaves at a pace that a database can follow.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::batch::{Batch, Encoding};
+use crate::remote_write::Piece;
+
+/// A backlog leaves with so many samples a second, or so many times as fast as its samples were taken, whichever is more.
+const SAMPLES_PER_SECOND: u32 = 50_000;
+const TIMES_AS_FAST: u32 = 10;
+/// Neither limit runs further ahead than this. So a gap between the times of two samples holds no large site back for long.
+const AHEAD_MAX: Duration = Duration::from_secs(10);
+
+/// When each of the two limits lets the next batch go.
+#[derive(Debug)]
+pub(super) struct CatchUp {
+    by_count: Instant,
+    by_time: Instant,
+    /// The time of the latest sample so far, in seconds since the Unix epoch.
+    reached: Option<i64>,
+}
+
+impl CatchUp {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { by_count: now, by_time: now, reached: None }
+    }
+
+    pub(super) fn next_turn(&self) -> Instant {
+        self.by_count.min(self.by_time)
+    }
+
+    /// Counts a batch that leaves. Lines are free.
+    pub(super) fn sent(&mut self, batch: &Batch, now: Instant) {
+        let mut content = Vec::new();
+        if batch.encoding == Encoding::Request
+            && batch.append_content(&mut content).is_ok()
+            && let Some((_, latest)) = Piece::read(&content).ok().and_then(|piece| piece.timestamps())
+        {
+            // A sender whose clock is ahead must not switch the limit off.
+            self.count(batch.lines(), latest.min(batch.accepted_ms.end() / 1000), now);
+        }
+    }
+
+    fn count(&mut self, samples: u64, latest: i64, now: Instant) {
+        let before = self.reached.unwrap_or(latest);
+        let passed = Duration::from_secs(u64::try_from(latest - before).unwrap_or(0));
+        let after = |due: Instant, cost| (due.max(now) + cost).min(now + AHEAD_MAX);
+        self.reached = Some(before.max(latest));
+        self.by_count = after(self.by_count, Duration::from_secs(samples) / SAMPLES_PER_SECOND);
+        self.by_time = after(self.by_time, passed / TIMES_AS_FAST);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::remote_write::{Sender, from_lines};
+
+    const SAMPLES_PER_BATCH: u64 = 500;
+
+    /// The seconds in which `scrapes` leave. Each has a time and so many `samples`.
+    fn seconds_for(scrapes: impl Iterator<Item = i64>, samples: u64) -> u64 {
+        let began = Instant::now();
+        let mut pace = CatchUp::new(began);
+        let mut now = began;
+        for time in scrapes {
+            for _ in 0..samples / SAMPLES_PER_BATCH {
+                now = now.max(pace.next_turn());
+                pace.count(SAMPLES_PER_BATCH, time, now);
+            }
+        }
+        (now - began).as_secs()
+    }
+
+    #[test]
+    fn requests_count_with_the_times_of_their_samples_and_lines_are_free() {
+        let now = Instant::now();
+        let pause = |content: fn(Vec<u8>) -> Vec<u8>| {
+            let mut pace = CatchUp::new(now);
+            for time in [1_700_000_000, 1_700_000_060] {
+                let accepted_ms = 1_800_000_000_000..=1_800_000_000_000;
+                let mut batch =
+                    Batch { label: None, encoding: Encoding::Plain, parts: Vec::new(), accepted_ms };
+                batch.replace(content(format!("up 1 {time}\n").repeat(500).into_bytes()), true);
+                pace.sent(&batch, now);
+            }
+            pace.next_turn() - now
+        };
+        assert_eq!(pause(|lines| from_lines(&Sender::default(), &lines).unwrap()), Duration::from_millis(20));
+        assert_eq!(pause(|lines| lines), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_small_site_catches_up_at_the_fixed_rate() {
+        assert_eq!(seconds_for((0..3 * 3600).step_by(15), 200 * 15), 43);
+    }
+
+    #[test]
+    fn a_large_site_catches_up_ten_times_as_fast_as_it_measures() {
+        assert_eq!(seconds_for((0..=600).step_by(15), 100_000 * 15), 60);
+    }
+
+    #[test]
+    fn one_old_scrape_holds_a_large_site_back_only_for_seconds() {
+        let scrapes = [-7 * 24 * 3600].into_iter().chain((0..=600).step_by(15));
+        assert_eq!(seconds_for(scrapes, 100_000 * 15), 70);
+    }
+}

@@ -25,10 +25,6 @@ pub(super) struct DeadLetterLimit {
 }
 
 impl DeadLetterLimit {
-    pub(super) fn new() -> Self {
-        Self::default()
-    }
-
     /// Leaves in `checked` only the refused lines that may become dead letters, and turns the others into
     /// counts. `from` sent the lines, and they were refused at `now_seconds`.
     pub(super) fn limit(&mut self, from: &Sender, now_seconds: i64, checked: &mut Checked) {
@@ -77,7 +73,7 @@ mod tests {
 
     #[test]
     fn dead_letters_of_a_sender_are_limited_per_second() {
-        let mut limiter = DeadLetterLimit::new();
+        let mut limiter = DeadLetterLimit::default();
         assert_eq!(kept(&mut limiter, "a", 1, 60, 10), 60);
         assert_eq!(kept(&mut limiter, "a", 1, 60, 10), SENDER_LINES_MAX - 60);
         assert_eq!(kept(&mut limiter, "a", 1, 60, 10), 0);
@@ -88,7 +84,7 @@ mod tests {
 
     #[test]
     fn each_input_of_a_sender_has_its_own_limit() {
-        let mut limiter = DeadLetterLimit::new();
+        let mut limiter = DeadLetterLimit::default();
         assert_eq!(kept(&mut limiter, "a", 1, 100, 10), 100);
         let mut checked = Checked::default();
         check(b"x\n", 0, &mut checked);
@@ -98,7 +94,7 @@ mod tests {
 
     #[test]
     fn all_senders_share_a_limit_that_also_bounds_the_list_of_senders() {
-        let mut limiter = DeadLetterLimit::new();
+        let mut limiter = DeadLetterLimit::default();
         let all: usize = (0..5000).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 1, 10)).sum();
         assert_eq!(all, LINES_MAX);
         assert_eq!(limiter.by_sender.len(), LINES_MAX);
@@ -106,7 +102,7 @@ mod tests {
 
     #[test]
     fn bytes_are_limited() {
-        let mut limiter = DeadLetterLimit::new();
+        let mut limiter = DeadLetterLimit::default();
         let all: usize = (0..10).map(|peer| kept(&mut limiter, &peer.to_string(), 1, 100, 4096)).sum();
         assert_eq!(all, BYTES_MAX / 4096);
     }

@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::bind::{self, BindError};
 
 pub(crate) use pickle::serve_pickle;
-pub(crate) use server::SharedState;
+pub(crate) use session::SharedState;
 pub(crate) use tcp::serve_tcp;
 pub(crate) use udp::serve_udp;
 pub(crate) use unix::{UnixSocket, UnixSocketError, is_left_over, serve_unix};

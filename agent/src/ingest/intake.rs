@@ -14,7 +14,7 @@ use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, MessageError, Piece};
 use forwarder::{Batch, Clock};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ use crate::users::{Rights, TrustedPeer};
 pub use crate::spool::DEFAULT_QUEUE;
 
 /// The time between two checks whether batches still wait for their links.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Passes checked lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
@@ -106,49 +106,34 @@ struct Filled {
 pub type Acks = Vec<Delivery>;
 
 /// Tells when the lines of one [`Intake::accept`] are on disk. Cheap to clone.
-#[derive(Debug, Clone)]
-pub struct PendingCommit {
-    last: Arc<Commit>,
-    earlier: Vec<Arc<Commit>>,
-}
+#[derive(Debug, Clone, Default)]
+pub struct PendingCommit(Vec<Arc<Commit>>);
 
 impl PendingCommit {
     /// Waits until every line is fsynced, or until a commit has failed. Cancel-safe.
     pub async fn committed(&self) -> Result<(), CommitError> {
-        for commit in &self.earlier {
+        for commit in &self.0 {
             commit.settled().await?;
         }
-        self.last.settled().await
+        Ok(())
     }
 
-    /// Combines two pending commits into one that waits for both.
-    pub fn and(mut self, other: Self) -> Self {
-        self.earlier.push(self.last);
-        self.earlier.extend(other.earlier);
-        Self { last: other.last, earlier: self.earlier }
+    /// Waits for the lines of `other`, too.
+    pub fn add(&mut self, other: Self) {
+        self.0.extend(other.0);
+        self.0.dedup_by(|one, next| Arc::ptr_eq(one, next));
     }
 
     /// Whether both wait for exactly the same commit, so that one wait serves both.
     pub fn shares_commit_with(&self, other: &Self) -> bool {
-        self.earlier.is_empty() && other.earlier.is_empty() && Arc::ptr_eq(&self.last, &other.last)
-    }
-
-    /// A pending that waits for nothing.
-    pub fn of_nothing() -> Self {
-        Self::on(Vec::new())
+        matches!((&self.0[..], &other.0[..]), ([one], [other]) if Arc::ptr_eq(one, other))
     }
 
     /// Lines that were not taken.
     fn failed(error: CommitError) -> Self {
         let commit = Arc::<Commit>::default();
         commit.settle(Err(error));
-        Self::on(vec![commit])
-    }
-
-    fn on(commits: Vec<Arc<Commit>>) -> Self {
-        let mut earlier = commits;
-        let last = earlier.pop().unwrap_or_else(Commit::of_nothing);
-        Self { last, earlier }
+        Self(vec![commit])
     }
 }
 
@@ -168,7 +153,7 @@ impl Intake {
         Self(Arc::new(Shared {
             routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval)),
             routing: RwLock::default(),
-            dead_letter_limit: Mutex::new(DeadLetterLimit::new()),
+            dead_letter_limit: Mutex::default(),
             refused_of_nodes: RefusedLines::default(),
             troubled_clients: TroubledClients::new(clock.clone()),
             producers: Arc::new(Producers::new(clock.steady_ms())),
@@ -219,11 +204,6 @@ impl Intake {
     /// See [`SpoolHandle::failures`].
     pub fn failures(&self) -> watch::Receiver<()> {
         self.0.spool.failures()
-    }
-
-    /// Whether the spool refuses metrics for every queue.
-    pub fn is_full(&self) -> bool {
-        self.full().all()
     }
 
     /// Counts lines that were dropped without their sender knowing it.
@@ -290,7 +270,7 @@ impl Intake {
             commits.push(shared_batches[0].refuse(dead_letters, Instant::now()));
         }
         checked.clear();
-        PendingCommit::on(commits)
+        PendingCommit(commits)
     }
 
     /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
@@ -324,11 +304,7 @@ impl Intake {
                     entry.sealed.push(self.0.spool.seal(open.take().0, piece.link_set));
                 }
             }
-            let dead_letters = self.dead_letters(from, checked);
-            self.lose_broken(broken, checked);
-            if !dead_letters.is_empty() {
-                entry.sealed.push(self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
-            }
+            entry.sealed.extend(self.seal_refused(from, broken, checked));
             checked.clear();
         }
         self.append(entry, ends).await
@@ -368,13 +344,13 @@ impl Intake {
         };
         let peer_batches = transit.peer_batches(lines, clock.now_seconds(), |checked| {
             refused_of_nodes.came(peer.name(), checked);
-            self.dead_letters(from, checked)
+            self.seal_refused(from, 0, checked)
         });
         let commit = Arc::<Commit>::default();
         commit.join(chain);
         let slot = spool.slot_for(lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES).await;
         spool.append(peer_batches, Arc::clone(&commit), slot);
-        PendingCommit::on(vec![commit])
+        PendingCommit(vec![commit])
     }
 
     /// Applies the rules to a `piece` of a request that goes to only one link.
@@ -399,12 +375,16 @@ impl Intake {
         taken: &mut Taken,
     ) -> PendingCommit {
         self.0.producers.sent(from, taken.floats + taken.histograms, taken.example.as_bytes());
-        let dead_letters = self.dead_letters(from, &mut taken.refused);
-        self.lose_broken(taken.broken, &taken.refused);
-        if !dead_letters.is_empty() {
-            pieces.push(self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
-        }
+        pieces.extend(self.seal_refused(from, taken.broken, &mut taken.refused));
         self.append(pieces.into(), Vec::new()).await
+    }
+
+    /// Counts the refused lines in `checked`, of which a rule has `broken` some. Returns their dead letters as a batch.
+    fn seal_refused(&self, from: &Sender, broken: u64, checked: &mut Checked) -> Option<Sealed> {
+        let dead_letters = self.dead_letters(from, checked);
+        self.lose_broken(broken, checked);
+        (!dead_letters.is_empty())
+            .then(|| self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0))
     }
 
     /// Keeps a `batch` that `upstream` has sent and the database does not take now, for the one link of a consumer. Waits
@@ -451,7 +431,7 @@ impl Intake {
         let slot = self.0.spool.slot().await;
         entry.end(ends);
         self.0.spool.append(entry, Arc::clone(&commit), slot);
-        PendingCommit::on(vec![commit])
+        PendingCommit(vec![commit])
     }
 
     /// Seals the open batches in time until `stop`, and then seals what is left. Without a backlog,
@@ -600,7 +580,7 @@ impl Intake {
             self.0.metrics.rejected(from.input, reason, u64::from(lines));
         }
         let at_ms = self.0.clock.now_ms();
-        self.dead_letter_limit().limit(from, at_ms.div_euclid(1000), checked);
+        self.0.dead_letter_limit.lock().limit(from, at_ms.div_euclid(1000), checked);
         let dead_letter = |refused: Refused| NewDeadLetter {
             at_ms,
             from: from.clone(),
@@ -608,10 +588,6 @@ impl Intake {
             line: refused.line,
         };
         checked.refused.drain(..).map(dead_letter).collect()
-    }
-
-    fn dead_letter_limit(&self) -> MutexGuard<'_, DeadLetterLimit> {
-        self.0.dead_letter_limit.lock()
     }
 
     fn now(&self) -> (Instant, i64) {
@@ -638,7 +614,7 @@ impl Routes {
         sleep_until(pace.next_commit(Instant::now())).await;
         let latest = since + self.commit_interval;
         while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
-            sleep_until(latest.min(Instant::now() + LOOK_AGAIN)).await;
+            sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
         }
     }
 }

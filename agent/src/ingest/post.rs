@@ -284,13 +284,13 @@ pub(super) async fn read_some(
 /// A request that was admitted.
 pub(super) struct PostRequest {
     current: watch::Receiver<Backend>,
-    intake: Intake,
+    pub(super) intake: Intake,
     client: HttpClient,
     admission: Admission,
     path: String,
-    queue: String,
-    from: Sender,
-    permit: ConnectionPermit,
+    pub(super) queue: String,
+    pub(super) from: Sender,
+    pub(super) permit: ConnectionPermit,
     /// Further lines wait until then, because the client is too fast.
     slowed_until: Option<Instant>,
     /// How many pieces of the body were taken.
@@ -346,30 +346,13 @@ impl PostRequest {
         })
     }
 
-    pub(super) fn intake(&self) -> &Intake {
-        &self.intake
-    }
-
-    pub(super) fn queue(&self) -> &str {
-        &self.queue
-    }
-
     pub(super) fn rights(&self) -> &Rights {
         &self.admission.rights
-    }
-
-    pub(super) fn from(&self) -> &Sender {
-        &self.from
     }
 
     /// Counts metrics against the rate of its client.
     pub(super) fn count(&mut self, metrics: u64) {
         self.slowed_until = self.permit.sent(metrics, Instant::now());
-    }
-
-    /// See [`ConnectionPermit::client_due`].
-    pub(super) fn client_due(&self) -> Option<Instant> {
-        self.permit.client_due()
     }
 
     /// Takes the lines of one piece of the body, and empties `checked`. After the last piece, all lines are on disk.
@@ -380,8 +363,7 @@ impl PostRequest {
         }
         self.pieces += 1;
         if is_last || self.pieces.is_multiple_of(PIECES_AT_ONCE) {
-            self.posted.pending.committed().await?;
-            self.posted.pending = PendingCommit::of_nothing();
+            std::mem::take(&mut self.posted.pending).committed().await?;
         }
         Ok(())
     }
@@ -401,12 +383,8 @@ impl PostRequest {
     async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
         self.room().await?;
         self.admission.rights.refuse_names(checked, 0);
-        let posted = &mut self.posted;
-        posted.note(checked);
-        let pending = self.intake.take(&self.from, &self.queue, checked).await;
-        if !posted.pending.shares_commit_with(&pending) {
-            posted.pending = std::mem::replace(&mut posted.pending, PendingCommit::of_nothing()).and(pending);
-        }
+        self.posted.note(checked);
+        self.posted.pending.add(self.intake.take(&self.from, &self.queue, checked).await);
         Ok(())
     }
 }
@@ -446,18 +424,13 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 /// The lines of a request so far.
+#[derive(Default)]
 pub(super) struct Posted {
     accepted: u64,
     refused: u64,
     /// The first of them.
     quoted: Vec<Refused>,
     pending: PendingCommit,
-}
-
-impl Default for Posted {
-    fn default() -> Self {
-        Self { accepted: 0, refused: 0, quoted: Vec::new(), pending: PendingCommit::of_nothing() }
-    }
 }
 
 impl Posted {

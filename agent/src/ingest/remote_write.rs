@@ -186,7 +186,7 @@ async fn take(
     let (address, way) = (client.address, (Input::RemoteWrite, queue.unwrap_or(head.uri.path())));
     let mut post = PostRequest::open(&shared.backend, &shared.clients, client, way, &head.headers).await?;
     // A request waits only before its first sample. If its sender gave up in the middle, it would send those samples again.
-    match post.client_due() {
+    match post.permit.client_due() {
         Some(due) if due > Instant::now() + RATE_WAIT => return Err(WriteError::TooFast),
         Some(due) => sleep_until(due).await,
         None => {}
@@ -195,8 +195,8 @@ async fn take(
     post.room().await?;
     let sender = (address, head.headers.get(header::USER_AGENT), post.rights().login());
     let sender = shared.hasher.hash_one(sender);
-    let intake = post.intake().clone();
-    let routing = intake.routing(post.queue()).await.map_err(PostError::from)?;
+    let intake = post.intake.clone();
+    let routing = intake.routing(&post.queue).await.map_err(PostError::from)?;
     let (pieces, mut taken) =
         at_length(message.len(), || cut(shared, (&post, &routing), &said, sender, &message, &mut memory))?;
     let hash = shared.hasher.hash_one((
@@ -216,7 +216,7 @@ async fn take(
         return Ok(answer);
     }
     post.count(taken.floats + taken.histograms + taken.refused.refused_count());
-    let pending = intake.accept_request(routing, post.from(), pieces, &mut taken).await;
+    let pending = intake.accept_request(routing, &post.from, pieces, &mut taken).await;
     shared.repeats.lock().note(hash, pending.clone(), Instant::now());
     pending.committed().await.map_err(PostError::from)?;
     Ok(answer)
@@ -286,7 +286,7 @@ fn cut(
         }
         sorter.add(item);
         next = items.next_item()?;
-        for sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| post.intake().seal(piece)) {
+        for sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| post.intake.seal(piece)) {
             bytes += sealed.body_bytes();
             pieces.push(sealed);
         }

@@ -16,7 +16,7 @@ use crate::ingest::route::Router;
 use crate::line;
 use crate::line::Input;
 use crate::line::{Checked, Reason, Refused};
-use crate::spool::{NewDeadLetter, Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
+use crate::spool::{Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
 use crate::users::TrustedPeer;
 
 /// The batch travels in a circle.
@@ -74,13 +74,13 @@ enum Sorted {
 
 impl Transit<'_> {
     /// Returns one [`PeerBatch`] for each part of the batch. `lines` is the decoded content of all parts.
-    /// `refuse` returns the refused lines to keep as dead letters. A batch without a label comes from no
+    /// `refuse` makes a batch of dead letters. A batch without a label comes from no
     /// node, and the result is empty.
     pub(super) fn peer_batches(
         &self,
         lines: &[u8],
         now_seconds: i64,
-        refuse: impl Fn(&mut Checked) -> Vec<NewDeadLetter>,
+        refuse: impl Fn(&mut Checked) -> Option<Sealed>,
     ) -> Vec<PeerBatch> {
         let Some(label) = &self.batch.label else { return Vec::new() };
         let hops = label.hops.iter().map(AsRef::as_ref).collect::<Vec<&str>>().join(",");
@@ -94,10 +94,7 @@ impl Transit<'_> {
                 Sorted::Whole(sealed) if is_expected => (StoredAs::Whole(sealed), 0),
                 Sorted::Whole(sealed) => (StoredAs::Renumbered(vec![sealed]), 0),
                 Sorted::Changed(mut sealed) => {
-                    let dead_letters = refuse(&mut checked);
-                    if !dead_letters.is_empty() {
-                        sealed.push(self.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0));
-                    }
+                    sealed.extend(refuse(&mut checked));
                     (StoredAs::Renumbered(sealed), checked.refused_count())
                 }
             };

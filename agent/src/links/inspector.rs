@@ -69,7 +69,7 @@ impl Inspector {
             return None;
         }
         let waiting = Arc::clone(&self.waiting).try_acquire_owned().ok();
-        if waiting.is_none() && self.intake.is_full() {
+        if waiting.is_none() && self.intake.full().all() {
             checked.keep_refused(0);
         }
         let dead_letters = self.intake.dead_letters(&self.from(sender), checked);
@@ -132,7 +132,7 @@ impl Inspect for Inspector {
 
     fn set_aside(&self, body: &[u8], reason: &str, sender: &str) -> BadLines {
         let waiting = Arc::clone(&self.waiting).try_acquire_owned().ok();
-        if waiting.is_none() && self.intake.is_full() {
+        if waiting.is_none() && self.intake.full().all() {
             let lines = body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
             self.intake.lose(DropReason::Refused, u32::try_from(lines).unwrap_or(u32::MAX));
             return BadLines { bytes: 0, saved: async { Ok(()) }.boxed() };

@@ -31,7 +31,7 @@ const REQUEST_BYTES_MAX: u64 = 64 * 1024;
 /// A client has this long to send its request, and as long to take its answer.
 const CLIENT_TIME: Duration = Duration::from_secs(5);
 /// How often the agent looks whether somebody has deleted the socket.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two attempts to open the socket.
 const RETRY: Duration = Duration::from_secs(60);
 
@@ -83,7 +83,7 @@ pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()>
 async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Controlled) {
     // The spool makes a deleted directory again.
     while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
-        let Ok(accepted) = timeout(LOOK, listener.accept()).await else { continue };
+        let Ok(accepted) = timeout(POLL_INTERVAL, listener.accept()).await else { continue };
         match accepted {
             Ok((stream, _)) => {
                 if let Err(error) = converse(stream, agent).await {

@@ -371,7 +371,7 @@ impl Monitor {
         if self.is_draining() {
             Some(DRAINED)
         } else {
-            self.0.intake.is_full().then_some("the spool is full")
+            self.0.intake.full().all().then_some("the spool is full")
         }
     }
 

@@ -1,30 +1,32 @@
 //! Reads from the client, cuts the bytes into frames, and hands the lines to the intake. Each step
 //! waits for the next one. So TCP holds back a producer that is faster than the disk, and its
-//! lines do not pile up in memory.
+//! lines do not pile up in memory. Nothing waits longer than the timeouts allow.
 
-mod waiting;
-
+use std::future::pending;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forwarder::Clock;
+use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::clients::budget::Budget;
 use crate::clients::network::with_a_share;
 use crate::clients::turn::Turn;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::intake::PendingCommit;
-use crate::line::Checked;
-use crate::line::{Input, Sender};
-use crate::spool::{CommitChain, Delivery};
+use crate::line::{Checked, Input, Sender};
+use crate::spool::{CommitChain, Delivery, DropReason};
 use crate::users::{Admission, Credentials};
 
 use super::decode::{Decoded, Decoder};
 use super::dispatcher::{Dispatched, Dispatcher, DispatcherTask};
+use super::frame::Command;
 use super::negotiate::Beats;
 use super::read_buffer::ReadBuffer;
 use super::read_timeouts::ReadTimeouts;
@@ -33,11 +35,15 @@ use super::refusal::Refusal;
 use super::session::{Action, CommittedTransaction, FrameContext, Gathered, Outgoing, Receipts, Session};
 use super::session_writer::{QueuedCommand, WriteCommand};
 use super::{Backend, SessionLimits};
-use crate::clients::budget::Budget;
-use waiting::{Event, Unread};
 
 /// Gathered lines of this size go to the intake, even if more frames are ready.
 const GATHERED_BYTES: usize = 64 * 1024;
+/// When the server stops, a session still reads data that has arrived, until nothing comes for this long.
+const STOP_QUIET: Duration = Duration::from_millis(50);
+/// The longest time for that last reading.
+const STOP_READING: Duration = Duration::from_millis(500);
+/// How long a session may be idle before it frees unused memory.
+const ROOM_KEPT_FOR: Duration = Duration::from_secs(1);
 
 /// How the reading side ended.
 #[derive(Debug)]
@@ -103,7 +109,7 @@ pub(super) struct SessionReader<R> {
     /// When reading ends, once the server stops.
     stop_due: Option<Instant>,
     /// The queue of the first unread SEND, if that SEND waits for room.
-    held: Option<usize>,
+    awaited_queue: Option<usize>,
 }
 
 impl<R: Reader> SessionReader<R> {
@@ -135,7 +141,7 @@ impl<R: Reader> SessionReader<R> {
             connect_due: Instant::now() + limits.connect_time,
             outstanding: Arc::new(Semaphore::new(limits.outstanding_bytes)),
             stop_due: None,
-            held: None,
+            awaited_queue: None,
             admission: None,
             client,
             backend,
@@ -188,7 +194,7 @@ impl<R: Reader> SessionReader<R> {
             self.admission = Some(self.backend.users.admit_again(before, &self.client.names).await?);
         }
         // The queue of a frame that waits may have another number now.
-        self.held = None;
+        self.awaited_queue = None;
         let rights = self.admission.as_ref().map(|admission| admission.rights.clone());
         self.session.reloaded(Arc::clone(&self.backend.settings), rights)
     }
@@ -212,8 +218,8 @@ impl<R: Reader> SessionReader<R> {
             let version = self.session.version();
             let action = match self.decoder.decode(version, unread) {
                 Ok(Decoded::Frame(frame, bytes)) => {
-                    self.held = self.session.waits_for(&frame, &full);
-                    if self.held.is_some() {
+                    self.awaited_queue = self.session.waits_for(&frame, &full);
+                    if self.awaited_queue.is_some() {
                         self.buffer.consume(used);
                         return self.flush(commands).await;
                     }
@@ -223,7 +229,7 @@ impl<R: Reader> SessionReader<R> {
                 }
                 Ok(Decoded::Partial(bytes)) => {
                     let head = self.decoder.head(version, unread);
-                    self.held = head.and_then(|head| self.session.waits_for(&head, &full));
+                    self.awaited_queue = head.and_then(|head| self.session.waits_for(&head, &full));
                     self.buffer.consume(used + bytes);
                     return self.flush(commands).await;
                 }
@@ -413,24 +419,17 @@ impl<R: Reader> SessionReader<R> {
         }
         let Gathered { checked, receipts } = &mut self.session.gathered;
         let lines = checked.iter().map(Checked::line_count).sum();
-        let mut pending_commits: Option<PendingCommit> = None;
-        for (queue, checked) in
-            self.backend.settings.destinations.iter().zip(checked).filter(|(_, checked)| !checked.is_empty())
-        {
-            let pending = self.backend.intake.take(&self.from, queue, checked).await;
+        // The receipts of frames without lines still come after those of earlier frames.
+        if checked.iter().all(Checked::is_empty) && receipts.frames.is_empty() {
+            return Ok(());
+        }
+        let mut pending = PendingCommit::default();
+        let queues = self.backend.settings.destinations.iter().zip(checked);
+        for (queue, checked) in queues.filter(|(_, checked)| !checked.is_empty()) {
+            pending.add(self.backend.intake.take(&self.from, queue, checked).await);
             checked.shrink_to(2 * GATHERED_BYTES);
-            pending_commits = Some(match pending_commits {
-                Some(before) => before.and(pending),
-                None => pending,
-            });
         }
         let receipts = std::mem::take(receipts);
-        let pending = match pending_commits {
-            Some(pending) => pending,
-            None if receipts.frames.is_empty() => return Ok(()),
-            // The frames had no lines. Their receipts still come after those of earlier frames.
-            None => PendingCommit::of_nothing(),
-        };
         self.after_commit(pending, receipts, commands).await?;
         self.slow_down(lines).await;
         Ok(())
@@ -489,5 +488,203 @@ impl<R: Reader> SessionReader<R> {
             queued.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
         }
         commands.send(queued).await.map_err(|_| ReaderEnd::Unwritten)
+    }
+}
+
+/// The next event for the reading side.
+#[expect(clippy::large_enum_variant, reason = "each session holds one at a time, and a box would cost more")]
+enum Event {
+    /// Something was read.
+    Read,
+    /// A batch for a subscription.
+    Dispatched(Dispatched),
+    /// The agent reloads its topology, and the session goes on with the new one.
+    Reloaded,
+    /// Nothing came for [`ROOM_KEPT_FOR`].
+    Idle,
+}
+
+/// The step that is due if nothing is read in time.
+#[derive(Debug)]
+enum Due {
+    Refuse(Refusal),
+    GiveRoomBack,
+}
+
+/// How a wait for data ended.
+enum Waited {
+    Read(io::Result<usize>),
+    Dispatched(Dispatched),
+    Due(Due),
+}
+
+/// The wait for the next event: data from the client, or a batch for one of its subscriptions.
+impl<R: Reader> SessionReader<R> {
+    /// Waits for data or for a batch, or returns why nothing can be read.
+    async fn next(&mut self) -> Result<Event, Unread> {
+        let stop = &self.common.stop;
+        if self.next_backend.has_changed().unwrap_or_default() && !stop.is_cancelled() {
+            return Ok(Event::Reloaded);
+        }
+        if let Some(queue) = self.awaited_queue.take() {
+            // Boxed, so that the thousands of sessions that wait for their next line stay small.
+            return Box::pin(self.wait_for_room(queue)).await;
+        }
+        let began = Instant::now();
+        if stop.is_cancelled() && began >= *self.stop_due.get_or_insert(began + STOP_READING) {
+            return Err(self.final_refusal().into());
+        }
+        let due = self.next_due(began);
+        if let Some((at, Due::Refuse(refusal))) = &due
+            && *at <= began
+        {
+            return Err(refusal.clone().into());
+        }
+        let mid_frame = self.decoder.is_mid_frame();
+        let (buffer, reader, dispatcher) = (self.buffer.ready()?, &mut self.reader, &mut self.dispatcher);
+        // `select!` tries them in random order, so a client that sends without a
+        // pause still gets its messages.
+        let either = async {
+            tokio::select! {
+                read = reader.read_buf(buffer) => Waited::Read(read),
+                dispatched = dispatcher.next() => Waited::Dispatched(dispatched),
+            }
+        };
+        let waited = tokio::select! {
+            biased;
+            either = either => either,
+            () = stopped_and_quiet(stop) => return Err(self.final_refusal().into()),
+            () = reloaded(&mut self.next_backend, stop) => return Ok(Event::Reloaded),
+            due = overdue(due) => Waited::Due(due),
+        };
+        self.timeouts.waited(began.elapsed(), mid_frame);
+        let read = match waited {
+            Waited::Read(read) => read,
+            // Data for a client does not prove that the client is still there, so its silence goes on.
+            Waited::Dispatched(dispatched) => return Ok(Event::Dispatched(dispatched)),
+            Waited::Due(Due::GiveRoomBack) => return Ok(Event::Idle),
+            Waited::Due(Due::Refuse(refusal)) => return Err(refusal.into()),
+        };
+        match read.map_err(|error| Unread::Ended(ReaderEnd::Broken(error)))? {
+            0 => return Err(Unread::Ended(ReaderEnd::Left { mid_frame })),
+            read => {
+                self.timeouts.heard(read);
+                self.buffer.filled(read);
+                self.turn.processed(read).await;
+            }
+        }
+        Ok(Event::Read)
+    }
+
+    /// The refusal that ends the session when its server stops. A drain stops the server, too, and starts another one.
+    fn final_refusal(&self) -> Refusal {
+        match (self.next_backend.borrow().settings.is_draining, self.dispatcher.has_started()) {
+            (true, true) => Refusal::Reloaded,
+            (true, false) => Refusal::Drained,
+            (false, _) => Refusal::Stopping,
+        }
+    }
+
+    /// Waits until a full queue has room, or until a reload. Meanwhile the session does not read the producer, and the
+    /// producer's timeouts stand still. A producer that has closed its side may be gone. It is refused, so
+    /// that it does not take the place of another client. During a drain, there is no room for good.
+    async fn wait_for_room(&mut self, queue: usize) -> Result<Event, Unread> {
+        let refusal = loop {
+            if self.backend.settings.is_draining {
+                self.lose_unread(DropReason::Drained).await;
+                return Err(Refusal::Drained.into());
+            }
+            tokio::select! {
+                biased;
+                () = self.backend.intake.room(&self.backend.settings.destinations[queue]) => return Ok(Event::Read),
+                () = self.common.stop.cancelled() => break self.final_refusal(),
+                () = reloaded(&mut self.next_backend, &self.common.stop) => return Ok(Event::Reloaded),
+                // This batch was on its way when the last subscription was closed. The drop releases it.
+                nobodys = self.dispatcher.next() => drop(nobodys),
+                () = self.reader.left() => break Refusal::SpoolFull,
+            }
+        };
+        self.lose_unread(DropReason::SpoolFull).await;
+        Err(refusal.into())
+    }
+
+    /// Counts the lines of all unread SENDs without a receipt as lost. Their session ends, and nobody will send
+    /// them again.
+    async fn lose_unread(&mut self, reason: DropReason) {
+        let until = Instant::now() + STOP_READING;
+        let (version, mut lines) = (self.session.version(), 0);
+        loop {
+            let mut used = 0;
+            while let Ok(Decoded::Frame(frame, bytes)) =
+                self.decoder.decode(version, &self.buffer.unread()[used..])
+            {
+                if frame.command == Command::Send && frame.header("receipt").is_none() {
+                    lines += frame.body.split(|&byte| byte == b'\n').filter(|line| !line.is_empty()).count();
+                }
+                used += bytes;
+            }
+            self.buffer.consume(used);
+            let Ok(buffer) = self.buffer.ready() else { break };
+            match timeout(STOP_QUIET, self.reader.read_buf(buffer)).await {
+                Ok(Ok(read @ 1..)) if Instant::now() < until => self.buffer.filled(read),
+                _ => break,
+            }
+        }
+        if lines > 0 {
+            let lines = u32::try_from(lines).unwrap_or(u32::MAX);
+            self.backend.intake.lose(reason, lines);
+        }
+    }
+
+    /// The next step that is due if nothing comes: a refusal after a timeout, or freeing idle memory.
+    fn next_due(&self, now: Instant) -> Option<(Instant, Due)> {
+        let connect_time = self.common.limits.connect_time;
+        let connect =
+            (!self.session.is_connected()).then_some((self.connect_due, Refusal::ConnectTime(connect_time)));
+        let silent =
+            self.timeouts.left(self.decoder.is_mid_frame()).map(|(left, refusal)| (now + left, refusal));
+        let refusals = [connect, silent, self.session.next_due()].into_iter().flatten();
+        let is_roomy = self.buffer.is_roomy() || self.session.gathered.is_roomy();
+        let idle =
+            is_roomy.then(|| (now + ROOM_KEPT_FOR.saturating_sub(self.timeouts.silent()), Due::GiveRoomBack));
+        refusals.map(|(at, refusal)| (at, Due::Refuse(refusal))).chain(idle).min_by_key(|(at, _)| *at)
+    }
+}
+
+/// Why a read gave nothing.
+#[derive(Debug)]
+enum Unread {
+    Ended(ReaderEnd),
+    Refused(Refusal),
+}
+
+impl From<Refusal> for Unread {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+/// Waits for `stop`, and then until nothing comes for a while.
+async fn stopped_and_quiet(stop: &CancellationToken) {
+    stop.cancelled().await;
+    Box::pin(sleep(STOP_QUIET)).await;
+}
+
+/// Waits for the next backend. A session that is about to end keeps its backend, so that a drain still takes the lines that
+/// have arrived.
+async fn reloaded<T>(backend: &mut watch::Receiver<T>, stop: &CancellationToken) {
+    if backend.changed().await.is_err() || stop.is_cancelled() {
+        pending().await
+    }
+}
+
+/// Waits until something is due; for ever if nothing is.
+async fn overdue(due: Option<(Instant, Due)>) -> Due {
+    match due {
+        Some((at, due)) => {
+            sleep_until(at).await;
+            due
+        }
+        None => pending().await,
     }
 }

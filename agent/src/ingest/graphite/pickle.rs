@@ -1,7 +1,7 @@
 //! Carbon's pickle protocol: each message is its length in four bytes, and a pickle of that length. The wire turns
 //! messages into lines, so everything else is as for Graphite's plaintext, the receipt too.
 
-mod decode;
+pub(super) mod decode;
 
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -17,13 +17,13 @@ use crate::clients::accept_loop::Accept;
 use crate::clients::budget::{Budget, Share};
 use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::server::{Arrival, SharedState, serve};
-use crate::ingest::graphite::session::set_up;
+use crate::ingest::graphite::server::{Arrival, serve};
+use crate::ingest::graphite::session::{self, SharedState, set_up};
 use crate::ingest::graphite::wire::Wire;
 use crate::line::Input;
 use crate::tls::Listeners;
 
-pub(super) use decode::Refusal;
+use decode::Refusal;
 
 /// The longest message. It is carbon's `PICKLE_RECEIVER_MAX_LENGTH`.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -72,7 +72,7 @@ impl Arrival for (PickleWire, SocketAddr) {
     ) {
         let (wire, peer) = self;
         if set_up(SockRef::from(&wire.stream)).is_ok() {
-            sessions.spawn(permit.silence(), shared.run(wire, peer, permit));
+            sessions.spawn(permit.silence(), session::run(wire, peer, permit, shared));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! One plaintext connection. The session reads lines, checks them and hands them to the intake. When the
 //! client has ended its stream, the session waits for the commits and gives the client its receipt.
 
+use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +14,17 @@ use topology::model::Listen;
 
 use crate::clients::ConnectionPermit;
 use crate::clients::network::Peer;
+use crate::clients::sessions::Ended;
 use crate::clients::turn::Turn;
 use crate::ingest::graphite::outstanding::Outstanding;
+use crate::ingest::graphite::pickle::decode::Refusal;
 use crate::ingest::graphite::scratch::{READ_BYTES, Scratch, Scratches};
 use crate::ingest::graphite::wire::Wire;
 use crate::ingest::graphite::wrong_port::Protocol;
 use crate::ingest::graphite::{STOP_QUIET, STOP_READING, grace_is_over};
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
-use crate::line;
-use crate::line::Checked;
-use crate::line::Sender;
 use crate::line::unfinished::Unfinished;
+use crate::line::{self, Checked, Sender};
 use crate::spool::{CommitError, DropReason};
 
 /// How long a connection may be silent before the kernel probes it, so that no half-open
@@ -31,6 +32,25 @@ use crate::spool::{CommitError, DropReason};
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 4;
+
+/// The state that all sessions of a listener share.
+#[derive(Clone)]
+pub(crate) struct SharedState {
+    pub(super) intake: Intake,
+    clock: Clock,
+    scratches: Arc<Scratches>,
+    /// The ports for clients of other protocols.
+    listen: Arc<Listen>,
+    pub(super) stop: CancellationToken,
+}
+
+impl SharedState {
+    /// The state of a listener that runs until `stop`.
+    pub(crate) fn new(intake: Intake, clock: Clock, listen: &Listen, stop: CancellationToken) -> Self {
+        let (scratches, listen) = (Arc::new(Scratches::new()), Arc::new(listen.clone()));
+        Self { intake, clock, scratches, listen, stop }
+    }
+}
 
 /// A connection from its accept to its end.
 pub(super) struct Session<W> {
@@ -43,10 +63,7 @@ pub(super) struct Session<W> {
     /// How many lines were refused.
     refused: u64,
     permit: ConnectionPermit,
-    intake: Intake,
-    clock: Clock,
-    scratches: Arc<Scratches>,
-    listen: Arc<Listen>,
+    shared: SharedState,
     unfinished: Unfinished,
     outstanding: Outstanding,
     turn: Turn,
@@ -80,37 +97,48 @@ pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
+/// Runs the session of one connection. [`set_up`] must have prepared a TCP socket.
+pub(super) async fn run<P>(
+    wire: impl Wire,
+    peer: P,
+    permit: ConnectionPermit,
+    shared: SharedState,
+) -> Ended<P>
+where
+    P: Into<Peer> + Display + Copy,
+{
+    match Session::new(wire, peer.into(), permit, shared).run().await {
+        Ok(()) => None,
+        Err(Reset::WrongPort(_, advice)) => Some((peer, advice)),
+        Err(Reset::Broken(error)) if error.get_ref().is_some_and(|why| why.is::<Refusal>()) => {
+            Some((peer, error.to_string()))
+        }
+        Err(reset) => {
+            tracing::debug!(%peer, %reset, "graphite client got no receipt");
+            None
+        }
+    }
+}
+
 impl<W: Wire> Session<W> {
-    /// Takes over `wire`. [`set_up`] must have prepared a TCP socket.
-    pub(super) fn new(
-        wire: W,
-        (peer, mut permit): (impl Into<Peer>, ConnectionPermit),
-        intake: Intake,
-        clock: Clock,
-        scratches: Arc<Scratches>,
-        listen: Arc<Listen>,
-    ) -> Self {
-        let from = Sender { input: permit.input(), peer: peer.into().to_string().into() };
-        let outstanding = Outstanding::new(intake.failures());
+    pub(super) fn new(wire: W, peer: Peer, mut permit: ConnectionPermit, shared: SharedState) -> Self {
         Self {
             wire,
             fresh: true,
             slowed_until: permit.sent(0, Instant::now()),
-            from,
+            from: Sender { input: permit.input(), peer: peer.to_string().into() },
             refused: 0,
             permit,
-            intake,
-            clock,
-            scratches,
-            listen,
             unfinished: Unfinished::default(),
-            outstanding,
+            outstanding: Outstanding::new(shared.intake.failures()),
             turn: Turn::default(),
+            shared,
         }
     }
 
     /// Hands everything that the client sends to the intake. `Ok`: the client got its receipt.
-    pub(super) async fn run(mut self, stop: CancellationToken) -> Result<(), Reset> {
+    pub(super) async fn run(mut self) -> Result<(), Reset> {
+        let stop = self.shared.stop.clone();
         let carried = tokio::select! {
             carried = self.carry_until_end(&stop) => carried,
             () = grace_is_over(&stop) => Err(Reset::Stopped),
@@ -123,7 +151,7 @@ impl<W: Wire> Session<W> {
                 {
                     Box::pin(self.wire.answer(&answer)).await;
                 } else {
-                    self.wire.refuse(&reset);
+                    self.wire.refuse(&reset.to_string());
                 }
                 Err(reset)
             }
@@ -134,7 +162,7 @@ impl<W: Wire> Session<W> {
     async fn carry_until_end(&mut self, stop: &CancellationToken) -> Result<(), Reset> {
         loop {
             tokio::select! {
-                readable = readable(self.slowed_until, &self.intake, &mut self.wire) => {
+                readable = readable(self.slowed_until, &self.shared.intake, &mut self.wire) => {
                     if let Err(error) = readable {
                         self.lose_unread().await;
                         return Err(error.into());
@@ -162,12 +190,12 @@ impl<W: Wire> Session<W> {
             bytes.reserve(READ_BYTES);
             let read = self.wire.read_some(&mut bytes);
             let is_end = bytes.len() == before || read.is_err() || Instant::now() >= until;
-            let now_seconds = self.clock.now_seconds();
+            let now_seconds = self.shared.clock.now_seconds();
             self.unfinished.check(&bytes, now_seconds, &mut checked);
             if is_end {
                 line::check_last(&self.unfinished.finish(), now_seconds, &mut checked);
             }
-            self.intake.lose(DropReason::SpoolFull, checked.count());
+            self.shared.intake.lose(DropReason::SpoolFull, checked.count());
             bytes.clear();
             checked.clear();
             if is_end {
@@ -182,13 +210,14 @@ impl<W: Wire> Session<W> {
         let until = Instant::now() + STOP_READING;
         let mut end = false;
         while !end && Instant::now() < until {
-            let Ok(readable) = timeout(STOP_QUIET, readable(None, &self.intake, &mut self.wire)).await else {
+            let Ok(readable) = timeout(STOP_QUIET, readable(None, &self.shared.intake, &mut self.wire)).await
+            else {
                 break;
             };
             readable?;
             end = self.carry_some().await?;
         }
-        if !end && self.intake.full().has(DEFAULT_QUEUE) {
+        if !end && self.shared.intake.full().has(DEFAULT_QUEUE) {
             self.lose_unread().await;
         }
         self.outstanding.all_committed().await?;
@@ -198,19 +227,19 @@ impl<W: Wire> Session<W> {
     /// Reads once and hands the whole lines to the intake, and at the end of the stream also a last line
     /// without LF. Returns whether the stream has ended.
     async fn carry_some(&mut self) -> Result<bool, Reset> {
-        let mut scratch = self.scratches.acquire().await;
+        let mut scratch = self.shared.scratches.acquire().await;
         let Scratch { read: bytes, checked } = &mut *scratch;
         self.unfinished.continue_in(bytes);
         bytes.reserve(READ_BYTES);
         let end = self.wire.read_some(bytes)?;
         if self.fresh {
             if let Some(protocol) = Protocol::of(bytes) {
-                return Err(Reset::WrongPort(protocol, protocol.advice(&self.listen)));
+                return Err(Reset::WrongPort(protocol, protocol.advice(&self.shared.listen)));
             }
             self.fresh = !bytes.trim_ascii_start().contains(&b'\n');
         }
         let read = bytes.len();
-        let now_seconds = self.clock.now_seconds();
+        let now_seconds = self.shared.clock.now_seconds();
         self.unfinished.check(bytes, now_seconds, checked);
         if end {
             line::check_last(&self.unfinished.finish(), now_seconds, checked);
@@ -218,7 +247,7 @@ impl<W: Wire> Session<W> {
         if !checked.is_empty() {
             self.refused += checked.refused_count();
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
-            let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, checked).await;
+            let pending = self.shared.intake.accept(&self.from, DEFAULT_QUEUE, checked).await;
             drop(scratch);
             self.outstanding.add(pending).await?;
         }

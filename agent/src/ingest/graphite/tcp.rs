@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use crate::clients::accept_loop::Accept;
 use crate::clients::sessions::{Ended, Sessions};
 use crate::clients::{Clients, ConnectionPermit};
-use crate::ingest::graphite::server::{Arrival, SharedState, serve};
-use crate::ingest::graphite::session::set_up;
+use crate::ingest::graphite::server::{Arrival, serve};
+use crate::ingest::graphite::session::{self, SharedState, set_up};
 use crate::ingest::graphite::wire::TlsWire;
 use crate::line::Input;
 use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners};
@@ -46,30 +46,30 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
             return;
         }
         match kind {
-            ListenerKind::Plain => sessions.spawn(permit.silence(), shared.run(stream, peer, permit)),
+            ListenerKind::Plain => {
+                sessions.spawn(permit.silence(), session::run(stream, peer, permit, shared))
+            }
             // A handshake takes several round trips, and has a time limit of its own.
             ListenerKind::Tls(acceptor) => {
-                sessions.spawn(Weak::new(), shared.receive_over_tls(acceptor, stream, peer, permit))
+                sessions.spawn(Weak::new(), run_over_tls(acceptor, stream, peer, permit, shared))
             }
         }
     }
 }
 
-impl SharedState {
-    async fn receive_over_tls(
-        self,
-        acceptor: Acceptor,
-        stream: TcpStream,
-        peer: SocketAddr,
-        permit: ConnectionPermit,
-    ) -> Ended<SocketAddr> {
-        // Boxed, so that the memory of the handshake is freed before the session begins.
-        let shaking = Box::pin(acceptor.accept(stream));
-        let shaken = self.stop.run_until_cancelled(shaking).await;
-        match shaken.unwrap_or(Err(HandshakeError::Left)) {
-            Ok(stream) => self.run(TlsWire::new(stream), peer, permit).await,
-            Err(HandshakeError::Left) => None,
-            Err(error) => Some((peer, error.to_string())),
-        }
+async fn run_over_tls(
+    acceptor: Acceptor,
+    stream: TcpStream,
+    peer: SocketAddr,
+    permit: ConnectionPermit,
+    shared: SharedState,
+) -> Ended<SocketAddr> {
+    // Boxed, so that the memory of the handshake is freed before the session begins.
+    let shaking = Box::pin(acceptor.accept(stream));
+    let shaken = shared.stop.run_until_cancelled(shaking).await;
+    match shaken.unwrap_or(Err(HandshakeError::Left)) {
+        Ok(stream) => session::run(TlsWire::new(stream), peer, permit, shared).await,
+        Err(HandshakeError::Left) => None,
+        Err(error) => Some((peer, error.to_string())),
     }
 }

@@ -97,7 +97,7 @@ impl Agent {
     async fn commit_until_full(&mut self) {
         self.commit();
         let full = async {
-            while !self.intake.is_full() {
+            while !self.intake.full().all() {
                 self.spool.tick().await.unwrap();
             }
         };
@@ -474,16 +474,8 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     client.shutdown().await.unwrap();
     let (stream, peer) = listener.accept().await.unwrap();
     let permit = Clients::new(Limits::default()).enter(peer.ip(), Input::Graphite).unwrap();
-    let scratches = Arc::new(scratch::Scratches::new());
-    let session = session::Session::new(
-        stream,
-        (peer, permit),
-        agent.intake.clone(),
-        Clock::system(),
-        scratches,
-        Arc::default(),
-    );
-    let mut running = std::pin::pin!(session.run(CancellationToken::new()));
+    let session = session::Session::new(stream, peer.into(), permit, agent.shared());
+    let mut running = std::pin::pin!(session.run());
     for _ in 0..10 {
         assert!(
             running.as_mut().now_or_never().is_none(),

@@ -21,7 +21,7 @@ use crate::spool::DropReason;
 /// The largest datagram there is.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// How often the listener checks how many datagrams the kernel dropped.
-const LOOK_FOR_DROPS: Duration = Duration::from_secs(10);
+const DROPS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes metrics from datagrams until `stop`, and then those that the kernel has already received. The last
 /// line of a datagram needs no LF. Metrics that come while the spool is full are lost, and so are datagrams
@@ -53,8 +53,8 @@ impl DatagramReader {
     async fn run(mut self, socket: &UdpSocket, stop: &CancellationToken) {
         let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
         let mut kernel = SocketDrops::of(socket);
-        let mut look = interval(LOOK_FOR_DROPS);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(DROPS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let due = self.datagrams.due();
             tokio::select! {
@@ -64,7 +64,7 @@ impl DatagramReader {
                     Err(error) => tracing::debug!(%error, "a graphite datagram was not received"),
                 },
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => self.take_oldest().await,
-                _ = look.tick() => self.intake.lose(DropReason::UdpBuffer, kernel.take()),
+                _ = ticks.tick() => self.intake.lose(DropReason::UdpBuffer, kernel.take()),
                 () = stop.cancelled() => break,
             }
         }

@@ -1,6 +1,7 @@
 //! The Unix socket. Everybody on this host may write to it, unless its directory keeps them out.
 
 use std::fs::{self, Permissions};
+use std::future::pending;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,9 @@ use crate::clients::network::Peer;
 use crate::clients::sessions::Sessions;
 use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::graphite::scratch::READ_BYTES;
-use crate::ingest::graphite::server::{Arrival, SharedState, serve};
+use crate::ingest::graphite::server::{Arrival, serve};
+use crate::ingest::graphite::session::{self, SharedState};
+use crate::ingest::graphite::wire::{Wire, answer, read_some};
 use crate::line::Input;
 
 /// Every local user may connect, as to a port on loopback.
@@ -128,12 +131,47 @@ impl Arrival for (UnixStream, Peer) {
         sessions: &mut Sessions<impl Accept, Peer>,
     ) {
         let (stream, peer) = self;
-        sessions.spawn(permit.silence(), shared.run(stream, peer, permit));
+        sessions.spawn(permit.silence(), session::run(stream, peer, permit, shared));
+    }
+}
+
+impl Wire for UnixStream {
+    /// The lines of a client that has closed its end wait in the socket.
+    fn broken(&self) -> impl Future<Output = io::Error> + Send {
+        pending()
+    }
+
+    async fn readable(&mut self) -> io::Result<()> {
+        Self::readable(self).await
+    }
+
+    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
+        read_some(self, into)
+    }
+
+    /// The receipt is a word, because the kernel closes the socket of a killed agent like any other.
+    async fn confirm(&mut self, refused: u64) -> io::Result<()> {
+        let text = match refused {
+            0 => "ok".to_owned(),
+            _ => format!(
+                "{refused} lines refused, the others are on disk; see `packetboat spool dead-letters`"
+            ),
+        };
+        say(self, &text);
+        Ok(())
+    }
+
+    fn refuse(&mut self, why: &str) {
+        say_error(self, why);
+    }
+
+    async fn answer(&mut self, text: &str) {
+        answer(self, text).await;
     }
 }
 
 /// Tells a client why it gets no receipt.
-pub(super) fn say_error(stream: &UnixStream, why: &str) {
+fn say_error(stream: &UnixStream, why: &str) {
     // With unread lines, the close would be a reset, and `nc` would not show the answer.
     drop((&*SockRef::from(stream)).read(&mut vec![0; READ_BYTES]));
     say(stream, &format!("error: {why}"));
@@ -141,6 +179,6 @@ pub(super) fn say_error(stream: &UnixStream, why: &str) {
 
 /// Sends the only line that a client gets. It fits into the empty buffer of the socket. A client that has
 /// closed its end wants no answer.
-pub(super) fn say(stream: &UnixStream, text: &str) {
+fn say(stream: &UnixStream, text: &str) {
     drop((&*SockRef::from(stream)).write_all(format!("{text}\n").as_bytes()));
 }

@@ -1,18 +1,15 @@
 //! The stream of one plaintext connection: TCP, TLS over TCP, or a Unix socket. A silent connection holds no
 //! buffer. The receipt for the client is a FIN over TCP, `close_notify` over TLS, and `ok` over a Unix socket.
 
-use std::future::pending;
 use std::io::{self, Read};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::ingest::graphite::session::Reset;
-use crate::ingest::graphite::unix::{say, say_error};
 use crate::tls::{TlsStream, linger};
 
 /// How long a client may take to receive the end of its TLS session.
@@ -35,14 +32,14 @@ pub(super) trait Wire: Send {
     fn confirm(&mut self, refused: u64) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Tells the client why it gets no receipt. Over TCP the close is a reset, and says enough.
-    fn refuse(&mut self, _why: &Reset) {}
+    fn refuse(&mut self, _why: &str) {}
 
     /// Sends the only answer that a client of another protocol gets.
     fn answer(&mut self, text: &str) -> impl Future<Output = ()> + Send;
 }
 
 /// Sends `text`, and waits a moment for the client to close. A reset could overtake the text.
-async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) {
+pub(super) async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) {
     let sent = async {
         stream.write_all(text.as_bytes()).await?;
         stream.shutdown().await
@@ -53,7 +50,7 @@ async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) 
 }
 
 /// Reads available bytes, as [`Wire::read_some`] does.
-fn read_some(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> io::Result<bool> {
+pub(super) fn read_some(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> io::Result<bool> {
     // Unlike `try_read_buf`, this learns from a short read that nothing is left, and
     // saves the next system call.
     match stream.read_buf(into).now_or_never() {
@@ -94,41 +91,6 @@ impl Wire for TcpStream {
         answer(self, text).await;
         // The last close must not discard an answer that is still on its way.
         drop(SockRef::from(&*self).set_linger(None));
-    }
-}
-
-impl Wire for UnixStream {
-    /// The lines of a client that has closed its end wait in the socket.
-    fn broken(&self) -> impl Future<Output = io::Error> + Send {
-        pending()
-    }
-
-    async fn readable(&mut self) -> io::Result<()> {
-        Self::readable(self).await
-    }
-
-    fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
-        read_some(self, into)
-    }
-
-    /// The receipt is a word, because the kernel closes the socket of a killed agent like any other.
-    async fn confirm(&mut self, refused: u64) -> io::Result<()> {
-        let text = match refused {
-            0 => "ok".to_owned(),
-            _ => format!(
-                "{refused} lines refused, the others are on disk; see `packetboat spool dead-letters`"
-            ),
-        };
-        say(self, &text);
-        Ok(())
-    }
-
-    fn refuse(&mut self, why: &Reset) {
-        say_error(self, &why.to_string());
-    }
-
-    async fn answer(&mut self, text: &str) {
-        answer(self, text).await;
     }
 }
 

@@ -100,7 +100,7 @@ async fn waiting_sessions_get_an_error_when_the_spool_ends() {
 #[tokio::test]
 async fn datagrams_do_not_wait_for_room_in_the_spool() {
     let Agent { intake, worker: _worker, spool: _spool, _dir } = Agent::with_limit(1);
-    assert!(intake.is_full());
+    assert!(intake.full().all());
     let from = Sender { input: Input::Udp, peer: "udp".into() };
     assert!(intake.accept(&from, DEFAULT_QUEUE, &mut checked(1)).now_or_never().is_none());
     assert!(intake.take(&from, DEFAULT_QUEUE, &mut checked(1)).now_or_never().is_some());
@@ -114,7 +114,7 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
         let other = std::mem::replace(&mut config.queues[0], limited);
         config.queues.push(QueueConfig { name: "/queue/other".to_owned(), ..other });
     });
-    assert!(intake.full().has(DEFAULT_QUEUE) && !intake.is_full());
+    assert!(intake.full().has(DEFAULT_QUEUE) && !intake.full().all());
     std::thread::spawn(move || worker.run());
     let reason = "its bytes are damaged".into();
     let dead_letter =

@@ -129,18 +129,20 @@ impl Scraper {
     /// Hands the samples of the page to `feed`.
     async fn scrape(&self, samples: &mut Samples<'_>, feed: &Feed) -> Result<(), ScrapeError> {
         let mut page = open(&self.exporter, self.limit).await?;
-        let (mut pending, mut turn) = (PendingCommit::of_nothing(), Turn::default());
+        let mut pending = PendingCommit::default();
+        let mut turn = Turn::default();
         while let Some(piece) = page.next().await? {
             // Names may be much longer than the lines of the page.
             for part in piece.chunks(PIECE_BYTES / 16) {
                 samples.read(part);
                 if samples.waiting_bytes() >= PIECE_BYTES {
-                    pending = pending.and(feed.hand_over(samples.lines()?).await);
+                    pending.add(feed.hand_over(samples.lines()?).await);
                 }
             }
             turn.processed(piece.len()).await;
         }
         samples.end();
-        Ok(pending.and(feed.hand_over(samples.lines()?).await).committed().await?)
+        pending.add(feed.hand_over(samples.lines()?).await);
+        Ok(pending.committed().await?)
     }
 }

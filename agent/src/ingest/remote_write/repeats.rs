@@ -46,7 +46,7 @@ mod tests {
         let (mut repeats, now) = (Repeats::default(), Instant::now());
         for hash in 0..=KNOWN_MAX as u64 {
             assert!(repeats.find(hash, now).is_none());
-            repeats.note(hash, PendingCommit::of_nothing(), now);
+            repeats.note(hash, PendingCommit::default(), now);
         }
         assert_eq!([0, 5].map(|hash| repeats.find(hash, now).is_some()), [false, true]);
         assert!(repeats.find(5, now + KNOWN_FOR).is_none());

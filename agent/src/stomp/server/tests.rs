@@ -186,7 +186,7 @@ impl Rig {
     async fn fill(&self) {
         let from = Sender { input: Input::Stomp, peer: "test".into() };
         let mut random = 1_u64;
-        while !self.intake.is_full() {
+        while !self.intake.full().all() {
             let mut lines = String::new();
             for _ in 0..500 {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -1,4 +1,4 @@
-//! `packetboat audit` accounts for every batch of three agents while agents are killed, links are cut and metrics flow.
+//! `packetboat audit` accounts for every batch of three agents while agents are killed, links are cut and metrics flow (I28).
 //! Then it names the batch that somebody has deleted from a spool.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]

@@ -1,5 +1,5 @@
 //! Starts that must fail. The agent ends at once with the right exit status. One message says what is wrong,
-//! where, and how to fix it. The agent does not change the files that it finds (I15, I18, I20).
+//! where, and how to fix it. The agent does not change the files that it finds (I8, I15, I18, I20).
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,5 +1,5 @@
 //! The test stops or kills carbon under load. Every acknowledged line is in whisper, or was lost with the old
-//! process. The FIN of that process had confirmed that it had read the line.
+//! process. The FIN of that process had confirmed that it had read the line (I13).
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 #![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]

@@ -1,5 +1,5 @@
 //! A spool file is damaged, under a running agent or before a start. The agent sets the file aside, goes on
-//! with what it can read, and says so (I5, I18).
+//! with what it can read, and says so (I5, I18, I29).
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

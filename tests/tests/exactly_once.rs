@@ -1,4 +1,4 @@
-//! Between agents, nothing is lost and nothing comes twice. Each round kills the sender, the receiver or the
+//! Between agents, nothing is lost and nothing comes twice (I9, I10, I23). Each round kills the sender, the receiver or the
 //! link at a random moment, while the receiver's own upstream is cut. The test compares what the receiver
 //! then holds, by batch number and by line. Then it mends the upstream, and compares what arrives behind a
 //! broker and a consumer.

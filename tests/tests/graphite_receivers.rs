@@ -1,4 +1,4 @@
-//! Real programs that take Graphite's lines, with the settings of their packages.
+//! Real programs that take Graphite's lines, with the settings of their packages (I11).
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

@@ -1,5 +1,5 @@
 //! A consumer that drains an agent, separate queues, metrics that go in a circle, and a spool that is
-//! restored from a copy.
+//! restored from a copy (I10, I25).
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

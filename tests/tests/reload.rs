@@ -1,5 +1,5 @@
 //! A node gets a changed topology while it works. Its producers stay connected, and nothing is lost or comes
-//! twice.
+//! twice (I21).
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

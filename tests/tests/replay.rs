@@ -1,4 +1,4 @@
-//! A next hop loses what it had confirmed, and a replay brings it back.
+//! A next hop loses what it had confirmed, and a replay brings it back (I10).
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

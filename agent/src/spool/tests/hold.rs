@@ -1,4 +1,4 @@
-//! Links that hold what the next hop has confirmed, and replays of it.
+//! Links that hold what the next hop has confirmed, and replays of it (I19).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Lines with a receipt are on disk, and the lines of every whole frame are kept.
+//! Lines with a receipt are on disk, and the lines of every whole frame are kept (I1, I12).
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Subscribers, with real sockets and a real spool.
+//! Subscribers, with real sockets and a real spool (I26).
 
 use super::*;
 

@@ -35,6 +35,9 @@ const INSTALL: &str = r#"
     echo "$3" >/etc/hosts
     id packetboat || useradd --system --user-group --no-log-init packetboat
     install -d /etc/packetboat /etc/prometheus
+    # The page asks for 15 GiB of room. This disk takes only the memory of what it holds.
+    mkdir /var/lib/packetboat
+    mount -t tmpfs -o size=16g tmpfs /var/lib/packetboat
     install -d -m 0750 -o packetboat -g packetboat "/var/lib/packetboat/$1"
     echo installed
     exec sleep infinity

@@ -260,6 +260,11 @@ fn a_topology_that_cannot_be_used_is_refused_and_the_old_one_stays() {
         (good.replace("  edge:", "  other:"), "no agent called `edge`"),
         // Only the agent finds this fault, when it reads the file.
         (good.replace("    listen: {", missing), "/missing.pem"),
+        (
+            good.replace("name: sink", "name: sink, tls: { ca: /no-ca.pem }")
+                .replace("graphite://", "prometheus+https://"),
+            "/no-ca.pem",
+        ),
     ] {
         fixture.scratch.write("topology.yaml", &faulty);
         reload(&mut agent, "the old one stays in use");

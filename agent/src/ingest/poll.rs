@@ -89,6 +89,7 @@ impl<A: Ask> Poller<A> {
     pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep_asking(place)).await;
         self.metrics.forget_poll(&self.target);
+        self.troubled.poll_succeeded(&self.target);
     }
 
     async fn keep_asking(&mut self, place: u32) {

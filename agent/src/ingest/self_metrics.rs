@@ -130,8 +130,12 @@ fn figures(report: &Report, now: &Totals, sent: &Totals, now_ms: i64) -> Vec<(St
         ("spool_bytes".to_owned(), bytes(report.used_bytes + report.wal_bytes)),
         ("spool_limit_bytes".to_owned(), bytes(report.limit_bytes)),
     ];
+    // A link that is renamed keeps its totals.
+    let renamed =
+        sent.delivered.iter().find(|(name, _)| !now.delivered.contains_key(*name)).map(|(_, lines)| lines);
     for link in report.links.iter().filter(|link| link.is_configured) {
-        let (path, before) = (path_of(&link.name), sent.delivered.get(&link.name));
+        let path = path_of(&link.name);
+        let before = sent.delivered.get(&link.name).or(renamed);
         let delivered = since(link.delivered.lines, before.copied().unwrap_or_default());
         figures.push((format!("links.{path}.delivered"), delivered));
         figures.push((format!("links.{path}.backlog"), link.backlog.lines));
@@ -191,6 +195,14 @@ mod tests {
             ("links.subscribers_queue_graphite.backlog", 7),
         ];
         assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_renamed_link_does_not_report_its_lifetime_as_one_minute() {
+        let mut now = report(5009, 5009, 0);
+        now.links[0].name = "new".to_owned();
+        let found = figures(&now, &Totals::of(&now, 0), &Totals::of(&report(5000, 5000, 0), 0), 0);
+        assert!(found.contains(&("links.new.delivered".to_owned(), 9)), "{found:?}");
     }
 
     #[test]

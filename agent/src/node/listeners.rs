@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
+use forwarder::tls::TlsFiles;
 use futures_util::future::try_join_all;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
@@ -71,6 +72,10 @@ impl Guards {
 
     /// The guards for `new`. Those that `old` had, too, stay in use, even if somebody is replacing their files right now.
     pub(super) async fn reload(&self, old: Option<&Setup>, new: &Setup, clock: &Clock) -> Result<Self> {
+        // A link reads its files at each connect. A reload must not trade a link that works for one that cannot.
+        for tls in old.into_iter().flat_map(|old| new.new_tls(old)) {
+            TlsFiles::read(tls).await.context("cannot set up TLS for a link")?;
+        }
         let certificates = match &new.tls {
             same if old.is_some_and(|old| old.tls == *same) => self.certificates.clone(),
             Some(files) => {

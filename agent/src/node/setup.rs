@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use topology::model::{
     Agent, Collect, Consumer, Limits, Link, Listen, MeshView, Poll, Rule, TlsClient, TlsIdentity, TlsServer,
-    User,
+    User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
 
@@ -84,6 +84,16 @@ impl Job {
         }
     }
 
+    /// The certificates with which it dials its next hop.
+    fn tls(&self) -> Option<&TlsClient> {
+        match self {
+            Self::Forward { link, .. } => link.upstream.tls(),
+            Self::Collect { from, .. } => from.upstream.tls.as_ref(),
+            Self::Consume(consumer) => consumer.broker.tls.as_ref(),
+            _ => None,
+        }
+    }
+
     /// The names of the backlogs in the spool that it drains.
     pub(super) fn backlogs(&self) -> Vec<&str> {
         match self {
@@ -150,7 +160,7 @@ impl Setup {
             router: Router::new(&[Vec::new()]),
             commit_interval: Duration::ZERO,
             spool: consume::spool(&consumer, dir),
-            jobs: vec![Job::Consume(consumer), certificates],
+            jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],
             mesh,
         })
     }
@@ -184,6 +194,12 @@ impl Setup {
             _ => None,
         });
         names.collect()
+    }
+
+    /// The files for TLS that links name, and that no link of `old` has named.
+    pub(super) fn new_tls<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a TlsClient> {
+        let is_new = |tls: &&TlsClient| old.jobs.iter().all(|job| job.tls() != Some(tls));
+        self.jobs.iter().filter_map(Job::tls).filter(|tls| **tls != TlsClient::default()).filter(is_new)
     }
 
     /// Takes from `old` the settings that only a restart can change. Returns their keys, if they differ.
@@ -249,7 +265,11 @@ impl Setup {
 }
 
 fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
-    let forward = |link: &Link| Job::Forward { link: link.clone(), backlogs: Vec::new() };
+    // Only the spool needs `when_full`, which a link inherits. So the job outlives its changes.
+    let forward = |link: &Link| Job::Forward {
+        link: Link { when_full: WhenFull::Refuse, ..link.clone() },
+        backlogs: Vec::new(),
+    };
     let mut jobs: Vec<Job> = agent.forward.iter().map(forward).collect();
     for backlog in &backlogs.all {
         let name = backlog.link.name.clone();
@@ -270,16 +290,10 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
     }
     jobs.extend(agent.poll.iter().cloned().map(Job::Poll));
     jobs.extend(mesh.self_metrics.then_some(Job::SelfMetrics));
-    jobs.push(Job::Certificates(agent.tls.clone(), identities(agent)));
+    let identities = jobs.iter().filter_map(|job| job.tls()?.identity.clone()).collect();
+    jobs.push(Job::Certificates(agent.tls.clone(), identities));
     jobs.push(Job::Users(agent.users.clone()));
     jobs
-}
-
-/// The certificates that an agent shows to its upstreams.
-fn identities(agent: &Agent) -> Vec<TlsIdentity> {
-    let forward = agent.forward.iter().map(|link| link.upstream.tls());
-    let tls = forward.chain(agent.collect.iter().map(|collect| collect.upstream.tls.as_ref()));
-    tls.filter_map(|tls| tls?.identity.clone()).collect()
 }
 
 fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::Settings {

@@ -488,6 +488,14 @@ impl LinkLeases {
         table.resting.next_due()
     }
 
+    /// Makes all resting batches available.
+    pub(super) fn end_rests(&self) {
+        let mut table = self.table.lock();
+        while let Some((key, rows)) = table.resting.take(|_, _| true) {
+            self.end_rest(&mut table, key, rows);
+        }
+    }
+
     /// If nothing waits in either lane, ends the rest of one batch early that is not to blame; see
     /// [`Resting::take_blameless`].
     pub(super) fn wake_blameless(&self) {

@@ -80,7 +80,12 @@ impl Forecast {
         let accepted = report.accepted;
         self.accepted_bytes.take(accepted.bytes as f64 + accepted.batches as f64 * BATCH_BYTES, seconds);
         for link in &report.links {
-            self.backlogs.entry(link.name.clone()).or_default().take(link.backlog.lines as f64, seconds);
+            // A link that is renamed begins with a backlog.
+            let amount = link.backlog.lines as f64;
+            self.backlogs
+                .entry(link.name.clone())
+                .or_insert(Rate { amount, per_second: 0.0 })
+                .take(amount, seconds);
         }
         for (link, lines) in confirmed {
             let (rate, lines) = (self.confirmed.entry(link.to_owned()).or_default(), lines as f64);

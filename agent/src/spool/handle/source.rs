@@ -21,9 +21,11 @@ pub struct SpoolSource {
 }
 
 impl SpoolSource {
-    /// A source for a lane of link number `link`. A link in strict order has only the backlog lane.
+    /// A source for a lane of link number `link`. A link in strict order has only the backlog lane. No batch rests
+    /// any longer, because an operator who resumes a link has usually mended something.
     pub fn new(handle: SpoolHandle, link: usize, lane: Lane) -> Self {
         let leases = handle.leases(link);
+        leases.end_rests();
         Self { handle, link, lane, leases, asked: None }
     }
 

@@ -100,6 +100,23 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
     .await;
 }
 
+#[tokio::test]
+async fn a_link_that_is_resumed_sends_its_resting_batches_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    with_spool_thread(Spool::open(config(dir.path()), 0).unwrap(), async |handle| {
+        handle.leases(0).rest_by(forwarder::RestRule::LINK);
+        append(&handle, &line(1)).await;
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        let lease = source.lease().await.unwrap();
+        source.rest(lease);
+        assert_eq!(handle.leases(0).resting().len(), 1);
+        let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
+        assert_eq!(handle.leases(0).resting(), []);
+        source.lease().await.unwrap();
+    })
+    .await;
+}
+
 #[test]
 fn a_batch_stays_in_the_lane_in_which_another_node_sent_it() {
     let dir = tempfile::tempdir().unwrap();

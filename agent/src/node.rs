@@ -179,7 +179,7 @@ impl Node {
                 continue;
             };
             systemd::reloading();
-            let outcome = self.reload(mesh, &listening, &stop).await?;
+            let outcome = self.reload(mesh, &mut listening, &stop).await?;
             self.monitor.reloaded(reload::report(outcome, file, self.parts.clock.now_ms()));
             systemd::ready();
         }
@@ -279,7 +279,7 @@ impl Node {
     async fn reload(
         &mut self,
         loaded: Result<Mesh, String>,
-        listening: &Listening,
+        listening: &mut Listening,
         stop: &CancellationToken,
     ) -> Result<Outcome> {
         let found = loaded.and_then(|mesh| self.setup.find_in(&mesh).map_err(|missing| missing.to_string()));

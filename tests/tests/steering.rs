@@ -131,6 +131,20 @@ fn a_drained_agent_still_serves_its_collector() {
     assert_eq!(mesh.missing(&points, points.count()), 0);
 }
 
+/// stomp.py does not connect again by itself.
+#[test]
+fn a_subscriber_keeps_its_connection_and_ends_the_drain() {
+    let mesh = Mesh::new([&["serve: true"], &[]]);
+    let _a = mesh.start(0);
+    let mut subscriber = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+    subscriber.subscribe(QUEUE, 10).unwrap();
+    Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap().send(QUEUE, b"a 1 1700000000").unwrap();
+    let message = subscriber.message().unwrap();
+    mesh.run("drain --timeout 0s").unwrap_err();
+    subscriber.ack(&message).unwrap();
+    mesh.run("drain").unwrap();
+}
+
 #[test]
 fn the_agent_before_a_drained_one_keeps_its_metrics_and_knows_why() {
     let mesh = Mesh::new([&["GRAPHITE"], &["forward: { to: a }"]]);

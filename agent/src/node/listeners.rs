@@ -1,10 +1,11 @@
 //! The listeners of a node. They outlive a reload: their sessions get new [`Backends`], and nobody waits for that.
 //!
-//! A drain stops every server that takes metrics, so that it finishes what it has received. A protocol that has error messages
-//! gets a new server on the same sockets, which refuses metrics. The other sockets close. Their senders never read, but all of
-//! them understand a refused connection: they keep their metrics, or try another host.
+//! A drain lets every session that takes metrics finish what it has received. STOMP's server goes on for its subscribers. A
+//! server for HTTP gets a successor on the same sockets, which refuses metrics. The other sockets close. Their senders never read,
+//! but all of them understand a refused connection: they keep their metrics, or try another host.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::Clock;
@@ -55,6 +56,8 @@ pub(super) struct Listening {
     /// With the TCP sockets of each.
     servers: Vec<(Protocol, Listeners, TaskGroup)>,
     stomp: watch::Sender<Arc<stomp::Backend>>,
+    /// Those that sessions may still use.
+    replaced: Vec<Weak<stomp::Backend>>,
     posts: watch::Sender<post::Backend>,
     guards: watch::Sender<Guards>,
     surveyor: watch::Sender<Arc<Surveyor>>,
@@ -152,6 +155,7 @@ impl Listening {
         let mut listening = Self {
             servers: Vec::new(),
             stomp: watch::Sender::new(stomp),
+            replaced: Vec::new(),
             posts: watch::Sender::new(posts),
             guards: watch::Sender::new(guards),
             surveyor: watch::Sender::new(surveyor),
@@ -216,8 +220,9 @@ impl Listening {
     }
 
     /// Lets all sessions go on with `backends`.
-    pub(super) fn publish(&self, Backends { stomp, posts, guards, surveyor }: Backends) {
-        self.stomp.send_replace(stomp);
+    pub(super) fn publish(&mut self, Backends { stomp, posts, guards, surveyor }: Backends) {
+        self.replaced.retain(|backend| backend.strong_count() > 0);
+        self.replaced.push(Arc::downgrade(&self.stomp.send_replace(stomp)));
         self.posts.send_replace(posts);
         self.guards.send_replace(guards);
         self.surveyor.send_replace(surveyor);
@@ -225,7 +230,7 @@ impl Listening {
 
     /// Begins a drain, and waits until no session takes metrics any more. `backends` refuse them.
     pub(super) async fn drain(&mut self, backends: Backends) -> Result<()> {
-        let inputs = self.stop_inputs();
+        let inputs = self.stop_inputs(|protocol| protocol != Protocol::Stomp);
         self.publish(backends);
         let mut ending = Vec::new();
         for (protocol, tcp, tasks) in inputs {
@@ -233,6 +238,9 @@ impl Listening {
                 self.serve(Sockets { protocol, tcp, udp: None, unix: None });
             }
             ending.push(tasks.finish());
+        }
+        while self.replaced.iter().any(|backend| backend.strong_count() > 0) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         try_join_all(ending).await.map(drop)
     }
@@ -246,14 +254,17 @@ impl Listening {
 
     /// Stops the servers that take metrics. Returns the tasks of the pages.
     pub(super) async fn finish_inputs(&mut self) -> Result<TaskGroup> {
-        try_join_all(Vec::from_iter(self.stop_inputs().into_iter().map(|(.., tasks)| tasks.finish())))
-            .await?;
+        try_join_all(Vec::from_iter(
+            self.stop_inputs(|_| true).into_iter().map(|(.., tasks)| tasks.finish()),
+        ))
+        .await?;
         Ok(self.servers.pop().map(|(.., pages)| pages).unwrap_or_default())
     }
 
     /// Tells the servers that take metrics to stop, and returns them.
-    fn stop_inputs(&mut self) -> Vec<(Protocol, Listeners, TaskGroup)> {
-        let inputs = self.servers.extract_if(.., |(protocol, ..)| protocol.row().takes_metrics);
+    fn stop_inputs(&mut self, is_meant: impl Fn(Protocol) -> bool) -> Vec<(Protocol, Listeners, TaskGroup)> {
+        let inputs =
+            self.servers.extract_if(.., |(protocol, ..)| protocol.row().takes_metrics && is_meant(*protocol));
         inputs.inspect(|(.., tasks)| tasks.stop()).collect()
     }
 }

@@ -12,7 +12,7 @@ use forwarder::Clock;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::budget::Budget;
@@ -182,8 +182,12 @@ impl<R: Reader> SessionReader<R> {
         }
     }
 
-    /// Adapts the session to the present backend.
+    /// Adapts the session to the present backend. One that must end keeps its backend, so that it still takes the lines that
+    /// have arrived.
     async fn replace_backend(&mut self) -> Result<(), Refusal> {
+        if self.must_end() {
+            return Ok(());
+        }
         let next = Arc::clone(&self.next_backend.borrow_and_update());
         // A subscription knows its queue by number, and ends with the leases of that queue.
         if self.dispatcher.has_started() && next.subscribers != self.backend.subscribers {
@@ -441,7 +445,13 @@ impl<R: Reader> SessionReader<R> {
         let begun = Instant::now();
         let permit = self.client.permit.as_mut().filter(|_| !self.session.is_peer());
         if let Some(due) = permit.and_then(|permit| permit.sent(lines, begun)) {
-            Box::pin(self.common.stop.run_until_cancelled(sleep_until(due))).await;
+            let mut backend = self.next_backend.clone();
+            let drained = async {
+                if backend.wait_for(|next| next.settings.is_draining).await.is_err() {
+                    pending().await
+                }
+            };
+            Box::pin(self.common.stop.run_until_cancelled(timeout_at(due, drained))).await;
             self.session.was_slowed(begun.elapsed());
         }
     }
@@ -522,8 +532,8 @@ enum Waited {
 impl<R: Reader> SessionReader<R> {
     /// Waits for data or for a batch, or returns why nothing can be read.
     async fn next(&mut self) -> Result<Event, Unread> {
-        let stop = &self.common.stop;
-        if self.next_backend.has_changed().unwrap_or_default() && !stop.is_cancelled() {
+        let must_end = self.must_end();
+        if !must_end && !Arc::ptr_eq(&self.next_backend.borrow(), &self.backend) {
             return Ok(Event::Reloaded);
         }
         if let Some(queue) = self.awaited_queue.take() {
@@ -531,7 +541,7 @@ impl<R: Reader> SessionReader<R> {
             return Box::pin(self.wait_for_room(queue)).await;
         }
         let began = Instant::now();
-        if stop.is_cancelled() && began >= *self.stop_due.get_or_insert(began + STOP_READING) {
+        if must_end && began >= *self.stop_due.get_or_insert(began + STOP_READING) {
             return Err(self.final_refusal().into());
         }
         let due = self.next_due(began);
@@ -553,8 +563,8 @@ impl<R: Reader> SessionReader<R> {
         let waited = tokio::select! {
             biased;
             either = either => either,
-            () = stopped_and_quiet(stop) => return Err(self.final_refusal().into()),
-            () = reloaded(&mut self.next_backend, stop) => return Ok(Event::Reloaded),
+            () = ended_and_quiet(must_end, &self.common.stop) => return Err(self.final_refusal().into()),
+            Ok(()) = self.next_backend.changed(), if !must_end => return Ok(Event::Reloaded),
             due = overdue(due) => Waited::Due(due),
         };
         self.timeouts.waited(began.elapsed(), mid_frame);
@@ -576,19 +586,23 @@ impl<R: Reader> SessionReader<R> {
         Ok(Event::Read)
     }
 
-    /// The refusal that ends the session when its server stops. A drain stops the server, too, and starts another one.
+    /// Whether the server stops, or a drain has begun and the client is no subscriber.
+    fn must_end(&self) -> bool {
+        let drain_begins =
+            self.next_backend.borrow().settings.is_draining && !self.backend.settings.is_draining;
+        self.common.stop.is_cancelled() || drain_begins && !self.dispatcher.has_started()
+    }
+
+    /// The refusal for a session that must end.
     fn final_refusal(&self) -> Refusal {
-        match (self.next_backend.borrow().settings.is_draining, self.dispatcher.has_started()) {
-            (true, true) => Refusal::Reloaded,
-            (true, false) => Refusal::Drained,
-            (false, _) => Refusal::Stopping,
-        }
+        if self.common.stop.is_cancelled() { Refusal::Stopping } else { Refusal::Drained }
     }
 
     /// Waits until a full queue has room, or until a reload. Meanwhile the session does not read the producer, and the
     /// producer's timeouts stand still. A producer that has closed its side may be gone. It is refused, so
     /// that it does not take the place of another client. During a drain, there is no room for good.
     async fn wait_for_room(&mut self, queue: usize) -> Result<Event, Unread> {
+        let must_end = self.must_end();
         let refusal = loop {
             if self.backend.settings.is_draining {
                 self.lose_unread(DropReason::Drained).await;
@@ -597,8 +611,8 @@ impl<R: Reader> SessionReader<R> {
             tokio::select! {
                 biased;
                 () = self.backend.intake.room(&self.backend.settings.destinations[queue]) => return Ok(Event::Read),
-                () = self.common.stop.cancelled() => break self.final_refusal(),
-                () = reloaded(&mut self.next_backend, &self.common.stop) => return Ok(Event::Reloaded),
+                () = ended(must_end, &self.common.stop) => break self.final_refusal(),
+                Ok(()) = self.next_backend.changed() => return Ok(Event::Reloaded),
                 // This batch was on its way when the last subscription was closed. The drop releases it.
                 nobodys = self.dispatcher.next() => drop(nobodys),
                 () = self.reader.left() => break Refusal::SpoolFull,
@@ -664,18 +678,17 @@ impl From<Refusal> for Unread {
     }
 }
 
-/// Waits for `stop`, and then until nothing comes for a while.
-async fn stopped_and_quiet(stop: &CancellationToken) {
-    stop.cancelled().await;
-    Box::pin(sleep(STOP_QUIET)).await;
+/// Waits for `stop`, unless the session must end already.
+async fn ended(must_end: bool, stop: &CancellationToken) {
+    if !must_end {
+        stop.cancelled().await;
+    }
 }
 
-/// Waits for the next backend. A session that is about to end keeps its backend, so that a drain still takes the lines that
-/// have arrived.
-async fn reloaded<T>(backend: &mut watch::Receiver<T>, stop: &CancellationToken) {
-    if backend.changed().await.is_err() || stop.is_cancelled() {
-        pending().await
-    }
+/// Does the same, and then waits until nothing comes for a while.
+async fn ended_and_quiet(must_end: bool, stop: &CancellationToken) {
+    ended(must_end, stop).await;
+    Box::pin(sleep(STOP_QUIET)).await;
 }
 
 /// Waits until something is due; for ever if nothing is.

@@ -114,7 +114,7 @@ groups:
           time() - max by (mesh, node) (
             (
               packetboat_node_last_seen_timestamp_seconds
-              or last_over_time(packetboat_node_last_seen_timestamp_seconds[5m]) and on (job, instance) up == 0
+              or last_over_time(packetboat_node_last_seen_timestamp_seconds[3m]) and on (job, instance) up == 0
             )
             * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
           ) > 180

@@ -101,6 +101,18 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatAgentSilent", node="dmz"}', value: 1 }]
       - { eval_time: 69m, expr: *firing }
 
+  - name: a hub dies, and its senders are well
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613"}', values: 1x8 0x20 }
+      - series: packetboat_node_info{instance="a:9613", mesh="acme", node="edge", kind="agent"}
+        values: 1x8 stale
+      # The last contact was nearly a minute before the last scrape.
+      - series: packetboat_node_last_seen_timestamp_seconds{instance="a:9613", node="dmz"}
+        values: -59+60x8 stale
+    promql_expr_test:
+      - { eval_time: 29m, expr: 'count(last_over_time(ALERTS{alertname="PacketboatAgentSilent", alertstate="firing"}[29m]))' }
+
   - name: a link is cut
     interval: 1m
     input_series:

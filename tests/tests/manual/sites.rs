@@ -127,9 +127,9 @@ fn the_mesh_of_three_sites_works_as_the_page_says() {
         |metric: &str| until(LIMIT, metric, || when(graphite.log().contains(metric), graphite.log()));
 
     us.shows(&script("5. Send a metric"), "accepts the login");
-    dmz.shows(&script("5. Send a metric").replace("node us", "node dmz").replace("0.5", "0.6"), "valid");
-    arrives("web.load 0.5 ");
-    arrives("web.load 0.6 ");
+    dmz.shows(&script("5. Send a metric").replace("site=us", "site=dmz"), "valid");
+    arrives("us.load 0.5 ");
+    arrives("dmz.load 0.5 ");
     eu.shows(&script("6. Watch the mesh"), "3 of 3 nodes answer");
 
     eu.run(&script("7. Add the alerts"));

@@ -22,7 +22,6 @@ mod ledger;
 pub(crate) mod link;
 mod load;
 pub(crate) mod log_tail;
-pub(crate) mod nodes;
 pub(crate) mod plain;
 pub(crate) mod poller;
 mod producers;

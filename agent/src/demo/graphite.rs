@@ -4,40 +4,25 @@
 //! Like carbon, it reads a connection to its end and answers a half-close with a FIN of its own. This FIN
 //! says that it has read every byte.
 
-use std::time::Duration;
-
 use anyhow::Result;
-use socket2::SockRef;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::demo::ledger::Ledger;
+use crate::demo::sockets::serve_each;
 
 /// Bytes that are read at a time; a longer line ends its connection.
 const READ_BYTES: usize = 64 * 1024;
 
 /// Counts incoming lines in `ledger` until `stop`.
 pub(super) async fn serve(listener: TcpListener, ledger: Ledger, stop: CancellationToken) -> Result<()> {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            accepted = listener.accept() => {
-                let (stream, _) = accepted?;
-                let ledger = ledger.clone();
-                connections.spawn(async move { count(stream, &ledger).await });
-            }
-            // A broken connection needs no report. Its sender got no FIN, so it sends the lines again.
-            Some(_ended) = connections.join_next() => {}
-        }
-    }
+    serve_each(listener, stop, |stream| count(stream, ledger.clone())).await
 }
 
 /// Counts the lines of one connection. The kernel sends the FIN when the stream is dropped, after the last
 /// byte was read.
-async fn count(mut stream: TcpStream, ledger: &Ledger) -> std::io::Result<()> {
+async fn count(mut stream: TcpStream, ledger: Ledger) -> std::io::Result<()> {
     let mut unread = Vec::with_capacity(READ_BYTES);
     while stream.read_buf(&mut unread).await? > 0 {
         if let Some(end) = memchr::memrchr(b'\n', &unread) {
@@ -46,7 +31,7 @@ async fn count(mut stream: TcpStream, ledger: &Ledger) -> std::io::Result<()> {
         }
         if unread.len() >= READ_BYTES {
             // This makes the kernel send a reset, because a FIN would be a receipt.
-            SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+            stream.set_zero_linger()?;
             return Err(std::io::Error::other("a line without an end"));
         }
     }

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// A ledger. Cheap to clone. Clones share their content.
 #[derive(Debug, Clone, Default)]
@@ -33,30 +33,26 @@ pub(crate) struct Counts {
 impl Ledger {
     /// Enters `lines`, each ended by LF.
     pub(crate) fn enter(&self, lines: &[u8]) {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         for line in lines.split(|&octet| octet == b'\n').filter(|line| !line.is_empty()) {
             entries.enter(line);
         }
     }
 
     pub(crate) fn counts(&self) -> Counts {
-        self.entries().counts
+        self.0.lock().counts
     }
 
     /// The number of metrics in this ledger that `other` does not have.
     pub(crate) fn missing_in(&self, other: &Self) -> u64 {
-        let (entries, other) = (self.entries(), other.entries());
+        let entries = self.0.lock();
+        let other = other.0.lock();
         let nothing = Seconds::default();
         let missing = entries
             .seconds
             .iter()
             .map(|(name, seconds)| seconds.missing_in(other.seconds.get(name).unwrap_or(&nothing)));
         missing.sum()
-    }
-
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        // A panic cannot leave the content half changed.
-        self.0.lock()
     }
 }
 

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+
+use crate::demo::sockets::serve_each;
 
 /// The delay in each direction, as between the US east coast and Frankfurt.
 pub(crate) const ONE_WAY: Duration = Duration::from_millis(40);
@@ -27,36 +27,28 @@ const CHUNKS: usize = 256;
 const HANG_MAX: Duration = Duration::from_secs(30);
 
 /// A handle to the link. Clones control the same link.
-#[derive(Debug, Clone)]
-pub(crate) struct DemoLink(Arc<SharedLink>);
-
-#[derive(Debug)]
-struct SharedLink {
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DemoLink {
     cut: watch::Sender<bool>,
-    carried: AtomicU64,
+    carried: Arc<AtomicU64>,
 }
 
 impl DemoLink {
-    /// Creates a link that is not cut.
-    pub(super) fn new() -> Self {
-        Self(Arc::new(SharedLink { cut: watch::Sender::new(false), carried: AtomicU64::new(0) }))
-    }
-
     pub(crate) fn cut(&self) {
-        self.0.cut.send_replace(true);
+        self.cut.send_replace(true);
     }
 
     pub(crate) fn mend(&self) {
-        self.0.cut.send_replace(false);
+        self.cut.send_replace(false);
     }
 
     pub(crate) fn is_cut(&self) -> bool {
-        *self.0.cut.borrow()
+        *self.cut.borrow()
     }
 
     /// The number of bytes that have arrived at the far end so far.
     pub(super) fn carried_bytes(&self) -> u64 {
-        self.0.carried.load(Ordering::Relaxed)
+        self.carried.load(Ordering::Relaxed)
     }
 
     /// Forwards every connection on `listener` to `upstream`, until `stop`.
@@ -66,26 +58,15 @@ impl DemoLink {
         upstream: SocketAddr,
         stop: CancellationToken,
     ) -> Result<()> {
-        let mut connections = JoinSet::new();
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return Ok(()),
-                accepted = listener.accept() => {
-                    let (client, _) = accepted?;
-                    let link = self.clone();
-                    connections.spawn(async move { link.connect(client, upstream).await });
-                }
-                // Both ends of the connection have seen how it ended.
-                Some(_ended) = connections.join_next() => {}
-            }
-        }
+        serve_each(listener, stop, |client| self.clone().connect(client, upstream)).await
     }
 
     async fn connect(self, mut client: TcpStream, upstream: SocketAddr) -> std::io::Result<()> {
-        let mut cut = self.0.cut.subscribe();
+        let mut cut = self.cut.subscribe();
         let is_whole = timeout(HANG_MAX, cut.wait_for(|cut| !cut)).await.is_ok();
         if !is_whole {
-            return reset(&client);
+            // The kernel now sends RST instead of FIN when the stream is dropped.
+            return client.set_zero_linger();
         }
         let mut upstream = TcpStream::connect(upstream).await?;
         client.set_nodelay(true)?;
@@ -93,7 +74,7 @@ impl DemoLink {
         let was_cut = {
             let (from_client, to_client) = client.split();
             let (from_upstream, to_upstream) = upstream.split();
-            let there = carry(from_client, to_upstream, Some(&self.0.carried));
+            let there = carry(from_client, to_upstream, Some(&self.carried));
             let back = carry(from_upstream, to_client, None);
             tokio::select! {
                 biased;
@@ -102,16 +83,11 @@ impl DemoLink {
             }
         };
         if was_cut {
-            reset(&client)?;
-            reset(&upstream)?;
+            client.set_zero_linger()?;
+            upstream.set_zero_linger()?;
         }
         Ok(())
     }
-}
-
-/// Makes the kernel send RST instead of FIN when the stream is dropped.
-fn reset(stream: &TcpStream) -> std::io::Result<()> {
-    SockRef::from(stream).set_linger(Some(Duration::ZERO))
 }
 
 /// Copies one direction until its half-close. Each chunk arrives after [`ONE_WAY`].
@@ -155,7 +131,7 @@ mod tests {
         let near = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let far = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (near_address, far_address) = (near.local_addr().unwrap(), far.local_addr().unwrap());
-        let (link, stop) = (DemoLink::new(), CancellationToken::new());
+        let (link, stop) = (DemoLink::default(), CancellationToken::new());
         let testing = async {
             test(&link, near_address, &far).await;
             stop.cancel();

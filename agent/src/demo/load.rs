@@ -2,7 +2,7 @@
 //! second.
 //!
 //! A second is divided into slots. All names of a slot get their values at once, with the same timestamp. A
-//! producer that was held back catches up slot by slot, so that every name has a value for every second.
+//! producer that had to wait catches up slot by slot, so that every name has a value for every second.
 
 use std::io::Write;
 use std::ops::Range;

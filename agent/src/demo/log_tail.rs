@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Lines that are kept.
 const LINES_MAX: usize = 100;
@@ -16,19 +16,14 @@ pub(crate) struct LogTail(Arc<Mutex<VecDeque<String>>>);
 impl LogTail {
     /// Returns the lines, oldest first.
     pub(crate) fn lines(&self) -> Vec<String> {
-        self.kept().iter().cloned().collect()
-    }
-
-    fn kept(&self) -> MutexGuard<'_, VecDeque<String>> {
-        // A panic cannot leave a partial line.
-        self.0.lock()
+        self.0.lock().iter().cloned().collect()
     }
 }
 
 /// The log subscriber writes each event with a single call.
 impl io::Write for LogTail {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let mut kept = self.kept();
+        let mut kept = self.0.lock();
         kept.extend(String::from_utf8_lossy(event).lines().map(str::to_owned));
         let surplus = kept.len().saturating_sub(LINES_MAX);
         kept.drain(..surplus);

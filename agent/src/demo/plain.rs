@@ -42,24 +42,19 @@ pub(crate) async fn run(
 }
 
 /// Prints events, each with the time since the start.
-struct Printer<'a, W> {
-    out: &'a mut W,
+struct Printer<'a> {
+    out: &'a mut dyn Write,
     started: Instant,
 }
 
-impl<W: Write> Printer<'_, W> {
+impl Printer<'_> {
     fn tell(&mut self, what: &str) -> io::Result<()> {
         writeln!(self.out, "{:6.1} s  {what}", self.started.elapsed().as_secs_f64())?;
         self.out.flush()
     }
 }
 
-async fn play<W: Write>(
-    controls: &mut Controls,
-    rate: u32,
-    length: Duration,
-    printer: &mut Printer<'_, W>,
-) -> Result<()> {
+async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mut Printer<'_>) -> Result<()> {
     let at = |part: f64| printer.started + length.mul_f64(part);
     let (cut_at, mend_at, stop_at) = (at(CUT_AT), at(MEND_AT), at(STOP_AT));
     let in_dmz = rate / DMZ_PART;
@@ -94,11 +89,7 @@ async fn play<W: Write>(
 
 /// Waits until the backlog of us-east is drained, or until `deadline`. If the rate is too high for the
 /// machine, the backlog never drains.
-async fn drain<W: Write>(
-    controls: &mut Controls,
-    deadline: Instant,
-    printer: &mut Printer<'_, W>,
-) -> Result<()> {
+async fn drain(controls: &mut Controls, deadline: Instant, printer: &mut Printer<'_>) -> Result<()> {
     let mended = Instant::now();
     let drained = |seen: &DemoSnapshot| seen.at > mended && seen.us.link == "up" && seen.us.oldest < FRESH;
     if let Ok(done) = timeout_at(deadline, wait(controls, drained)).await {
@@ -117,7 +108,7 @@ async fn drain<W: Write>(
 }
 
 /// Stops the producers, and waits until every metric has arrived or none is in transit any more.
-async fn finish<W: Write>(controls: &mut Controls, printer: &mut Printer<'_, W>) -> Result<()> {
+async fn finish(controls: &mut Controls, printer: &mut Printer<'_>) -> Result<()> {
     controls.link.mend();
     controls.enough.cancel();
     printer.tell("the producers stop")?;

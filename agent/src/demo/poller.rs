@@ -3,21 +3,54 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use forwarder::http;
+use forwarder::tls::TlsOnce;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::demo::ledger::Counts;
-use crate::demo::nodes::{self, NodeSnapshot};
-use crate::demo::stage::DemoState;
+use crate::demo::ledger::{Counts, Ledger};
+use crate::demo::link::DemoLink;
+use crate::demo::sockets::NodePorts;
+use crate::status::Status;
 
 /// The time between two polls.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 /// The time between two polls while the mesh starts.
 const START_EVERY: Duration = Duration::from_millis(20);
 /// How long the mesh may take to start.
 const START_MAX: Duration = Duration::from_secs(30);
+/// How long a node may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The state of a node, as far as the demo shows it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct NodeSnapshot {
+    /// Metrics that the node has accepted so far.
+    pub(crate) accepted: u64,
+    /// Metrics that the next hop has not confirmed yet.
+    pub(crate) backlog: u64,
+    /// The age of the oldest metric in the backlog.
+    pub(crate) oldest: Duration,
+    /// The size of the spool's used pages.
+    pub(crate) spool_bytes: u64,
+    /// The state of the link that the node dials, such as `up` or `down`. Empty if it dials no other node.
+    pub(crate) link: String,
+}
+
+impl From<Status> for NodeSnapshot {
+    fn from(Status { now_ms, links, spool, .. }: Status) -> Self {
+        let count = |number: i64| number.max(0).unsigned_abs();
+        Self {
+            accepted: count(spool.accepted.lines),
+            backlog: count(spool.waiting_lines()),
+            oldest: Duration::from_millis(count(now_ms - spool.oldest_ms().unwrap_or(now_ms))),
+            spool_bytes: spool.used_bytes,
+            link: links.into_iter().next().map(|link| link.state.to_string()).unwrap_or_default(),
+        }
+    }
+}
 
 /// The state of the demo at one moment.
 #[derive(Debug, Clone)]
@@ -27,7 +60,6 @@ pub(crate) struct DemoSnapshot {
     pub(crate) dmz: NodeSnapshot,
     pub(crate) eu: NodeSnapshot,
     pub(crate) consumer: NodeSnapshot,
-    pub(crate) link_is_cut: bool,
     /// Bytes that have come over the link so far.
     pub(crate) link_bytes: u64,
     pub(crate) graphite: Counts,
@@ -47,7 +79,6 @@ impl DemoSnapshot {
             dmz: NodeSnapshot::default(),
             eu: NodeSnapshot::default(),
             consumer: NodeSnapshot::default(),
-            link_is_cut: false,
             link_bytes: 0,
             graphite: Counts::default(),
             accepted: 0,
@@ -70,11 +101,12 @@ impl DemoSnapshot {
 
 /// Polls the nodes and the demo's own counters.
 pub(super) struct Poller {
-    pub(super) state: DemoState,
-    pub(super) us: SocketAddr,
-    pub(super) dmz: SocketAddr,
-    pub(super) eu: SocketAddr,
-    pub(super) consumer: SocketAddr,
+    pub(super) ports: NodePorts,
+    pub(super) link: DemoLink,
+    /// The metrics that us-east and dmz-web have receipted.
+    pub(super) accepted: Ledger,
+    /// The metrics that have reached Graphite.
+    pub(super) arrived: Ledger,
     /// Cancelled once the producers have stopped.
     pub(super) produced: CancellationToken,
 }
@@ -82,22 +114,17 @@ pub(super) struct Poller {
 impl Poller {
     /// Polls every part once. It goes in the direction of the metrics, so that a metric that has left one
     /// part is counted at a later one.
-    async fn look(&self) -> Result<DemoSnapshot> {
-        let DemoState { link, accepted, arrived, .. } = &self.state;
+    async fn poll(&self) -> Result<DemoSnapshot> {
         let produced = self.produced.is_cancelled();
-        let counted = accepted.counts().metrics;
-        let (us, dmz) = (nodes::look(self.us).await?, nodes::look(self.dmz).await?);
-        let (eu, consumer) = (nodes::look(self.eu).await?, nodes::look(self.consumer).await?);
         Ok(DemoSnapshot {
+            accepted: self.accepted.counts().metrics,
+            us: poll_node(self.ports.us.http.address).await?,
+            dmz: poll_node(self.ports.dmz.http.address).await?,
+            eu: poll_node(self.ports.eu.http.address).await?,
+            consumer: poll_node(self.ports.consumer_http.address).await?,
             at: Instant::now(),
-            us,
-            dmz,
-            eu,
-            consumer,
-            link_is_cut: link.is_cut(),
-            link_bytes: link.carried_bytes(),
-            graphite: arrived.counts(),
-            accepted: counted,
+            link_bytes: self.link.carried_bytes(),
+            graphite: self.arrived.counts(),
             outstanding: produced.then(|| self.outstanding()),
         })
     }
@@ -105,19 +132,17 @@ impl Poller {
     /// Returns how many metrics have not reached Graphite yet. It first compares only the totals, which gives
     /// a lower bound. If the totals are equal, it compares the ledgers, which takes long and blocks them.
     fn outstanding(&self) -> u64 {
-        let DemoState { accepted, arrived, .. } = &self.state;
-        match accepted.counts().metrics.saturating_sub(arrived.counts().metrics) {
-            0 => accepted.missing_in(arrived),
+        match self.accepted.counts().metrics.saturating_sub(self.arrived.counts().metrics) {
+            0 => self.accepted.missing_in(&self.arrived),
             at_least => at_least,
         }
     }
 
     /// Waits until every node answers and every link is up.
-    pub(super) async fn first_look(&self) -> Result<DemoSnapshot> {
+    pub(super) async fn first_poll(&self) -> Result<DemoSnapshot> {
         let since = Instant::now();
         loop {
-            let seen = self.look().await;
-            match seen {
+            match self.poll().await {
                 Ok(seen) if seen.stands() => return Ok(seen),
                 seen => ensure!(since.elapsed() < START_MAX, "the mesh does not come to stand: {seen:?}"),
             }
@@ -126,19 +151,43 @@ impl Poller {
     }
 
     /// Polls at a fixed interval, and publishes each state through `show`. It ends only with an error.
-    pub(super) async fn keep_looking(&self, show: watch::Sender<DemoSnapshot>) -> Result<()> {
-        let mut tick = interval(LOOK_EVERY);
+    pub(super) async fn keep_polling(&self, show: watch::Sender<DemoSnapshot>) -> Result<()> {
+        let mut tick = interval(POLL_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            show.send_replace(self.look().await?);
+            show.send_replace(self.poll().await?);
         }
     }
+}
+
+/// Reads the state of a node that dials at most one other node. It asks `/status.json`, as an operator's tool does.
+async fn poll_node(http: SocketAddr) -> Result<NodeSnapshot> {
+    let url = format!("http://{http}/status.json").parse()?;
+    let page = http::get(&url, TIMEOUT, &TlsOnce::default()).await;
+    let page = page.with_context(|| format!("no answer from {http}"))?;
+    Ok(serde_json::from_str::<Status>(&page).with_context(|| format!("{http} says {page}"))?.into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backlogs_are_summed_and_a_node_without_links_has_no_link_state() {
+        let backlogs = r#"[{"backlog":{"lines":3},"oldest_ms":900},{"backlog":{"lines":4},"oldest_ms":400},{"backlog":{"lines":0},"oldest_ms":null}]"#;
+        let check = |links: &str, backlogs: &str, expected: (u64, u64, &str)| {
+            let spool = format!(r#"{{"accepted":{{"lines":9}},"used_bytes":8,"links":{backlogs}}}"#);
+            let status = format!(r#"{{"now_ms":1000,"links":{links},"spool":{spool}}}"#);
+            let (backlog, oldest_ms, link) = expected;
+            let (oldest, link) = (Duration::from_millis(oldest_ms), link.to_owned());
+            let expected = NodeSnapshot { accepted: 9, backlog, oldest, spool_bytes: 8, link };
+            assert_eq!(NodeSnapshot::from(serde_json::from_str::<Status>(&status).unwrap()), expected);
+        };
+        check(r#"[{"state":"down"}]"#, backlogs, (7, 600, "down"));
+        check("[]", backlogs, (7, 600, ""));
+        check("[]", "[]", (0, 0, ""));
+    }
 
     fn check(outstanding: Option<u64>, [us, dmz, eu]: [u64; 3], is_settled: bool) {
         let agent = |backlog| NodeSnapshot { backlog, ..NodeSnapshot::default() };

@@ -1,4 +1,4 @@
-//! Reserves free ports on loopback for all parts of the demo, and makes the topology that names them.
+//! The sockets of the demo: free ports on loopback for all its parts, and the topology that names them.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -6,8 +6,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
-use topology::model::{Endpoint, Upstream};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use topology::model::Upstream;
 use topology::{Mesh, Topology};
 
 /// The agent that forwards over the link.
@@ -31,14 +33,14 @@ pub(super) struct NodePorts {
     pub(super) us: AgentPorts,
     pub(super) dmz: AgentPorts,
     pub(super) eu: AgentPorts,
-    pub(super) consumer_http: HeldPort,
+    pub(super) consumer_http: ReservedPort,
 }
 
 /// The reserved ports of one agent.
 pub(super) struct AgentPorts {
-    pub(super) stomp: HeldPort,
-    pub(super) graphite: HeldPort,
-    pub(super) http: HeldPort,
+    pub(super) stomp: ReservedPort,
+    pub(super) graphite: ReservedPort,
+    pub(super) http: ReservedPort,
 }
 
 impl DemoSockets {
@@ -51,7 +53,7 @@ impl DemoSockets {
                 us: AgentPorts::take()?,
                 dmz: AgentPorts::take()?,
                 eu: AgentPorts::take()?,
-                consumer_http: HeldPort::take()?,
+                consumer_http: ReservedPort::take()?,
             },
         })
     }
@@ -87,7 +89,7 @@ consumers:
             dmz = dmz.keys(&dir.join(DMZ))?,
             eu = eu.keys(&dir.join(EU))?,
             graphite = self.graphite.local_addr()?,
-            consumer_http = consumer_http.address(),
+            consumer_http = consumer_http.address,
         );
         let mut mesh = Topology::parse(&topology).context("the demo's topology")?;
         self.lead_over_the_link(&mut mesh)?;
@@ -99,7 +101,7 @@ consumers:
         let near = self.link.local_addr()?;
         for link in mesh.agents.iter_mut().flat_map(|agent| &mut agent.forward) {
             if let Upstream::Stomp(upstream) = &mut link.upstream {
-                upstream.endpoints = vec![Endpoint { host: near.ip().to_string(), port: near.port() }];
+                upstream.endpoints = vec![near.into()];
             }
         }
         Ok(())
@@ -108,12 +110,16 @@ consumers:
 
 impl AgentPorts {
     fn take() -> io::Result<Self> {
-        Ok(Self { stomp: HeldPort::take()?, graphite: HeldPort::take()?, http: HeldPort::take()? })
+        Ok(Self {
+            stomp: ReservedPort::take()?,
+            graphite: ReservedPort::take()?,
+            http: ReservedPort::take()?,
+        })
     }
 
     /// Returns the topology's keys for these ports and for the spool in `dir`.
     fn keys(&self, dir: &Path) -> Result<String> {
-        let [stomp, graphite, http] = [&self.stomp, &self.graphite, &self.http].map(HeldPort::address);
+        let [stomp, graphite, http] = [&self.stomp, &self.graphite, &self.http].map(|port| port.address);
         // Every JSON string is also a YAML string, so this quotes any path correctly.
         let dir = serde_json::to_string(dir)?;
         Ok(format!(
@@ -129,12 +135,12 @@ impl AgentPorts {
 /// any free port. A listener that asks for exactly this port gets it, if it sets `SO_REUSEADDR` as tokio
 /// does.
 #[derive(Debug)]
-pub(super) struct HeldPort {
-    address: SocketAddr,
+pub(super) struct ReservedPort {
+    pub(super) address: SocketAddr,
     _socket: Socket,
 }
 
-impl HeldPort {
+impl ReservedPort {
     fn take() -> io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
@@ -142,9 +148,22 @@ impl HeldPort {
         let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
         Ok(Self { address, _socket: socket })
     }
+}
 
-    pub(super) fn address(&self) -> SocketAddr {
-        self.address
+/// Runs `serve` in a task for each connection of `listener`, until `stop`.
+pub(super) async fn serve_each<F: Future<Output = io::Result<()>> + Send + 'static>(
+    listener: TcpListener,
+    stop: CancellationToken,
+    serve: impl Fn(TcpStream) -> F,
+) -> Result<()> {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return Ok(()),
+            accepted = listener.accept() => drop(connections.spawn(serve(accepted?.0))),
+            // A broken connection needs no report. Its sender got no receipt, so it sends the lines again.
+            Some(_ended) = connections.join_next() => {}
+        }
     }
 }
 
@@ -157,15 +176,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_held_port_is_free_only_for_an_explicit_bind() {
-        let held: Vec<HeldPort> = (0..200).map(|_| HeldPort::take().unwrap()).collect();
-        let ports: HashSet<u16> = held.iter().map(|held| held.address().port()).collect();
-        assert_eq!(ports.len(), held.len());
-        let address = held[0].address();
+    async fn a_reserved_port_is_free_only_for_an_explicit_bind() {
+        let reserved: Vec<ReservedPort> = (0..200).map(|_| ReservedPort::take().unwrap()).collect();
+        let ports: HashSet<u16> = reserved.iter().map(|reserved| reserved.address.port()).collect();
+        assert_eq!(ports.len(), reserved.len());
+        let address = reserved[0].address;
         let listener = TcpListener::bind(address).await.unwrap();
         let any = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         assert!(!ports.contains(&any.local_addr().unwrap().port()));
-        let client = tokio::net::TcpStream::connect(address).await.unwrap();
+        let client = TcpStream::connect(address).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().1, client.local_addr().unwrap());
     }
 
@@ -174,11 +193,11 @@ mod tests {
         let sockets = DemoSockets::find().await.unwrap();
         let mesh = sockets.mesh(Path::new("/tmp/with: \"quotes\" {and} # more")).unwrap();
         let agent = mesh.agent(DMZ).unwrap();
-        assert_eq!(agent.listen.plain(Protocol::Stomp), Some(sockets.nodes.dmz.stomp.address()));
+        assert_eq!(agent.listen.plain(Protocol::Stomp), Some(sockets.nodes.dmz.stomp.address));
         assert_eq!(agent.spool.dir, Path::new("/tmp/with: \"quotes\" {and} # more/dmz-web"));
         assert_eq!(
             mesh.consumer(CONSUMER).unwrap().listen.plain(Protocol::Pages),
-            Some(sockets.nodes.consumer_http.address())
+            Some(sockets.nodes.consumer_http.address)
         );
     }
 
@@ -189,8 +208,8 @@ mod tests {
         let Upstream::Stomp(over) = &mesh.agent(US).unwrap().forward[0].upstream else { panic!() };
         assert_eq!(over.endpoints[0].to_string(), sockets.link.local_addr().unwrap().to_string());
         let collects = &mesh.agent(EU).unwrap().collect[0].upstream.endpoints[0];
-        assert_eq!(collects.to_string(), sockets.nodes.dmz.stomp.address().to_string());
+        assert_eq!(collects.to_string(), sockets.nodes.dmz.stomp.address.to_string());
         let drains = &mesh.consumer(CONSUMER).unwrap().broker.endpoints[0];
-        assert_eq!(drains.to_string(), sockets.nodes.eu.stomp.address().to_string());
+        assert_eq!(drains.to_string(), sockets.nodes.eu.stomp.address.to_string());
     }
 }

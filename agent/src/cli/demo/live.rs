@@ -21,7 +21,7 @@ pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> R
     let mut out = io::stdout();
     writeln!(out, "packetboat demo: setting up a mesh on loopback")?;
     let verdict = stage::run(rate, async |controls| {
-        Show::begin(rate, controls, log)?.play(quit).await?;
+        play(rate, controls, quit, log).await?;
         Ok(writeln!(io::stdout(), "packetboat demo: nothing is on its way any more; the nodes stop")?)
     })
     .await?;
@@ -29,65 +29,39 @@ pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> R
     Ok(verdict)
 }
 
-/// One run of the demo on the screen.
-struct Show<'a> {
-    terminal: Terminal,
-    controls: &'a mut Controls,
-    log: &'a LogTail,
-    view: View,
-}
-
-impl<'a> Show<'a> {
-    fn begin(rate: u32, controls: &'a mut Controls, log: &'a LogTail) -> Result<Self> {
-        let terminal = Terminal::open()?;
-        let view = View::new(rate, controls.http, controls.seen.borrow_and_update().clone());
-        Ok(Self { terminal, controls, log, view })
-    }
-
-    async fn play(mut self, quit: &CancellationToken) -> Result<()> {
-        let mut keys = self.terminal.keys().context("cannot read the keyboard")?;
-        while !(self.view.is_finishing && self.view.seen().is_settled()) {
-            // The window may have another size by now.
-            let screen = Screen::of_stdout();
-            let picture = picture::picture(&self.view, &self.log.lines(), &screen);
-            self.terminal.write(&screen.replace(&picture))?;
-            tokio::select! {
-                changed = self.controls.seen.changed() => {
-                    changed?;
-                    self.view.take(self.controls.seen.borrow_and_update().clone());
-                }
-                Some(command) = keys.recv() => self.obey(command?)?,
-                () = quit.cancelled(), if !self.view.is_finishing => self.finish(),
+/// Draws each state and obeys the keys, until the user has quit and nothing is on its way any more.
+async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log: &LogTail) -> Result<()> {
+    let Controls { link, seen, enough, .. } = controls;
+    let terminal = Terminal::open()?;
+    let mut keys = terminal.keys().context("cannot read the keyboard")?;
+    let mut view = View::new(rate, controls.http, seen.borrow_and_update().clone());
+    while !(view.is_finishing && view.seen().is_settled()) {
+        // The window may have another size by now.
+        let screen = Screen::of_stdout();
+        terminal.write(&screen.replace(&picture::picture(&view, &log.lines(), &screen)))?;
+        let command = tokio::select! {
+            changed = seen.changed() => {
+                changed?;
+                view.take(seen.borrow_and_update().clone());
+                continue;
             }
-        }
-        Ok(())
-    }
-
-    fn obey(&mut self, command: KeyCommand) -> Result<()> {
+            Some(command) = keys.recv() => command?,
+            () = quit.cancelled(), if !view.is_finishing => KeyCommand::Quit,
+        };
         match command {
-            KeyCommand::CutOrMend => self.cut_or_mend(),
-            KeyCommand::Quit if self.view.is_finishing => {
+            KeyCommand::CutOrMend if link.is_cut() || view.is_finishing => link.mend(),
+            KeyCommand::CutOrMend => link.cut(),
+            KeyCommand::Quit if view.is_finishing => {
                 bail!("stopped before all metrics had arrived, so there is no result")
             }
-            KeyCommand::Quit => self.finish(),
+            // The producers stop and the link is mended, so that the metrics in transit can arrive.
+            KeyCommand::Quit => {
+                view.is_finishing = true;
+                enough.cancel();
+                link.mend();
+            }
         }
-        Ok(())
+        view.link_is_cut = link.is_cut();
     }
-
-    fn cut_or_mend(&mut self) {
-        if self.controls.link.is_cut() {
-            self.controls.link.mend();
-        } else if !self.view.is_finishing {
-            self.controls.link.cut();
-        }
-        self.view.link_is_cut = self.controls.link.is_cut();
-    }
-
-    /// Stops the producers and mends the link, so that the metrics in transit can arrive.
-    fn finish(&mut self) {
-        self.view.is_finishing = true;
-        self.controls.enough.cancel();
-        self.controls.link.mend();
-        self.view.link_is_cut = false;
-    }
+    Ok(())
 }

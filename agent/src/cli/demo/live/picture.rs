@@ -3,8 +3,7 @@
 use super::view::View;
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::demo::link::ONE_WAY;
-use crate::demo::nodes::NodeSnapshot;
-use crate::demo::poller::DemoSnapshot;
+use crate::demo::poller::{DemoSnapshot, NodeSnapshot};
 use crate::demo::size::size;
 use crate::figures::grouped;
 
@@ -53,14 +52,14 @@ fn links(view: &View, screen: &Screen) -> String {
         (false, _) => (Tone::Doubtful, "dialled", "═ ═ ═ ═ ═▶"),
     };
     let (link, collects) = (screen.paint(tone, link), screen.paint(tone_of(&seen.eu), "◀ collects ─┘"));
-    let drains = screen.paint(tone_of(&seen.consumer), "─▶ graphite-eu ─▶");
+    let consumes = screen.paint(tone_of(&seen.consumer), "─▶ graphite-eu ─▶");
     let speed = size(view.per_second(|seen| seen.link_bytes));
     let about = format!("us-east to eu: {speed}/s, {} ms each way", ONE_WAY.as_millis());
-    format!("us-east {link} eu {drains} Graphite\ndmz-web {collects}\n")
+    format!("us-east {link} eu {consumes} Graphite\ndmz-web {collects}\n")
         + &screen.paragraph((tone, state), &about)
 }
 
-/// The look of the link that a node dials.
+/// The tone of the link that a node dials.
 fn tone_of(node: &NodeSnapshot) -> Tone {
     if node.link == "up" { Tone::Good } else { Tone::Doubtful }
 }

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use crate::demo::poller::DemoSnapshot;
 
-/// The most backlogs that are kept, which is more than a terminal has columns.
-const BACKLOGS_MAX: usize = 1000;
+/// The most states that are kept, which is more than a terminal has columns.
+const HISTORY_MAX: usize = 1000;
 /// The number of polls that a rate covers, which take about a second.
 const RATE_POLLS: usize = 4;
 
@@ -24,57 +24,41 @@ pub(super) struct View {
     /// Whether the link is cut, as the last key left it.
     pub(super) link_is_cut: bool,
     started: Instant,
-    seen: DemoSnapshot,
-    /// The states before `seen`, oldest first.
-    lately: VecDeque<DemoSnapshot>,
-    /// The backlogs of us-east, latest first.
-    backlogs: VecDeque<u64>,
+    /// The states of the last polls, latest first. Never empty.
+    history: VecDeque<DemoSnapshot>,
 }
 
 impl View {
     pub(super) fn new(rate: u32, http: SocketAddr, seen: DemoSnapshot) -> Self {
-        Self {
-            rate,
-            http,
-            is_finishing: false,
-            link_is_cut: seen.link_is_cut,
-            started: seen.at,
-            backlogs: VecDeque::from([seen.us.backlog]),
-            lately: VecDeque::new(),
-            seen,
-        }
+        Self { rate, http, is_finishing: false, link_is_cut: false, started: seen.at, history: [seen].into() }
     }
 
     /// Adds the state from the next poll.
     pub(super) fn take(&mut self, seen: DemoSnapshot) {
-        self.backlogs.push_front(seen.us.backlog);
-        self.backlogs.truncate(BACKLOGS_MAX);
-        self.lately.push_back(std::mem::replace(&mut self.seen, seen));
-        if self.lately.len() > RATE_POLLS {
-            self.lately.pop_front();
-        }
+        self.history.push_front(seen);
+        self.history.truncate(HISTORY_MAX);
     }
 
     /// The latest state.
     pub(super) fn seen(&self) -> &DemoSnapshot {
-        &self.seen
+        &self.history[0]
     }
 
     /// The time from the first poll to the latest.
     pub(super) fn elapsed(&self) -> Duration {
-        self.seen.at - self.started
+        self.seen().at - self.started
     }
 
     /// The backlogs of us-east at the last `count` polls, latest first.
     pub(super) fn backlogs(&self, count: usize) -> Vec<u64> {
-        self.backlogs.iter().take(count).copied().collect()
+        self.history.iter().take(count).map(|seen| seen.us.backlog).collect()
     }
 
     /// How much a number grows per second.
     pub(super) fn per_second(&self, number: impl Fn(&DemoSnapshot) -> u64) -> u64 {
-        let Some(before) = self.lately.front() else { return 0 };
-        let ms = (self.seen.at - before.at).as_millis().max(1);
-        let grown = u128::from(number(&self.seen).saturating_sub(number(before)));
+        let before = &self.history[RATE_POLLS.min(self.history.len() - 1)];
+        let ms = (self.seen().at - before.at).as_millis().max(1);
+        let grown = u128::from(number(self.seen()).saturating_sub(number(before)));
         u64::try_from(grown * 1000 / ms).unwrap_or(u64::MAX)
     }
 }
@@ -91,10 +75,10 @@ mod tests {
         let mut view = View::new(100, HTTP, seen.clone());
         let accepted = |seen: &DemoSnapshot| seen.us.accepted;
         assert_eq!(view.per_second(accepted), 0);
-        for look in 1..=8 {
+        for poll in 1..=8 {
             seen.at += Duration::from_millis(250);
-            seen.us.accepted += if look <= 4 { 1000 } else { 10 };
-            seen.us.backlog = look;
+            seen.us.accepted += if poll <= 4 { 1000 } else { 10 };
+            seen.us.backlog = poll;
             view.take(seen.clone());
         }
         assert_eq!(view.per_second(accepted), 40);
@@ -105,9 +89,9 @@ mod tests {
     #[test]
     fn the_history_is_bounded() {
         let mut view = View::new(100, HTTP, DemoSnapshot::nothing(Instant::now()));
-        for _ in 0..3 * BACKLOGS_MAX {
+        for _ in 0..3 * HISTORY_MAX {
             view.take(view.seen().clone());
         }
-        assert_eq!((view.backlogs.len(), view.lately.len()), (BACKLOGS_MAX, RATE_POLLS));
+        assert_eq!(view.history.len(), HISTORY_MAX);
     }
 }

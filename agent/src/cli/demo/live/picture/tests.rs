@@ -18,14 +18,14 @@ fn cut_view() -> View {
         node.link = "up".to_owned();
     }
     let mut view = View::new(20_000, ([127, 0, 0, 1], 9613).into(), seen.clone());
-    for look in 1..=16 {
+    for poll in 1..=16 {
         seen.at += Duration::from_millis(250);
         seen.us.accepted += 4_500;
         seen.dmz.accepted += 500;
         seen.eu.accepted += 500;
         seen.accepted += 5_000;
         seen.graphite.metrics += 500;
-        if look <= 14 {
+        if poll <= 14 {
             seen.link_bytes += 50_000;
             seen.eu.accepted += 4_500;
             seen.graphite.metrics += 4_500;

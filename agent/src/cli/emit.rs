@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use forwarder::{Clock, Rounded};
 use rustix::fs::{FileType, fstat};
@@ -17,10 +18,11 @@ use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
 use topology::text::BYTE_ORDER_MARK;
 
-use crate::cli::emit::producer::{Producer, ProducerError};
-use crate::cli::emit::stream::{StreamError, stream};
+use crate::cli::emit::producer::Producer;
+use crate::cli::emit::stream::stream;
 use crate::cli::one_line::OneLine;
 use crate::cli::print_error;
+use crate::cli::reach::block_on;
 use crate::cli::tls::TlsArguments;
 use crate::line;
 use crate::line::{Checked, Reason};
@@ -79,30 +81,22 @@ enum EmitError {
     Name(String),
     #[error("the clock of this host is before 2000; set it")]
     Clock,
+    /// The connection failed, or a line was not taken.
     #[error(transparent)]
-    Producer(#[from] ProducerError),
-    #[error("{to} refused the metric; `packetboat spool dead-letters` on that host shows why")]
-    Refused { to: Endpoint },
-    #[error("no receipt from {to} within {}; the metric may still have been accepted", Rounded(*.limit))]
-    Timeout { to: Endpoint, limit: Duration },
-    #[error(transparent)]
-    Stream(#[from] StreamError),
+    Sending(#[from] anyhow::Error),
 }
 
 /// Sends the metric or the lines that `args` describe. The exit code is 0 if all were taken, 2 after wrong
 /// usage, else 1. A failure prints one line on standard error.
 pub(super) fn run(args: &EmitArguments) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return print_error(&format!("packetboat: cannot start: {error}"), 1),
-    };
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let is_file = fstat(io::stdin()).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
     // The end of a file ends its last line. The writer of a pipe may die inside a line.
     let input = io::stdin().chain(if is_file { &b"\n"[..] } else { b"" });
-    let done = runtime.block_on(emit(args, &host, &Clock::system(), input));
-    // A name lookup may still run on another thread. The command does not wait for it.
-    runtime.shutdown_background();
+    let done = match block_on(emit(args, &host, &Clock::system(), input)) {
+        Ok(done) => done,
+        Err(error) => return print_error(&format!("packetboat: cannot start: {error}"), 1),
+    };
     match done {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(taken)) => {
@@ -126,7 +120,7 @@ async fn emit(
 ) -> Result<Option<String>, EmitError> {
     match (args.name.as_str(), args.value.as_deref()) {
         ("-", None) => {
-            let taken = stream(args, clock, input).await?;
+            let taken = stream(args.connect().await?, args.prefix.as_deref(), clock, input).await?;
             Ok(Some(taken.to_string()))
         }
         ("-", Some(_)) => {
@@ -139,20 +133,27 @@ async fn emit(
             let [name, value] =
                 [name, value].map(|it| it.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r'));
             let line = metric_line(&args.full_name(name, host), value, clock.now_seconds())?;
-            let sent = timeout(args.timeout, send_one(args, &line)).await;
-            sent.map_err(|_| EmitError::Timeout { to: args.endpoint(), limit: args.timeout })??;
+            timeout(args.timeout, send_one(args, &line)).await.map_err(|_| {
+                let limit = Rounded(args.timeout);
+                anyhow!(
+                    "no receipt from {} within {limit}; the metric may still have been accepted",
+                    args.endpoint()
+                )
+            })??;
             Ok(None)
         }
     }
 }
 
-async fn send_one(args: &EmitArguments, line: &[u8]) -> Result<(), EmitError> {
-    let mut producer = Producer::connect(args).await?;
-    producer.send(line, 1);
+async fn send_one(args: &EmitArguments, line: &[u8]) -> Result<()> {
+    let mut producer = args.connect().await?;
+    producer.send(line);
     producer.all_answered().await?;
-    let refused = producer.refused();
+    let refused = producer.refused;
     producer.leave().await;
-    if refused > 0 { Err(EmitError::Refused { to: args.endpoint() }) } else { Ok(()) }
+    let to = args.endpoint();
+    ensure!(refused == 0, "{to} refused the metric; `packetboat spool dead-letters` on that host shows why");
+    Ok(())
 }
 
 /// Returns the line of one metric with the timestamp `now_seconds`, once it has passed the line rule.
@@ -195,19 +196,17 @@ impl EmitArguments {
         Endpoint { host: self.to.host.clone(), port: self.to.port.map_or(usual, NonZero::get) }
     }
 
-    fn upstream(&self) -> StompUpstream {
-        StompUpstream {
+    async fn connect(&self) -> Result<Producer> {
+        let upstream = StompUpstream {
             endpoints: vec![self.endpoint()],
             vhost: "/".to_owned(),
             login: self.login.clone(),
             passcode_file: self.passcode_file.clone(),
-            send_headers: Vec::new(),
-            subscribe_headers: Vec::new(),
             is_agent: true,
-            proxy: None,
-            prefer_first: false,
             tls: self.is_tls().then(|| self.tls_files.client()),
-        }
+            ..StompUpstream::default()
+        };
+        Producer::connect(&upstream, &self.destination, self.timeout).await
     }
 }
 

@@ -3,43 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
-use forwarder::stomp::{self, ConnectError, Connection, EndpointError, Incoming, StompEnd, StompSettings};
+use forwarder::stomp::{self, ConnectError, Connection, EndpointError, Incoming, StompSettings};
 use forwarder::{Rounded, Transport};
-use memchr::memrchr;
+use memchr::{memchr_iter, memrchr};
 use tokio::time::{Instant, timeout_at};
-use topology::model::Endpoint;
-
-use crate::cli::emit::EmitArguments;
+use topology::model::{Endpoint, StompUpstream};
 
 /// The most SENDs that wait for a receipt at a time.
 const WINDOW: usize = 64;
 /// How long the DISCONNECT may take. By then every SEND has its receipt.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// Why the session ended before everything was taken.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ProducerError {
-    #[error("{0}{fix}", fix = fix(.0))]
-    Connect(#[from] ConnectError),
-    #[error("{to}: {end}")]
-    Ended { to: Endpoint, end: StompEnd },
-    #[error("no receipt from {to} within {}; its spool may be full", Rounded(*.limit))]
-    Silent { to: Endpoint, limit: Duration },
-}
-
-fn fix(error: &ConnectError) -> &'static str {
-    match error {
-        ConnectError::Upstream { failures }
-            if failures.iter().all(|(_, error)| matches!(error, EndpointError::Dial(_))) =>
-        {
-            "; is an agent running there? --to HOST:PORT names another"
-        }
-        // The other errors say themselves what to do.
-        _ => "",
-    }
-}
 
 /// An open session.
 #[derive(Debug)]
@@ -54,22 +30,27 @@ pub(super) struct Producer {
     in_flight: BTreeMap<u64, u64>,
     /// When the latest receipt came, or the first SEND after a pause was sent.
     waiting_since: Instant,
-    taken: u64,
-    refused: u64,
+    /// The number of lines that the agent took, according to its receipts.
+    pub(super) taken: u64,
+    /// The number of lines that the agent refused, according to its receipts.
+    pub(super) refused: u64,
 }
 
 impl Producer {
-    pub(super) async fn connect(args: &EmitArguments) -> Result<Self, ProducerError> {
-        let settings = StompSettings {
-            connect_timeout: args.timeout,
-            handshake_timeout: args.timeout,
-            ..StompSettings::default()
-        };
+    /// Connects to the first endpoint of `upstream`. The connection and each next receipt may take `limit`.
+    pub(super) async fn connect(
+        upstream: &StompUpstream,
+        destination: &str,
+        limit: Duration,
+    ) -> Result<Self> {
+        let settings =
+            StompSettings { connect_timeout: limit, handshake_timeout: limit, ..Default::default() };
+        let connected = stomp::connect(upstream, None, &settings).await;
         Ok(Self {
-            connection: stomp::connect(&args.upstream(), None, &settings).await?,
-            to: args.endpoint(),
-            destination: args.destination.clone(),
-            limit: args.timeout,
+            connection: connected.map_err(|error| anyhow!("{error}{}", remedy(&error)))?,
+            to: upstream.endpoints[0].clone(),
+            destination: destination.to_owned(),
+            limit,
             receipts_asked: 0,
             in_flight: BTreeMap::new(),
             waiting_since: Instant::now(),
@@ -78,39 +59,28 @@ impl Producer {
         })
     }
 
-    /// The number of lines that the agent took, according to its receipts.
-    pub(super) fn taken(&self) -> u64 {
-        self.taken
-    }
-
-    /// The number of lines that the agent refused, according to its receipts.
-    pub(super) fn refused(&self) -> u64 {
-        self.refused
-    }
-
     /// Whether the window has room for another SEND.
     pub(super) fn has_room(&self) -> bool {
         self.in_flight.len() < WINDOW
     }
 
-    /// Queues `count` lines, each ended by LF, in SENDs that are no larger than a batch.
-    pub(super) fn send(&mut self, lines: &[u8], count: u64) {
-        let mut rest = (lines, count);
-        while !rest.0.is_empty() {
-            let (first, then) = cut(rest.0);
-            let lines =
-                if then.is_empty() { rest.1 } else { memchr::memchr_iter(b'\n', first).count() as u64 };
-            self.send_frame(first, lines);
-            rest = (then, rest.1 - lines);
+    /// Queues `lines`, each ended by LF, in SENDs that are no larger than a batch.
+    pub(super) fn send(&mut self, mut lines: &[u8]) {
+        while !lines.is_empty() {
+            // A line is far shorter than a batch, so this part contains an LF.
+            let part = &lines[..lines.len().min(BATCH_RAW_BYTES_MAX)];
+            let (first, rest) = lines.split_at(memrchr(b'\n', part).map_or(lines.len(), |lf| lf + 1));
+            self.send_frame(first);
+            lines = rest;
         }
     }
 
-    fn send_frame(&mut self, lines: &[u8], count: u64) {
+    fn send_frame(&mut self, lines: &[u8]) {
         self.receipts_asked += 1;
         if self.in_flight.is_empty() {
             self.waiting_since = Instant::now();
         }
-        self.in_flight.insert(self.receipts_asked, count);
+        self.in_flight.insert(self.receipts_asked, memchr_iter(b'\n', lines).count() as u64);
         let receipt = self.receipts_asked.to_string();
         let headers = [("receipt", receipt.as_str()), ("persistent", "true"), ("content-type", "text/plain")];
         // Consumers that write a body into Graphite's socket add the last LF themselves.
@@ -119,32 +89,29 @@ impl Producer {
     }
 
     /// Waits for the next receipt. If none is outstanding, it only keeps the session alive. Cancel-safe.
-    pub(super) async fn receipt(&mut self) -> Result<(), ProducerError> {
-        let next = self.connection.next();
+    pub(super) async fn receipt(&mut self) -> Result<()> {
+        let Self { connection, to, limit, .. } = self;
         let heard = if self.in_flight.is_empty() {
-            next.await
+            connection.next().await
         } else {
-            let silent = |_| ProducerError::Silent { to: self.to.clone(), limit: self.limit };
-            timeout_at(self.waiting_since + self.limit, next).await.map_err(silent)?
+            let silent =
+                |_| anyhow!("no receipt from {to} within {}; its spool may be full", Rounded(*limit));
+            timeout_at(self.waiting_since + *limit, connection.next()).await.map_err(silent)?
         };
-        match heard {
-            Ok(Incoming::Receipt(receipt)) => {
-                // A receipt with an unknown number confirms nothing.
-                if let Some(lines) = receipt.id.parse().ok().and_then(|id: u64| self.in_flight.remove(&id)) {
-                    let refused = receipt.refused_lines.min(lines);
-                    self.taken += lines - refused;
-                    self.refused += refused;
-                    self.waiting_since = Instant::now();
-                }
-                Ok(())
-            }
-            Ok(Incoming::Message(_)) => Ok(()),
-            Err(end) => Err(ProducerError::Ended { to: self.to.clone(), end }),
+        // A receipt with an unknown number confirms nothing.
+        if let Incoming::Receipt(receipt) = heard.map_err(|end| anyhow!("{to}: {end}"))?
+            && let Some(lines) = receipt.id.parse().ok().and_then(|id: u64| self.in_flight.remove(&id))
+        {
+            let refused = receipt.refused_lines.min(lines);
+            self.taken += lines - refused;
+            self.refused += refused;
+            self.waiting_since = Instant::now();
         }
+        Ok(())
     }
 
     /// Waits until everything that was sent has its receipt.
-    pub(super) async fn all_answered(&mut self) -> Result<(), ProducerError> {
+    pub(super) async fn all_answered(&mut self) -> Result<()> {
         while !self.in_flight.is_empty() {
             self.receipt().await?;
         }
@@ -157,12 +124,14 @@ impl Producer {
     }
 }
 
-/// Splits `lines` into those that fit into one SEND, and the rest.
-fn cut(lines: &[u8]) -> (&[u8], &[u8]) {
-    if lines.len() <= BATCH_RAW_BYTES_MAX {
-        return (lines, &[]);
+fn remedy(error: &ConnectError) -> &'static str {
+    match error {
+        ConnectError::Upstream { failures }
+            if failures.iter().all(|(_, error)| matches!(error, EndpointError::Dial(_))) =>
+        {
+            "; is an agent running there? --to HOST:PORT names another"
+        }
+        // The other errors say themselves what to do.
+        _ => "",
     }
-    // A line is far shorter than a batch, so this part contains an LF.
-    let end = memrchr(b'\n', &lines[..BATCH_RAW_BYTES_MAX]).map_or(lines.len(), |lf| lf + 1);
-    lines.split_at(end)
 }

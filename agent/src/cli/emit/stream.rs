@@ -4,12 +4,12 @@
 use std::fmt;
 use std::io::{self, Read};
 
+use anyhow::{Result, anyhow, ensure};
 use forwarder::Clock;
 use tokio::sync::mpsc;
 use topology::text::Visible;
 
-use crate::cli::emit::EmitArguments;
-use crate::cli::emit::producer::{Producer, ProducerError};
+use crate::cli::emit::producer::Producer;
 use crate::line;
 use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Reason, Refused};
@@ -33,45 +33,25 @@ pub(super) struct LineCounts {
     first_refused: Option<Refused>,
 }
 
-/// Why not every line was taken.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum StreamError {
-    /// The connection failed before any line was read.
-    #[error(transparent)]
-    Connect(ProducerError),
-    /// Some lines were refused. All others were taken.
-    #[error("{0}")]
-    Refused(Box<LineCounts>),
-    /// The session ended early. Lines without a receipt may have been taken all the same.
-    #[error("{counts}: {cause}")]
-    Broken { counts: Box<LineCounts>, cause: ProducerError },
-    /// Standard input cannot be read any more. The lines before the error have been sent, with receipts.
-    #[error("{counts}: cannot read standard input: {cause}")]
-    Input { counts: Box<LineCounts>, cause: io::Error },
-}
-
-/// Sends the lines of `input` until it ends. Returns `Ok` if all were taken, apart from lines with the value
-/// `nan`.
+/// Sends the lines of `input` until it ends, with `prefix` in front of each name. Returns `Ok` if all were taken, apart
+/// from lines with the value `nan`. If the session ends early, lines without a receipt may have been taken all the same.
 pub(super) async fn stream(
-    args: &EmitArguments,
+    mut producer: Producer,
+    prefix: Option<&str>,
     clock: &Clock,
     input: impl Read + Send + 'static,
-) -> Result<Box<LineCounts>, StreamError> {
-    let mut producer = Producer::connect(args).await.map_err(StreamError::Connect)?;
+) -> Result<LineCounts> {
     let (reads, mut waiting) = mpsc::channel(READS_WAITING);
     // This thread does not belong to the runtime. A runtime that ends may wait for its own threads, and this
     // one may be waiting for the next line.
     std::thread::spawn(move || read_all(input, &reads));
-    let mut sender = LineSender { prefix: args.prefix.as_deref(), ..LineSender::default() };
+    let mut sender = LineSender { prefix, ..LineSender::default() };
     let sent = sender.send_all(&mut waiting, &mut producer, clock).await;
-    let mut counts = Box::new(sender.counts);
-    (counts.taken, counts.refused_there) = (producer.taken(), producer.refused());
-    match sent {
-        Ok(Ok(())) => producer.leave().await,
-        Ok(Err(cause)) => return Err(StreamError::Input { counts, cause }),
-        Err(cause) => return Err(StreamError::Broken { counts, cause }),
-    }
-    if counts.taken + counts.nan() < counts.read { Err(StreamError::Refused(counts)) } else { Ok(counts) }
+    let counts = LineCounts { taken: producer.taken, refused_there: producer.refused, ..sender.counts };
+    sent.map_err(|cause| anyhow!("{counts}: {cause}"))?;
+    producer.leave().await;
+    ensure!(counts.taken + counts.nan() >= counts.read, "{counts}");
+    Ok(counts)
 }
 
 fn read_all(mut input: impl Read, reads: &mpsc::Sender<io::Result<Vec<u8>>>) {
@@ -101,19 +81,18 @@ struct LineSender<'a> {
 }
 
 impl LineSender<'_> {
-    /// Sends the lines from `reads`. The outer error means that the session ended. The inner error comes from
-    /// the input, and the lines before it are sent.
+    /// Sends the lines from `reads`. If the input fails, the lines before the error still get their receipts.
     async fn send_all(
         &mut self,
         reads: &mut mpsc::Receiver<io::Result<Vec<u8>>>,
         producer: &mut Producer,
         clock: &Clock,
-    ) -> Result<io::Result<()>, ProducerError> {
+    ) -> Result<()> {
         let end = loop {
             tokio::select! {
                 read = reads.recv(), if producer.has_room() => match read {
                     Some(Ok(bytes)) => self.send(Some(bytes), producer, clock),
-                    Some(Err(error)) => break Err(error),
+                    Some(Err(error)) => break Err(anyhow!("cannot read standard input: {error}")),
                     None => break Ok(()),
                 },
                 receipt = producer.receipt() => receipt?,
@@ -121,7 +100,7 @@ impl LineSender<'_> {
         };
         self.send(None, producer, clock);
         producer.all_answered().await?;
-        Ok(end)
+        end
     }
 
     /// Sends the complete lines in `read`. `None` means that the input has ended.
@@ -150,7 +129,7 @@ impl LineSender<'_> {
             checked = prefixed(prefix, &checked.lines, now_seconds);
             self.counts.add_refused(&checked);
         }
-        producer.send(&checked.lines, u64::from(checked.count()));
+        producer.send(&checked.lines);
     }
 }
 

@@ -12,6 +12,7 @@ mod targets;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use ::topology::Mesh;
 use clap::{Args, Subcommand};
 
 use crate::cli::{Failure, TOPOLOGY, load};
@@ -61,6 +62,12 @@ impl TopologyFile {
     fn path(&self) -> &Path {
         if self.file == Path::new(TOPOLOGY) { &self.topology } else { &self.file }
     }
+
+    /// Fails unless `mesh` has an agent or a consumer of that name.
+    fn require_node(&self, mesh: &Mesh, name: &str) -> Result<(), Failure> {
+        let found = mesh.consumer(name).map(drop).or_else(|_| mesh.agent(name).map(drop));
+        found.map_err(|missing| Failure::wrong_node(self.path(), &missing))
+    }
 }
 
 pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
@@ -83,8 +90,7 @@ pub(super) fn run(command: &TopologyCommand) -> Result<(), Failure> {
 fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failure> {
     let file = topology.path();
     let mesh = load(file)?;
-    let node = node.as_ref().map(|name| host::Node::find(&mesh, name)).transpose();
-    let node = node.map_err(|missing| Failure::wrong_node(file, &missing))?;
+    node.iter().try_for_each(|name| topology.require_node(&mesh, name))?;
     let (brokers, agents, consumers) = (mesh.brokers.len(), mesh.agents.len(), mesh.consumers.len());
     writeln!(
         io::stdout(),
@@ -95,5 +101,5 @@ fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failu
     for warning in mesh.warnings() {
         writeln!(io::stdout(), "{}: warning: {warning}", file.display())?;
     }
-    node.map_or(Ok(()), |node| host::check(&node))
+    mesh.nodes().find(|it| Some(it.name) == node.as_deref()).map_or(Ok(()), host::check)
 }

@@ -1,32 +1,33 @@
 //! `packetboat topology check --node`: checks whether a node can run on this host. It tries everything that the node
 //! will do: read its files, listen on its ports, write its spool, and log in at its upstreams.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
+use std::future::ready;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use ::topology::flows::{Dial, Server};
 use ::topology::model::{
-    Database, Endpoint, Listen, ListenKey, Mesh, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT,
-    StompUpstream, TlsServer, Transport, User,
+    Database, Endpoint, Entry, ListenKey, Node, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream,
+    TlsServer, Transport,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
 use forwarder::dial::{CONNECT_TIMEOUT, dial_endpoint};
 use forwarder::sink::prometheus;
-use forwarder::stomp::{self, Login, StompSettings};
-use forwarder::tls::{Authorities, Identity, TlsFiles};
-use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, stream};
+use forwarder::stomp::{self, StompSettings};
+use forwarder::tls::{Authorities, Identity};
+use futures_util::future::{LocalBoxFuture, join_all};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
-use tokio::runtime::Builder;
+use tokio::sync::Semaphore;
 
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
+use crate::cli::reach::block_on;
 use crate::clients::bind;
 use crate::ingest::graphite::{UnixSocketError, is_left_over};
 use crate::ingest::poll::munin::Conversation;
@@ -46,176 +47,115 @@ const GRAPHITE_REMARK: &str = "; whether it keeps every metric depends on the pr
      \"Graphite's receipt\" in /usr/share/doc/packetboat/docs/databases.md";
 
 /// Prints what the node finds on this host. Faults come last, where the eye is.
-pub(super) fn check(node: &Node<'_>) -> Result<(), Failure> {
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let mut checks = runtime.block_on(node.check());
-    // A name lookup may still run on another thread. The command does not wait for it.
-    runtime.shutdown_background();
-    checks.sort_by_key(|check| check.found.is_err());
+pub(super) fn check(node: Node<'_>) -> Result<(), Failure> {
+    let turns = Semaphore::new(AT_ONCE);
+    let checks = checks(node).into_iter().map(async |Check { kind, subject, found }| {
+        let _turn = turns.acquire().await;
+        (kind, subject, found.await)
+    });
+    let mut checks = block_on(join_all(checks))?;
+    checks.sort_by_key(|(.., found)| found.is_err());
     let mut out = io::stdout().lock();
-    for check in &checks {
-        let (verdict, text) = match &check.found {
+    for (kind, subject, found) in &checks {
+        let (verdict, text) = match found {
             Ok(text) => ("ok", OneLine(text).to_string()),
             Err(error) => ("FAULT", OneLine(format_args!("{error:#}")).to_string()),
         };
-        writeln!(out, "{verdict:5}  {:11}  {}: {text}", check.kind, OneLine(&check.subject))?;
+        writeln!(out, "{verdict:5}  {kind:11}  {}: {text}", OneLine(subject))?;
     }
     if geteuid().is_root() {
         writeln!(out, "root may read every file; to check what the node may read, use sudo -u packetboat")?;
     }
-    match checks.iter().filter(|check| check.found.is_err()).count() {
+    match checks.iter().filter(|(.., found)| found.is_err()).count() {
         0 => Ok(()),
         faults => Err(anyhow!("{faults} of {} checks failed", checks.len()).into()),
     }
 }
 
-/// The result of one check.
-#[derive(Debug)]
-struct Check {
-    /// The kind of thing that was checked.
+/// One check.
+struct Check<'m> {
+    /// The kind of thing that is checked.
     kind: &'static str,
     /// The thing itself, such as a path or an address.
     subject: String,
     /// A remark, or the fault and its remedy.
-    found: Result<String>,
+    found: LocalBoxFuture<'m, Result<String>>,
 }
 
-impl Check {
-    fn new(kind: &'static str, subject: impl ToString, found: Result<String>) -> Check {
-        Check { kind, subject: subject.to_string(), found }
+impl<'m> Check<'m> {
+    fn new(
+        kind: &'static str,
+        subject: impl ToString,
+        found: impl Future<Output = Result<String>> + 'm,
+    ) -> Self {
+        Self { kind, subject: subject.to_string(), found: Box::pin(found) }
     }
 }
 
-/// Everything of an agent or a consumer that depends on its host.
-pub(super) struct Node<'m> {
-    name: &'m str,
-    listen: Listen,
-    tls: Option<&'m TlsServer>,
-    users: &'m [User],
-    dials: Vec<Dial<'m>>,
-    dir: PathBuf,
-    max_size_bytes: Option<u64>,
+/// Lists a check for everything of `node` that depends on its host.
+fn checks(node: Node<'_>) -> Vec<Check<'_>> {
+    let (dir, max_size_bytes, users) = match node.entry {
+        Entry::Agent(agent) => (agent.spool.dir.clone(), agent.spool.max_size_bytes, &*agent.users),
+        Entry::Consumer(_) => (Path::new(STATE).join(node.name), Some(DEAD_LETTERS_BYTES_MAX), &[][..]),
+    };
+    // The process that runs the node, or ran it last.
+    let process = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
+    let mut checks = vec![Check::new("spool", dir.display(), ready(spool(&dir, max_size_bytes)))];
+    for (&key, &address) in &node.listen.ports {
+        checks.push(Check::new(
+            "listener",
+            format!("{key} {address}"),
+            ready(listen(key, address, &process)),
+        ));
+    }
+    if let Some(path) = &node.listen.unix {
+        checks.push(Check::new("listener", format!("unix {}", path.display()), listen_unix(path, process)));
+    }
+    if let Some(tls) = node.tls {
+        checks.push(Check::new("certificate", tls.identity.cert.display(), certificate(tls)));
+    }
+    for user in users {
+        let Some(PasscodeHash::File(path)) = &user.passcode else { continue };
+        checks.push(Check::new("user", path.display(), async move {
+            check_hash_file(path).await?;
+            Ok(format!("is the passcode hash of `{}`", user.login))
+        }));
+    }
+    for Dial { server, purpose, .. } in node.dials() {
+        let way = server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
+        for endpoint in server.endpoints() {
+            let found = upstream(server, endpoint.clone(), node.name);
+            checks.push(Check::new("upstream", format!("{endpoint}{way} ({purpose})"), found));
+        }
+    }
+    checks
 }
 
-impl<'m> Node<'m> {
-    /// The agent or consumer of that name.
-    pub(super) fn find(mesh: &'m Mesh, name: &str) -> Result<Node<'m>, ::topology::NoSuchNode> {
-        if let Ok(consumer) = mesh.consumer(name) {
-            return Ok(Node {
-                name: &consumer.name,
-                listen: consumer.listen.clone(),
-                tls: consumer.tls.as_ref(),
-                users: &[],
-                dials: consumer.dials(),
-                dir: Path::new(STATE).join(name),
-                max_size_bytes: Some(DEAD_LETTERS_BYTES_MAX),
-            });
-        }
-        let agent = mesh.agent(name)?;
-        Ok(Node {
-            name: &agent.name,
-            listen: agent.listen.clone(),
-            tls: agent.tls.as_ref(),
-            users: &agent.users,
-            dials: agent.dials(),
-            dir: agent.spool.dir.clone(),
-            max_size_bytes: agent.spool.max_size_bytes,
-        })
-    }
-
-    /// Makes all checks. Several upstreams are dialled at the same time.
-    async fn check(&self) -> Vec<Check> {
-        // The process that runs the node, or ran it last.
-        let process = fs::read_to_string(self.dir.join("spool.lock")).unwrap_or_default();
-        let mut checks = vec![Check::new("spool", self.dir.display(), self.spool())];
-        for (&key, &address) in &self.listen.ports {
-            checks.push(Check::new(
-                "listener",
-                format!("{key} {address}"),
-                listen(key, address, process.trim()),
-            ));
-        }
-        let mut waiting: Vec<BoxFuture<'_, Check>> = Vec::new();
-        if let Some(path) = &self.listen.unix {
-            let process = process.trim();
-            waiting.push(Box::pin(async move {
-                Check::new("listener", format!("unix {}", path.display()), listen_unix(path, process).await)
-            }));
-        }
-        if let Some(tls) = self.tls {
-            waiting.push(Box::pin(async {
-                Check::new("certificate", tls.identity.cert.display(), certificate(tls).await)
-            }));
-        }
-        for user in self.users {
-            let Some(PasscodeHash::File(path)) = &user.passcode else { continue };
-            waiting.push(Box::pin(async move {
-                let found =
-                    check_hash_file(path).await.map(|()| format!("is the passcode hash of `{}`", user.login));
-                Check::new("user", path.display(), found.map_err(Into::into))
-            }));
-        }
-        for dial in &self.dials {
-            for endpoint in dial.server.endpoints() {
-                waiting.push(Box::pin(async move {
-                    let found = match dial.server {
-                        Server::Stomp(upstream) => log_in(upstream, endpoint, self.name).await,
-                        Server::Polled(PollTarget::Munin { .. }) => {
-                            let greeted = Conversation::open(endpoint).await;
-                            greeted
-                                .map(|node| format!("it is the munin-node of {}", node.host))
-                                .map_err(Into::into)
-                        }
-                        Server::Database(Database::Prometheus(upstream)) => {
-                            let answered = prometheus::try_out(upstream).await;
-                            answered.map(accepts_remote_write).map_err(Into::into)
-                        }
-                        Server::Database(Database::Graphite(_)) => accepts(endpoint).await,
-                        Server::Polled(PollTarget::Prometheus(exporter)) => {
-                            let tried = exporters::try_out(exporter).await;
-                            tried.with_context(|| exporter.url.path.clone())
-                        }
-                    };
-                    let way =
-                        dial.server.proxy().map(|proxy| format!(" through {proxy}")).unwrap_or_default();
-                    Check::new("upstream", format!("{endpoint}{way} ({})", dial.purpose), found)
-                }));
-            }
-        }
-        let numbered =
-            waiting.into_iter().enumerate().map(|(place, check)| async move { (place, check.await) });
-        let done: BTreeMap<usize, Check> = stream::iter(numbered).buffer_unordered(AT_ONCE).collect().await;
-        checks.extend(done.into_values());
-        checks
-    }
-
-    /// Checks that the spool can be written, and that its disk has room for its limit.
-    fn spool(&self) -> Result<String> {
-        let existing = self.dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
-        ensure!(
-            existing.is_dir(),
-            "{} is not a directory; move it away, or choose another `spool.dir`",
-            existing.display()
+/// Checks that the spool can be written, and that its disk has room for its limit.
+fn spool(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
+    let existing = dir.ancestors().find(|above| above.exists()).unwrap_or(Path::new("/"));
+    ensure!(
+        existing.is_dir(),
+        "{} is not a directory; move it away, or choose another `spool.dir`",
+        existing.display()
+    );
+    // systemd makes this directory when it starts the unit.
+    let is_made = existing != dir && dir.starts_with(STATE);
+    if !is_made && let Err(error) = access(existing, Access::WRITE_OK) {
+        let (dir, existing) = (dir.display(), existing.display());
+        bail!(
+            "this user cannot write into {existing}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
         );
-        // systemd makes this directory when it starts the unit.
-        let is_made = existing != self.dir && self.dir.starts_with(STATE);
-        if !is_made && let Err(error) = access(existing, Access::WRITE_OK) {
-            let (dir, existing) = (self.dir.display(), existing.display());
-            bail!(
-                "this user cannot write into {existing}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
-            );
-        }
-        let free =
-            disk_free_bytes(existing).with_context(|| format!("cannot measure {}", existing.display()))?;
-        let room = free + used_bytes(&self.dir);
-        let limit = self.max_size_bytes.unwrap_or_else(|| SPOOL_BYTES_DEFAULT.min(room / 2));
-        let (limit_mib, room_mib) = (limit >> 20, room >> 20);
-        ensure!(
-            limit <= room,
-            "it may grow to {limit_mib} MiB, and its disk has room for {room_mib} MiB; make room, or lower `spool.max_size`"
-        );
-        Ok(format!("may grow to {limit_mib} MiB, room for {room_mib} MiB"))
     }
+    let free = disk_free_bytes(existing).with_context(|| format!("cannot measure {}", existing.display()))?;
+    let room = free + used_bytes(dir);
+    let limit = max_size_bytes.unwrap_or_else(|| SPOOL_BYTES_DEFAULT.min(room / 2));
+    let (limit_mib, room_mib) = (limit >> 20, room >> 20);
+    ensure!(
+        limit <= room,
+        "it may grow to {limit_mib} MiB, and its disk has room for {room_mib} MiB; make room, or lower `spool.max_size`"
+    );
+    Ok(format!("may grow to {limit_mib} MiB, room for {room_mib} MiB"))
 }
 
 /// The bytes of the files in a directory.
@@ -244,7 +184,7 @@ fn listen(key: ListenKey, address: SocketAddr, process: &str) -> Result<String> 
 }
 
 /// Checks that a Unix socket can be opened, or that the running node has it.
-async fn listen_unix(path: &Path, process: &str) -> Result<String> {
+async fn listen_unix(path: &Path, process: String) -> Result<String> {
     match is_left_over(path).await {
         Ok(_) => {}
         Err(UnixSocketError::InUse { process: Some(id), .. }) if id.to_string() == process => {
@@ -279,12 +219,6 @@ fn listens(process: &str, port: u16) -> bool {
     })
 }
 
-/// Checks that a Graphite accepts connections. Nothing more can be asked without sending a metric.
-async fn accepts(endpoint: &Endpoint) -> Result<String> {
-    dial_endpoint(endpoint, CONNECT_TIMEOUT).await?;
-    Ok(format!("it accepts connections{GRAPHITE_REMARK}"))
-}
-
 /// Checks the certificate of the listeners, its key, and the CAs of their clients.
 async fn certificate(tls: &TlsServer) -> Result<String> {
     let identity = Identity::read(&tls.identity).await?;
@@ -297,20 +231,31 @@ async fn certificate(tls: &TlsServer) -> Result<String> {
     Ok(format!("is valid for {}", identity.certificate().hosts()))
 }
 
-/// Logs in at one endpoint, as the node will do. This also checks the passcode file and the files for TLS.
-async fn log_in(upstream: &StompUpstream, endpoint: &Endpoint, node: &str) -> Result<String> {
-    Login::read(upstream, Some(node)).await?;
-    if let Some(tls) = &upstream.tls {
-        TlsFiles::read(tls).await?;
-    }
-    let only = StompUpstream { endpoints: vec![endpoint.clone()], ..upstream.clone() };
-    stomp::connect(&only, Some(node), &StompSettings::default()).await?;
-    Ok(if upstream.tls.is_some() {
-        "its certificate is right, and it accepts the login"
-    } else {
-        "it accepts the login"
-    }
-    .to_owned())
+/// Tries one endpoint of `server`, as `node` will do.
+async fn upstream(server: Server<'_>, endpoint: Endpoint, node: &str) -> Result<String> {
+    Ok(match server {
+        // The login also checks the passcode file and the files for TLS.
+        Server::Stomp(upstream) => {
+            let only = StompUpstream { endpoints: vec![endpoint], ..upstream.clone() };
+            stomp::connect(&only, Some(node), &StompSettings::default()).await?;
+            let certificate = if only.tls.is_some() { "its certificate is right, and " } else { "" };
+            format!("{certificate}it accepts the login")
+        }
+        // Nothing more can be asked of a Graphite without sending a metric.
+        Server::Database(Database::Graphite(_)) => {
+            dial_endpoint(&endpoint, CONNECT_TIMEOUT).await?;
+            format!("it accepts connections{GRAPHITE_REMARK}")
+        }
+        Server::Database(Database::Prometheus(upstream)) => {
+            accepts_remote_write(prometheus::try_out(upstream).await?)
+        }
+        Server::Polled(PollTarget::Munin { .. }) => {
+            format!("it is the munin-node of {}", Conversation::open(&endpoint).await?.host)
+        }
+        Server::Polled(PollTarget::Prometheus(exporter)) => {
+            exporters::try_out(exporter).await.with_context(|| exporter.url.path.clone())?
+        }
+    })
 }
 
 /// Tells how long an outage a Prometheus with this `out_of_order_time_window` allows. Without one, it takes the hour before its

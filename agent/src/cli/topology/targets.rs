@@ -7,13 +7,12 @@ use std::path::PathBuf;
 use ::topology::Mesh;
 use ::topology::model::{HttpUrl, Paths};
 use ::topology::targets::{Scraper, Target, Unreachable, parse_url};
-use anyhow::{Context, anyhow};
+use anyhow::{Context, bail};
 use clap::Args;
 use serde::Serialize;
 
-use super::{file, host};
-use crate::cli::topology::TopologyFile;
-use crate::cli::{Failure, load};
+use crate::cli::topology::{TopologyFile, file};
+use crate::cli::{Failure, load, reach};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct TargetsArguments {
@@ -44,15 +43,14 @@ struct Group<'m> {
 }
 
 fn parse_address(text: &str) -> Result<(String, HttpUrl), String> {
-    let (node, url) = text.split_once('=').ok_or("write it like eu=127.0.0.1:9700")?;
-    Ok((node.to_owned(), parse_url(url)?))
+    let (node, url) = reach::parse_url(text)?;
+    Ok((node, parse_url(&url)?))
 }
 
 pub(super) fn run(arguments: &TargetsArguments) -> Result<(), Failure> {
     let mesh = load(arguments.topology.path())?;
     for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
-        host::Node::find(&mesh, name)
-            .map_err(|missing| Failure::wrong_node(arguments.topology.path(), &missing))?;
+        arguments.topology.require_node(&mesh, name)?;
     }
     let text = serde_json::to_string_pretty(&groups(&mesh, arguments)?)? + "\n";
     match &arguments.output {
@@ -82,9 +80,7 @@ fn groups<'m>(mesh: &'m Mesh, arguments: &TargetsArguments) -> anyhow::Result<Ve
             // The alerts tell nodes apart by their address.
             if let Some(other) = owners.insert(url.endpoint.to_string(), target.name) {
                 let (name, address) = (target.name, &url.endpoint);
-                return Err(anyhow!(
-                    "`{other}` and `{name}` would both be {address}; give each its own --url"
-                ));
+                bail!("`{other}` and `{name}` would both be {address}; give each its own --url");
             }
             groups.push(group(mesh, target, url));
         }

@@ -1,13 +1,13 @@
-//! The command line, with one file per command. Errors go to standard error. The exit code is 0 for success,
+//! The command line, with a file for each command, or for a few that belong together. Errors go to standard error. The exit code is 0 for success,
 //! 1 for a failure, 2 for wrong usage and 78 for a wrong topology.
 
-mod agent;
 mod audit;
 mod completions;
-mod consumer;
 #[cfg(feature = "demo")]
 mod demo;
 mod emit;
+mod log;
+mod node;
 mod one_line;
 mod outages;
 mod passcode;
@@ -19,10 +19,9 @@ mod steer;
 mod tls;
 mod topology;
 
-use std::ffi::{OsStr, OsString};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::num::NonZero;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::pin;
 use std::process::ExitCode;
 
@@ -32,7 +31,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
 
 use crate::cli::one_line::OneLine;
 use crate::status::RELEASE;
@@ -58,9 +56,9 @@ enum Command {
     #[cfg(feature = "demo")]
     Demo(demo::DemoArguments),
     /// Run one agent of a topology
-    Agent(NodeArguments),
+    Agent(node::NodeArguments),
     /// Drain a queue into Graphite or another database
-    Consumer(consumer::ConsumerArguments),
+    Consumer(node::ConsumerArguments),
     /// Send one metric, or lines from standard input
     Emit(emit::EmitArguments),
     /// Check a topology, and answer questions about it
@@ -99,16 +97,6 @@ impl Command {
             _ => false,
         }
     }
-}
-
-/// A node, and the topology that it is in.
-#[derive(Debug, clap::Args)]
-struct NodeArguments {
-    /// The node's name in the topology
-    name: String,
-    /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
-    topology: PathBuf,
 }
 
 /// Loads a topology. Its faults are the error.
@@ -200,13 +188,13 @@ pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     allow_all_files();
     if !arguments.command.has_own_log() {
-        log_to_stderr("info");
+        log::to_stderr("info");
     }
     let done = match arguments.command {
         #[cfg(feature = "demo")]
         Command::Demo(arguments) => return demo::run(&arguments),
-        Command::Agent(arguments) => agent::run(&arguments),
-        Command::Consumer(arguments) => consumer::run(&arguments),
+        Command::Agent(arguments) => node::agent(&arguments),
+        Command::Consumer(arguments) => node::consumer(&arguments),
         Command::Emit(arguments) => return emit::run(&arguments),
         Command::Topology(command) => ignore_broken_pipe(topology::run(&command)),
         Command::Spool(command) => ignore_broken_pipe(spool::run(&command)),
@@ -254,64 +242,4 @@ fn print_error(text: &str, code: u8) -> ExitCode {
     // If standard error is closed, the exit code still reports the failure.
     drop(writeln!(io::stderr(), "{text}"));
     ExitCode::from(code)
-}
-
-/// Logs to standard error. `level` applies unless PACKETBOAT_LOG is set. The journal adds the time itself.
-fn log_to_stderr(level: &str) {
-    let (filter, filter_error) = log_filter(level);
-    let log = one_line::log()
-        .with_env_filter(filter)
-        .with_writer(io::stderr)
-        // The subscriber would report its own write errors to standard error, and panic if that is closed.
-        .log_internal_errors(false)
-        .with_target(false)
-        .with_ansi(io::stderr().is_terminal());
-    if std::env::var_os("JOURNAL_STREAM").is_some() {
-        log.without_time().init();
-    } else {
-        log.init();
-    }
-    filter_error.iter().for_each(warn_of_log_filter);
-}
-
-/// Returns the filter that PACKETBOAT_LOG asks for, else one for `level`. The second value is the content of
-/// PACKETBOAT_LOG, if it is not a valid filter.
-fn log_filter(level: &str) -> (EnvFilter, Option<OsString>) {
-    let asked = std::env::var_os("PACKETBOAT_LOG").filter(|asked| !asked.is_empty());
-    match asked.as_deref().and_then(OsStr::to_str).and_then(parse_log_filter) {
-        Some(filter) => (filter, None),
-        None => (EnvFilter::new(level), asked),
-    }
-}
-
-fn warn_of_log_filter(asked: &OsString) {
-    tracing::warn!(
-        PACKETBOAT_LOG = %asked.display(),
-        "the log filter is not valid; use off, error, warn, info, debug or trace, or a list such \
-                 as info,forwarder=debug"
-    );
-}
-
-/// Parses a filter. A single word must be a level: `EnvFilter` would take any other word for the name of a
-/// module, and log nothing else.
-fn parse_log_filter(asked: &str) -> Option<EnvFilter> {
-    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-    let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));
-    let is_known = asked.split(',').map(str::trim).all(|part| part.contains('=') || is_level(part));
-    is_known.then(|| EnvFilter::try_new(asked).ok()).flatten()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_levels_and_directives_are_valid_log_filters() {
-        for understood in ["info", "off", "DEBUG", "warn,forwarder=debug", "agent::ingest=trace"] {
-            assert!(parse_log_filter(understood).is_some(), "{understood}");
-        }
-        for typo in ["", "inof", "5", "verbose", "info,forwarder", "forwarder=loud"] {
-            assert!(parse_log_filter(typo).is_none(), "{typo}");
-        }
-    }
 }

@@ -6,12 +6,12 @@ use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Result, bail};
 use clap::{Args, value_parser};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
-use crate::cli::one_line;
-use crate::cli::{log_to_stderr, print_error, runtime_beside_a_spool, until_told_to_stop};
+use crate::cli::{log, print_error, runtime_beside_a_spool, until_told_to_stop};
 use crate::demo::log_tail::LogTail;
 use crate::demo::plain;
 use crate::demo::verdict::DemoVerdict;
@@ -33,14 +33,16 @@ pub(super) struct DemoArguments {
 /// Runs the demo. The exit code is 0 if every accepted metric has arrived, else 1.
 pub(super) fn run(arguments: &DemoArguments) -> ExitCode {
     let done = if arguments.plain || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        log_to_stderr("error");
-        tell(arguments)
+        log::to_stderr("error");
+        let length = Duration::from_secs(arguments.seconds.into());
+        until_hangup(async |quit| plain::run(arguments.rate, length, &quit, &mut io::stdout()).await)
     } else {
-        let log = LogTail::default();
-        log_to_tail(&log);
-        let done = show(arguments, &log);
+        let tail = LogTail::default();
+        let writer = tail.clone();
+        log::start("info", move || writer.clone(), log::Style::default());
+        let done = until_hangup(async |quit| live::run(arguments.rate, &quit, &tail).await);
         if !done.as_ref().is_ok_and(DemoVerdict::is_good) {
-            repeat(&log);
+            repeat(&tail);
         }
         done
     };
@@ -54,34 +56,15 @@ fn exit_code(verdict: &DemoVerdict) -> u8 {
     if verdict.is_good() { 0 } else { 1 }
 }
 
-fn tell(arguments: &DemoArguments) -> anyhow::Result<DemoVerdict> {
-    let length = Duration::from_secs(arguments.seconds.into());
-    until_told_to_stop(runtime_beside_a_spool(), async |quit| {
-        until_hangup(plain::run(arguments.rate, length, &quit, &mut io::stdout())).await
-    })
-}
-
-fn show(arguments: &DemoArguments, log: &LogTail) -> anyhow::Result<DemoVerdict> {
-    until_told_to_stop(runtime_beside_a_spool(), async |quit| {
-        until_hangup(live::run(arguments.rate, &quit, log)).await
-    })
-}
-
 /// Runs the demo. Closing the terminal window sends SIGHUP. The demo then ends, and removes its spools.
-async fn until_hangup<T>(demo: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let mut hangup = signal(SignalKind::hangup())?;
-    tokio::select! {
-        done = demo => done,
-        _ = hangup.recv() => bail!("the terminal was closed"),
-    }
-}
-
-fn log_to_tail(log: &LogTail) {
-    let log = log.clone();
-    let (filter, filter_error) = super::log_filter("info");
-    let logging = one_line::log().with_env_filter(filter).with_writer(move || log.clone());
-    logging.with_target(false).with_ansi(false).without_time().init();
-    filter_error.iter().for_each(super::warn_of_log_filter);
+fn until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoVerdict>) -> Result<DemoVerdict> {
+    until_told_to_stop(runtime_beside_a_spool(), async |quit| {
+        let mut hangup = signal(SignalKind::hangup())?;
+        tokio::select! {
+            done = demo(quit) => done,
+            _ = hangup.recv() => bail!("the terminal was closed"),
+        }
+    })
 }
 
 /// Prints the last log lines on standard error, because the screen that showed them is gone.

@@ -1,4 +1,4 @@
-//! The options of commands that ask all nodes of a topology.
+//! How commands reach nodes: their runtime, and the options of those that ask all nodes of a topology.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub(super) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
 pub(super) fn block_on<T>(work: impl Future<Output = T>) -> Result<T> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let done = runtime.block_on(work);
-    // A file may still be read on another thread. The command does not wait for it.
+    // A name lookup or the read of a file may still run on another thread. The command does not wait for it.
     runtime.shutdown_background();
     Ok(done)
 }

@@ -14,10 +14,10 @@ use clap::Args;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use topology::text::Visible;
 
+use crate::cli::reach::block_on;
 use crate::cli::{Failure, StopSignals};
 use crate::clients::bind;
 
@@ -42,12 +42,12 @@ struct Received {
 
 pub(super) fn run(arguments: &SinkArguments) -> Result<(), Failure> {
     let listen = arguments.listen;
-    let received: Received = Builder::new_current_thread().enable_all().build()?.block_on(async {
+    let received = block_on(async {
         let mut signals = StopSignals::new()?;
         let listener = bind::tcp("the sink", listen)?;
         writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
         serve(&listener, signals.next()).await
-    })?;
+    })??;
     writeln!(io::stdout(), "{} metrics, {} of them copies", received.metrics, received.copies)?;
     Ok(())
 }

@@ -9,9 +9,9 @@ use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use forwarder::LinkState;
 use serde::de::DeserializeOwned;
-use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
+use crate::cli::reach::block_on;
 use crate::cli::spool::ask_agent;
 use crate::cli::status::node_page::problem_paragraphs;
 use crate::cli::status::screen::Screen;
@@ -97,7 +97,7 @@ pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<()
 }
 
 fn run(command: impl Future<Output = Result<()>>) -> Result<(), Failure> {
-    Ok(Builder::new_current_thread().enable_time().build()?.block_on(command)?)
+    Ok(block_on(command)??)
 }
 
 impl AgentArguments {
@@ -160,7 +160,7 @@ impl AgentArguments {
     }
 }
 
-/// Whether an agent may run with this spool. Other users cannot look into it, and the request tells them why.
+/// Whether an agent may run with this spool. Other users cannot read it, and the request tells them why.
 fn may_run(dir: &Path) -> bool {
     is_owned(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
@@ -198,7 +198,7 @@ async fn next_status(dir: &Path) -> Result<Status> {
     ask(dir, &Request::Status).await
 }
 
-/// Waits until the agent has sent everything. Prints the progress, and each problem that holds it up.
+/// Waits until the agent has sent everything. Prints the progress, and each problem that delays it.
 async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Duration>) -> Result<Status> {
     let (began, screen) = (Instant::now(), Screen::of_stdout());
     let (mut progress_due, mut told) = (began, HashSet::new());
@@ -212,7 +212,8 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
         }
         if status.spool.waiting_lines() == 0 && status.spool.links.iter().any(|link| !link.refused.is_empty())
         {
-            for problem in status.problems.iter().filter(|it| holds_up(it) && !told.contains(&it.remedy)) {
+            for problem in status.problems.iter().filter(|it| delays_drain(it) && !told.contains(&it.remedy))
+            {
                 write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
             }
             bail!(
@@ -224,7 +225,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
             progress_due = Instant::now() + PROGRESS_EVERY;
             writeln!(io::stdout(), "{} metrics still to send", grouped(left))?;
         }
-        for problem in status.problems.iter().filter(|it| holds_up(it)) {
+        for problem in status.problems.iter().filter(|it| delays_drain(it)) {
             if told.insert(problem.remedy.clone()) {
                 write!(io::stdout(), "{}", problem_paragraphs(problem, status.now_ms, &screen))?;
             }
@@ -236,7 +237,7 @@ async fn wait_until_empty(dir: &Path, mut status: Status, timeout: Option<Durati
     }
 }
 
-fn holds_up(problem: &Problem) -> bool {
+fn delays_drain(problem: &Problem) -> bool {
     problem.severity != Severity::Info && matches!(problem.subject, Subject::Link(_) | Subject::Queue(_))
 }
 

@@ -1,0 +1,72 @@
+//! Sets up the log of the process.
+
+use std::ffi::OsStr;
+use std::io::{self, IsTerminal};
+
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::MakeWriter;
+
+use crate::cli::one_line;
+
+/// The additions to each line of the log.
+#[derive(Debug, Default)]
+pub(super) struct Style {
+    has_colours: bool,
+    has_time: bool,
+}
+
+/// Logs to standard error. The journal adds the time itself.
+pub(super) fn to_stderr(level: &str) {
+    let has_time = std::env::var_os("JOURNAL_STREAM").is_none();
+    start(level, io::stderr, Style { has_colours: io::stderr().is_terminal(), has_time });
+}
+
+/// Logs to `writer`. `level` applies unless PACKETBOAT_LOG has a valid filter.
+pub(super) fn start(level: &str, writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static, style: Style) {
+    let asked = std::env::var_os("PACKETBOAT_LOG").filter(|asked| !asked.is_empty());
+    let filter = asked.as_deref().and_then(OsStr::to_str).and_then(parse_log_filter);
+    let invalid = asked.filter(|_| filter.is_none());
+    let log = one_line::log()
+        .with_env_filter(filter.unwrap_or_else(|| EnvFilter::new(level)))
+        .with_writer(writer)
+        // The subscriber would report its own write errors to standard error, and panic if that is closed.
+        .log_internal_errors(false)
+        .with_target(false)
+        .with_ansi(style.has_colours);
+    if style.has_time {
+        log.init()
+    } else {
+        log.without_time().init()
+    }
+    if let Some(asked) = invalid {
+        tracing::warn!(
+            PACKETBOAT_LOG = %asked.display(),
+            "the log filter is not valid; use off, error, warn, info, debug or trace, or a list such \
+             as info,forwarder=debug"
+        );
+    }
+}
+
+/// Parses a filter. A single word must be a level: `EnvFilter` would take any other word for the name of a
+/// module, and log nothing else.
+fn parse_log_filter(asked: &str) -> Option<EnvFilter> {
+    const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+    let is_level = |part: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part));
+    let is_known = asked.split(',').map(str::trim).all(|part| part.contains('=') || is_level(part));
+    is_known.then(|| EnvFilter::try_new(asked).ok()).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_levels_and_directives_are_valid_log_filters() {
+        for understood in ["info", "off", "DEBUG", "warn,forwarder=debug", "agent::ingest=trace"] {
+            assert!(parse_log_filter(understood).is_some(), "{understood}");
+        }
+        for typo in ["", "inof", "5", "verbose", "info,forwarder", "forwarder=loud"] {
+            assert!(parse_log_filter(typo).is_none(), "{typo}");
+        }
+    }
+}

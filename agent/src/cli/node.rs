@@ -1,0 +1,84 @@
+//! `packetboat agent` and `packetboat consumer`: run one node of a topology.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use forwarder::Clock;
+use tokio::runtime::Builder;
+use topology::model::{Agent, LABELS, PollTarget};
+
+use crate::cli::{Failure, TOPOLOGY, load, runtime_beside_a_spool, until_told_to_stop};
+use crate::node;
+use crate::node::reload::Reloads;
+use crate::node::setup::Setup;
+use crate::spool::{stored_version, warn_of_siblings};
+use crate::status::RELEASE;
+
+/// A node, and the topology that it is in.
+#[derive(Debug, clap::Args)]
+pub(super) struct NodeArguments {
+    /// The node's name in the topology
+    name: String,
+    /// The topology file
+    #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
+    topology: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct ConsumerArguments {
+    #[command(flatten)]
+    node: NodeArguments,
+    /// The directory for dead letters, which are lines that fail the line rule; by default $STATE_DIRECTORY,
+    /// else /var/lib/packetboat/NAME
+    #[arg(long, value_name = "DIR", env = "STATE_DIRECTORY")]
+    dead_letters: Option<PathBuf>,
+}
+
+pub(super) fn agent(NodeArguments { name, topology }: &NodeArguments) -> Result<(), Failure> {
+    let mesh = load(topology)?;
+    let wrong_node = |missing| Failure::wrong_node(topology, &missing);
+    let agent = mesh.agent(name).map_err(wrong_node)?;
+    tracing::info!("packetboat {RELEASE}");
+    let setup = Setup::of_agent(&mesh, name).map_err(wrong_node)?;
+    warn_of_siblings(&agent.spool.dir, name);
+    warn_of_label_order(agent);
+    drop(mesh);
+    Ok(run(setup, topology, runtime_beside_a_spool()).with_context(|| format!("agent {name}"))?)
+}
+
+pub(super) fn consumer(arguments: &ConsumerArguments) -> Result<(), Failure> {
+    let NodeArguments { name, topology } = &arguments.node;
+    let mesh = load(topology)?;
+    if mesh.agent(name).is_ok_and(|agent| agent.is_consumer) {
+        drop(mesh);
+        return agent(&arguments.node);
+    }
+    let dir = arguments.dead_letters.clone().unwrap_or_else(|| Path::new("/var/lib/packetboat").join(name));
+    let setup =
+        Setup::of_consumer(&mesh, name, dir).map_err(|missing| Failure::wrong_node(topology, &missing))?;
+    drop(mesh);
+    tracing::info!("packetboat {RELEASE}");
+    // One task does all the work of a consumer. With several threads it would move between them, and memory
+    // that one thread frees is not available to the others.
+    Ok(run(setup, topology, Builder::new_current_thread()).with_context(|| format!("consumer {name}"))?)
+}
+
+/// Runs a node until a signal stops it. SIGHUP reloads `topology`.
+fn run(setup: Setup, topology: &Path, runtime: Builder) -> Result<()> {
+    let node = async |stop| node::run(setup, Clock::system(), Reloads::on_hangup(topology)?, stop).await;
+    until_told_to_stop(runtime, node)
+}
+
+/// Warns after an upgrade from spool 1. Those releases wrote `{labels}` in the order of the page.
+fn warn_of_label_order(agent: &Agent) {
+    let sorts_labels = agent.poll.iter().any(|poll| match &poll.target {
+        PollTarget::Prometheus(exporter) => exporter.name.as_ref().is_some_and(|name| name.names(LABELS)),
+        PollTarget::Munin { .. } => false,
+    });
+    if sorts_labels && stored_version(&agent.spool.dir) == Some(1) {
+        tracing::warn!(
+            "{{labels}} in the `name` of a poll is now ordered by the names of the labels, so some series get other names; \
+             write {{labels_as_written}} to keep the old order"
+        );
+    }
+}

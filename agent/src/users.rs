@@ -11,9 +11,9 @@
 //! same answer. No log line, error or `Debug` output contains a secret.
 
 mod checker;
+mod denied;
 mod hash_file;
 mod keyed;
-mod passcode;
 mod peers;
 mod penalties;
 mod remembered;
@@ -27,10 +27,11 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use tokio::time::sleep;
-use topology::model::User;
+use topology::model::{PasscodeHash, User};
 
 use crate::clients::network::network;
 
+pub use denied::Denied;
 pub(crate) use hash_file::{LockedOutUser, check_hash_file};
 pub(crate) use peers::own_metrics;
 pub use peers::{OtherNode, Peers, TrustedPeer};
@@ -40,16 +41,15 @@ pub(crate) use stored_hash::make as hash_passcode;
 pub(crate) use stored_hash::tests::quick as quick_hash;
 pub use stored_hash::{HashFault, MakeError};
 
-use checker::{Busy, CheckPasscode, PasscodeChecker};
+use checker::{CheckPasscode, PasscodeChecker};
 use hash_file::HashFile;
 use keyed::{Key, Tag};
-use passcode::UserPasscode;
-use penalties::{LoginSource, Penalties, REFUSED_AFTER, TooOften};
+use penalties::{LoginSource, Penalties, REFUSED_AFTER};
 use remembered::{Remembered, WrongPasscodes};
 use stored_hash::StoredHash;
 
 /// How often the files with hashes are checked while nobody logs in.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_EVERY: Duration = Duration::from_secs(10);
 
 /// The users of one agent. Cheap to clone. All listeners of an agent share them, and with them the limits.
 #[derive(Clone)]
@@ -70,12 +70,21 @@ struct LoginRules {
 struct KnownUser {
     login: String,
     certificate: Option<String>,
-    passcode: Option<UserPasscode>,
+    passcode: UserPasscode,
     rights: Rights,
     remembered: Arc<Remembered>,
 }
 
-/// The identity that a session claims.
+/// The passcode of a user, which the agent knows only as a hash.
+#[derive(Debug)]
+enum UserPasscode {
+    None,
+    /// The topology has the hash.
+    Fixed(Arc<StoredHash>),
+    File(Box<HashFile>),
+}
+
+/// The identity that a session claims. It has no `Debug`, which would show the passcode.
 #[derive(Clone, Copy)]
 pub struct Claim<'a> {
     /// The header `login` of CONNECT. An empty one counts as missing.
@@ -105,31 +114,6 @@ pub struct Admission {
     pub rights: Rights,
     /// The stored hash that its passcode fits. `None` if it did not need a passcode.
     passcode: Option<Arc<StoredHash>>,
-}
-
-/// Why a session is not admitted. The error does not reveal which logins exist.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Denied {
-    /// The session claims no identity.
-    #[error(
-        "a login is required: send login and passcode with CONNECT, or connect with the client certificate of a user"
-    )]
-    Anonymous,
-    /// The login or the passcode is wrong.
-    #[error("wrong login or passcode")]
-    Wrong,
-    /// The login was not checked, because similar ones have failed lately.
-    #[error("too many logins from this address have failed: try again in {seconds} s")]
-    TooOften {
-        /// The number of seconds until another attempt makes sense.
-        seconds: u64,
-    },
-    /// A reload has changed the user of an open session.
-    #[error("the user of this session was removed, or has another passcode now: log in again")]
-    Changed,
-    /// The login was not checked, because too many others wait to be checked.
-    #[error("too many logins wait to be checked: try again in a few seconds")]
-    Busy,
 }
 
 /// Why the users of a topology cannot be used.
@@ -201,23 +185,23 @@ impl Users {
     }
 
     /// Checks the files with hashes again and again, so that a fault shows before the user's next login.
-    pub(crate) async fn keep_looking(self) {
+    pub(crate) async fn poll_hash_files(self) {
         loop {
             for file in self.hash_files() {
                 file.hash().await;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
     }
 
-    /// The users whose files could not be used at the last look.
+    /// The users whose files could not be used at the last read.
     pub(crate) fn locked_out(&self) -> Vec<LockedOutUser> {
         self.hash_files().filter_map(HashFile::locked_out).collect()
     }
 
     fn hash_files(&self) -> impl Iterator<Item = &HashFile> {
         self.0.iter().flat_map(|rules| &rules.users).filter_map(|user| match &user.passcode {
-            Some(UserPasscode::File(file)) => Some(&**file),
+            UserPasscode::File(file) => Some(&**file),
             _ => None,
         })
     }
@@ -225,7 +209,9 @@ impl Users {
     /// Admits a session, or returns why not. This may take some seconds: a check may have to wait for others,
     /// and an attempt after a failed one is delayed. Cancel-safe.
     pub async fn admit(&self, claim: Claim<'_>) -> Result<Admission, Denied> {
-        let Some(rules) = &self.0 else { return Ok(Admission::of_everybody()) };
+        let Some(rules) = &self.0 else {
+            return Ok(Admission { rights: Rights::of_everybody(), passcode: None });
+        };
         let login = claim.login.filter(|login| !login.is_empty());
         if let Some(user) = rules.by_certificate(login, claim.certificate_names) {
             return Ok(user.admitted(None));
@@ -329,15 +315,19 @@ impl LoginRules {
 
 impl KnownUser {
     fn new(user: &User, clock: &Clock) -> Result<Self, UsersError> {
-        let passcode =
-            user.passcode.as_ref().map(|hash| UserPasscode::new(&user.login, hash, clock)).transpose();
-        Ok(Self {
-            login: user.login.clone(),
-            certificate: user.certificate.clone(),
-            passcode: passcode.map_err(|fault| UsersError::Hash { login: user.login.clone(), fault })?,
-            rights: Rights::of(user),
-            remembered: Arc::default(),
-        })
+        let login = user.login.clone();
+        let passcode = match &user.passcode {
+            None => UserPasscode::None,
+            Some(PasscodeHash::Text(text)) => match StoredHash::parse(text) {
+                Ok(hash) => UserPasscode::Fixed(Arc::new(hash)),
+                Err(fault) => return Err(UsersError::Hash { login, fault }),
+            },
+            Some(PasscodeHash::File(path)) => {
+                UserPasscode::File(Box::new(HashFile::new(login.clone(), path.clone(), clock.clone())))
+            }
+        };
+        let certificate = user.certificate.clone();
+        Ok(Self { login, certificate, passcode, rights: Rights::of(user), remembered: Arc::default() })
     }
 
     fn admitted(&self, passcode: Option<Arc<StoredHash>>) -> Admission {
@@ -348,14 +338,13 @@ impl KnownUser {
         self.certificate.as_ref().is_some_and(|certificate| names.contains(certificate))
     }
 
+    /// The hash of the passcode. `None` if there is none, or if its file cannot be used now.
     async fn hash(&self) -> Option<Arc<StoredHash>> {
-        self.passcode.as_ref()?.hash().await
-    }
-}
-
-impl Admission {
-    fn of_everybody() -> Self {
-        Self { rights: Rights::of_everybody(), passcode: None }
+        match &self.passcode {
+            UserPasscode::None => None,
+            UserPasscode::Fixed(hash) => Some(Arc::clone(hash)),
+            UserPasscode::File(file) => file.hash().await,
+        }
     }
 }
 
@@ -367,31 +356,9 @@ impl Credentials {
     }
 }
 
-impl From<TooOften> for Denied {
-    fn from(TooOften { seconds }: TooOften) -> Self {
-        Self::TooOften { seconds }
-    }
-}
-
-impl From<Busy> for Denied {
-    fn from(_: Busy) -> Self {
-        Self::Busy
-    }
-}
-
 impl fmt::Debug for Users {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Users").field(&self.0.as_ref().map(|rules| &rules.users)).finish()
-    }
-}
-
-impl fmt::Debug for Claim<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Claim")
-            .field("login", &self.login.map(String::from_utf8_lossy))
-            .field("certificate_names", &self.certificate_names)
-            .field("peer", &self.peer)
-            .finish_non_exhaustive()
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
+use crate::users::denied::Denied;
 use crate::users::keyed::Tag;
 use crate::users::stored_hash::StoredHash;
 
@@ -47,7 +48,7 @@ struct Check {
 /// The result of a check, or `None` until it is known.
 type Verdict = watch::Receiver<Option<bool>>;
 
-/// Held by the caller that runs a check. If it is dropped without a verdict, another caller that waits runs the
+/// Belongs to the caller that runs a check. If it is dropped without a verdict, another caller that waits runs the
 /// check.
 #[derive(Debug)]
 struct RunGuard {
@@ -55,10 +56,6 @@ struct RunGuard {
     verdict: watch::Sender<Option<bool>>,
     open_checks: OpenChecks,
 }
-
-/// Too many checks wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Busy;
 
 /// How a caller gets its verdict.
 enum CallerRole {
@@ -82,20 +79,20 @@ impl PasscodeChecker {
         (network, has_failed): (IpAddr, bool),
         hash: &Arc<StoredHash>,
         passcode: &[u8],
-    ) -> Result<bool, Busy> {
+    ) -> Result<bool, Denied> {
         loop {
             match self.open_checks.role(tag, network, has_failed)? {
                 CallerRole::Runs(guard) => return self.run(guard, Arc::clone(hash), passcode).await,
                 CallerRole::Waits(mut verdict) => {
                     if let Ok(verdict) = verdict.wait_for(Option::is_some).await {
-                        return verdict.ok_or(Busy);
+                        return verdict.ok_or(Denied::Busy);
                     }
                 }
             }
         }
     }
 
-    async fn run(&self, guard: RunGuard, hash: Arc<StoredHash>, passcode: &[u8]) -> Result<bool, Busy> {
+    async fn run(&self, guard: RunGuard, hash: Arc<StoredHash>, passcode: &[u8]) -> Result<bool, Denied> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let (fits, passcode) = (Arc::clone(&self.fits), passcode.to_vec());
         let check = move || {
@@ -107,19 +104,19 @@ impl PasscodeChecker {
         #[expect(clippy::disallowed_methods, reason = "it is no business of the spool, and two run at most")]
         let checked = tokio::task::spawn_blocking(check);
         // The task fails only if the runtime is shutting down.
-        checked.await.map_err(|_| Busy)
+        checked.await.map_err(|_| Denied::Busy)
     }
 }
 
 impl OpenChecks {
-    fn role(&self, tag: Tag, network: IpAddr, has_failed: bool) -> Result<CallerRole, Busy> {
+    fn role(&self, tag: Tag, network: IpAddr, has_failed: bool) -> Result<CallerRole, Denied> {
         let mut checks = self.0.lock();
         let most = if has_failed { OPEN_CHECKS_PER_SUSPECT } else { OPEN_CHECKS_PER_NETWORK };
         let is_full = checks.len() >= OPEN_CHECKS_MAX
             || checks.values().filter(|check| check.network == network).count() >= most;
         match checks.entry(tag) {
             Entry::Occupied(check) => Ok(CallerRole::Waits(check.get().verdict.clone())),
-            Entry::Vacant(_) if is_full => Err(Busy),
+            Entry::Vacant(_) if is_full => Err(Denied::Busy),
             Entry::Vacant(place) => {
                 let (sender, verdict) = watch::channel(None);
                 place.insert(Check { network, verdict });
@@ -157,7 +154,7 @@ pub(super) mod tests {
         most: AtomicUsize,
         total: AtomicUsize,
         /// While it is set, no check ends.
-        held: AtomicBool,
+        is_blocked: AtomicBool,
     }
 
     impl Runs {
@@ -170,7 +167,7 @@ pub(super) mod tests {
                 runs.total.fetch_add(1, Ordering::SeqCst);
                 #[expect(clippy::disallowed_methods, reason = "argon2 blocks its thread, too")]
                 std::thread::sleep(pause);
-                while runs.held.load(Ordering::SeqCst) {
+                while runs.is_blocked.load(Ordering::SeqCst) {
                     std::thread::yield_now();
                 }
                 let fits = hash.fits(passcode);
@@ -219,7 +216,7 @@ pub(super) mod tests {
             Self { runs, checker, key: Key::draw().unwrap(), hash }
         }
 
-        async fn check(&self, network: u32, passcode: &str) -> Result<bool, Busy> {
+        async fn check(&self, network: u32, passcode: &str) -> Result<bool, Denied> {
             let tag = self.key.tag(&[passcode.as_bytes()]);
             let from = (IpAddr::V4(network.into()), network == SUSPECT);
             self.checker.check(tag, from, &self.hash, passcode.as_bytes()).await
@@ -261,7 +258,7 @@ pub(super) mod tests {
             let attempts =
                 (0..).zip(&guesses[..count]).map(|(number, guess)| rig.check(network(number), guess));
             let verdicts = all_at_once(&rig.checker, attempts).await;
-            verdicts.iter().filter(|verdict| **verdict == Err(Busy)).count()
+            verdicts.iter().filter(|verdict| **verdict == Err(Denied::Busy)).count()
         };
         assert_eq!(busy(40, |_| SUSPECT).await, 40 - OPEN_CHECKS_PER_SUSPECT);
         assert_eq!(busy(300, |_| 1).await, 300 - OPEN_CHECKS_PER_NETWORK);
@@ -282,7 +279,7 @@ pub(super) mod tests {
         assert_eq!(rig.runs.most(), 2);
         // If a caller leaves while its check runs, the check goes on for the others.
         let before = rig.runs.total();
-        rig.runs.held.store(true, Ordering::SeqCst);
+        rig.runs.is_blocked.store(true, Ordering::SeqCst);
         let mut leaves = Box::pin(rig.check(1, "c"));
         while rig.runs.total() == before {
             assert!(leaves.as_mut().now_or_never().is_none());
@@ -291,7 +288,7 @@ pub(super) mod tests {
         drop(leaves);
         let mut stays = Box::pin(rig.check(1, "c"));
         assert!(stays.as_mut().now_or_never().is_none());
-        rig.runs.held.store(false, Ordering::SeqCst);
+        rig.runs.is_blocked.store(false, Ordering::SeqCst);
         assert_eq!(stays.await, Ok(false));
         assert_eq!(rig.runs.total(), before + 1);
     }

@@ -66,7 +66,7 @@ enum FileFault {
 
 /// Checks that the file at `path` holds the hash of a passcode.
 pub(crate) async fn check_hash_file(path: &Path) -> Result<(), impl std::error::Error + Send + Sync + use<>> {
-    HashFile::new(String::new(), path.to_owned(), Clock::system()).look().await.map(drop)
+    HashFile::new(String::new(), path.to_owned(), Clock::system()).load().await.map(drop)
 }
 
 impl HashFile {
@@ -77,35 +77,31 @@ impl HashFile {
     /// Returns the hash that the file holds now. Returns `None` if the file cannot be used, and the log says
     /// why.
     pub(super) async fn hash(&self) -> Option<Arc<StoredHash>> {
-        let looked = self.look().await;
-        self.last_read.lock().fault = looked.as_ref().err().map(ToString::to_string);
-        match looked {
-            Ok(hash) => {
-                if self.last_read.lock().faults.recovered(Instant::now()).is_some() {
-                    tracing::info!(user = self.login, file = %self.path.display(), "the passcode hash file is valid again");
-                }
-                Some(hash)
+        let loaded = self.load().await;
+        let mut last = self.last_read.lock();
+        last.fault = loaded.as_ref().err().map(ToString::to_string);
+        let file = self.path.display();
+        if let Err(fault) = &loaded {
+            if let Some(Summary { attempts, .. }) = last.faults.failed(Instant::now(), &fault.to_string()) {
+                tracing::warn!(
+                    user = self.login, %file, %fault, attempts,
+                    "the user cannot log in: the passcode hash file is not valid"
+                );
             }
-            Err(fault) => {
-                let logged = self.last_read.lock().faults.failed(Instant::now(), &fault.to_string());
-                if let Some(Summary { attempts, .. }) = logged {
-                    tracing::warn!(
-                        user = self.login, file = %self.path.display(), %fault, attempts,
-                        "the user cannot log in: the passcode hash file is not valid"
-                    );
-                }
-                None
-            }
+        } else if last.faults.recovered(Instant::now()).is_some() {
+            tracing::info!(user = self.login, %file, "the passcode hash file is valid again");
         }
+        loaded.ok()
     }
 
-    /// The user, if the file could not be used at the last look.
+    /// The user, if the file could not be used at the last read.
     pub(super) fn locked_out(&self) -> Option<LockedOutUser> {
         let fault = self.last_read.lock().fault.clone()?;
         Some(LockedOutUser { login: self.login.clone(), file: self.path.display().to_string(), fault })
     }
 
-    async fn look(&self) -> Result<Arc<StoredHash>, FileFault> {
+    /// Returns the hash. It reads the file only if that has changed.
+    async fn load(&self) -> Result<Arc<StoredHash>, FileFault> {
         let metadata = tokio::fs::metadata(&self.path).await?;
         if !metadata.is_file() {
             // Opening a named pipe might block for ever.
@@ -154,7 +150,7 @@ mod tests {
     async fn fault_of(path: &Path) -> String {
         let file = file(path);
         assert!(file.hash().await.is_none());
-        file.look().await.unwrap_err().to_string()
+        file.load().await.unwrap_err().to_string()
     }
 
     #[tokio::test]

@@ -7,7 +7,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-/// The key of this process.
+/// The key of this process. It has no `Debug`, so nothing can show it.
 #[derive(Clone)]
 pub(super) struct Key(Hmac<Sha256>);
 
@@ -38,12 +38,6 @@ impl Tag {
     /// Whether both tags are equal. The comparison always takes the same time.
     pub(super) fn is(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
-    }
-}
-
-impl fmt::Debug for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key(..)")
     }
 }
 

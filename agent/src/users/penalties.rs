@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::users::denied::Denied;
 use crate::users::keyed::Tag;
 
 /// The delay after the first failure.
@@ -44,25 +45,13 @@ pub(super) struct LoginSource {
 
 /// The sources that have failed lately.
 #[derive(Debug, Default)]
-pub(super) struct Penalties(Mutex<KnownSources>);
-
-#[derive(Debug, Default)]
-struct KnownSources {
-    sources: HashMap<LoginSource, Penalty>,
-}
+pub(super) struct Penalties(Mutex<HashMap<LoginSource, Penalty>>);
 
 #[derive(Debug, Clone, Copy)]
 struct Penalty {
     failures: u32,
     /// When the next attempt may be made.
     free_at: Instant,
-}
-
-/// There were too many attempts, so this one was refused without a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct TooOften {
-    /// The number of seconds until another attempt makes sense.
-    pub(super) seconds: u64,
 }
 
 impl LoginSource {
@@ -84,7 +73,7 @@ impl LoginSource {
 impl Penalties {
     /// Waits until all of `sources` may make their next attempt. This call counts as that attempt, so
     /// attempts at the same time wait for each other.
-    pub(super) async fn wait(&self, sources: &[LoginSource]) -> Result<(), TooOften> {
+    pub(super) async fn wait(&self, sources: &[LoginSource]) -> Result<(), Denied> {
         let next = self.next_attempt(sources);
         match next {
             Ok(None) => {}
@@ -97,7 +86,7 @@ impl Penalties {
     /// Whether `source` has failed lately.
     pub(super) fn suspects(&self, source: &LoginSource) -> bool {
         let now = Instant::now();
-        self.0.lock().sources.get(source).is_some_and(|penalty| !penalty.is_forgotten(now))
+        self.0.lock().get(source).is_some_and(|penalty| !penalty.is_forgotten(now))
     }
 
     /// Records that an attempt of `sources` failed.
@@ -105,8 +94,10 @@ impl Penalties {
         let now = Instant::now();
         let mut known = self.0.lock();
         for &source in sources {
-            known.make_room_for(&source, now);
-            let penalty = known.sources.entry(source).or_insert(Penalty { failures: 0, free_at: now });
+            if known.len() >= KNOWN_MAX && !known.contains_key(&source) {
+                make_room(&mut known, now);
+            }
+            let penalty = known.entry(source).or_insert(Penalty { failures: 0, free_at: now });
             if penalty.is_forgotten(now) {
                 penalty.failures = 0;
             }
@@ -119,25 +110,25 @@ impl Penalties {
     pub(super) fn succeeded(&self, sources: &[LoginSource]) {
         let mut known = self.0.lock();
         for source in sources {
-            known.sources.remove(source);
+            known.remove(source);
         }
     }
 
     /// Reserves the next attempt and returns its time, or `None` if it may be made at once.
-    fn next_attempt(&self, sources: &[LoginSource]) -> Result<Option<Instant>, TooOften> {
+    fn next_attempt(&self, sources: &[LoginSource]) -> Result<Option<Instant>, Denied> {
         let now = Instant::now();
         let mut known = self.0.lock();
-        let penalty = |source| known.sources.get(source).filter(|penalty| !penalty.is_forgotten(now));
+        let penalty = |source| known.get(source).filter(|penalty| !penalty.is_forgotten(now));
         let Some(free_at) = sources.iter().filter_map(penalty).map(|penalty| penalty.free_at).max() else {
             return Ok(None);
         };
         let due = free_at.max(now);
         let wait = due - now;
         if wait > WAIT_MAX {
-            return Err(TooOften { seconds: wait.as_secs() + 1 });
+            return Err(Denied::TooOften { seconds: wait.as_secs() + 1 });
         }
         for source in sources {
-            if let Some(penalty) = known.sources.get_mut(source) {
+            if let Some(penalty) = known.get_mut(source) {
                 // Each delay counts from the source's own time. So a long delay of one login does not delay
                 // its whole network.
                 penalty.free_at = penalty.free_at.max(now) + source.delay(penalty.failures);
@@ -147,19 +138,13 @@ impl Penalties {
     }
 }
 
-impl KnownSources {
-    fn make_room_for(&mut self, source: &LoginSource, now: Instant) {
-        if self.sources.len() < KNOWN_MAX || self.sources.contains_key(source) {
-            return;
-        }
-        self.sources.retain(|_, penalty| !penalty.is_forgotten(now));
-        if self.sources.len() < KNOWN_MAX {
-            return;
-        }
-        let first_free = self.sources.iter().min_by_key(|(_, penalty)| penalty.free_at);
-        if let Some((&first_free, _)) = first_free {
-            self.sources.remove(&first_free);
-        }
+/// Makes room for one more source. Forgotten penalties go first, then the one that ends first.
+fn make_room(known: &mut HashMap<LoginSource, Penalty>, now: Instant) {
+    known.retain(|_, penalty| !penalty.is_forgotten(now));
+    if known.len() >= KNOWN_MAX
+        && let Some((&first_free, _)) = known.iter().min_by_key(|(_, penalty)| penalty.free_at)
+    {
+        known.remove(&first_free);
     }
 }
 
@@ -184,7 +169,7 @@ mod tests {
     }
 
     /// How long the next attempt waits.
-    async fn waited(penalties: &Penalties, sources: &[LoginSource]) -> Result<Duration, TooOften> {
+    async fn waited(penalties: &Penalties, sources: &[LoginSource]) -> Result<Duration, Denied> {
         let before = Instant::now();
         penalties.wait(sources).await?;
         Ok(before.elapsed())
@@ -245,7 +230,11 @@ mod tests {
         let waits = futures_util::future::join_all((0..100).map(|_| waited(&penalties, &who))).await;
         let expected = (1..=6).map(|number| Ok(Duration::from_millis(800 * number)));
         assert_eq!(waits[..6], expected.collect::<Vec<_>>());
-        assert!(waits[6..].iter().all(|wait| *wait == Err(TooOften { seconds: 6 })), "{:?}", waits[6]);
+        assert!(
+            waits[6..].iter().all(|wait| *wait == Err(Denied::TooOften { seconds: 6 })),
+            "{:?}",
+            waits[6]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -268,7 +257,7 @@ mod tests {
         penalties.failed(&sources[..1]);
         tokio::time::advance(Duration::from_millis(1)).await;
         penalties.failed(&sources[1..]);
-        assert_eq!(penalties.0.lock().sources.len(), KNOWN_MAX);
+        assert_eq!(penalties.0.lock().len(), KNOWN_MAX);
         assert_eq!(
             waited(&penalties, &sources[..1]).await,
             Ok(Duration::ZERO),
@@ -276,6 +265,6 @@ mod tests {
         );
         tokio::time::advance(LOGIN_DELAY_MAX + FORGOTTEN_AFTER).await;
         penalties.failed(&[login(6000)]);
-        assert_eq!(penalties.0.lock().sources.len(), 1, "expired penalties are deleted first");
+        assert_eq!(penalties.0.lock().len(), 1, "expired penalties are deleted first");
     }
 }

@@ -16,14 +16,10 @@ pub struct Rights(
 /// The rights of a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Granted {
-    login: String,
-    node: Option<String>,
-    send: Vec<String>,
-    /// The allowed prefixes of names. Empty means any name.
-    prefixes: Vec<Vec<u8>>,
+    /// Without its passcode and its certificate.
+    user: User,
     /// More prefixes, which a node has whatever its user may send.
-    own_metrics: Vec<Vec<u8>>,
-    subscribe: Vec<String>,
+    own_metrics: Vec<String>,
 }
 
 impl Rights {
@@ -34,41 +30,34 @@ impl Rights {
 
     /// Returns the rights of `user`.
     pub fn of(user: &User) -> Self {
-        Self(Some(Arc::new(Granted {
-            login: user.login.clone(),
-            node: user.node.clone(),
-            send: user.send.clone(),
-            prefixes: user.prefixes.iter().map(|prefix| prefix.clone().into_bytes()).collect(),
-            own_metrics: Vec::new(),
-            subscribe: user.subscribe.clone(),
-        })))
+        let user = User { passcode: None, certificate: None, ..user.clone() };
+        Self(Some(Arc::new(Granted { user, own_metrics: Vec::new() })))
     }
 
     /// Also allows a node to report itself: names with these prefixes.
     pub fn with_own_metrics(&self, prefixes: impl Iterator<Item = String>) -> Self {
         let Some(granted) = &self.0 else { return self.clone() };
-        let own_metrics = prefixes.map(String::into_bytes).collect();
-        Self(Some(Arc::new(Granted { own_metrics, ..Granted::clone(granted) })))
+        Self(Some(Arc::new(Granted { user: granted.user.clone(), own_metrics: prefixes.collect() })))
     }
 
     /// The login of the user, or `None` if the agent has no users.
     pub fn login(&self) -> Option<&str> {
-        self.0.as_ref().map(|granted| granted.login.as_str())
+        self.0.as_ref().map(|granted| granted.user.login.as_str())
     }
 
     /// The node that the user stands for. `None` if it stands for no node, or if the agent has no users.
     pub fn node(&self) -> Option<&str> {
-        self.0.as_ref()?.node.as_deref()
+        self.0.as_ref()?.user.node.as_deref()
     }
 
     /// Whether SEND to `queue` is allowed.
     pub fn may_send(&self, queue: &str) -> bool {
-        self.0.as_ref().is_none_or(|granted| granted.send.iter().any(|one| one == queue))
+        self.0.as_ref().is_none_or(|granted| granted.user.send.iter().any(|one| one == queue))
     }
 
     /// Whether SUBSCRIBE to `queue` is allowed.
     pub fn may_subscribe(&self, queue: &str) -> bool {
-        self.0.as_ref().is_none_or(|granted| granted.subscribe.iter().any(|one| one == queue))
+        self.0.as_ref().is_none_or(|granted| granted.user.subscribe.iter().any(|one| one == queue))
     }
 
     /// Whether a metric may have this name. A prefix is compared byte by byte as it is written, so
@@ -79,18 +68,6 @@ impl Rights {
 
     fn is_own_metric(&self, name: &[u8]) -> bool {
         self.0.as_ref().is_some_and(|granted| has_prefix(name, &granted.own_metrics))
-    }
-
-    /// Checks that all of these lines, each ended by LF, have allowed names. The error is the first line that
-    /// does not, without its line end. Blank lines are ignored.
-    pub fn allows_lines<'a>(&self, lines: &'a [u8]) -> Result<(), &'a [u8]> {
-        if self.prefixes().is_none() {
-            return Ok(());
-        }
-        let mut lines =
-            lines.split(|&octet| octet == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
-        let is_allowed = |line: &[u8]| name(line).is_none_or(|name| self.allows_name(name));
-        lines.find(|line| !is_allowed(line)).map_or(Ok(()), Err)
     }
 
     /// Whether the prefixes of the user allow none of these lines, each ended by LF. The metrics of the node itself do
@@ -122,14 +99,14 @@ impl Rights {
     }
 
     /// The allowed prefixes, or `None` if any name is allowed.
-    fn prefixes(&self) -> Option<&[Vec<u8>]> {
-        let prefixes = &self.0.as_ref()?.prefixes;
+    fn prefixes(&self) -> Option<&[String]> {
+        let prefixes = &self.0.as_ref()?.user.prefixes;
         (!prefixes.is_empty()).then_some(prefixes)
     }
 }
 
-fn has_prefix(name: &[u8], prefixes: &[Vec<u8>]) -> bool {
-    prefixes.iter().any(|prefix| name.starts_with(prefix))
+fn has_prefix(name: &[u8], prefixes: &[String]) -> bool {
+    prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
 /// Returns the name of a line, which ends at the first blank. Returns `None` for a blank line.
@@ -155,12 +132,12 @@ mod tests {
         let rights = Rights::of_everybody();
         assert!(rights.may_send("/queue/a") && rights.may_subscribe("/queue/a"));
         assert!(rights.allows_name(b"a.b"));
-        assert_eq!(rights.allows_lines(b"a.b 1 1700000002\n"), Ok(()));
+        assert!(!rights.allows_none(b"a.b 1 1700000002\n"));
         assert_eq!((rights.login(), rights.node()), (None, None));
     }
 
     #[test]
-    fn rights_hold_only_for_the_named_queues() {
+    fn rights_apply_only_for_the_named_queues() {
         let rights = web();
         assert!(rights.may_send("/queue/graphite"));
         for queue in ["/queue/graphite2", "/queue/", "", "/queue/GRAPHITE"] {
@@ -211,18 +188,14 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_outside_the_prefixes_is_returned() {
-        let check = |lines: &[u8], expected: Result<(), &[u8]>| {
-            assert_eq!(web().allows_lines(lines), expected, "{:?}", String::from_utf8_lossy(lines));
+    fn the_name_of_a_line_is_its_first_field() {
+        let check = |lines: &[u8], expected| {
+            assert_eq!(web().allows_none(lines), expected, "{:?}", String::from_utf8_lossy(lines));
         };
-        check(b"", Ok(()));
-        check(b"dmz.web.a 1 1700000002\ndmz.web.b 1 1700000002\n", Ok(()));
-        check(b"dmz.web.a 1 1700000002\neu.a 1 1700000002\neu.b 1 1700000002\n", Err(b"eu.a 1 1700000002"));
-        check(b"dmz.web.a 1 1700000002\neu.a 1 1700000002", Err(b"eu.a 1 1700000002"));
-        check(b"eu.a 1 1700000002\r\n", Err(b"eu.a 1 1700000002"));
-        check(b" \tdmz.web.a 1 1700000002\r\n\r\n \n", Ok(()));
-        check(b" eu.a dmz.web.a\n", Err(b" eu.a dmz.web.a"));
-        check(b"\x0cdmz.web.a 1 1700000002\n", Err(b"\x0cdmz.web.a 1 1700000002"));
-        assert_eq!(Rights::of(&user("any")).allows_lines(b"eu.a 1 1700000002\n"), Ok(()));
+        check(b"", false);
+        check(b"eu.a 1 1700000002\r\n", true);
+        check(b" \tdmz.web.a 1 1700000002\r\n\r\n \n", false);
+        check(b" eu.a dmz.web.a\n", true);
+        check(b"\x0cdmz.web.a 1 1700000002\n", true);
     }
 }

@@ -320,7 +320,7 @@ async fn no_secret_is_shown() {
         let claim = credentials.claim(&[], [192, 0, 2, 1].into());
         shown += &format!("{credentials:?}");
         let verdict = both.admit(claim).await;
-        shown += &format!("{claim:?} {verdict:?} {both:?} {:?}", both.0.as_ref().unwrap().key);
+        shown += &format!("{verdict:?} {both:?}");
         if let Err(denied) = verdict {
             shown += &denied.to_string();
         }

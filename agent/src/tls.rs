@@ -6,7 +6,6 @@
 
 mod acceptor;
 mod certificates;
-mod links;
 mod listeners;
 mod set;
 mod socket;
@@ -15,14 +14,15 @@ mod socket;
 pub(crate) mod testing;
 #[cfg(test)]
 pub(crate) mod tests;
+mod watch;
 
 use forwarder::tls::Certificate;
 
 pub(crate) use acceptor::{Acceptor, HandshakeError, linger};
-pub(crate) use certificates::{Certificates, keep_looking};
-pub(crate) use links::LinkCertificates;
+pub(crate) use certificates::Certificates;
 pub(crate) use listeners::{ListenerKind, Listeners};
 pub(crate) use socket::{Socket, closed};
+pub(crate) use watch::watch;
 
 /// A TLS session with a client. It is boxed because it is large, and every future that it passes through
 /// would reserve room for it.

@@ -1,16 +1,19 @@
 //! Does the handshake with one client, within a time limit.
 
 use std::io;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Rounded;
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::{AlertDescription, CertificateError, Error, ServerConfig};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
+use topology::model::TlsServer;
 
-use super::{Certificates, ClientCertificate, Socket, TlsStream};
+use super::{Socket, TlsStream};
 
 /// The time limit from the accepted connection to the end of the handshake.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
@@ -23,12 +26,12 @@ const LINGER: Duration = Duration::from_secs(2);
 /// The first byte from every TLS client: the type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// Starts TLS sessions on the connections of a listener, with the certificate that is in use at the time.
-/// Cheap to clone.
+/// Starts the TLS session of a connection, with the certificate that was in use when the client connected. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Acceptor {
-    certificates: Certificates,
-    client: ClientCertificate,
+    config: Arc<ServerConfig>,
+    /// The files of `config`, which errors name.
+    files: Arc<TlsServer>,
     limit: Duration,
 }
 
@@ -51,8 +54,8 @@ pub(crate) enum HandshakeError {
 }
 
 impl Acceptor {
-    pub(super) fn new(certificates: Certificates, client: ClientCertificate) -> Self {
-        Self { certificates, client, limit: HANDSHAKE_TIME }
+    pub(super) fn new(config: Arc<ServerConfig>, files: Arc<TlsServer>) -> Self {
+        Self { config, files, limit: HANDSHAKE_TIME }
     }
 
     /// Gives a client `limit` instead of the usual time.
@@ -63,44 +66,46 @@ impl Acceptor {
 
     /// Does the handshake.
     pub(crate) async fn accept(&self, stream: TcpStream) -> Result<TlsStream, HandshakeError> {
-        match timeout(self.limit, self.shake_hands(stream)).await {
-            Ok(Ok(shaken)) => shaken,
-            Ok(Err((error, mut stream))) => {
-                linger(&mut stream).await;
-                Err(HandshakeError::Failed(self.words(&error)))
-            }
-            Err(_) => Err(HandshakeError::Time(self.limit)),
-        }
-    }
-
-    /// Does the handshake without a time limit. If it fails, the connection is returned with the error, so
-    /// that the client can still read the alert.
-    async fn shake_hands(
-        &self,
-        stream: TcpStream,
-    ) -> Result<Result<TlsStream, HandshakeError>, (io::Error, Socket)> {
+        let deadline = Instant::now() + self.limit;
+        let late = |_| HandshakeError::Time(self.limit);
         let mut first = [0];
-        match stream.peek(&mut first).await {
+        match timeout_at(deadline, stream.peek(&mut first)).await.map_err(late)? {
             Ok(1) if first[0] == HANDSHAKE_RECORD => {}
-            Ok(1) => return Ok(Err(HandshakeError::NotTls(stream))),
-            Ok(_) | Err(_) => return Ok(Err(HandshakeError::Left)),
+            Ok(1) => return Err(HandshakeError::NotTls(stream)),
+            Ok(_) | Err(_) => return Err(HandshakeError::Left),
         }
-        let acceptor = TlsAcceptor::from(self.certificates.config(self.client));
-        let accepting = acceptor
+        let accepting = TlsAcceptor::from(Arc::clone(&self.config))
             .accept_with(Socket::new(stream), |session| session.set_buffer_limit(Some(SEND_BUFFER_BYTES)));
-        accepting.into_fallible().await.map(|stream| Ok(Box::new(stream)))
+        let (error, mut stream) = match timeout_at(deadline, accepting.into_fallible()).await.map_err(late)? {
+            Ok(stream) => return Ok(Box::new(stream)),
+            Err(failed) => failed,
+        };
+        // The client can still read the alert.
+        linger(&mut stream).await;
+        Err(HandshakeError::Failed(self.words(&error)))
     }
 
     /// Describes a failed handshake, and what to do about it.
     fn words(&self, error: &io::Error) -> String {
-        let own = self.certificates.file().display();
+        let own = self.files.identity.cert.display();
         let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
-        match (rustls, self.certificates.client_ca()) {
-            (Some(Error::NoCertificatesPresented), Some(ca)) => format!(
-                "it sent no client certificate, but this port requires one that a CA in {} has signed",
-                ca.display()
-            ),
-            (Some(Error::InvalidCertificate(fault)), Some(ca)) => client_fault(fault, &ca.display()),
+        match (rustls, self.files.client_ca.as_deref().map(Path::display)) {
+            (Some(Error::NoCertificatesPresented), Some(ca)) => {
+                format!(
+                    "it sent no client certificate, but this port requires one that a CA in {ca} has signed"
+                )
+            }
+            (
+                Some(Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )),
+                Some(ca),
+            ) => {
+                format!("its client certificate is not signed by a CA in {ca}")
+            }
+            (Some(Error::InvalidCertificate(fault)), Some(_)) => {
+                format!("its client certificate is refused: {fault}")
+            }
             (Some(Error::AlertReceived(AlertDescription::UnknownCA)), _) => {
                 format!("it does not trust the CA of {own}: give it that CA's certificate")
             }
@@ -116,15 +121,6 @@ impl Acceptor {
             }
             (None, _) => format!("the TLS handshake failed: {error}"),
         }
-    }
-}
-
-fn client_fault(fault: &CertificateError, ca: &dyn std::fmt::Display) -> String {
-    match fault {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            format!("its client certificate is not signed by a CA in {ca}")
-        }
-        other => format!("its client certificate is refused: {other}"),
     }
 }
 

@@ -48,10 +48,7 @@ impl CertificateSet {
         };
         let config = |client| config(&identity, clients.as_ref(), client, clock);
         let required = config(ClientCertificate::Required)?;
-        let optional = match clients {
-            Some(_) => config(ClientCertificate::Optional)?,
-            None => Arc::clone(&required),
-        };
+        let optional = config(ClientCertificate::Optional)?;
         Ok(Self { identity, required, optional })
     }
 

@@ -61,7 +61,7 @@ impl Rig {
     pub(crate) async fn certificates(&self, files: &TlsServer) -> Certificates {
         let clock = Clock::manual(Arc::clone(&self.now_ms));
         let certificates = Certificates::open(files, clock).await.unwrap();
-        certificates.look(&self.metrics).await;
+        certificates.poll(&self.metrics).await;
         certificates
     }
 
@@ -210,12 +210,11 @@ async fn the_error_for_a_client_that_does_not_trust_us_explains_it() {
 async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
     let rig = Rig::new();
     let certificates = rig.certificates(&rig.server()).await;
-    let acceptor = certificates.acceptor(ClientCertificate::Required);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async || {
         let (stream, _) = listener.accept().await.unwrap();
-        acceptor.accept(stream).await.unwrap()
+        certificates.acceptor(ClientCertificate::Required).accept(stream).await.unwrap()
     };
     let serial = |stream: &TlsStream| stream.get_ref().1.server_name().map(str::to_owned);
     let (old_client, old_server) = tokio::join!(rig.dial(address, None), accept());
@@ -227,7 +226,7 @@ async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
     let new = rig.ca.issue(Leaf { days: (2020, 2100), ..Leaf::named(&["localhost"]) });
     let new_key = new.key_pem.clone();
     written(rig.dir.path(), "server.pem", &new.cert_pem);
-    certificates.look(&rig.metrics).await;
+    certificates.poll(&rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
     assert_eq!(
         rig.metric("packetboat_certificate_expiry_seconds"),
@@ -236,11 +235,11 @@ async fn a_certificate_that_is_replaced_before_its_key_waits_for_the_key() {
     );
     let (client, _server) = tokio::join!(rig.dial(address, None), accept());
     client.expect("the old certificate is in use");
-    certificates.look(&rig.metrics).await;
+    certificates.poll(&rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
 
     written(rig.dir.path(), "server.key", &new_key);
-    certificates.look(&rig.metrics).await;
+    certificates.poll(&rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
     assert!(rig.metric("packetboat_certificate_expiry_seconds") < old_expiry - 365 * 24 * 3600);
     let (client, _server) = tokio::join!(rig.dial(address, None), accept());
@@ -260,7 +259,7 @@ async fn is_taken(rig: &Rig, files: &TlsServer, exchange: impl FnOnce(&Rig)) -> 
     let certificates = rig.certificates(files).await;
     let before = certificates.config(ClientCertificate::Required);
     exchange(rig);
-    certificates.look(&rig.metrics).await;
+    certificates.poll(&rig.metrics).await;
     let is_stale = rig.metric("packetboat_certificate_stale") == 1;
     let is_taken = !Arc::ptr_eq(&before, &certificates.config(ClientCertificate::Required));
     assert_ne!(is_taken, is_stale);
@@ -300,10 +299,10 @@ async fn a_certificate_that_is_not_valid_yet_is_loaded_once_it_is() {
     let rig = Rig::new();
     let certificates = rig.certificates(&rig.server()).await;
     rig.ca.issue(Leaf { days: (2110, 2120), ..Leaf::named(&["localhost"]) }).files(rig.dir.path(), "server");
-    certificates.look(&rig.metrics).await;
+    certificates.poll(&rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
     rig.now_ms.store(4_450_000_000_000, Ordering::Relaxed);
-    certificates.look(&rig.metrics).await;
+    certificates.poll(&rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
 }
 
@@ -315,7 +314,7 @@ async fn the_time_until_expiry_is_shown_and_is_negative_afterwards() {
     let certificates = rig.certificates(&rig.server()).await;
     for left in [1000, 0, -5] {
         rig.now_ms.store((end - left) * 1000, Ordering::Relaxed);
-        certificates.look(&rig.metrics).await;
+        certificates.poll(&rig.metrics).await;
         assert_eq!(rig.metric("packetboat_certificate_expiry_seconds"), left);
     }
 }
@@ -345,15 +344,14 @@ async fn metrics_also_show_the_certificates_of_links() {
     let rig = Rig::new();
     let identity = rig.server().identity;
     let clock = Clock::manual(Arc::clone(&rig.now_ms));
-    let twice = [identity.clone(), identity].into_iter();
-    let mut links = LinkCertificates::new(twice, clock, Arc::clone(&rig.metrics));
-    links.look().await;
+    let mut link = watch::LinkCertificate::new(identity);
+    link.poll(&clock, &rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 0);
     let expiry = rig.metric("packetboat_certificate_expiry_seconds");
     assert!(expiry > 0);
     written(rig.dir.path(), "server.key", "nothing");
     rig.now_ms.fetch_add(7000, Ordering::Relaxed);
-    links.look().await;
+    link.poll(&clock, &rig.metrics).await;
     assert_eq!(rig.metric("packetboat_certificate_stale"), 1);
     assert_eq!(rig.metric("packetboat_certificate_expiry_seconds"), expiry - 7);
 }

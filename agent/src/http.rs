@@ -68,9 +68,12 @@ async fn metrics(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError>
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response())
 }
 
+fn json(page: Bytes) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], page).into_response()
+}
+
 async fn status(State(shown): State<Arc<Shown>>, request: HeaderMap) -> Result<Response, ShowError> {
-    let page = shown.status_page.get_recent(max_age(&request), status_json(&shown.monitor)).await?;
-    Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
+    Ok(json(shown.status_page.get_recent(max_age(&request), status_json(&shown.monitor)).await?))
 }
 
 async fn status_json(monitor: &Monitor) -> Result<Bytes, ShowError> {
@@ -87,22 +90,19 @@ fn max_age(request: &HeaderMap) -> Duration {
 
 async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
     let surveyor = Arc::clone(&shown.surveyor.borrow());
-    let page = surveyor.page(shown.monitor.status()).await?;
-    Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
+    Ok(json(surveyor.page(shown.monitor.status()).await?))
 }
 
 async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let page = shown.numbers_page.get(shown.monitor.numbers()).await?;
-    Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
+    Ok(json(shown.numbers_page.get(shown.monitor.numbers()).await?))
 }
 
 async fn history(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(([(header::CONTENT_TYPE, "application/json")], shown.monitor.history()?).into_response())
+    Ok(json(shown.monitor.history()?))
 }
 
 async fn dead_letters(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    let page = shown.dead_letters_page.get(shown.monitor.dead_letters()).await?;
-    Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
+    Ok(json(shown.dead_letters_page.get(shown.monitor.dead_letters()).await?))
 }
 
 async fn ready(State(shown): State<Arc<Shown>>) -> Response {

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -50,7 +50,7 @@ impl Connections {
 
     fn close_oldest_idle(&mut self, is_meant: impl Fn(&Connection) -> bool) -> Option<()> {
         let meant = self.0.iter().enumerate().filter(|(_, open)| is_meant(open));
-        let (_, oldest) = meant.filter_map(|(at, open)| Some(((*open.idle_since())?, at))).min()?;
+        let (_, oldest) = meant.filter_map(|(at, open)| Some(((*open.idle_since.lock())?, at))).min()?;
         self.0.swap_remove(oldest).closed.cancel();
         Some(())
     }
@@ -64,18 +64,14 @@ impl Connection {
 
     /// Marks the connection as busy until the returned value is dropped.
     pub(super) fn answer(&self) -> Answering<'_> {
-        *self.idle_since() = None;
+        *self.idle_since.lock() = None;
         Answering(self)
-    }
-
-    fn idle_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.idle_since.lock()
     }
 }
 
 impl Drop for Answering<'_> {
     fn drop(&mut self) {
-        *self.0.idle_since() = Some(Instant::now());
+        *self.0.idle_since.lock() = Some(Instant::now());
     }
 }
 

@@ -29,7 +29,7 @@ use crate::node::task_group::TaskGroup;
 use crate::spool::{Report, SUBSCRIBER_RESTS, SpoolHandle, Subscribers};
 use crate::status::monitor::WatchedLink;
 use crate::status::next_hop::NextHop;
-use crate::tls::{self, LinkCertificates};
+use crate::tls;
 
 /// The parts of a node that its jobs share.
 #[derive(Clone)]
@@ -191,12 +191,13 @@ impl Jobs {
                 tasks.start(name, |stop| reports.keep_sending(stop));
             }
             Job::Certificates(_, identities) => {
-                let of_links = LinkCertificates::new(identities.iter().cloned(), clock, metrics);
-                tasks.start(name, |stop| tls::keep_looking(guards.certificates, of_links, stop));
+                tasks.start(name, |stop| {
+                    tls::watch(guards.certificates, identities.clone(), clock, metrics, stop)
+                });
             }
             Job::Users(_) => {
                 tasks.start(name, |stop| async move {
-                    _ = stop.run_until_cancelled(guards.users.keep_looking()).await
+                    _ = stop.run_until_cancelled(guards.users.poll_hash_files()).await
                 });
             }
         }

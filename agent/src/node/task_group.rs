@@ -60,17 +60,6 @@ impl TaskGroup {
     }
 }
 
-/// Runs until `stop`, then stops the groups in `stages` in order. If a task ends early, `run` returns an error at
-/// once.
-#[cfg(feature = "demo")]
-pub(crate) async fn run<const N: usize>(mut stages: [TaskGroup; N], stop: &CancellationToken) -> Result<()> {
-    tokio::select! {
-        error = first_end(&mut stages) => return Err(error),
-        () = stop.cancelled() => {}
-    }
-    finish(stages).await
-}
-
 /// Waits until a task of any group ends early. Returns its name and its error. Cancel-safe.
 pub(crate) async fn first_end(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
     let (error, ..) = select_all(groups.into_iter().map(|group| Box::pin(group.first_end()))).await;

@@ -70,6 +70,8 @@ pub enum BrokerFault {
     DiskFull,
     /// The node of a RabbitMQ cluster that has the queue is down.
     NodeDown,
+    /// RabbitMQ lacks the virtual host, or the user has no right there.
+    NoVhost,
 }
 
 impl From<FaultKind> for LinkFault {

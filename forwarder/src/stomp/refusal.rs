@@ -7,12 +7,14 @@ pub const GRAPHITE_PORT: &str = "this port takes Graphite lines";
 /// An agent says this while it is drained.
 pub const DRAINED: &str = "this agent is being drained, and takes no new metrics";
 
-const CAUSES: [(&str, FaultKind); 7] = [
+const CAUSES: [(&str, FaultKind); 9] = [
     ("does not have permission", FaultKind::Broker(BrokerFault::NoPermission)),
     ("inequivalent arg", FaultKind::Broker(BrokerFault::OtherArguments)),
     ("ACCESS_REFUSED", FaultKind::Broker(BrokerFault::AccessRefused)),
     ("max-disk-usage", FaultKind::Broker(BrokerFault::DiskFull)),
     ("is down or inaccessible", FaultKind::Broker(BrokerFault::NodeDown)),
+    ("Virtual host", FaultKind::Broker(BrokerFault::NoVhost)),
+    ("NOT_FOUND - no queue", FaultKind::NoQueue),
     (GRAPHITE_PORT, FaultKind::WrongPort),
     (DRAINED, FaultKind::Drained),
 ];

@@ -60,7 +60,7 @@ impl Authorities {
     pub(super) fn fix(&self) -> &'static str {
         match self.file {
             Some(_) => "put that CA's certificate into the file",
-            None => "name a file with that CA's certificate as `ca`",
+            None => "name a file with that CA's certificate as `ca`, or with `--ca` for a command",
         }
     }
 }

@@ -227,7 +227,7 @@ async fn without_a_file_the_systems_cas_count() {
         () = served.serve_one(listener, &issued) => panic!("the client waits for the result of the handshake"),
     };
     let untrusted = "is not signed by a CA that this system trusts, but by CN=our ca: name a file with that CA's \
-                     certificate as `ca`";
+                     certificate as `ca`, or with `--ca` for a command";
     let none = "gives no CA: install the package ca-certificates, or name a file as `ca`";
     assert!(error.contains(untrusted) || error.contains(none), "{error}");
 }

@@ -38,7 +38,7 @@ export function producers(all) {
     html(
       "li",
       {},
-      html("span", {}, plain(client), " ", html("small", {}, plain(node == null ? `${input}, such as ${example}` : `${input} at ${node}`))),
+      html("span", {}, plain(client), " ", html("small", {}, plain(node == null ? [input, example].filter(Boolean).join(", such as ") : `${input} at ${node}`))),
       html("b", {}, " ", rate(metrics_per_second)),
       share == null ? null : html("span", { class: "share" }, ` ${count(100 * share)}%`),
     );

@@ -140,7 +140,7 @@ function spool({ spool, forecast, now_ms }) {
     svg("svg", { class: "bar", "aria-hidden": "true" }, svg("rect", { width: share, height: "100%" })),
     // The rates of a spool with little in it change too much for a forecast.
     used < spool.limit_bytes / 10 ? null : html("p", {}, fullWhen(forecast, now_ms)),
-    holds_seconds == null ? null : html("p", {}, `room for ${duration(holds_seconds * 1000)} of metrics in all`),
+    holds_seconds == null ? null : html("p", {}, `room for ${holds_seconds > 30 * 86_400 ? "more than 30d" : duration(holds_seconds * 1000)} of metrics in all`),
   ];
 }
 

@@ -55,13 +55,16 @@ impl FarEnd {
                 };
                 format!("Write the passcode that {host} expects now into {file}; no restart is needed{there}")
             }
+            (FaultKind::Login, None) => {
+                format!("If {host} wants a login, set `login` and `passcode_file`. A client certificate needs a user there")
+            }
             (FaultKind::Drained, _) => {
                 format!("Give this link another next hop, or run `packetboat drain --cancel` on {host}")
             }
             (FaultKind::Proxy, _) => "The link tries again by itself".to_owned(),
             (FaultKind::Credentials, _) => files.to_owned(),
             // With TLS 1.3, a server refuses our certificate only after the handshake.
-            (FaultKind::HungUp | FaultKind::Login, _) if next_hop.has_tls => files.to_owned(),
+            (FaultKind::HungUp, _) if next_hop.has_tls => files.to_owned(),
             (FaultKind::SpoolFull, _) => {
                 "The metrics wait there until the spool of this node has room. Nothing is wrong with the other end".to_owned()
             }
@@ -75,7 +78,7 @@ impl FarEnd {
             (FaultKind::Silent | FaultKind::Unreachable, _) => {
                 format!("The network or a firewall drops the packets: try {probe}")
             }
-            (FaultKind::Login | FaultKind::HungUp | FaultKind::Other, _) => match next_hop.kind {
+            (FaultKind::HungUp | FaultKind::Other, _) => match next_hop.kind {
                 NextHopKind::Agent => {
                     format!("Does the agent run? On {host}: `systemctl status packetboat@{}`", self.name())
                 }
@@ -136,6 +139,7 @@ impl FarEnd {
     pub(super) fn when_refused(&self) -> String {
         let Self { address, host, .. } = self;
         match (self.next_hop.kind, self.cause) {
+            (_, FaultKind::Drained | FaultKind::NoQueue) => self.when_down(),
             (NextHopKind::Agent, _) => format!("On {host}, run `packetboat status`"),
             (NextHopKind::Broker, FaultKind::Broker(fault)) => self.when_broker_refuses(fault),
             (NextHopKind::Broker, _) => format!(
@@ -179,6 +183,9 @@ impl FarEnd {
             BrokerFault::AccessRefused => format!(
                 "The user lacks a right: on {host}, run `rabbitmqctl list_permissions`. It needs all three rights for the queue, and \
                  `write` for `amq.default`"
+            ),
+            BrokerFault::NoVhost => format!(
+                "Correct the `vhost` of the broker in the topology. On {host}, `rabbitmqctl list_user_permissions USER` shows those of the user"
             ),
             BrokerFault::DiskFull => format!("Make room on the disk of {host}"),
             BrokerFault::NodeDown => {

@@ -149,6 +149,14 @@ fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
 }
 
 #[test]
+fn a_refused_login_is_no_sign_of_a_stopped_broker() {
+    let error = forwarder::stomp::HandshakeError::Refused("Access refused for user 'guest'".to_owned());
+    let status = failed("down", &error, NextHop { passcode_file: None, ..broker() });
+    let problems = find(&Status { now_ms: NOW_MS, ..status });
+    assert!(problems[0].remedy.contains("set `login` and `passcode_file`"), "{problems:?}");
+}
+
+#[test]
 fn the_words_of_an_error_choose_no_remedy() {
     let error = SinkEnd::Closed("TLS.example.net is unreachable, says a certificate".to_owned());
     let problems = find(&Status { now_ms: NOW_MS, ..failed("down", &error, broker()) });
@@ -213,6 +221,8 @@ fn a_frozen_graphite_and_a_full_broker() {
         ),
         ("ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused", "list_permissions"),
         ("AMQ229119: Free storage space is beyond the configured <max-disk-usage>", "Make room"),
+        ("Bad CONNECT: Virtual host 'nope' access denied", "Correct the `vhost`"),
+        (forwarder::stomp::DRAINED, "drain --cancel"),
     ] {
         let status = failed("refused", &SinkEnd::Error(error.to_owned()), broker());
         let problems = find(&Status { now_ms: NOW_MS, ..status });
@@ -227,6 +237,7 @@ fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
             "ACCESS_REFUSED - configure access to queue 'graphite' refused",
             "mq.example.net, run `rabbitmqctl list_permissions`",
         ),
+        ("not_found: NOT_FOUND - no queue 'zz' in vhost '/'", "Make it on the broker"),
         ("connection closed", "Does the broker run on mq.example.net?"),
     ] {
         let mut status = failed("down", &SourceEnd::Lost(error.to_owned()), graphite());

@@ -2,23 +2,22 @@
 //! this module names `serde_yaml`.
 //!
 //! `serde_yaml` lends texts as slices of the file, and the address of a slice gives its line. It hides how a number
-//! is written, so each number is read again as a text.
+//! is written, so a second reading takes each number as a text. That one also applies the merge keys.
 //!
 //! A map is a list of entries. So a duplicate key does not end the reading, and is reported together with all
 //! other faults. The number of nodes and the length of their texts are limited, because a few aliases can
 //! blow up a small file.
 
-mod second_reading;
-
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
 
 use crate::fault::Fault;
 use crate::names::plain;
-use second_reading::{Again, Misread};
 
 /// Maximum number of nodes, with all aliases expanded. An agent with TLS and a user at its hub takes about 30.
 const NODES_MAX: usize = 500_000;
@@ -87,7 +86,9 @@ pub(crate) fn read(text: &str) -> Result<Document, Fault> {
     let fault = |cause| reader.fault(&cause);
     let mut documents = serde_yaml::Deserializer::from_str(text);
     let mut root = match documents.next() {
-        Some(first) => Next { reader: &reader, around: None }.deserialize(first).map_err(fault)?,
+        Some(first) => {
+            Next { reader: &reader, around: None, is_key: false }.deserialize(first).map_err(fault)?
+        }
         None => Placed { line: None, node: Node::Null },
     };
     if documents.next().is_some() {
@@ -105,12 +106,8 @@ pub(crate) fn read(text: &str) -> Result<Document, Fault> {
 fn bound_brackets(text: &str) -> Result<(), Fault> {
     let mut open = 0_usize;
     for (index, line) in text.lines().enumerate() {
-        for byte in line.bytes() {
-            match byte {
-                b'[' | b'{' => open += 1,
-                b']' | b'}' => open = open.saturating_sub(1),
-                _ => {}
-            }
+        for bracket in line.matches(['[', '{', ']', '}']) {
+            open = if "[{".contains(bracket) { open + 1 } else { open.saturating_sub(1) };
         }
         if open > OPEN_BRACKETS_MAX {
             let message = format!("{open} brackets are open");
@@ -156,17 +153,34 @@ impl Reader<'_> {
         around.max(Some(1 + self.line_ends.partition_point(|end| *end < place)))
     }
 
+    /// Whether a tag stands before this slice of the text, such as `!!bool`. Then the type is no accident.
+    fn has_tag(&self, slice: &str) -> bool {
+        let mut before = self.text[..self.place(slice)].split_ascii_whitespace();
+        before.next_back().is_some_and(|word| word.starts_with('!'))
+    }
+
+    /// Applies the merge key `<<`. The map's own keys win over merged ones, and earlier merged maps win over
+    /// later ones.
+    fn merge<E: Error>(&self, map: &mut Vec<(String, Placed)>) -> Result<(), E> {
+        let merges: Vec<_> = map.extract_if(.., |(key, _)| key == "<<").collect();
+        if merges.is_empty() {
+            return Ok(());
+        }
+        let mut known: HashSet<String> = map.iter().map(|(key, _)| key.clone()).collect();
+        let wrong = || self.refuse("`<<` without a map", "write `<<: *name` or `<<: [*name, *other]`");
+        for (_, source) in merges {
+            let sources = if let Node::List(list) = source.node { list } else { vec![source] };
+            for source in sources {
+                let Node::Map(entries) = source.node else { return Err(wrong()) };
+                map.extend(entries.into_iter().filter(|(key, _)| known.insert(key.clone())));
+            }
+        }
+        Ok(())
+    }
+
     fn refuse<E: Error>(&self, message: &str, fix: &'static str) -> E {
         self.fix.set(Some(fix));
         E::custom(message)
-    }
-
-    fn spend_node<E: Error>(&self) -> Result<(), E> {
-        self.spend(&self.nodes_left, 1, "more values than a topology can have")
-    }
-
-    fn spend_text<E: Error>(&self, text: &str) -> Result<(), E> {
-        self.spend(&self.text_bytes_left, text.len(), "more text than a topology can have")
     }
 
     fn spend<E: Error>(&self, left: &Cell<usize>, amount: usize, message: &str) -> Result<(), E> {
@@ -199,6 +213,8 @@ struct Next<'r> {
     reader: &'r Reader<'r>,
     /// The line of the value around it.
     around: Option<usize>,
+    /// A key is read as a text, even if it is `1`, `NO` or `true`.
+    is_key: bool,
 }
 
 impl Next<'_> {
@@ -211,7 +227,10 @@ impl<'de> DeserializeSeed<'de> for Next<'_> {
     type Value = Placed;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Placed, D::Error> {
-        self.reader.spend_node()?;
+        if self.is_key {
+            return deserializer.deserialize_str(self);
+        }
+        self.reader.spend(&self.reader.nodes_left, 1, "more values than a topology can have")?;
         deserializer.deserialize_any(self)
     }
 }
@@ -220,7 +239,7 @@ impl<'de> Visitor<'de> for Next<'_> {
     type Value = Placed;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a value without a tag (`!name`)")
+        f.write_str(if self.is_key { "a key that is plain text" } else { "a value without a tag (`!name`)" })
     }
 
     fn visit_unit<E: Error>(self) -> Result<Placed, E> {
@@ -259,7 +278,10 @@ impl<'de> Visitor<'de> for Next<'_> {
 
     /// A text that is no slice of the file, such as one with escapes.
     fn visit_str<E: Error>(self, text: &str) -> Result<Placed, E> {
-        self.reader.spend_text(text)?;
+        if self.is_key && text.len() > KEY_BYTES_MAX {
+            return Err(self.reader.refuse("a key of more than 256 bytes", "check for a missing `: `"));
+        }
+        self.reader.spend(&self.reader.text_bytes_left, text.len(), "more text than a topology can have")?;
         self.placed(Node::Text(text.to_owned()))
     }
 
@@ -278,7 +300,8 @@ impl<'de> Visitor<'de> for Next<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Placed, A::Error> {
         let mut map: Vec<(String, Placed)> = Vec::new();
-        while let Some((key, line)) = entries.next_key_seed(Key(self))? {
+        let next_key = Next { is_key: true, ..self };
+        while let Some(Placed { line, node: Node::Text(key) }) = entries.next_key_seed(next_key)? {
             let value = entries.next_value_seed(Next { around: line, ..self })?;
             map.push((key, Placed { line, ..value }));
         }
@@ -287,36 +310,81 @@ impl<'de> Visitor<'de> for Next<'_> {
     }
 }
 
-/// Reads a key as text, even if it is `1`, `NO` or `true`, and its line.
-struct Key<'r>(Next<'r>);
+/// A value that YAML does not read as written.
+struct Misread {
+    fault: Fault,
+    /// Whether it occurs outside of the `x-` keys. There only aliases count.
+    is_used: bool,
+}
 
-impl<'de> DeserializeSeed<'de> for Key<'_> {
-    type Value = (String, Option<usize>);
+/// Reads a value again: compares each number and flag with its text, and applies the merge keys.
+struct Again<'r> {
+    reader: &'r Reader<'r>,
+    value: &'r mut Placed,
+    path: String,
+}
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        deserializer.deserialize_str(self)
+impl<'de> DeserializeSeed<'de> for Again<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        match self.value.node {
+            Node::Null | Node::Text(_) => IgnoredAny::deserialize(deserializer).map(drop),
+            Node::Flag(_) | Node::Number(_) => deserializer.deserialize_str(self),
+            Node::List(_) => deserializer.deserialize_seq(self),
+            Node::Map(_) => deserializer.deserialize_map(self),
+        }
     }
 }
 
-impl<'de> Visitor<'de> for Key<'_> {
-    type Value = (String, Option<usize>);
+impl<'de> Visitor<'de> for Again<'_> {
+    type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a key that is plain text")
+        f.write_str("the same value as before")
     }
 
-    fn visit_str<E: Error>(self, key: &str) -> Result<Self::Value, E> {
-        let Next { reader, around } = self.0;
-        if key.len() > KEY_BYTES_MAX {
-            return Err(reader.refuse("a key of more than 256 bytes", "check for a missing `: `"));
+    /// A number with a tag, in a form that no plain value has.
+    fn visit_str<E: Error>(self, _written: &str) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_borrowed_str<E: Error>(self, written: &'de str) -> Result<(), E> {
+        let read = match &self.value.node {
+            Node::Number(number) => number.as_str(),
+            Node::Flag(true) => "true",
+            _ => "false",
+        };
+        self.value.line = self.reader.line(written, self.value.line);
+        if written != read && !self.reader.has_tag(written) {
+            let message = format!("`{}` would be read as {read}", plain(written));
+            let fix = format!("put it in quotes, or write {read}");
+            let is_used = !is_extension(&self.path);
+            let fault = Fault { path: self.path, line: self.value.line, message, fix };
+            let mut misread = self.reader.misread.borrow_mut();
+            misread.entry(self.reader.place(written)).or_insert(Misread { fault, is_used }).is_used |=
+                is_used;
         }
-        reader.spend_text(key)?;
-        Ok((key.to_owned(), around))
+        Ok(())
     }
 
-    fn visit_borrowed_str<E: Error>(self, key: &'de str) -> Result<Self::Value, E> {
-        let Next { reader, around } = self.0;
-        Key(Next { around: reader.line(key, around), ..self.0 }).visit_str(key)
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        let Node::List(list) = &mut self.value.node else { return Ok(()) };
+        for (index, value) in list.iter_mut().enumerate() {
+            let path = item_path(&self.path, index);
+            items.next_element_seed(Again { reader: self.reader, value, path })?;
+        }
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<(), A::Error> {
+        let Node::Map(map) = &mut self.value.node else { return Ok(()) };
+        for (key, value) in map.iter_mut() {
+            let path = entry_path(&self.path, key);
+            entries.next_key::<IgnoredAny>()?;
+            entries.next_value_seed(Again { reader: self.reader, value, path })?;
+        }
+        self.reader.merge(map)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Lists the connections of a mesh: who must reach whom, on which port. Connections within one machine are left out.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use crate::check::machines::{Machine, is_loopback};
+use crate::groups::grouped;
 use crate::model::{
     Agent, Consumer, Database, Endpoint, Entry, ListenKey, Mesh, Node, PollTarget, Protocol, Proxy,
     StompUpstream, Transport, Upstream,
@@ -123,14 +123,15 @@ impl<'m> Node<'m> {
 impl Mesh {
     /// All connections between machines: first those that nodes open, then those of other clients, then the optional ones.
     pub fn flows(&self) -> Vec<Flow<'_>> {
-        let (mut opened, mut accepted) = (Opened::default(), Vec::new());
+        let mut opened = Vec::new();
+        let mut accepted = Vec::new();
         for node @ Node { name, host, listen, .. } in self.nodes() {
-            node.dials().iter().for_each(|dial| opened.add_dial((name, host), dial));
+            opened.extend(node.dials().iter().flat_map(|dial| flows_of_dial((name, host), dial)));
             accepted.extend(
                 listen.ports.iter().flat_map(|(key, address)| from_clients(name, host, *key, *address)),
             );
         }
-        opened.flows.into_iter().chain(accepted).chain(self.optional_flows()).collect()
+        joined(opened).chain(accepted).chain(self.optional_flows()).collect()
     }
 
     /// The connections of a node whose page `/mesh` is open. Metrics flow without them.
@@ -141,86 +142,72 @@ impl Mesh {
                 .addresses(Protocol::Pages)
                 .find_map(|it| from_clients(name, host, Protocol::Pages.plain(), it).next())
         });
-        let mut flows: Vec<_> = pages
-            .map(|flow| Flow {
-                from: Some(ANY_NODE),
-                purpose: "optional: status for /mesh".to_owned(),
-                ..flow
-            })
-            .collect();
+        let purpose = "optional: status for /mesh";
+        let mut flows: Vec<_> =
+            pages.map(|flow| Flow { from: Some(ANY_NODE), purpose: purpose.to_owned(), ..flow }).collect();
         for broker in &self.brokers {
-            let endpoints = broker.management.iter().flat_map(|it| &it.urls).map(|url| &url.endpoint);
-            flows.extend(endpoints.filter(|it| !is_loopback(&it.host)).map(|endpoint| Flow {
-                from: Some(ANY_NODE),
-                from_host: None,
-                to: &broker.name,
-                to_host: Some(endpoint.host.clone()),
-                port: endpoint.port,
-                protocol: "tcp",
-                purpose: "optional: management for /mesh".to_owned(),
-            }));
+            for url in broker.management.iter().flat_map(|it| &it.urls) {
+                flows.extend(flow(
+                    (ANY_NODE, None),
+                    &broker.name,
+                    &url.endpoint,
+                    "optional: management for /mesh",
+                ));
+            }
         }
         flows
     }
 }
 
-/// Connections, each once. Several links may share a connection's route, and several nodes the way from a proxy.
-#[derive(Default)]
-struct Opened<'m> {
-    flows: Vec<Flow<'m>>,
-    places: HashMap<(Opener<'m>, Endpoint), usize>,
-}
-
 /// The name of a node or [`PROXY`], and its machine.
 type Opener<'m> = (&'m str, Option<&'m str>);
 
-impl<'m> Opened<'m> {
-    /// Adds the connections that `node` opens, and those that a proxy opens for it.
-    fn add_dial(&mut self, node: Opener<'m>, dial: &Dial<'m>) {
-        let from = match dial.server.proxy() {
-            Some(Proxy { endpoint, .. }) => {
-                self.add(node, PROXY, endpoint, &dial.purpose);
-                (PROXY, if is_loopback(&endpoint.host) { node.1 } else { Some(&*endpoint.host) })
-            }
-            None => node,
+/// The connections that `node` opens, and those that a proxy opens for it.
+fn flows_of_dial<'m>(node: Opener<'m>, dial: &Dial<'m>) -> Vec<Flow<'m>> {
+    let mut flows = Vec::new();
+    let mut from = node;
+    if let Some(Proxy { endpoint, .. }) = dial.server.proxy() {
+        flows.extend(flow(node, PROXY, endpoint, &dial.purpose));
+        from = (PROXY, if is_loopback(&endpoint.host) { node.1 } else { Some(&*endpoint.host) });
+    }
+    for (number, endpoint) in dial.server.endpoints().iter().enumerate() {
+        let to = match dial.server {
+            Server::Polled(target) => target.kind(),
+            Server::Database(database) => database.kind(),
+            // The agents of a failover list have one endpoint each. A broker has all its endpoints.
+            Server::Stomp(_) => dial.to.get(number).or(dial.to.last()).copied().unwrap_or_default(),
         };
-        for (number, endpoint) in dial.server.endpoints().iter().enumerate() {
-            let to = match dial.server {
-                Server::Polled(target) => target.kind(),
-                Server::Database(database) => database.kind(),
-                // The agents of a failover list have one endpoint each. A broker has all its endpoints.
-                Server::Stomp(_) => dial.to.get(number).or(dial.to.last()).copied().unwrap_or_default(),
-            };
-            self.add(from, to, endpoint, &dial.purpose);
-        }
+        flows.extend(flow(from, to, endpoint, &dial.purpose));
     }
+    flows
+}
 
-    fn add(
-        &mut self,
-        opener @ (from, from_host): Opener<'m>,
-        to: &'m str,
-        endpoint: &Endpoint,
-        purpose: &str,
-    ) {
-        let same_host = from_host.is_some() && Machine::of(from_host) == Machine::of(Some(&endpoint.host));
-        if same_host || is_loopback(&endpoint.host) {
-            return;
-        }
-        let place = *self.places.entry((opener, endpoint.clone())).or_insert(self.flows.len());
-        match self.flows.get_mut(place) {
-            Some(flow) if from == PROXY && flow.purpose.split(", ").any(|known| known == purpose) => {}
-            Some(flow) => flow.purpose += &format!(", {purpose}"),
-            None => self.flows.push(Flow {
-                from: Some(from),
-                from_host,
-                to,
-                to_host: Some(endpoint.host.clone()),
-                port: endpoint.port,
-                protocol: "tcp",
-                purpose: purpose.to_owned(),
-            }),
-        }
+/// The connection to `endpoint`. `None` if it stays within one machine.
+fn flow<'m>(
+    (from, from_host): Opener<'m>,
+    to: &'m str,
+    endpoint: &Endpoint,
+    purpose: &str,
+) -> Option<Flow<'m>> {
+    let Endpoint { host, port } = endpoint.clone();
+    if is_loopback(&host) || Machine::of(from_host) == Machine::of(Some(&host)) {
+        return None;
     }
+    let purpose = purpose.to_owned();
+    Some(Flow { from: Some(from), from_host, to, to_host: Some(host), port, protocol: "tcp", purpose })
+}
+
+/// Lists each connection once. Several links may share a connection's route, and several nodes the way from a proxy.
+fn joined(flows: Vec<Flow<'_>>) -> impl Iterator<Item = Flow<'_>> {
+    let routes = flows.into_iter().map(|it| ((it.from, it.from_host, it.to_host.clone(), it.port), it));
+    grouped(routes).into_iter().filter_map(|(_, flows)| {
+        flows.into_iter().reduce(|mut all, Flow { purpose, .. }| {
+            if all.from != Some(PROXY) || all.purpose.split(", ").all(|known| known != purpose) {
+                all.purpose += &format!(", {purpose}");
+            }
+            all
+        })
+    })
 }
 
 /// The connections that clients open to a listener.

@@ -60,6 +60,7 @@ mod fault;
 pub mod first;
 pub mod flows;
 pub mod graph;
+mod groups;
 mod invisible;
 pub mod model;
 mod names;

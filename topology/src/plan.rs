@@ -2,229 +2,152 @@
 //! restart. The spool decides by the same rules which link takes over a backlog; a test of the agent compares them.
 
 mod backlogs;
+mod change;
 mod clients;
 #[cfg(test)]
 mod every_key;
-mod limits;
 mod places;
 mod settings;
 
 use std::collections::{HashMap, HashSet};
-use std::mem::discriminant;
 use std::path::Path;
 
 use crate::check::machines::Machine;
-use crate::model::{Agent, Entry, Mesh, MeshView, Node, Paths, untagged};
-use crate::route::{Hop, Hops, Stop, Way};
+use crate::model::{Entry, Mesh, MeshView, Node, Paths, untagged};
+use crate::route::{Hop, Hops, Stop};
+use change::Effect::{Orphan, Reload, Reroute, Restart, Start};
+use change::{ALL, Changes, Effects};
 
-pub use limits::{Bound, Limit};
-
-/// Stands for the node of an effect that concerns the whole mesh.
-const ALL: &str = "(all)";
-
-/// One effect of a change.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
-    /// The kind of effect.
-    pub effect: Effect,
-    /// The node that it concerns.
-    pub node: String,
-    /// Describes the effect and the remedy: lower case, no full stop.
-    pub text: String,
-    /// The limit that causes it, if it is one of a spool.
-    pub limit: Option<Limit>,
-}
-
-/// The kind of an effect, with the worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Effect {
-    /// A limit deletes metrics that it kept before.
-    Drop,
-    /// Metrics that wait stay behind.
-    Orphan,
-    /// Clients that got in before are refused, or have to wait.
-    Refuse,
-    /// Metrics take another way.
-    Reroute,
-    /// Something else changes that an operator should know, or has to prepare.
-    Note,
-    /// The node is gone.
-    Stop,
-    /// The node is new.
-    Start,
-    /// Only a restart applies the change.
-    Restart,
-    /// A reload applies the change.
-    Reload,
-}
+pub use change::{Bound, Change, Effect, Limit};
 
 /// Everything that changes between two versions of a topology, with the worst first.
 pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
-    let mut changes = Changes(Vec::new());
+    let mut changes = Changes::default();
     let new_units: HashMap<_, _> = new.nodes().map(|node| (node.unit(), node)).collect();
     let pairs: Vec<_> = old.nodes().map(|node| (node, new_units.get(&node.unit()).copied())).collect();
     let changes_kind = |(before, now): &&(Node<'_>, Option<Node<'_>>)| {
-        now.is_some_and(|now| discriminant(&now.entry) != discriminant(&before.entry))
+        now.is_some_and(|now| spool_place(now).is_some() != spool_place(*before).is_some())
     };
-    changes.reroutes(old, new, &pairs.iter().filter(changes_kind).map(|(node, _)| node.name).collect());
+    reroutes(&mut changes, old, new, &pairs.iter().filter(changes_kind).map(|(node, _)| node.name).collect());
     let paths = [old, new].map(Paths::of);
     let is_common_same = old.common_view() == new.common_view();
     let spools: HashMap<_, _> = new.nodes().filter_map(|node| Some((spool_place(node)?, node))).collect();
     for &(before, now) in &pairs {
-        match now {
-            Some(now) => changes.node(&paths, before, now, is_common_same),
-            None => changes.node_is_gone(
-                &paths,
-                before,
-                spool_place(before).and_then(|it| spools.get(&it).copied()),
-            ),
+        let effects = &mut changes.of(before.name);
+        let stop = format!("systemctl disable --now {}", before.unit());
+        if let Some(now) = now {
+            node(effects, &paths, before, now, is_common_same);
+        } else if let Some(&heir) = spool_place(before).and_then(|place| spools.get(&place)) {
+            effects.add(Effect::Stop, format!("`{}` takes over its spool: {stop}", heir.name));
+            successor(&mut changes.of(heir.name), &paths, before, heir);
+        } else {
+            effects.add(Effect::Stop, format!("is gone: {stop}"));
+            if let Some((_, dir)) = spool_place(before) {
+                let fix = "let it drain before you stop the agent";
+                effects.add(Orphan, format!("its backlog stays in {}; {fix}", dir.display()));
+            }
         }
     }
     let old_units: HashSet<_> = old.nodes().map(|node| node.unit()).collect();
     for node in new.nodes().filter(|node| !old_units.contains(&node.unit())) {
-        changes.add(Effect::Start, node.name, format!("is new: systemctl enable --now {}", node.unit()));
+        changes.of(node.name).add(Start, format!("is new: systemctl enable --now {}", node.unit()));
     }
-    changes.queues(old, new);
-    changes.brokers(old, new);
-    changes.firewall(old, new);
-    changes.monitoring(old, new);
-    changes.other_pages(old, new);
-    let Changes(mut changes) = changes;
-    changes.sort_by_key(|change| change.effect);
-    changes
+    clients::queues(&mut changes.of(ALL), old, new);
+    places::brokers(&mut changes, old, new);
+    places::firewall(&mut changes, old, new);
+    places::monitoring(&mut changes.of(ALL), old, new);
+    // The page `/mesh` of each node lists all others.
+    let told = changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload));
+    if told.count() < new.nodes().count() && old.roster() != new.roster() {
+        changes.of(ALL).add(Reload, "every other node needs a reload only for its page /mesh");
+    }
+    changes.0.sort_by_key(|change| change.effect);
+    changes.0
 }
 
-struct Changes(Vec<Change>);
-
-impl Changes {
-    fn add(&mut self, effect: Effect, node: &str, text: impl Into<String>) {
-        self.0.push(Change { effect, node: node.to_owned(), text: text.into(), limit: None });
+/// Compares a node that both versions have. A consumer counts as an agent in a version in which it has a ring.
+fn node(
+    effects: &mut Effects<'_>,
+    paths: &[Paths<'_>; 2],
+    before: Node<'_>,
+    now: Node<'_>,
+    is_common_same: bool,
+) {
+    let unit = now.unit();
+    let mut keys = Vec::from_iter((before.listen != now.listen).then_some("listen"));
+    match [before, now].map(|node| spool_place(node).map(|(_, dir)| dir)) {
+        [None, Some(dir)] => {
+            effects.add(Reroute, format!("metrics: now to a ring, with backlogs in {}", dir.display()));
+            return effects.add(Restart, format!("a ring: systemctl restart {unit}"));
+        }
+        [Some(dir), None] => {
+            let dir = dir.display();
+            effects.add(Orphan, format!("the backlogs of its ring stay in {dir}; let them drain first"));
+            return effects.add(Restart, format!("no ring: systemctl restart {unit}"));
+        }
+        [old_dir, new_dir] => {
+            places::host(effects, [before.host, now.host], &unit, old_dir);
+            if let Some((from, to)) = old_dir.zip(new_dir).filter(|(from, to)| from != to) {
+                let fix = format!("while the agent is stopped, move that directory to {}", to.display());
+                effects.add(Orphan, format!("its backlog stays in {}; {fix}", from.display()));
+                keys.push("spool.dir");
+            }
+        }
     }
+    successor(effects, paths, before, now);
+    let surroundings = |paths: &Paths<'_>| paths.add_surroundings(now.name, MeshView::default());
+    if !keys.is_empty() {
+        effects.add(Restart, format!("another {}: systemctl restart {unit}", keys.join(" and ")));
+    } else if before.entry != now.entry
+        || !is_common_same
+        || surroundings(&paths[0]) != surroundings(&paths[1])
+    {
+        effects.add(Reload, format!("systemctl reload {unit}"));
+    }
+}
 
-    /// Compares a node that both versions have. A consumer counts as an agent in a version in which it has a ring.
-    fn node(&mut self, paths: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>, is_common_same: bool) {
-        let Node { name, .. } = now;
-        let unit = now.unit();
-        let dirs = match (before.entry, now.entry) {
-            (Entry::Consumer(_), Entry::Agent(consumer)) => return self.ring_is_new(consumer),
-            (Entry::Agent(consumer), Entry::Consumer(_)) => return self.ring_is_gone(consumer),
-            (Entry::Agent(old), Entry::Agent(new)) => Some([&old.spool.dir, &new.spool.dir]),
-            (Entry::Consumer(_), Entry::Consumer(_)) => None,
+/// Compares a node with the one that has its spool and its clients afterwards.
+fn successor(effects: &mut Effects<'_>, [old, new]: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>) {
+    match (before.entry, now.entry) {
+        (Entry::Agent(old_agent), Entry::Agent(agent)) => {
+            backlogs::compare(effects, (old.mesh(), old_agent), (new.mesh(), agent));
+            if old_agent != agent {
+                backlogs::spool_limit(effects, old_agent, agent);
+                clients::listeners(effects, before, now);
+                clients::compare(effects, old_agent, agent);
+                settings::agent(effects, old_agent, agent);
+            }
+        }
+        (Entry::Consumer(old_consumer), Entry::Consumer(consumer)) => {
+            clients::listeners(effects, before, now);
+            settings::consumer(effects, old_consumer, consumer);
+        }
+        _ => {}
+    }
+}
+
+/// Compares the next hops of each place that both versions have.
+fn reroutes(changes: &mut Changes, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
+    let [old_hops, new_hops] = [old, new].map(|mesh| Hops::of(mesh, untagged));
+    let staying = &(&nodes(old) & &nodes(new)) - of_other_kind;
+    let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
+    let mut seen = HashSet::new();
+    for stop in new.hops().chain(old.hops()).map(|hop| hop.from) {
+        let node = stop.to_string();
+        if !staying.contains(&*node) || old_hops.is_same_from(&stop, &new_hops) || !seen.insert(stop.clone())
+        {
+            continue;
+        }
+        let queue = match stop {
+            Stop::Queue { queue, .. } if new.queues.len() > 1 || queue != new.queue => format!(" of {queue}"),
+            _ => String::new(),
         };
-        self.host(name, [before.host, now.host], &unit, dirs.map(|[old, _]| old.display().to_string()));
-        let moved = dirs.filter(|[old, new]| old != new).map(|dirs| dirs.map(|dir| dir.display()));
-        if let Some([from, to]) = &moved {
-            let text = format!(
-                "its backlog stays in {from}; while the agent is stopped, move that directory to {to}"
-            );
-            self.add(Effect::Orphan, name, text);
-        }
-        self.successor(paths, before, now);
-        let keys = [("listen", before.listen != now.listen), ("spool.dir", moved.is_some())];
-        let keys: Vec<_> = keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| *key).collect();
-        let surroundings = |paths: &Paths<'_>| paths.add_surroundings(name, MeshView::default());
-        if !keys.is_empty() {
-            self.add(
-                Effect::Restart,
-                name,
-                format!("another {}: systemctl restart {unit}", keys.join(" and ")),
-            );
-        } else if before.entry != now.entry
-            || !is_common_same
-            || surroundings(&paths[0]) != surroundings(&paths[1])
-        {
-            self.add(Effect::Reload, name, format!("systemctl reload {unit}"));
-        }
-    }
-
-    /// Compares a node with the one that has its spool and its clients afterwards.
-    fn successor(&mut self, [old, new]: &[Paths<'_>; 2], before: Node<'_>, now: Node<'_>) {
-        match (before.entry, now.entry) {
-            (Entry::Agent(old_agent), Entry::Agent(agent)) => {
-                self.backlogs((old.mesh(), old_agent), (new.mesh(), agent));
-                if old_agent != agent {
-                    self.spool_limit(old_agent, agent);
-                    self.listeners(before, now);
-                    self.clients(old_agent, agent);
-                    self.agent_settings(old_agent, agent);
-                }
-            }
-            (Entry::Consumer(old_consumer), Entry::Consumer(consumer)) => {
-                self.listeners(before, now);
-                self.consumer_settings(old_consumer, consumer);
-            }
-            _ => {}
-        }
-    }
-
-    /// The page `/mesh` of each node lists all others.
-    fn other_pages(&mut self, old: &Mesh, new: &Mesh) {
-        let told =
-            self.0.iter().filter(|it| matches!(it.effect, Effect::Start | Effect::Restart | Effect::Reload));
-        if told.count() < new.agents.len() + new.consumers.len() && old.roster() != new.roster() {
-            self.add(Effect::Reload, ALL, "every other node needs a reload only for its page /mesh");
-        }
-    }
-
-    /// A node that the new version does not have. `successor` is the agent with a new name that uses its spool.
-    fn node_is_gone(&mut self, paths: &[Paths<'_>; 2], node: Node<'_>, successor: Option<Node<'_>>) {
-        let stop = format!("systemctl disable --now {}", node.unit());
-        if let Some(successor) = successor {
-            self.add(Effect::Stop, node.name, format!("`{}` takes over its spool: {stop}", successor.name));
-            return self.successor(paths, node, successor);
-        }
-        self.add(Effect::Stop, node.name, format!("is gone: {stop}"));
-        if let Some((_, dir)) = spool_place(node) {
-            let text =
-                format!("its backlog stays in {}; let it drain before you stop the agent", dir.display());
-            self.add(Effect::Orphan, node.name, text);
-        }
-    }
-
-    fn ring_is_new(&mut self, consumer: &Agent) {
-        let (name, dir) = (&consumer.name, consumer.spool.dir.display());
-        self.add(Effect::Reroute, name, format!("metrics: now to a ring, with backlogs in {dir}"));
-        self.add(Effect::Restart, name, format!("a ring: systemctl restart {}", consumer.unit()));
-    }
-
-    fn ring_is_gone(&mut self, consumer: &Agent) {
-        let (name, dir) = (&consumer.name, consumer.spool.dir.display());
-        self.add(
-            Effect::Orphan,
-            name,
-            format!("the backlogs of its ring stay in {dir}; let them drain first"),
-        );
-        self.add(Effect::Restart, name, format!("no ring: systemctl restart {}", consumer.unit()));
-    }
-
-    /// Compares the next hops of each place that both versions have.
-    fn reroutes(&mut self, old: &Mesh, new: &Mesh, of_other_kind: &HashSet<&str>) {
-        let (old_hops, new_hops) = (Hops::of(old, untagged), Hops::of(new, untagged));
-        let (old_nodes, new_nodes) = (nodes(old), nodes(new));
-        let agents: HashSet<&str> = new.agents.iter().map(|agent| &*agent.name).collect();
-        let mut seen = HashSet::new();
-        let stops = new.hops().chain(old.hops()).map(|hop| hop.from);
-        for stop in stops.filter(|stop| !old_hops.is_same_from(stop, &new_hops) && seen.insert(stop.clone()))
-        {
-            let (node, stop) = (stop.to_string(), &stop);
-            if !old_nodes.contains(&*node) || !new_nodes.contains(&*node) || of_other_kind.contains(&*node) {
-                continue;
-            }
-            let queue = match stop {
-                Stop::Queue { queue, .. } if new.queues.len() > 1 || *queue != new.queue => {
-                    format!(" of {queue}")
-                }
-                _ => String::new(),
-            };
-            for (metrics, sample) in
-                kinds_of_metrics(new_hops.all_from(stop).iter().chain(old_hops.all_from(stop)))
-            {
-                let [before, now] = [&old_hops, &new_hops].map(|hops| targets(&hops.next(stop, &sample)));
-                if before != now {
-                    let text = format!("{metrics}{queue}: now {now}, before {before}");
-                    let is_stranded = now == NOWHERE && !agents.contains(&*node);
-                    self.add(if is_stranded { Effect::Orphan } else { Effect::Reroute }, &node, text);
-                }
+        let hops = new_hops.all_from(&stop).iter().chain(old_hops.all_from(&stop));
+        for (metrics, sample) in kinds_of_metrics(hops) {
+            let [before, now] = [&old_hops, &new_hops].map(|hops| targets(&hops.next(&stop, &sample)));
+            if before != now {
+                let effect = if now == NOWHERE && !agents.contains(&*node) { Orphan } else { Reroute };
+                changes.of(&node).add(effect, format!("{metrics}{queue}: now {now}, before {before}"));
             }
         }
     }
@@ -233,13 +156,9 @@ impl Changes {
 /// The metrics that may take different ways from one place: those of each `match`, and all others. Each comes with the
 /// name of such a metric.
 fn kinds_of_metrics<'a>(hops: impl Iterator<Item = &'a Hop<'a>>) -> Vec<(String, String)> {
-    let mut kinds: Vec<(String, String)> = Vec::new();
-    let links = hops.filter_map(|hop| if let Way::Link(link) = hop.way { Some(link) } else { None });
-    let patterns: Vec<_> = links.flat_map(|link| &link.patterns).collect();
     let mut seen = HashSet::new();
-    for pattern in patterns.iter().filter(|pattern| seen.insert(pattern.as_str())) {
-        kinds.push((format!("`{pattern}`"), pattern.sample()));
-    }
+    let patterns: Vec<_> = hops.flat_map(Hop::patterns).filter(|it| seen.insert(it.as_str())).collect();
+    let mut kinds: Vec<_> = patterns.iter().map(|it| (format!("`{it}`"), it.sample())).collect();
     let others = if kinds.is_empty() { "metrics" } else { "other metrics" };
     // A pattern fixes some segments, or their number.
     let mut samples = (1..=SEGMENTS_MAX).map(|count| vec!["~"; count].join("."));

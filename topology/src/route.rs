@@ -5,11 +5,13 @@
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::mem::discriminant;
 
 use crate::check::machines::{self, ListenerIndex};
+use crate::groups::grouped;
 use crate::model::{
-    Database, Endpoint, Link, LinkFilter, Mesh, Paths, Protocol, QueueLink, Routes, Rule, Ruling, Upstream,
-    User, try_rules,
+    Database, Endpoint, Link, LinkFilter, Mesh, Paths, Pattern, Protocol, QueueLink, Routes, Rule, Ruling,
+    Upstream, User, try_rules,
 };
 
 /// A place where a metric can be.
@@ -96,6 +98,13 @@ pub struct Ruled<'m> {
     pub name: Option<String>,
 }
 
+impl<'m> Hop<'m> {
+    /// The `match` of its link.
+    pub(crate) fn patterns(&self) -> &'m [Pattern] {
+        if let Way::Link(link) = self.way { &link.patterns } else { &[] }
+    }
+}
+
 impl Route<'_> {
     /// The worst that happens to a copy of the metric.
     pub fn outcome(&self) -> Outcome {
@@ -127,7 +136,7 @@ impl fmt::Display for Stop<'_> {
 pub struct Hops<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
-    from: HashMap<Stop<'m>, (Vec<Hop<'m>>, Routes)>,
+    from: HashMap<Stop<'m>, (Routes, Vec<Hop<'m>>)>,
     paths: Paths<'m>,
     stored_name: fn(&[u8]) -> Cow<'_, [u8]>,
     /// By agent or consumer.
@@ -140,38 +149,26 @@ impl<'m> Hops<'m> {
         let users = mesh
             .agents
             .iter()
-            .flat_map(|agent| agent.users.iter().map(|user| ((&*agent.name, &*user.login), user)));
-        let mut from: HashMap<_, Vec<_>> = HashMap::new();
-        for hop in mesh.hops() {
-            from.entry(hop.from.clone()).or_default().push(hop);
-        }
-        let rules = mesh.nodes().map(|node| (node.name, node.rules));
-        let from = from.into_iter().map(|(stop, hops)| {
-            let routes = routes(&hops);
-            (stop, (hops, routes))
-        });
-        Hops {
-            users: users.collect(),
-            from: from.collect(),
-            paths: Paths::of(mesh),
-            stored_name,
-            rules: rules.collect(),
-        }
+            .flat_map(|agent| agent.users.iter().map(|user| ((&*agent.name, &*user.login), user)))
+            .collect();
+        let hops = grouped(mesh.hops().map(|hop| (hop.from.clone(), hop)));
+        let from = hops.into_iter().map(|(stop, hops)| (stop, (routes(&hops), hops))).collect();
+        let rules = mesh.nodes().map(|node| (node.name, node.rules)).collect();
+        Hops { users, from, paths: Paths::of(mesh), stored_name, rules }
     }
 
     /// Every hop that some metric can take from `stop`.
     pub(crate) fn all_from(&self, stop: &Stop<'m>) -> &[Hop<'m>] {
-        self.from.get(stop).map(|(hops, _)| hops.as_slice()).unwrap_or_default()
+        self.from.get(stop).map(|(_, hops)| hops.as_slice()).unwrap_or_default()
     }
 
     /// Whether every metric takes the same hops from `stop` as in `other`. It compares patterns as text, so `false` proves
     /// nothing.
     pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
         let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
-            let patterns =
-                |hop: &Hop<'m>| if let Way::Link(link) = hop.way { Some(&link.patterns) } else { None };
             let rights = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
-            (&own.to, patterns(own)) == (&theirs.to, patterns(theirs))
+            (&own.to, own.patterns(), discriminant(&own.way))
+                == (&theirs.to, theirs.patterns(), discriminant(&theirs.way))
                 && own.to.iter().all(|to| rights(self, own, to) == rights(other, theirs, to))
         };
         let (own, theirs) = (self.all_from(stop), other.all_from(stop));
@@ -242,7 +239,7 @@ impl<'m> Hops<'m> {
 
     /// The hops that the metric `name` takes from `stop`.
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
-        let Some((hops, routes)) = self.from.get(stop) else { return Vec::new() };
+        let Some((routes, hops)) = self.from.get(stop) else { return Vec::new() };
         let taken = routes.links_for(name.as_bytes(), self.stored_name);
         taken.iter().map(|&hop| self.with_refusals(&hops[hop], name)).collect()
     }
@@ -311,27 +308,22 @@ impl Mesh {
         links.chain(self.fetches()).chain(writes)
     }
 
-    /// One hop for each queue that other nodes drain.
+    /// One hop for each queue that other nodes fetch.
     fn fetches(&self) -> impl Iterator<Item = Hop<'_>> {
         let collects = self.agents.iter().flat_map(|agent| {
             let to = |queue| Stop::Queue { node: &agent.name, queue };
-            agent.collect.iter().map(move |collect| (&*collect.from, &*collect.queue, to(&collect.queue)))
+            agent.collect.iter().map(move |collect| ((&*collect.from, &*collect.queue), to(&collect.queue)))
         });
-        let consumers = self.consumers.iter().map(|it| (&*it.from, &*it.queue, Stop::Consumer(&it.name)));
-        let (mut hops, mut places): (Vec<Hop<'_>>, HashMap<_, usize>) = (Vec::new(), HashMap::new());
-        for (node, queue, to) in collects.chain(consumers) {
-            let place = *places.entry((node, queue)).or_insert(hops.len());
-            match hops.get_mut(place) {
-                Some(hop) => hop.to.push(to),
-                None => hops.push(Hop { from: Stop::Queue { node, queue }, way: Way::Fetch, to: vec![to] }),
-            }
-        }
+        let consumers = self.consumers.iter().map(|it| ((&*it.from, &*it.queue), Stop::Consumer(&it.name)));
+        let fetched = grouped(collects.chain(consumers));
+        let known: HashSet<_> = fetched.iter().map(|(place, _)| *place).collect();
         // Beside those that the links send, a copy waits for subscribers.
         let serving = self.agents.iter().filter(|agent| agent.serve && !agent.forward.is_empty());
         let copies = serving.flat_map(|agent| self.queues.iter().map(|queue| (&*agent.name, &*queue.name)));
-        hops.into_iter().chain(copies.filter(move |copy| !places.contains_key(copy)).map(|(node, queue)| {
-            Hop { from: Stop::Queue { node, queue }, way: Way::Fetch, to: vec![Stop::Subscribers(node)] }
-        }))
+        let copies =
+            copies.filter(move |copy| !known.contains(copy)).map(|it| (it, vec![Stop::Subscribers(it.0)]));
+        let hop = |((node, queue), to)| Hop { from: Stop::Queue { node, queue }, way: Way::Fetch, to };
+        fetched.into_iter().chain(copies).map(hop)
     }
 
     /// The places to which a node on `host` writes. The address of a Graphite may be one of the `listeners` of the agents.

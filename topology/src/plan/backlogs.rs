@@ -1,111 +1,192 @@
-//! Finds out which link takes over each backlog of an agent, and which backlogs stay behind.
+//! Finds out which link takes over each backlog of an agent, which backlogs stay behind, and which limits become tighter.
 
 use std::collections::{HashMap, HashSet};
 
-use super::{Changes, Effect};
-use crate::model::{Agent, Link, Mesh, Pattern, Queue, StoreLink, heirs_of_stores, takes_metrics_of};
+use super::change::Effect::{self, Drop, Orphan, Refuse, Reroute};
+use super::change::{Bound, Effects, Limit, tighter};
+use crate::check::measures::{write_duration, write_size};
+use crate::model::{
+    Agent, Hold, Link, Mesh, Pattern, Queue, SPOOL_BYTES_DEFAULT, StoreLink, WhenFull, heirs_of_stores,
+    takes_metrics_of,
+};
 
-impl Changes {
-    /// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
-    /// there is only one such backlog, and the link would get its metrics. The stores of rings have [rules of their own](heirs_of_stores).
-    pub(super) fn backlogs(&mut self, before: (&Mesh, &Agent), now: (&Mesh, &Agent)) {
-        let [links_before, links_now] =
-            [before, now].map(|(mesh, agent)| (&agent.forward, agent.serve, &mesh.queues));
-        if links_before == links_now {
-            return;
+/// Finds the backlogs whose link is gone. A new link takes over the backlog if it is the only new one of the queue,
+/// there is only one such backlog, and the link would get its metrics. The stores of rings have [rules of their own](heirs_of_stores).
+pub(super) fn compare<'m>(
+    effects: &mut Effects<'_>,
+    before: (&'m Mesh, &'m Agent),
+    now: (&'m Mesh, &'m Agent),
+) {
+    let [links_before, links_now] =
+        [before, now].map(|(mesh, agent)| (&agent.forward, agent.serve, &mesh.queues));
+    if links_before == links_now {
+        return;
+    }
+    let [old, new] = [before, now].map(Backlog::all);
+    // The default queue may have a new name.
+    let is_renamed = now.0.queues.iter().all(|declared| declared.name != before.0.queue);
+    let key_now = |backlog: &Backlog<'m>| match backlog.key() {
+        (link, queue) if is_renamed && queue == before.0.queue => (link, &*now.0.queue),
+        key => key,
+    };
+    let staying: HashMap<_, _> = new.iter().map(|backlog| (backlog.key(), backlog)).collect();
+    let mut gone = Vec::new();
+    for backlog in &old {
+        match staying.get(&key_now(backlog)) {
+            Some(same) => limits(effects, before.1, backlog, same),
+            None => gone.push(backlog),
         }
-        let (old, new) = (Backlog::all(before), Backlog::all(now));
-        // The default queue may have a new name.
-        let is_renamed = now.0.queues.iter().all(|declared| declared.name != before.0.queue);
-        let mut keys_now = Vec::new();
-        for backlog in &old {
-            let queue =
-                if is_renamed && backlog.queue == before.0.queue { &*now.0.queue } else { backlog.queue };
-            keys_now.push((backlog.link, queue));
+    }
+    let known: HashSet<_> = old.iter().map(key_now).collect();
+    // For each queue, the backlogs that are gone and those that are new.
+    let mut rivals: HashMap<&str, [Vec<_>; 2]> = HashMap::new();
+    gone.iter().for_each(|&backlog| rivals.entry(&backlog.queue.name).or_default()[0].push(backlog));
+    for backlog in new.iter().filter(|backlog| !known.contains(&backlog.key())) {
+        rivals.entry(&backlog.queue.name).or_default()[1].push(backlog);
+    }
+    let pairs = rivals.into_values().flat_map(|[gone, added]| Backlog::heirs(gone, added, &new));
+    let heirs: HashMap<_, _> = pairs.map(|(old, heir)| (old.key(), heir)).collect();
+    for backlog @ Backlog { name, .. } in gone {
+        if let Some(heir) = heirs.get(&backlog.key()) {
+            effects.add(Reroute, format!("the backlog of `{name}` goes over to `{}`", heir.name));
+            limits(effects, before.1, backlog, heir);
+        } else {
+            let dir = now.1.spool.dir.display();
+            let text = format!(
+                "nothing sends the backlog of `{name}` any more; let it drain first, or move it afterwards: packetboat \
+                 spool move --dir {dir} --from {name} --to LINK"
+            );
+            effects.add(Orphan, text);
         }
-        let known: HashSet<_> = keys_now.iter().collect();
-        let mut added: HashMap<&str, Vec<_>> = HashMap::new();
-        for backlog in new.iter().filter(|new| !known.contains(&(new.link, new.queue))) {
-            added.entry(backlog.queue).or_default().push(backlog);
+    }
+}
+
+/// Compares the limits of a backlog of `agent` with those of the one that has its metrics afterwards.
+fn limits(effects: &mut Effects<'_>, agent: &Agent, before: &Backlog<'_>, now: &Backlog<'_>) {
+    let mut add = |effect, text: &str, bound| {
+        let limit = Limit { agent: agent.name.clone(), backlog: Some(before.name.clone()), bound };
+        effects.limit(effect, format!("`{}` {text}", now.name), limit);
+    };
+    for when_full in [WhenFull::DropOldest, WhenFull::Refuse] {
+        if let Some(bytes) = tighter(before.max_bytes(when_full), now.max_bytes(when_full)) {
+            let (effect, action) = at_limit(when_full);
+            add(effect, &format!("{action} beyond {}", write_size(bytes)), Bound::Size(bytes));
         }
-        let staying: HashMap<_, _> = new.iter().map(|new| ((new.link, new.queue), new)).collect();
-        for (old, new) in old.iter().zip(&keys_now).filter_map(|(old, key)| Some((old, staying.get(key)?))) {
-            self.backlog_limits((before.0, before.1, old), (now.0, now.1, new));
+    }
+    let [old_age, age] = [before, now].map(|backlog| backlog.link?.max_age);
+    if let Some(age) = tighter(old_age, age) {
+        add(Drop, &format!("drops metrics that have waited for {}", write_duration(age)), Bound::Age(age));
+    }
+    match [before, now].map(|backlog| backlog.link?.hold) {
+        // A link that takes over held metrics keeps them for the time of the old link.
+        [Some(_), None] if before.link_name() == now.link_name() => {
+            add(Drop, "deletes the metrics that it holds for a replay", Bound::HeldSize(0));
         }
-        let gone: Vec<_> = old
-            .iter()
-            .zip(&keys_now)
-            .filter(|(_, key)| !staying.contains_key(key))
-            .map(|(old, _)| old)
-            .collect();
-        let mut rivals: HashMap<&str, Vec<_>> = HashMap::new();
-        gone.iter().for_each(|&backlog| rivals.entry(backlog.queue).or_default().push(backlog));
-        let of_queue = |(queue, gone): (&str, Vec<_>)| {
-            Backlog::heirs(gone, added.remove(queue).unwrap_or_default(), &new)
-        };
-        let heirs: HashMap<_, _> =
-            rivals.into_iter().flat_map(of_queue).map(|(old, heir)| ((old.link, old.queue), heir)).collect();
-        let name = &now.1.name;
-        for backlog in gone {
-            let old_name = backlog.name(before.0);
-            match heirs.get(&(backlog.link, backlog.queue)) {
-                Some(heir) => {
-                    let text = format!("the backlog of `{old_name}` goes over to `{}`", heir.name(now.0));
-                    self.add(Effect::Reroute, name, text);
-                    self.backlog_limits((before.0, before.1, backlog), (now.0, now.1, heir));
-                }
-                None => {
-                    let dir = now.1.spool.dir.display();
-                    let text = format!(
-                        "nothing sends the backlog of `{old_name}` any more; let it drain first, or move it afterwards: packetboat \
-                         spool move --dir {dir} --from {old_name} --to LINK"
-                    );
-                    self.add(Effect::Orphan, name, text);
-                }
+        [Some(old_hold), Some(Hold { time, max_size_bytes })] => {
+            if time < old_hold.time {
+                add(
+                    Drop,
+                    &format!("deletes held metrics after {}", write_duration(time)),
+                    Bound::HeldFor(time),
+                );
+            }
+            if let Some(bytes) = tighter(old_hold.max_size_bytes, max_size_bytes) {
+                add(
+                    Drop,
+                    &format!("deletes held metrics beyond {}", write_size(bytes)),
+                    Bound::HeldSize(bytes),
+                );
             }
         }
+        _ => {}
+    }
+}
+
+/// Compares the limits of the whole spool.
+pub(super) fn spool_limit(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
+    let [old_bytes, bytes] = [before, now].map(|it| it.spool.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT));
+    if bytes >= old_bytes && now.spool.when_full == before.spool.when_full {
+        return;
+    }
+    let (effect, action) = at_limit(now.spool.when_full);
+    let size = write_size(bytes);
+    if now.spool.max_size_bytes.is_none() {
+        let limit = format!("{size}, half of the free space, or the size that it has already");
+        return effects.add(effect, format!("its spool {action} beyond its default limit: {limit}"));
+    }
+    let limit = |bound| Limit { agent: before.name.clone(), backlog: None, bound };
+    effects.limit(effect, format!("its spool {action} beyond {size}"), limit(Bound::Size(bytes)));
+    let holds = |agent: &Agent| agent.forward.iter().any(|link| link.hold.is_some());
+    if holds(before) && holds(now) && bytes < old_bytes {
+        let text = format!("its spool deletes the held metrics that do not fit into {size}");
+        effects.limit(Drop, text, limit(Bound::HeldSize(bytes)));
+    }
+}
+
+fn at_limit(when_full: WhenFull) -> (Effect, &'static str) {
+    match when_full {
+        WhenFull::DropOldest => (Drop, "drops its oldest metrics"),
+        WhenFull::Refuse => (Refuse, "lets producers wait"),
     }
 }
 
 /// A backlog in the spool of an agent.
-pub(super) struct Backlog<'m> {
+struct Backlog<'m> {
+    /// Its name in the spool.
+    name: String,
     /// The link that sends it. `None`: subscribers fetch it.
-    pub(super) link: Option<&'m str>,
-    pub(super) queue: &'m str,
-    pub(super) patterns: &'m [Pattern],
-    /// The settings of its link, and those of its queue.
-    pub(super) settings: Option<&'m Link>,
-    pub(super) declared: &'m Queue,
+    link: Option<&'m Link>,
+    queue: &'m Queue,
 }
 
 impl<'m> Backlog<'m> {
-    fn all((mesh, agent): (&'m Mesh, &'m Agent)) -> Vec<Backlog<'m>> {
-        let queues: HashMap<&str, &Queue> = mesh.queues.iter().map(|queue| (&*queue.name, queue)).collect();
-        let of_links = agent.forward.iter().flat_map(|link| {
-            link.queues
-                .iter()
-                .filter_map(|carried| queues.get(&*carried.queue))
-                .map(move |&queue| (Some(link), queue))
-        });
-        let of_subscribers = mesh.queues.iter().filter(|_| agent.serve).map(|queue| (None, queue));
-        let backlog = |(settings, declared): (Option<&'m Link>, &'m Queue)| Backlog {
-            link: settings.map(|link| &*link.name),
-            queue: &declared.name,
-            patterns: settings.map_or(&[], |link| &link.patterns),
-            settings,
-            declared,
+    fn all((mesh, agent): (&'m Mesh, &'m Agent)) -> Vec<Self> {
+        let backlog = |link: Option<&'m Link>, queue: &'m Queue| {
+            let name = match link {
+                Some(link) if queue.name == mesh.queue => link.name.clone(),
+                _ => format!("{}:{}", link.map_or("subscribers", |link| &link.name), queue.name),
+            };
+            Backlog { name, link, queue }
         };
-        of_links.chain(of_subscribers).map(backlog).collect()
+        let queues: HashMap<&str, &Queue> = mesh.queues.iter().map(|queue| (&*queue.name, queue)).collect();
+        let mut all = Vec::new();
+        for link in &agent.forward {
+            all.extend(link.queues.iter().map(|carried| backlog(Some(link), queues[&*carried.queue])));
+        }
+        all.extend(mesh.queues.iter().filter(|_| agent.serve).map(|queue| backlog(None, queue)));
+        all
+    }
+
+    fn link_name(&self) -> Option<&'m str> {
+        self.link.map(|link| &*link.name)
+    }
+
+    fn key(&self) -> (Option<&'m str>, &'m str) {
+        (self.link_name(), &self.queue.name)
+    }
+
+    fn patterns(&self) -> &'m [Pattern] {
+        self.link.map_or(&[], |link| &link.patterns)
+    }
+
+    /// The size at which it acts as `when_full` says, because of its link or its queue.
+    fn max_bytes(&self, when_full: WhenFull) -> Option<u64> {
+        let of_queue = self.queue.max_size_bytes.filter(|_| self.queue.when_full == when_full);
+        let of_link =
+            self.link.filter(|link| link.when_full == when_full).and_then(|link| link.max_size_bytes);
+        of_queue.into_iter().chain(of_link).min()
     }
 
     /// Pairs the backlogs of one queue that are `gone` with the `added` ones that take them over. These are among `all`.
-    fn heirs<'b>(gone: Vec<&'b Self>, added: Vec<&'b Self>, all: &[Self]) -> Vec<(&'b Self, &'b Self)> {
-        let named = |&backlog: &&'b Self| Some((backlog, backlog.link?));
+    fn heirs<'b>(
+        mut gone: Vec<&'b Self>,
+        mut added: Vec<&'b Self>,
+        all: &[Self],
+    ) -> Vec<(&'b Self, &'b Self)> {
+        let named = |&backlog: &&'b Self| Some((backlog, backlog.link_name()?));
         let mut pairs = heirs_of_stores(gone.iter().filter_map(named), added.iter().filter_map(named));
-        let is_unpaired =
-            |it: &&Self| pairs.iter().all(|(old, heir)| old.link != it.link && heir.link != it.link);
-        let [gone, added]: [Vec<_>; 2] =
-            [gone, added].map(|list| list.into_iter().filter(is_unpaired).collect());
+        gone.retain(|it| pairs.iter().all(|(old, _)| old.key() != it.key()));
+        added.retain(|it| pairs.iter().all(|(_, heir)| heir.key() != it.key()));
         if let (&[old], &[heir]) = (&*gone, &*added)
             && heir.takes_metrics_of(old, all)
         {
@@ -116,22 +197,13 @@ impl<'m> Backlog<'m> {
 
     /// Whether this one of `all` backlogs would get the metrics of `gone`.
     fn takes_metrics_of(&self, gone: &Self, all: &[Self]) -> bool {
-        if [self, gone].iter().any(|backlog| backlog.link.and_then(StoreLink::parse).is_some()) {
+        if [self, gone].iter().any(|backlog| backlog.link_name().and_then(StoreLink::parse).is_some()) {
             return false;
         }
-        let of_queue = || all.iter().filter(|other| other.queue == self.queue);
-        let links: Vec<_> = of_queue().map(|other| other.patterns).collect();
-        let gone: Vec<_> = gone.patterns.iter().map(Pattern::as_str).collect();
-        of_queue()
-            .position(|other| other.link == self.link)
-            .is_some_and(|heir| takes_metrics_of(&links, heir, &gone))
-    }
-
-    /// Its name in the spool.
-    pub(super) fn name(&self, mesh: &Mesh) -> String {
-        match self.link {
-            Some(link) if self.queue == mesh.queue => link.to_owned(),
-            link => format!("{}:{}", link.unwrap_or("subscribers"), self.queue),
-        }
+        let of_queue = || all.iter().filter(|other| other.queue.name == self.queue.name);
+        let links: Vec<_> = of_queue().map(Self::patterns).collect();
+        let gone: Vec<_> = gone.patterns().iter().map(Pattern::as_str).collect();
+        let heir = of_queue().position(|other| other.key() == self.key());
+        heir.is_some_and(|heir| takes_metrics_of(&links, heir, &gone))
     }
 }

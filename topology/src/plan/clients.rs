@@ -3,115 +3,55 @@
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use super::limits::tighter;
-use super::{ALL, Changes, Effect};
+use super::change::Effect::{Note, Refuse};
+use super::change::{Effects, tighter};
 use crate::model::{Agent, Listen, ListenKey, Mesh, Node, Protocol, User};
 
-impl Changes {
-    pub(super) fn queues(&mut self, old: &Mesh, new: &Mesh) {
-        let staying: HashSet<&str> = new.queues.iter().map(|queue| &*queue.name).collect();
-        for queue in old.queues.iter().filter(|queue| !staying.contains(&*queue.name)) {
-            self.add(
-                Effect::Refuse,
-                ALL,
-                format!("agents refuse STOMP clients that still send to {}", queue.name),
-            );
-        }
+pub(super) fn queues(effects: &mut Effects<'_>, old: &Mesh, new: &Mesh) {
+    let staying: HashSet<&str> = new.queues.iter().map(|queue| &*queue.name).collect();
+    for queue in old.queues.iter().filter(|queue| !staying.contains(&*queue.name)) {
+        effects.add(Refuse, format!("agents refuse STOMP clients that still send to {}", queue.name));
     }
+}
 
-    pub(super) fn clients(&mut self, before: &Agent, now: &Agent) {
-        let name = &now.name;
-        self.users(before, now);
-        if before.serve && !now.serve {
-            self.add(Effect::Refuse, name, "refuses subscribers");
-        }
-        let [old, new] = [before.limits, now.limits];
-        if new.connections < old.connections {
-            self.add(
-                Effect::Refuse,
-                name,
-                format!("takes at most {} connections on a listener", new.connections),
-            );
-        }
-        match (old.connections_per_client, new.connections_per_client) {
-            (Some(most), None) if most > new.connections / 4 => {
-                let text =
-                    format!("takes at most {} connections of a client on another host", new.connections / 4);
-                self.add(Effect::Refuse, name, text);
-            }
-            (old, new) => tighter(old, new).into_iter().for_each(|most| {
-                self.add(Effect::Refuse, name, format!("takes at most {most} connections of a client"));
-            }),
-        }
-        if let Some(most) = tighter(old.lines_per_second, new.lines_per_second) {
-            self.add(
-                Effect::Refuse,
-                name,
-                format!("lets a client wait that sends more than {most} lines a second"),
-            );
-        }
+/// Compares the users of an agent, and the limits on its clients.
+pub(super) fn compare(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
+    users(effects, &before.users, &now.users);
+    if before.serve && !now.serve {
+        effects.add(Refuse, "refuses subscribers");
     }
-
-    pub(super) fn listeners(&mut self, old: Node<'_>, new: Node<'_>) {
-        let Node { name, listen: now, .. } = new;
-        let before = old.listen;
-        for (key, address) in before.ports.iter().filter(|&listener| !is_covered(listener, now)) {
-            self.add(Effect::Refuse, name, format!("clients of `{key}` at {address} need another address"));
-        }
-        if let Some(path) = before.unix.as_ref().filter(|_| before.unix != now.unix) {
-            self.add(
-                Effect::Refuse,
-                name,
-                format!("clients of `unix` at {} need another address", path.display()),
-            );
-        }
-        let is_public = |(_, address): &(_, &SocketAddr)| !address.ip().to_canonical().is_loopback();
-        for (key, address) in
-            now.ports.iter().filter(is_public).filter(|&listener| !is_covered(listener, before))
-        {
-            self.add(
-                Effect::Note,
-                name,
-                format!("other hosts can reach `{key}` at {address}, if the firewall lets them"),
-            );
-        }
-        let (Some(old_tls), Some(new_tls)) = (old.tls, new.tls) else { return };
-        match &new_tls.client_ca {
-            ca if *ca == old_tls.client_ca => {}
-            Some(ca) => {
-                self.add(Effect::Refuse, name, format!("takes only client certificates of {}", ca.display()))
-            }
-            None => self.add(Effect::Note, name, "asks no client for a certificate any more"),
-        }
+    let [old, new] = [before.limits, now.limits];
+    if new.connections < old.connections {
+        effects.add(Refuse, format!("takes at most {} connections on a listener", new.connections));
     }
+    let quarter = new.connections / 4;
+    if let Some(most) = tighter(old.connections_per_client, new.connections_per_client) {
+        effects.add(Refuse, format!("takes at most {most} connections of a client"));
+    } else if new.connections_per_client.is_none() && old.connections_per_client > Some(quarter) {
+        effects.add(Refuse, format!("takes at most {quarter} connections of a client on another host"));
+    }
+    if let Some(most) = tighter(old.lines_per_second, new.lines_per_second) {
+        effects.add(Refuse, format!("lets a client wait that sends more than {most} lines a second"));
+    }
+}
 
-    fn users(&mut self, before: &Agent, now: &Agent) {
-        let name = &now.name;
-        match (before.users.is_empty(), now.users.is_empty()) {
-            (true, false) => {
-                return self.add(
-                    Effect::Refuse,
-                    name,
-                    format!("refuses clients of {} without a login", Protocol::with_logins()),
-                );
-            }
-            (false, true) => {
-                return self.add(
-                    Effect::Note,
-                    name,
-                    "has no `users` any more, so every login may do everything",
-                );
-            }
-            _ => {}
-        }
-        let staying: HashMap<&str, &User> = now.users.iter().map(|user| (&*user.login, user)).collect();
-        for user in &before.users {
-            let losses =
-                staying.get(&*user.login).map_or_else(|| vec!["is gone".to_owned()], |now| losses(user, now));
-            losses
-                .iter()
-                .for_each(|loss| self.add(Effect::Refuse, name, format!("the user `{}` {loss}", user.login)));
-        }
+pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>) {
+    let [before, now] = [old.listen, new.listen];
+    for (key, address) in before.ports.iter().filter(|&listener| !is_covered(listener, now)) {
+        effects.add(Refuse, format!("clients of `{key}` at {address} need another address"));
+    }
+    if let Some(path) = before.unix.as_ref().filter(|_| before.unix != now.unix) {
+        effects.add(Refuse, format!("clients of `unix` at {} need another address", path.display()));
+    }
+    let public = now.ports.iter().filter(|(_, address)| !address.ip().to_canonical().is_loopback());
+    for (key, address) in public.filter(|&listener| !is_covered(listener, before)) {
+        effects.add(Note, format!("other hosts can reach `{key}` at {address}, if the firewall lets them"));
+    }
+    let (Some(old_tls), Some(new_tls)) = (old.tls, new.tls) else { return };
+    match &new_tls.client_ca {
+        ca if *ca == old_tls.client_ca => {}
+        Some(ca) => effects.add(Refuse, format!("takes only client certificates of {}", ca.display())),
+        None => effects.add(Note, "asks no client for a certificate any more"),
     }
 }
 
@@ -123,30 +63,38 @@ fn is_covered((key, address): (&ListenKey, &SocketAddr), others: &Listen) -> boo
     })
 }
 
-/// The things that a user can no longer do.
-fn losses(before: &User, now: &User) -> Vec<String> {
-    let mut losses = Vec::new();
+fn users(effects: &mut Effects<'_>, before: &[User], now: &[User]) {
+    if before.is_empty() && !now.is_empty() {
+        return effects
+            .add(Refuse, format!("refuses clients of {} without a login", Protocol::with_logins()));
+    }
+    if now.is_empty() && !before.is_empty() {
+        return effects.add(Note, "has no `users` any more, so every login may do everything");
+    }
+    let staying: HashMap<&str, &User> = now.iter().map(|user| (&*user.login, user)).collect();
+    for user in before {
+        let loses = |loss: &str| effects.add(Refuse, format!("the user `{}` {loss}", user.login));
+        losses(user, staying.get(&*user.login).copied(), loses);
+    }
+}
+
+/// Tells the things that a user can no longer do.
+fn losses(before: &User, now: Option<&User>, mut loses: impl FnMut(&str)) {
+    let Some(now) = now else { return loses("is gone") };
     if before.passcode.is_some() && before.passcode != now.passcode {
-        losses.push("may no longer get in with its old passcode".to_owned());
+        loses("may no longer get in with its old passcode");
     }
     if let Some(name) = before.certificate.as_ref().filter(|_| before.certificate != now.certificate) {
-        losses.push(format!("no longer gets in with the certificate of {name}"));
+        loses(&format!("no longer gets in with the certificate of {name}"));
     }
-    for (verb, old, new) in
-        [("send to", &before.send, &now.send), ("subscribe to", &before.subscribe, &now.subscribe)]
-    {
-        losses.extend(
-            old.iter()
-                .filter(|queue| !new.contains(queue))
-                .map(|queue| format!("may no longer {verb} {queue}")),
-        );
+    let rights = [("send to", &before.send, &now.send), ("subscribe to", &before.subscribe, &now.subscribe)];
+    for (verb, old, new) in rights {
+        for queue in old.iter().filter(|queue| !new.contains(queue)) {
+            loses(&format!("may no longer {verb} {queue}"));
+        }
     }
     let is_allowed = |old: &String| now.prefixes.iter().any(|prefix| old.starts_with(prefix));
     if !now.prefixes.is_empty() && (before.prefixes.is_empty() || !before.prefixes.iter().all(is_allowed)) {
-        losses.push(format!(
-            "may send only {}*; its other lines become dead letters",
-            now.prefixes.join("*, ")
-        ));
+        loses(&format!("may send only {}*; its other lines become dead letters", now.prefixes.join("*, ")));
     }
-    losses
 }

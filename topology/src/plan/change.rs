@@ -1,0 +1,97 @@
+//! The effects of a change, and the list that collects them.
+
+use std::time::Duration;
+
+/// Stands for the node of an effect that concerns the whole mesh.
+pub(super) const ALL: &str = "(all)";
+
+/// One effect of a change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// The kind of effect.
+    pub effect: Effect,
+    /// The node that it concerns.
+    pub node: String,
+    /// Describes the effect and the remedy: lower case, no full stop.
+    pub text: String,
+    /// The limit that causes it, if it is one of a spool.
+    pub limit: Option<Limit>,
+}
+
+/// The kind of an effect, with the worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Effect {
+    /// A limit deletes metrics that it kept before.
+    Drop,
+    /// Metrics that wait stay behind.
+    Orphan,
+    /// Clients that got in before are refused, or have to wait.
+    Refuse,
+    /// Metrics take another way.
+    Reroute,
+    /// Something else changes that an operator should know, or has to prepare.
+    Note,
+    /// The node is gone.
+    Stop,
+    /// The node is new.
+    Start,
+    /// Only a restart applies the change.
+    Restart,
+    /// A reload applies the change.
+    Reload,
+}
+
+/// A new or tighter limit. Only the spool can tell how many metrics are beyond it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limit {
+    /// The agent that owns the spool, by its name in the old topology.
+    pub agent: String,
+    /// The backlog, by its name in the old topology. `None`: the whole spool.
+    pub backlog: Option<String>,
+    /// The new bound.
+    pub bound: Bound,
+}
+
+/// The bound of a [`Limit`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bound {
+    /// The bytes on disk of the metrics that wait.
+    Size(u64),
+    /// The time that metrics have waited.
+    Age(Duration),
+    /// The time since held metrics were confirmed.
+    HeldFor(Duration),
+    /// The stored bytes of held metrics.
+    HeldSize(u64),
+}
+
+/// The effects that were found so far.
+#[derive(Default)]
+pub(super) struct Changes(pub(super) Vec<Change>);
+
+impl Changes {
+    pub(super) fn of<'c>(&'c mut self, node: &'c str) -> Effects<'c> {
+        Effects { all: &mut self.0, node }
+    }
+}
+
+/// Adds the effects on one node to the [`Changes`].
+pub(super) struct Effects<'c> {
+    all: &'c mut Vec<Change>,
+    node: &'c str,
+}
+
+impl Effects<'_> {
+    pub(super) fn add(&mut self, effect: Effect, text: impl Into<String>) {
+        self.all.push(Change { effect, node: self.node.to_owned(), text: text.into(), limit: None });
+    }
+
+    pub(super) fn limit(&mut self, effect: Effect, text: String, limit: Limit) {
+        self.all.push(Change { effect, node: self.node.to_owned(), text, limit: Some(limit) });
+    }
+}
+
+/// The limit `now`, if it is new or lower.
+pub(super) fn tighter<T: Ord>(before: Option<T>, now: Option<T>) -> Option<T> {
+    now.filter(|now| before.is_none_or(|before| *now < before))
+}

@@ -22,6 +22,11 @@ impl Fault {
     pub(crate) fn of_file(message: impl Into<String>, fix: impl Into<String>) -> Fault {
         Fault { path: String::new(), line: None, message: message.into(), fix: fix.into() }
     }
+
+    /// A fault of a key, without its line.
+    pub(crate) fn of_key(path: String, message: impl Into<String>, fix: impl Into<String>) -> Fault {
+        Fault { path, ..Fault::of_file(message, fix) }
+    }
 }
 
 impl fmt::Display for Fault {

@@ -188,7 +188,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
         -MARGIN,
         -2.0 * MARGIN
     )?;
-    let title = Escaped(&mesh.name);
+    let title = escaped(&mesh.name);
     writeln!(out, "  <title>Mesh {title}</title>\n  <style>{STYLE}</style>")?;
     writeln!(
         out,
@@ -204,7 +204,7 @@ fn write(out: &mut String, mesh: &Mesh, nodes: &[Node], arrows: &[Arrow]) -> fmt
             && !label.is_empty()
         {
             let (x, y) = ((from.x + to.x) / 2.0, (from.y + to.y) / 2.0 + 4.0);
-            writeln!(out, r#"  <text class="note label" x="{x:.0}" y="{y:.0}">{}</text>"#, Escaped(&label))?;
+            writeln!(out, r#"  <text class="note label" x="{x:.0}" y="{y:.0}">{}</text>"#, escaped(&label))?;
         }
     }
     for ((node, size), center) in nodes.iter().zip(&sizes).zip(&centers) {
@@ -231,9 +231,9 @@ impl Node {
             out,
             r#"  <g class="{class}"><rect x="{x:.0}" y="{y:.0}" width="{width:.0}" height="{height:.0}" rx="5"/><text x="{text_x:.0}" y="{:.0}">{}</text><text class="note" x="{text_x:.0}" y="{:.0}">{}</text></g>"#,
             y + 17.0,
-            Escaped(&self.name),
+            escaped(&self.name),
             y + 32.0,
-            Escaped(&self.note),
+            escaped(&self.note),
         )
     }
 }
@@ -265,23 +265,13 @@ impl Arrow {
         let ways = self.ways.join(", ");
         let patterns = self.patterns.join(" ");
         let what = if patterns.is_empty() { String::new() } else { format!(": {patterns}") };
-        writeln!(out, r#""><title>{}</title></path>"#, Escaped(&format!("{from} to {to}, {ways}{what}")))
+        writeln!(out, r#""><title>{}</title></path>"#, escaped(&format!("{from} to {to}, {ways}{what}")))
     }
 }
 
 /// Writes a text so that XML takes it for text.
-struct Escaped<'a>(&'a str);
-
-impl fmt::Display for Escaped<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.chars().try_for_each(|char| match char {
-            '&' => f.write_str("&amp;"),
-            '<' => f.write_str("&lt;"),
-            '>' => f.write_str("&gt;"),
-            '"' => f.write_str("&quot;"),
-            char => f.write_char(char),
-        })
-    }
+fn escaped(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt.
 
 use crate::Fault;
-use crate::model::{Broker, Database, Encoding, Mesh};
+use crate::model::{Broker, Database, Encoding, Link, Mesh};
 use crate::roads::Roads;
 
 const QUEUE_TYPE: &str = "x-queue-type";
@@ -41,56 +41,39 @@ fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
     of_agents.chain(of_consumers).filter_map(|(path, database)| {
         let Database::Graphite(graphite) = database else { return None };
         let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
-        Some(Fault {
+        let message = format!("{endpoint} is usually carbon's port for pickles, which takes no lines");
+        Some(Fault::of_key(
             path,
-            line: None,
-            message: format!("{endpoint} is usually carbon's port for pickles, which takes no lines"),
-            fix: format!("write its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1),
-        })
+            message,
+            format!("write its LINE_RECEIVER_PORT, usually {}", endpoint.port - 1),
+        ))
     })
 }
 
 /// The links between a listener for remote write and its database that would lose samples.
 fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
-    let (roads, mut faults) = (Roads::of(mesh), Vec::new());
+    let roads = Roads::of(mesh);
+    let mut faults = Vec::new();
     for agent in &mesh.agents {
-        let mut warn = |key: &str, message: String, fix: &str| {
-            faults.push(Fault {
-                path: format!("agents.{}.{key}", agent.name),
-                line: None,
-                message,
-                fix: fix.to_owned(),
-            });
-        };
-        let overtakes = |link: &str| {
-            format!(
+        let path = |key: &str| format!("agents.{}.{key}", agent.name);
+        let overtakes = |key: &str, link: &str| {
+            let message = format!(
                 "after an outage, `{link}` lets fresh samples of remote write overtake older ones, which Prometheus then refuses"
-            )
+            );
+            Fault::of_key(path(key), message, "remove `fresh_first`")
         };
-        for link in
-            agent.forward.iter().filter(|it| it.to.iter().any(|to| roads.carries_requests(&agent.name, to)))
-        {
-            if link.pacing.fresh_first {
-                warn("forward", overtakes(&link.name), "remove `fresh_first`");
-            }
-            if link.encoding == Encoding::Plain
-                || link.encoding == Encoding::Zstd && !link.upstream.is_agent()
-            {
-                let message = format!(
-                    "`{}` carries only lines, without native histograms, exemplars and metadata",
-                    link.name
-                );
-                warn(
-                    "forward",
-                    message,
-                    "give it `encoding: remote_write`, once only current nodes read its metrics",
-                );
+        let is_on_road = |link: &&Link| link.to.iter().any(|to| roads.carries_requests(&agent.name, to));
+        for Link { name, pacing, encoding, upstream, .. } in agent.forward.iter().filter(is_on_road) {
+            faults.extend(pacing.fresh_first.then(|| overtakes("forward", name)));
+            if *encoding == Encoding::Plain || *encoding == Encoding::Zstd && !upstream.is_agent() {
+                let message =
+                    format!("`{name}` carries only lines, without native histograms, exemplars and metadata");
+                let fix = "give it `encoding: remote_write`, once only current nodes read its metrics";
+                faults.push(Fault::of_key(path("forward"), message, fix));
             }
         }
-        for collect in agent.collect.iter().filter(|it| it.pacing.fresh_first) {
-            if roads.carries_requests(&collect.from, &agent.name) {
-                warn("collect", overtakes(&collect.name), "remove `fresh_first`");
-            }
+        for collect in agent.collect.iter().filter(|it| roads.carries_requests(&it.from, &agent.name)) {
+            faults.extend(collect.pacing.fresh_first.then(|| overtakes("collect", &collect.name)));
         }
     }
     faults
@@ -112,24 +95,18 @@ fn classic_queue(broker: &Broker) -> Option<Fault> {
 }
 
 fn dropping(broker: &Broker) -> impl Iterator<Item = Fault> {
-    let refuses = broker
-        .stomp
-        .send_headers
-        .iter()
-        .any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
+    let headers = &broker.stomp.send_headers;
+    let refuses =
+        headers.iter().any(|(name, value)| name == "x-overflow" && value.starts_with("reject-publish"));
     let is_dropping = move |name: &str, value: &str| match name {
         // A subscriber of a stream begins behind its last message.
         QUEUE_TYPE => value == "stream",
         "x-max-length" | "x-max-length-bytes" if refuses => false,
         _ => DROPPING.contains(&name) && value != "false",
     };
-    broker.stomp.send_headers.iter().filter(move |(name, value)| is_dropping(name, value)).map(|(name, _)| {
-        Fault {
-            path: format!("brokers.{}.headers.send.{name}", broker.name),
-            line: None,
-            message: "the broker drops confirmed metrics if no consumer takes them in time".to_owned(),
-            fix: "remove the header".to_owned(),
-        }
+    headers.iter().filter(move |(name, value)| is_dropping(name, value)).map(|(name, _)| {
+        let message = "the broker drops confirmed metrics if no consumer takes them in time";
+        Fault::of_key(format!("brokers.{}.headers.send.{name}", broker.name), message, "remove the header")
     })
 }
 

@@ -15,15 +15,15 @@ pub struct Paths<'m> {
     before: HashMap<&'m str, Vec<&'m str>>,
     /// For each node, the nodes that dial it, and whether they bring metrics.
     dialers: HashMap<&'m str, BTreeMap<&'m str, bool>>,
-    /// For each queue of a node, the nodes that drain it.
-    drains: HashMap<(&'m str, &'m str), Vec<(&'m str, Pacing)>>,
+    /// For each queue of a node, the nodes that fetch it.
+    fetchers: HashMap<(&'m str, &'m str), Vec<(&'m str, Pacing)>>,
 }
 
 impl<'m> Paths<'m> {
     /// Sorts the links of `mesh`.
     pub fn of(mesh: &'m Mesh) -> Self {
-        let (agents, before, dialers, drains) = Default::default();
-        let mut paths = Self { mesh, agents, before, dialers, drains };
+        let (agents, before, dialers, fetchers) = Default::default();
+        let mut paths = Self { mesh, agents, before, dialers, fetchers };
         for (place, agent) in mesh.agents.iter().enumerate() {
             paths.agents.insert(&agent.name, place);
             for to in agent.forward.iter().flat_map(|link| &link.to) {
@@ -32,18 +32,18 @@ impl<'m> Paths<'m> {
             }
             for collect in &agent.collect {
                 paths.before.entry(&agent.name).or_default().push(&collect.from);
-                paths.add_drain(&agent.name, (&collect.from, &collect.queue), collect.pacing);
+                paths.add_fetcher(&agent.name, (&collect.from, &collect.queue), collect.pacing);
             }
         }
         for consumer in &mesh.consumers {
-            paths.add_drain(&consumer.name, (&consumer.from, &consumer.queue), consumer.pacing);
+            paths.add_fetcher(&consumer.name, (&consumer.from, &consumer.queue), consumer.pacing);
         }
         paths
     }
 
-    fn add_drain(&mut self, by: &'m str, (from, queue): (&'m str, &'m str), pacing: Pacing) {
+    fn add_fetcher(&mut self, by: &'m str, (from, queue): (&'m str, &'m str), pacing: Pacing) {
         self.dialers.entry(from).or_default().entry(by).or_insert(false);
-        self.drains.entry((from, queue)).or_default().push((by, pacing));
+        self.fetchers.entry((from, queue)).or_default().push((by, pacing));
     }
 
     /// The whole mesh.
@@ -56,9 +56,9 @@ impl<'m> Paths<'m> {
         self.agents.get(name).map(|&place| &self.mesh.agents[place])
     }
 
-    /// The nodes that drain a queue of `node`, each with its pace: first the agents, then the consumers.
+    /// The nodes that fetch a queue of `node`, each with its pace: first the agents, then the consumers.
     pub fn drains<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, Pacing)] {
-        self.drains.get(&(node, queue)).map(Vec::as_slice).unwrap_or_default()
+        self.fetchers.get(&(node, queue)).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// The agents whose metrics pass through `node`, sorted by name. They include `node` if it is an agent.
@@ -77,7 +77,7 @@ impl<'m> Paths<'m> {
 
     /// The agents whose every batch reaches `agent` whole and over other agents only, sorted by name. If a
     /// batch of theirs does not arrive, it is missing. A path with a choice does not count: a failover list,
-    /// a `match`, several nodes that drain the same queue, or a broker. Nor does one through rules or a ring.
+    /// a `match`, several nodes that fetch the same queue, or a broker. Nor does one through rules or a ring.
     pub fn complete_origins(&self, agent: &str) -> Vec<String> {
         let (mut complete_origins, mut to_see) = (BTreeSet::new(), vec![agent]);
         while let Some(to) = to_see.pop() {
@@ -243,7 +243,7 @@ consumers: { c: { from: shared, graphite: [g] }, d: { from: eu, graphite: [g] } 
     }
 
     #[test]
-    fn an_agent_that_others_drain_serves_subscribers() {
+    fn an_agent_that_others_fetch_from_serves_subscribers() {
         let mesh = Topology::parse(TEXT).unwrap();
         let serves: Vec<_> =
             mesh.agents.iter().filter(|agent| agent.serve).map(|agent| agent.name.as_str()).collect();

@@ -25,7 +25,7 @@ pub struct MeshView {
     pub complete_origins: Vec<String>,
     /// The [origins](Paths::origins) of each node that this agent collects from.
     pub collected: BTreeMap<String, Vec<String>>,
-    /// For each of `queues`, the nodes that [drain](Paths::drains) it here.
+    /// For each of `queues`, the nodes that [fetch](Paths::drains) it here.
     pub drains: Vec<Vec<(String, Pacing)>>,
 }
 
@@ -51,7 +51,7 @@ impl Paths<'_> {
     /// Fills the fields of `view` that differ from agent to agent.
     pub(crate) fn add_surroundings(&self, node: &str, view: MeshView) -> MeshView {
         let Some(agent) = self.agent(node) else { return view };
-        let drains = |queue: &Queue| {
+        let fetchers = |queue: &Queue| {
             self.drains(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
         };
         let mut collected = BTreeMap::new();
@@ -63,7 +63,7 @@ impl Paths<'_> {
             neighbours: self.neighbours(node),
             complete_origins: self.complete_origins(node),
             collected,
-            drains: self.mesh().queues.iter().map(drains).collect(),
+            drains: self.mesh().queues.iter().map(fetchers).collect(),
             ..view
         }
     }

@@ -4,30 +4,23 @@
 //! `read` turns each node into a draft. `compare` checks the rules that concern several nodes. `resolve`
 //! turns names into addresses, and the drafts into the model. Each of them uses only those before it.
 //!
-//! A draft holds the model of its node, as far as that needs no other node. A faulty value has its default there. Beside
+//! A draft has the model of its node, as far as that needs no other node. A faulty value has its default there. Beside
 //! it, the draft keeps only the values on which other checks depend, so that one mistake gives one fault.
 
 mod compare;
 mod read;
 mod resolve;
 
-use compare::dialers::Dialers;
-use compare::ports::Ports;
-use compare::{cycles, spool_dirs};
-use read::agents::AgentDraft;
-use read::consumers::ConsumerDraft;
-use read::fault_list::{Checked, FaultList, by_ref};
-use read::node_index::{Kind, NodeIndex};
+use read::drafts::Drafts;
 use read::section::Section;
-use read::shape::{Key, Shape};
-use read::value::Value;
+use read::value::{Checked, FaultList, Value, by_ref};
 use read::{agents, brokers, consumers, queues};
-use resolve::{Logins, Upstreams};
 
-pub(crate) use read::{addresses, machines, measures, prometheus, shape};
+pub(crate) use read::section::{Key, Shape};
+pub(crate) use read::{addresses, measures, prometheus};
 
 use crate::fault::Fault;
-use crate::model::{Broker, LinkQueue, Mesh, Queue};
+use crate::model::Mesh;
 use crate::yaml::{Document, Node};
 
 /// The keys at the top of the file.
@@ -82,117 +75,68 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
     if *root.node() == Node::Null {
         return Err(root.fault("is empty", "begin with `mesh: NAME` and an agent under `agents`"));
     }
-    let top = Section::open(root.clone(), KEYS)?;
-    let name_mend = "name the mesh; the name travels with every batch";
-    let name = top.need("mesh", name_mend, Value::name);
+    let top = Section::open(root, KEYS)?;
+    let name = top.need("mesh", "name the mesh; the name travels with every batch", Value::name);
     let queue = top.read("queue", queues::destination);
-    let queue = queue.map(|queue| queue.unwrap_or_else(|| QUEUE.to_owned()));
     let self_metrics = top.read("self_metrics", Value::switch);
-    let node_index = NodeIndex::read(&top);
-    if !node_index.has(Kind::Agent) && !node_index.has(Kind::Consumer) {
-        let message = "there is no agent and no consumer to run";
-        top.at().fault_at("agents", message, "add one, such as `edge: {}`");
-    }
-
-    let default_queue = queue.as_deref().unwrap_or(QUEUE);
+    let default_queue = queue.iter().flatten().next().map_or(QUEUE, String::as_str);
     let queues = queues::read(&top, default_queue).and_then(|queues| by_ref(&queue).map(|_| queues));
-    let known_queues = queues.as_deref().unwrap_or_default();
-    let drafts = Drafts::read(&node_index, known_queues);
-    let dialers = drafts.dialers();
-    drafts.check_shared(known_queues, &dialers);
-    compare::queues::check_limits(&top, known_queues, &drafts.readable());
-    let upstreams = drafts.upstreams(&node_index, default_queue, known_queues, &dialers);
-    let mut agents: Vec<_> = drafts.readable().into_iter().map(|agent| upstreams.agent(agent)).collect();
-    let mut consumers = Vec::new();
-    for draft in drafts.consumers.iter().flatten() {
-        let Some(consumer) = upstreams.consumer(draft) else { continue };
-        match upstreams.ring_agent(draft, &consumer) {
-            Some(agent) => agents.push(agent),
-            None => consumers.push(consumer),
-        }
+    let drafts = Drafts::read(&top, queues.as_deref().unwrap_or_default());
+    let has_nodes = |at: &Value<'_>| matches!(at.node(), Node::Map(nodes) if !nodes.is_empty());
+    if !top.all("agents").chain(top.all("consumers")).any(has_nodes) {
+        top.fault("agents", "there is no agent and no consumer to run", "add one, such as `edge: {}`");
     }
+    compare::check(&top, &drafts);
+    let (agents, consumers) = resolve::nodes(&drafts, default_queue);
     let mut mesh = Mesh {
+        name: name?,
         queue: default_queue.to_owned(),
-        queues: queues?,
         self_metrics: self_metrics?.unwrap_or(true),
-        brokers: drafts.brokers.into_iter().flat_map(|(_, broker)| broker).collect(),
+        brokers: drafts.brokers.all,
         agents,
         consumers,
-        name: name?,
+        queues: queues?,
     };
     crate::roads::keep_order(&mut mesh);
     Ok(mesh)
-}
-
-/// All nodes, as far as each can be read without the others.
-struct Drafts<'c> {
-    brokers: Vec<(&'c str, Checked<Broker>)>,
-    agents: Vec<(&'c str, Checked<AgentDraft<'c>>)>,
-    consumers: Vec<Checked<ConsumerDraft<'c>>>,
-}
-
-impl<'c> Drafts<'c> {
-    fn read(node_index: &NodeIndex<'c>, queues: &[Queue]) -> Drafts<'c> {
-        Drafts {
-            brokers: node_index.each(Kind::Broker, |name, at| (name, brokers::read(name, at))),
-            agents: node_index.each(Kind::Agent, |name, at| (name, AgentDraft::read(name, at, queues))),
-            consumers: node_index.each(Kind::Consumer, ConsumerDraft::read),
-        }
-    }
-
-    fn dialers(&self) -> Dialers<'c> {
-        let consumers: Vec<_> = self.consumers.iter().flatten().collect();
-        Dialers::of(&self.readable(), &consumers)
-    }
-
-    fn readable(&self) -> Vec<&AgentDraft<'c>> {
-        self.agents.iter().filter_map(|(_, agent)| agent.as_ref().ok()).collect()
-    }
-
-    /// Reports two nodes of one machine with the same port or spool directory, metrics that go in a circle,
-    /// and metrics that have nowhere to go.
-    fn check_shared(&self, queues: &[Queue], dialers: &Dialers<'_>) {
-        let agents = self.readable();
-        let mut ports = Ports::default();
-        agents.iter().for_each(|agent| ports.take(&agent.node));
-        self.consumers.iter().flatten().for_each(|consumer| ports.take(&consumer.node));
-        spool_dirs::check(&agents);
-        let urls =
-            self.brokers.iter().map(|(name, broker)| (*name, broker.as_ref().map(|it| &*it.stomp.endpoints)));
-        let brokers: Vec<_> = urls.map(|(name, urls)| (name, urls.unwrap_or_default())).collect();
-        let consumers: Vec<_> = self.consumers.iter().flatten().collect();
-        cycles::check(&agents, &consumers, &brokers, queues);
-        for agent in &agents {
-            compare::queues::check_carried(agent, queues, dialers);
-        }
-    }
-
-    fn upstreams<'m>(
-        &'m self,
-        node_index: &'m NodeIndex<'c>,
-        queue: &'m str,
-        queues: &'m [Queue],
-        dialers: &'m Dialers<'c>,
-    ) -> Upstreams<'m, 'c> {
-        let brokers =
-            self.brokers.iter().map(|(name, broker)| (*name, by_ref(broker).map(|broker| &broker.stomp)));
-        let agents = self.agents.iter().map(|(name, agent)| (*name, by_ref(agent)));
-        let (brokers, agents) = (brokers.collect(), agents.collect());
-        let logins =
-            self.readable().into_iter().filter_map(|it| Some((it.node.name, Logins::of(it)?))).collect();
-        let carried =
-            |queue: &Queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() };
-        let all_carried = queues.iter().map(carried).collect();
-        Upstreams { node_index, brokers, agents, logins, queue, queues, all_carried, dialers }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Topology;
-    use crate::check::shape::tests::fits;
+
     use crate::tests::check;
+
+    /// Whether a value has the form that the schema describes. Every topology that a test of this crate accepts must fit,
+    /// so the descriptions cannot be stricter than the parser.
+    fn fits(node: &Node, shape: Shape) -> bool {
+        match (shape, node) {
+            (Shape::Text | Shape::Scalar, Node::Text(_)) => true,
+            (Shape::Scalar, Node::Number(_) | Node::Flag(_)) => true,
+            (Shape::Flag | Shape::Switch, Node::Flag(_)) => true,
+            (Shape::Switch, Node::Text(text)) => text == "on" || text == "off",
+            (Shape::Count(most), Node::Number(number)) => {
+                number.parse().is_ok_and(|number: usize| (1..=most).contains(&number))
+            }
+            (Shape::Choice(words), Node::Text(text)) => words.words().contains(&&**text),
+            (Shape::Map(_) | Shape::Names(_), Node::Null) => true,
+            (Shape::Map(keys), Node::Map(entries)) => {
+                let known = |name: &str| keys.iter().find(|key| key.name == name);
+                let has = |key: &Key| entries.iter().any(|(name, _)| name == key.name);
+                keys.iter().all(|key| !key.is_required || has(key))
+                    && entries
+                        .iter()
+                        .all(|(name, value)| known(name).is_some_and(|key| fits(&value.node, key.shape)))
+            }
+            (Shape::Names(each), Node::Map(entries)) => {
+                entries.iter().all(|(_, value)| fits(&value.node, *each))
+            }
+            (Shape::List(each), Node::List(items)) => items.iter().all(|item| fits(&item.node, *each)),
+            (Shape::AnyOf(shapes), _) => shapes.iter().any(|shape| fits(node, *shape)),
+            _ => false,
+        }
+    }
 
     /// Checks that the schema accepts a file that the parser accepts.
     pub(super) fn check_schema(root: &Node) {

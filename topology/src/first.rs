@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use crate::check::machines::is_loopback;
 use crate::check::{addresses, prometheus};
-use crate::model::{Endpoint, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT};
+use crate::model::{Endpoint, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
 use crate::names::{NAME_RULE, is_name, plain};
 
 /// The name of the broker.
@@ -41,19 +40,22 @@ impl NextHop {
     ///
     /// Says what is wrong with it, and what helps.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let hop = |protocol, endpoint| Self { protocol, url: text.to_owned(), endpoint };
-        let parsed = addresses::split_scheme(text).and_then(|parts| match parts {
-            None | Some(("graphite", _)) => addresses::graphite(text)
-                .map(|it| Some(Self { url: format!("graphite://{it}"), ..hop(Scheme::Graphite, it) })),
-            Some((scheme, _)) if scheme.starts_with("stomp") => {
-                addresses::broker_url(text).map(|(it, _)| Some(hop(Scheme::Stomp, it)))
+        let hop = |protocol, endpoint| Ok(Self { protocol, url: text.to_owned(), endpoint });
+        match addresses::split_scheme(text)? {
+            None | Some(("graphite", _)) => {
+                let endpoint = addresses::graphite(text)?;
+                Ok(Self { protocol: Scheme::Graphite, url: format!("graphite://{endpoint}"), endpoint })
             }
-            Some(_) => Ok(prometheus::url(text)?.map(|url| hop(Scheme::Prometheus, url.endpoint))),
-        });
-        parsed.map_err(|fault| format!("{}; {}", fault.message, fault.fix))?.ok_or_else(|| {
-            let fix = "write graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
-            format!("`{}` is no broker and no database; {fix}", plain(text))
-        })
+            Some((scheme, _)) if scheme.starts_with("stomp") => {
+                hop(Scheme::Stomp, addresses::broker_url(text)?.0)
+            }
+            Some(_) => {
+                let fix =
+                    "write graphite://HOST:PORT, stomp://HOST:PORT or prometheus+https://HOST/api/v1/write";
+                let unknown = || format!("`{}` is no broker and no database; {fix}", plain(text));
+                hop(Scheme::Prometheus, prometheus::url(text)?.ok_or_else(unknown)?.endpoint)
+            }
+        }
     }
 
     /// As [`NextHop::parse`], for a database.
@@ -99,7 +101,7 @@ pub struct First {
     pub to: NextHop,
     /// The user at the next hop.
     pub login: Option<String>,
-    /// The database into which a consumer drains the broker.
+    /// The database into which a consumer writes the metrics of the broker.
     pub consumer: Option<NextHop>,
     /// Whether other hosts may send metrics.
     pub open: bool,

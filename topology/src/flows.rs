@@ -2,11 +2,10 @@
 
 use std::net::SocketAddr;
 
-use crate::check::machines::{Machine, is_loopback};
 use crate::groups::grouped;
 use crate::model::{
-    Agent, Consumer, Database, Endpoint, Entry, ListenKey, Mesh, Node, PollTarget, Protocol, Proxy,
-    StompUpstream, Transport, Upstream,
+    Agent, Consumer, Database, Endpoint, Entry, ListenKey, Machine, Mesh, Node, PollTarget, Protocol, Proxy,
+    StompUpstream, Transport, Upstream, is_loopback,
 };
 
 /// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.

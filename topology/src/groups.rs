@@ -16,3 +16,14 @@ pub(crate) fn grouped<K: Hash + Eq + Clone, V>(items: impl IntoIterator<Item = (
     }
     groups
 }
+
+/// Each value whose key came before, with the first value of that key.
+pub(crate) fn repeats<K: Hash + Eq, V: Copy>(
+    items: impl IntoIterator<Item = (K, V)>,
+) -> impl Iterator<Item = (V, V)> {
+    let mut firsts = HashMap::new();
+    items.into_iter().enumerate().filter_map(move |(number, (key, value))| {
+        let (first_number, first) = *firsts.entry(key).or_insert((number, value));
+        (first_number != number).then_some((value, first))
+    })
+}

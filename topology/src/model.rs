@@ -5,6 +5,7 @@
 mod label_template;
 mod listen;
 mod lookup;
+mod machine;
 mod name_template;
 mod node;
 mod paths;
@@ -27,6 +28,7 @@ pub(crate) use label_template::LabelPart;
 pub use label_template::{LabelTemplate, Series};
 pub use listen::*;
 pub use lookup::NoSuchNode;
+pub(crate) use machine::{ListenerIndex, Machine, is_loopback};
 pub(crate) use name_template::NamePart;
 pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
 pub use node::{Entry, Node};
@@ -206,7 +208,7 @@ pub struct Exporter {
     pub tls: TlsClient,
     /// The user for Basic authentication.
     pub login: Option<String>,
-    /// The file with the passcode. Without a login, it holds a bearer token.
+    /// The file with the passcode. Without a login, it has a bearer token.
     pub passcode_file: Option<PathBuf>,
 }
 
@@ -290,7 +292,7 @@ pub struct Neighbour {
     /// Its name.
     pub name: String,
     /// Whether its own figures come here every minute. They may go elsewhere if it has a choice: a failover
-    /// list, a `match`, or several nodes that drain it.
+    /// list, a `match`, or several nodes that fetch from it.
     pub reports: bool,
 }
 
@@ -438,22 +440,22 @@ pub enum Encoding {
     RemoteWrite,
 }
 
-/// A process that drains a queue of a broker or agent into a database.
+/// A process that fetches a queue of a broker or agent, and writes it into a database.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Consumer {
     /// The key under `consumers`.
     pub name: String,
     /// The name or address of the machine that it runs on.
     pub host: Option<String>,
-    /// The name of the node it drains.
+    /// The name of the node that it fetches from.
     pub from: String,
     /// How to connect to the broker or agent that `from` names.
     pub broker: StompUpstream,
-    /// The queue it drains.
+    /// The queue that it fetches.
     pub queue: String,
     /// The database that it writes to.
     pub database: Database,
-    /// The rules for all metrics that it drains, in order.
+    /// The rules for all metrics that it fetches, in order.
     pub rules: Vec<Rule>,
     /// How fast it may write, and in which order.
     pub pacing: Pacing,

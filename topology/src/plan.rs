@@ -12,8 +12,7 @@ mod settings;
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
-use crate::check::machines::Machine;
-use crate::model::{Entry, Mesh, MeshView, Node, Paths, untagged};
+use crate::model::{Entry, Machine, Mesh, MeshView, Node, Paths, untagged};
 use crate::route::{Hop, Hops, Stop};
 use change::Effect::{Orphan, Reload, Reroute, Restart, Start};
 use change::{ALL, Changes, Effects};
@@ -345,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_that_nobody_drains_any_more_is_an_orphan() {
+    fn a_queue_that_nobody_fetches_any_more_is_an_orphan() {
         let text = |consumer| format!("{}\nconsumers: {{ {consumer} }}", agent("forward: { to: eu }"));
         check(
             &text("c: { from: eu, graphite: [g] }"),

@@ -7,11 +7,10 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::mem::discriminant;
 
-use crate::check::machines::{self, ListenerIndex};
 use crate::groups::grouped;
 use crate::model::{
-    Database, Endpoint, Link, LinkFilter, Mesh, Paths, Pattern, Protocol, QueueLink, Routes, Rule, Ruling,
-    Upstream, User, try_rules,
+    Database, Endpoint, Link, LinkFilter, ListenerIndex, Mesh, Paths, Pattern, Protocol, QueueLink, Routes,
+    Rule, Ruling, Upstream, User, is_loopback, try_rules,
 };
 
 /// A place where a metric can be.
@@ -337,7 +336,7 @@ impl Mesh {
             let agents = listeners.behind(std::slice::from_ref(endpoint), host);
             match (agents.first().filter(|_| matches!(database, Database::Graphite(_))), host) {
                 (Some(node), _) => Stop::Queue { node, queue: &self.queue },
-                (None, Some(host)) if machines::is_loopback(&endpoint.host) => {
+                (None, Some(host)) if is_loopback(&endpoint.host) => {
                     Stop::Database(database.kind(), Endpoint { host: host.to_owned(), port: endpoint.port })
                 }
                 (None, _) => Stop::Database(database.kind(), endpoint.clone()),

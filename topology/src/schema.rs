@@ -2,8 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::check;
-use crate::check::shape::{Key, Shape};
+use crate::check::{self, Key, Shape};
 
 /// The schema, made from the keys that the parser accepts.
 pub fn schema() -> Value {
@@ -37,7 +36,7 @@ fn value(shape: Shape) -> Value {
         // Some YAML readers take `on` for a flag.
         Shape::Switch => json!({ "enum": ["on", "off", true, false] }),
         Shape::Count(most) => json!({ "type": "integer", "minimum": 1, "maximum": most }),
-        Shape::Choice(words) => json!({ "enum": words }),
+        Shape::Choice(words) => json!({ "enum": words.words() }),
         Shape::Map(keys) => map(keys),
         Shape::Names(each) => json!({ "type": ["object", "null"], "additionalProperties": value(*each) }),
         Shape::List(each) => json!({ "type": "array", "items": value(*each) }),

@@ -3,8 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::check::addresses;
-use crate::check::machines::Machine;
-use crate::model::{Endpoint, HttpUrl, Listen, Mesh, Protocol};
+use crate::model::{Endpoint, HttpUrl, Listen, Machine, Mesh, Protocol};
 
 /// The Prometheus that scrapes a mesh.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,7 +42,7 @@ pub enum Unreachable {
 ///
 /// Says what is wrong with it, and what helps.
 pub fn parse_url(text: &str) -> Result<HttpUrl, String> {
-    let url = addresses::exporter(text).map_err(|fault| format!("{}; {}", fault.message, fault.fix))?;
+    let url = addresses::exporter(text)?;
     let has_no_path = ["/", "/metrics"].contains(&&*url.path);
     has_no_path.then_some(url).ok_or_else(|| "it has a path; end it behind the port".to_owned())
 }

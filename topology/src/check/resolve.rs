@@ -1,9 +1,274 @@
-//! Builds the model from the drafts. The names of nodes become addresses.
+//! Builds the model from the drafts. It resolves the targets of links from names to addresses; no other code looks them up.
 
 mod admission;
-mod consumers;
 mod reach;
-mod upstreams;
 
-pub(crate) use admission::Logins;
-pub(crate) use upstreams::Upstreams;
+use std::slice;
+use std::sync::Arc;
+
+use super::read::agents::AgentDraft;
+use super::read::brokers::VHOST;
+use super::read::collects::{self, CollectDraft};
+use super::read::consumers::ConsumerDraft;
+use super::read::dials::DialDraft;
+use super::read::drafts::Drafts;
+use super::read::links::{self, LinkDraft, Named, Target};
+use super::read::nodes::NodeDraft;
+use super::read::value::{Checked, Reported, Value, by_ref, every};
+use super::read::{proxies, queues};
+use crate::model::{
+    Agent, Collect, Consumer, Database, Encoding, Link, LinkQueue, Pacing, Queue, Ring, RingPlace,
+    StompUpstream, Store, TlsClient, Upstream,
+};
+use crate::names::plain;
+use admission::{LinkUse, Logins};
+use reach::reach;
+
+/// The agents and the consumers of the model. `queue` is the default destination. A node or a link with a fault is left out.
+pub(super) fn nodes(drafts: &Drafts<'_>, queue: &str) -> (Vec<Agent>, Vec<Consumer>) {
+    let carried = |queue: &Queue| LinkQueue { queue: queue.name.clone(), destination: queue.name.clone() };
+    let all_carried = drafts.queues.iter().map(carried).collect();
+    let resolver = Resolver { drafts, logins: Logins::of(drafts), queue, all_carried };
+    let mut agents: Vec<_> = drafts.agents.all.iter().map(|draft| resolver.agent(draft)).collect();
+    let mut consumers = Vec::new();
+    for draft in &drafts.consumers.all {
+        let Some(consumer) = resolver.consumer(draft) else { continue };
+        match resolver.ring_agent(draft, &consumer) {
+            Some(agent) => agents.push(agent),
+            None => consumers.push(consumer),
+        }
+    }
+    (agents, consumers)
+}
+
+struct Resolver<'d> {
+    drafts: &'d Drafts<'d>,
+    logins: Logins<'d>,
+    queue: &'d str,
+    /// The list of queues that all links without a `queue` share.
+    all_carried: Arc<[LinkQueue]>,
+}
+
+impl Resolver<'_> {
+    fn agent(&self, draft: &AgentDraft<'_>) -> Agent {
+        let AgentDraft { node, links, collects, users, .. } = draft;
+        let forward = links.iter().flat_map(|link| self.links(node, link)).flatten().collect();
+        collects::check_names(links, collects);
+        let collect = collects.iter().flat_map(|collect| self.collect(node, collect)).collect();
+        // A user with `role: node` must be a node that dials the agent.
+        for (other, at) in users.iter().flat_map(|user| &user.node) {
+            if !self.drafts.dials.contains(&(other, node.name)) {
+                let ways = "none forwards to it, collects from it or drains it";
+                let message = format!("no node `{}` dials `{}`: {ways}", plain(other), node.name);
+                at.fault(message, "name the one that does in `node`, or remove the role");
+            }
+        }
+        Agent {
+            forward,
+            collect,
+            serve: self.drafts.serves(draft).unwrap_or_default(),
+            ..draft.model.clone()
+        }
+    }
+
+    /// Completes a link. A ring gives one link for each store.
+    fn links(&self, agent: &NodeDraft<'_>, draft: &LinkDraft<'_>) -> Checked<Vec<Link>> {
+        let mut link = draft.model.clone();
+        if let Ok(Target::Nodes(nodes)) = &draft.target {
+            link.to = nodes.iter().map(|(name, _)| (*name).to_owned()).collect();
+            link.upstream = Upstream::Stomp(self.stomp(agent, draft, nodes)?);
+        }
+        if link.upstream.is_agent() && !draft.dial.section.has("encoding") {
+            link.encoding = Encoding::Zstd;
+        }
+        link.queues = match (draft.queue.clone()?, self.drafts.queues) {
+            (None, _) => Arc::clone(&self.all_carried),
+            (Some(destination), [only]) => Arc::new([LinkQueue { queue: only.name.clone(), destination }]),
+            (Some(destination), _) => Arc::new([LinkQueue { queue: destination.clone(), destination }]),
+        };
+        Ok(if let Ok(Target::Ring(ring)) = &draft.target { links_of_ring(&link, ring) } else { vec![link] })
+    }
+
+    fn stomp(
+        &self,
+        agent: &NodeDraft<'_>,
+        link: &LinkDraft<'_>,
+        nodes: &[Named<'_>],
+    ) -> Checked<StompUpstream> {
+        if let Some((name, at)) = nodes.iter().find(|(name, _)| *name == agent.name) {
+            let fix = "name the broker or agent that comes next";
+            return Err(at.fault(format!("`{name}` would forward to itself"), fix));
+        }
+        let upstream = self.dial(agent, &link.dial, nodes)?;
+        if let Some(queue) = by_ref(&link.queue)? {
+            self.check_taken(&link.dial, nodes[0].0, queue)?;
+        }
+        let link_use = LinkUse::Send(link, self.drafts.queues);
+        nodes.iter().for_each(|to| self.logins.check(agent.name, to, &upstream, link_use));
+        Ok(upstream)
+    }
+
+    /// Checks the `queue` of `dial`. An agent has only the queues of the mesh, but a broker may have any.
+    fn check_taken(&self, dial: &DialDraft<'_>, far_end: &str, queue: &str) -> Checked<()> {
+        let Drafts { agents, queues, .. } = self.drafts;
+        if agents.get(far_end).is_none() || queues::has(queues, queue) {
+            return Ok(());
+        }
+        let message =
+            format!("agent `{}` takes {} and no other destination", plain(far_end), queues::listed(queues));
+        let fix = if queues.len() == 1 { "remove the key" } else { "name one of these" };
+        Err(dial.section.fault("queue", message, fix))
+    }
+
+    fn collect(&self, agent: &NodeDraft<'_>, collect: &CollectDraft<'_>) -> Checked<Collect> {
+        let CollectDraft { from: from @ (name, at), dial, pacing, .. } = collect;
+        if *name == agent.name {
+            return Err(at.fault(format!("`{name}` would collect from itself"), "name another node"));
+        }
+        let queue = collect.queue.clone()?.unwrap_or_else(|| self.queue.to_owned());
+        let upstream = self.dial(agent, dial, slice::from_ref(from))?;
+        self.logins.check(agent.name, from, &upstream, LinkUse::Subscribe(&queue));
+        Ok(Collect {
+            name: collect.name.clone()?,
+            from: (*name).to_owned(),
+            upstream,
+            queue,
+            pacing: *pacing,
+        })
+    }
+
+    /// Completes a consumer with the node that it fetches from.
+    fn consumer(
+        &self,
+        ConsumerDraft { model, node, dial, from, .. }: &ConsumerDraft<'_>,
+    ) -> Option<Consumer> {
+        let from = from.as_ref().ok()?;
+        let broker = self.dial(node, dial, slice::from_ref(from));
+        let queue =
+            dial.section.read("queue", queues::destination).ok()?.unwrap_or_else(|| self.queue.to_owned());
+        let broker = self.check_taken(dial, from.0, &queue).and(broker).ok()?;
+        self.logins.check(node.name, from, &broker, LinkUse::Subscribe(&queue));
+        Some(Consumer { from: from.0.to_owned(), broker, queue, ..model.clone()? })
+    }
+
+    /// Builds the agent that does the work of a consumer with a ring. `None` for other consumers.
+    fn ring_agent(&self, draft: &ConsumerDraft<'_>, consumer: &Consumer) -> Option<Agent> {
+        let (ring, spool) = draft.ring.as_ref()?;
+        let Consumer { name, host, from, broker, queue, database, rules, pacing, listen, tls, client_tls } =
+            consumer.clone();
+        if !queues::has(self.drafts.queues, &queue) {
+            let message = "is no queue of the mesh, and a consumer with a ring needs a backlog for it";
+            draft.dial.section.fault("queue", message, "add it to `queues`");
+        }
+        // Its own figures take the default queue.
+        let carried = self.all_carried.iter().filter(|it| it.queue == self.queue || it.queue == queue);
+        let link = Link {
+            name: links::RING.to_owned(),
+            upstream: Upstream::Database(database),
+            queues: carried.cloned().collect(),
+            when_full: spool.settings.when_full,
+            pacing,
+            ..Link::default()
+        };
+        let pacing = Pacing { max_rate: None, ..pacing };
+        Some(Agent {
+            name,
+            host,
+            listen,
+            tls,
+            client_tls,
+            spool: spool.settings.clone(),
+            forward: links_of_ring(&link, ring),
+            collect: vec![Collect { name: from.clone(), from, upstream: broker, queue, pacing }],
+            rules,
+            is_consumer: true,
+            ..Agent::default()
+        })
+    }
+
+    /// How `node` connects to the brokers or agents `to`, which are in failover order and never none.
+    fn dial(&self, node: &NodeDraft<'_>, dial: &DialDraft<'_>, to: &[Named<'_>]) -> Checked<StompUpstream> {
+        let host = by_ref(&node.host)?.as_deref();
+        let of_node = node.client_tls()?;
+        let of_link = dial.tls.clone()?;
+        let mut upstream = join(to, every(to.iter().map(|to| self.far_end(to, node.name, host)))?)?;
+        if let Some(of_far_end) = upstream.tls.take() {
+            // The node's own certificate is for agents only. A broker may trust other CAs than the mesh does.
+            let own_identity = of_node.identity.filter(|_| upstream.is_agent);
+            upstream.tls = Some(TlsClient {
+                ca: of_link.ca.or(of_far_end.ca).or(of_node.ca),
+                identity: of_link.identity.or(of_far_end.identity).or(own_identity),
+            });
+        } else if let Some(at) = dial.section.get("tls").filter(|_| !dial.is_tls_shared) {
+            return Err(unused_tls(at, to[0].0, upstream.is_agent));
+        }
+        upstream.prefer_first = dial.prefer_first.unwrap_or(upstream.prefer_first);
+        upstream.proxy = proxies::read(&dial.section, &upstream.endpoints)?;
+        dial.credentials.clone()?.override_in(&mut upstream, &dial.section)?;
+        Ok(upstream)
+    }
+
+    /// A broker or an agent, as the node `from` on `host` reaches it. It uses TLS if an agent has a TLS listener.
+    fn far_end(&self, (name, at): &Named<'_>, from: &str, host: Option<&str>) -> Checked<StompUpstream> {
+        let Drafts { brokers, agents, index, .. } = self.drafts;
+        if let Some(broker) = brokers.get(name) {
+            return Ok(broker?.stomp.clone());
+        }
+        let Some(agent) = agents.get(name) else { return Err(index.missing(at, name, from)) };
+        let (endpoint, is_tls) = reach(agent?, host, at)?;
+        Ok(StompUpstream {
+            endpoints: vec![endpoint],
+            vhost: VHOST.to_owned(),
+            tls: is_tls.then(TlsClient::default),
+            is_agent: true,
+            ..StompUpstream::default()
+        })
+    }
+}
+
+/// Reports TLS settings for an upstream that is not reached over TLS.
+fn unused_tls(at: &Value<'_>, name: &str, is_agent: bool) -> Reported {
+    let name = plain(name);
+    let fix = if is_agent {
+        format!("add `stomp+tls: 0.0.0.0:61614` to the `listen` of `{name}`, or remove the key")
+    } else {
+        "write stomp+tls:// in its `urls`, or remove the key".to_owned()
+    };
+    at.fault(format!("has no effect on `{name}`, which is not reached over TLS"), fix)
+}
+
+/// Joins the upstreams of the `nodes` of a failover list into one.
+fn join(nodes: &[Named<'_>], each: Vec<StompUpstream>) -> Checked<StompUpstream> {
+    for (upstream, (name, at)) in each.iter().zip(nodes) {
+        if nodes.len() > 1 && !upstream.is_agent {
+            return Err(at.wrong(
+                name,
+                "is a broker in a failover list",
+                "a broker has its own list: name it alone, with all its `urls`",
+            ));
+        }
+        if upstream.tls != each[0].tls {
+            let message =
+                format!("`{}` and `{}` are not both reached over TLS", plain(nodes[0].0), plain(name));
+            return Err(at.fault(message, "give both a `stomp+tls` listener, or neither"));
+        }
+    }
+    let endpoints = each.iter().flat_map(|upstream| upstream.endpoints.clone()).collect();
+    Ok(StompUpstream { endpoints, ..each.into_iter().next().unwrap_or_default() })
+}
+
+/// One link for each store of `ring`, with the settings of `link`.
+fn links_of_ring(link: &Link, ring: &Arc<Ring>) -> Vec<Link> {
+    let of_store = |(number, store): (usize, &Store)| {
+        let place = RingPlace { ring: Arc::clone(ring), store: number };
+        let mut link = Link { name: format!("{}:{store}", link.name), ring: Some(place), ..link.clone() };
+        if let Upstream::Database(Database::Graphite(graphite)) = &mut link.upstream {
+            graphite.endpoints = vec![store.endpoint.clone()];
+        }
+        link
+    };
+    ring.stores().iter().enumerate().map(of_store).collect()
+}
+
+#[cfg(test)]
+mod tests;

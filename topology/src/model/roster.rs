@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Broker, Entry, Management, Mesh, Node, Protocol};
+use super::{Broker, Entry, Machine, Management, Mesh, Node, Protocol};
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -46,7 +46,7 @@ pub struct ListedBroker {
     pub vhost: String,
     /// Its management API.
     pub management: Option<Management>,
-    /// The destinations that nodes fill or drain there, sorted.
+    /// The destinations that nodes fill or fetch there, sorted.
     pub queues: Vec<String>,
 }
 
@@ -79,8 +79,16 @@ impl Mesh {
 }
 
 impl Member {
+    /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
+    pub fn machine(&self) -> Option<String> {
+        match Machine::of(self.host.as_deref()) {
+            Machine::Named(name) => Some(name),
+            Machine::Unnamed => None,
+        }
+    }
+
     fn of(node: Node<'_>) -> Self {
-        let (sends_to, drains): (BTreeSet<_>, Box<[_]>) = match node.entry {
+        let (sends_to, fetches): (BTreeSet<_>, Box<[_]>) = match node.entry {
             Entry::Agent(agent) => (
                 agent.forward.iter().flat_map(|link| &link.to).collect(),
                 agent.collect.iter().map(|collect| (collect.from.clone(), collect.queue.clone())).collect(),
@@ -98,7 +106,7 @@ impl Member {
             https: node.listen.tls(Protocol::Pages),
             wants_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
             sends_to: sends_to.into_iter().cloned().collect(),
-            drains,
+            drains: fetches,
         }
     }
 }
@@ -108,7 +116,7 @@ mod tests {
     use crate::Topology;
 
     #[test]
-    fn a_roster_knows_who_fills_and_who_drains_the_queues_of_a_broker() {
+    fn a_roster_knows_who_fills_and_who_fetches_the_queues_of_a_broker() {
         let text = "mesh: m
 brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
 agents:

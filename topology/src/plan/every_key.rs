@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::plan;
-use crate::check::KEYS;
-use crate::check::shape::Shape;
+use crate::check::{KEYS, Shape};
 use crate::{Mesh, Topology, yaml};
 
 const BASE: &str = "mesh: m

@@ -5,10 +5,9 @@ use std::path::Path;
 
 use super::change::Effect::{Note, Orphan, Refuse};
 use super::change::{Changes, Effects};
-use crate::check::machines::Machine;
 use crate::flows::ANY_NODE;
 use crate::groups::grouped;
-use crate::model::{Broker, Endpoint, Mesh, Node, StompUpstream};
+use crate::model::{Broker, Endpoint, Machine, Mesh, Node, StompUpstream};
 use crate::targets::Scraper;
 
 /// Compares the `host` of a node. `backlog` is the directory that an agent leaves behind.

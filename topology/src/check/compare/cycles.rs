@@ -5,272 +5,199 @@
 use std::collections::{HashMap, HashSet};
 
 use crate::check::read::agents::AgentDraft;
+use crate::check::read::collects::CollectDraft;
 use crate::check::read::consumers::ConsumerDraft;
-use crate::check::read::fault_list::Checked;
+use crate::check::read::drafts::Drafts;
 use crate::check::read::links::LinkDraft;
-use crate::check::read::listeners::{Listener, Listeners};
-use crate::check::read::machines::ListenerIndex;
+use crate::check::read::listeners::Listener;
+use crate::check::read::nodes::NodeDraft;
+use crate::check::read::section::Section;
 use crate::check::read::value::Value;
-use crate::model::{Endpoint, Protocol, Queue};
+use crate::groups::grouped;
+use crate::model::{Database, Endpoint, ListenerIndex, Protocol};
 use crate::names::plain;
 
 /// Maximum number of nodes of a cycle that a message shows.
 const SHOWN_MAX: usize = 20;
 
-/// The state of a node in the search.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// An agent without a queue, or a broker with one. A message sent to one queue of a broker cannot be collected from another.
+type Vertex<'d> = (&'d str, Option<&'d str>);
+
+/// A way of metrics, and the value in the file that causes it.
+struct Edge<'d> {
+    from: Vertex<'d>,
+    to: Vertex<'d>,
+    at: &'d Value<'d>,
+    cause: Cause<'d>,
+}
+
+enum Cause<'d> {
+    Link,
+    Collect,
+    /// The address of a supposed Graphite or broker is in fact this listener of an agent.
+    Listener(&'d Listener<'d>),
+}
+
+/// The state of a vertex that the search has reached.
+#[derive(PartialEq)]
 enum Mark {
-    New,
-    /// The node is on the path from the start of the search.
+    /// It is on the path from the start of the search.
     OnPath,
     Done,
 }
 
-/// Reports each cycle once. An agent that forwards to itself has its own fault already. Each queue of a
-/// broker is a node of its own, because a message sent to one queue cannot be collected from another.
-pub(crate) fn check(
-    agents: &[&AgentDraft<'_>],
-    consumers: &[&ConsumerDraft<'_>],
-    brokers: &[(&str, &[Endpoint])],
-    queues: &[Queue],
-) {
-    let edges = Edges::of(agents, consumers, brokers, queues);
-    let mut marks = vec![Mark::New; edges.names.len()];
-    for start in 0..edges.names.len() {
-        search(start, &edges, &mut marks);
-    }
-}
-
-/// The graph of the metrics. `from` has the edges out of each node: where its metrics go, once each, and the
-/// place in the file that says so.
-struct Edges<'d, 'c> {
-    names: Vec<&'c str>,
-    from: Vec<Vec<(usize, Place<'d, 'c>)>>,
-    /// Both ends of each edge.
-    ends: HashSet<(usize, usize)>,
-    /// The numbers of the agents.
-    agents: HashMap<&'c str, usize>,
-    /// The numbers of the queues of each broker. It has only those whose metrics go on to an agent, because no
-    /// other one can be on a cycle.
-    brokers: HashMap<&'d str, HashMap<&'d str, usize>>,
-}
-
-/// The listeners of all agents that could be mistaken for a server of one kind, each with the number of its agent.
-struct Lookalikes<'d, 'c> {
-    said: EndpointKind,
-    index: ListenerIndex<'d, (usize, &'d Listener<'c>)>,
-}
-
-/// The place in the file that makes metrics go from one node to another.
-#[derive(Clone, Copy)]
-enum Place<'d, 'c> {
-    /// A link from an agent to another agent.
-    Forward(&'d Value<'c>),
-    /// A `collect` of an agent, or a link to a broker.
-    Other(&'d Value<'c>),
-    /// The address of a supposed Graphite or broker that is in fact this listener of an agent.
-    Listener(&'d Value<'c>, &'d Listener<'c>, EndpointKind),
-}
-
-/// The kind of server that an address belongs to, according to the file.
-#[derive(Clone, Copy)]
-enum EndpointKind {
-    Graphite,
-    Broker,
-}
-
-impl EndpointKind {
-    /// The listeners of an agent that could be mistaken for such a server.
-    fn listeners<'d, 'c>(self, all: &'d Listeners<'c>) -> impl Iterator<Item = &'d Listener<'c>> {
-        let protocol = match self {
-            Self::Graphite => Protocol::Graphite,
-            Self::Broker => Protocol::Stomp,
-        };
-        all.all().filter(move |listener| listener.key.protocol == protocol)
-    }
-
-    fn fix(self) -> &'static str {
-        match self {
-            Self::Graphite => {
-                "name the address of a Graphite, and give that listener another port if they share a machine"
-            }
-            Self::Broker => {
-                "write the address of a broker into its `urls`, and give that listener another port if they share a machine"
-            }
-        }
-    }
-}
-
-impl<'d, 'c> Lookalikes<'d, 'c> {
-    fn of(agents: &[&'d AgentDraft<'c>], said: EndpointKind) -> Self {
-        let readable = agents.iter().enumerate().filter_map(|(number, agent)| {
-            Some((number, agent.node.listeners.as_ref().ok()?, agent.node.host.as_ref().ok()?.as_deref()))
-        });
-        let listeners = readable.flat_map(|(number, listeners, host)| {
-            said.listeners(listeners).map(move |listener| ((number, listener), listener.addr, host))
-        });
-        Self { said, index: ListenerIndex::of(listeners) }
-    }
-
-    /// The agents that listen on one of `endpoints`, as seen from `host`. The file names the endpoints `at` this value.
-    fn behind(
-        &self,
-        endpoints: &[Endpoint],
-        host: &Checked<Option<String>>,
-        at: &'d Value<'c>,
-    ) -> Vec<(usize, Place<'d, 'c>)> {
-        let Ok(host) = host else { return Vec::new() };
-        let found = self.index.behind(endpoints, host.as_deref()).into_iter();
-        found.map(|&(agent, listener)| (agent, Place::Listener(at, listener, self.said))).collect()
-    }
-}
-
-impl<'d, 'c> Edges<'d, 'c> {
-    fn of(
-        agents: &[&'d AgentDraft<'c>],
-        consumers: &[&'d ConsumerDraft<'c>],
-        brokers: &[(&'d str, &[Endpoint])],
-        queues: &'d [Queue],
-    ) -> Edges<'d, 'c> {
-        let mut edges = Edges {
-            names: agents.iter().map(|agent| agent.node.name).collect(),
-            from: vec![Vec::new(); agents.len()],
-            ends: HashSet::new(),
-            agents: agents.iter().enumerate().map(|(number, agent)| (agent.node.name, number)).collect(),
-            brokers: brokers.iter().map(|(name, _)| (*name, HashMap::new())).collect(),
-        };
-        let urls: HashMap<&str, &[Endpoint]> = brokers.iter().copied().collect();
-        let [like_graphite, like_broker] =
-            [EndpointKind::Graphite, EndpointKind::Broker].map(|said| Lookalikes::of(agents, said));
-        let mut written = Vec::new();
-        for consumer in consumers {
-            let Some((from, queue)) = consumer.from().zip(consumer.queue(queues)) else { continue };
-            for edge in
-                like_graphite.behind(consumer.endpoints(), &consumer.node.host, consumer.graphite_at())
-            {
-                written.extend(edges.node(from, queue).map(|from| (from, edge)));
-            }
-        }
-        // The queues of the brokers get their numbers before the links look for them.
-        for collect in agents.iter().flat_map(|agent| &agent.collects) {
-            collect.queue(queues).and_then(|queue| edges.node(collect.from, queue));
-        }
-        for (number, agent) in agents.iter().enumerate() {
-            for link in &agent.links {
-                edges.add_link(number, link, queues);
-                let mut met = like_graphite.behind(link.graphite(), &agent.node.host, link.to());
-                for urls in link.nodes().filter_map(|to| urls.get(to)) {
-                    met.extend(like_broker.behind(urls, &agent.node.host, link.to()));
-                }
-                met.into_iter().for_each(|(to, place)| edges.add(number, to, place));
-            }
-            for collect in &agent.collects {
-                if let Some(from) = collect.queue(queues).and_then(|queue| edges.node(collect.from, queue)) {
-                    edges.add(from, number, Place::Other(&collect.from_at));
+/// Reports each cycle once. It searches depth first, and keeps its own path instead of recursing, so that a long chain of agents
+/// does not overflow the stack.
+pub(super) fn check(drafts: &Drafts<'_>) {
+    let mut ends = HashSet::new();
+    // An agent that names itself has its own fault already.
+    let counts = |edge: &Edge<'_>| edge.from != edge.to || matches!(edge.cause, Cause::Listener(_));
+    let edges =
+        Graph::edges(drafts).into_iter().filter(|edge| counts(edge) && ends.insert((edge.from, edge.to)));
+    let edges: HashMap<_, _> = grouped(edges.map(|edge| (edge.from, edge))).into_iter().collect();
+    let enter = |vertex| (vertex, edges.get(&vertex).map(Vec::as_slice).unwrap_or_default());
+    let mut marks = HashMap::new();
+    for agent in &drafts.agents.all {
+        // Each vertex has the edges that are left. The search follows the first one.
+        let mut path = vec![enter((agent.node.name, None))];
+        while let Some((vertex, left)) = path.last_mut() {
+            let is_done = *marks.entry(*vertex).or_insert(Mark::OnPath) == Mark::Done;
+            let Some((edge, rest)) = left.split_first().filter(|_| !is_done) else {
+                marks.insert(*vertex, Mark::Done);
+                path.pop();
+                continue;
+            };
+            match marks.get(&edge.to) {
+                None => path.push(enter(edge.to)),
+                Some(Mark::Done) => *left = rest,
+                Some(Mark::OnPath) => {
+                    *left = rest;
+                    let before = path[..path.len() - 1].iter().skip_while(|(vertex, _)| *vertex != edge.to);
+                    report(&before.map(|(_, left)| &left[0]).chain([edge]).collect::<Vec<_>>());
                 }
             }
         }
-        written.into_iter().for_each(|(from, (to, place))| edges.add(from, to, place));
+    }
+}
+
+/// Finds the edges of a mesh.
+struct Graph<'d> {
+    drafts: &'d Drafts<'d>,
+    /// The listeners of all agents.
+    listeners: ListenerIndex<'d, &'d Listener<'d>>,
+    /// For each broker, the queues whose metrics go on to an agent. A large mesh has many others, which cannot be on a cycle.
+    onward: HashMap<&'d str, HashSet<&'d str>>,
+}
+
+impl<'d> Graph<'d> {
+    /// All ways of metrics that may be on a cycle, in the order of the file.
+    fn edges(drafts: &'d Drafts<'d>) -> Vec<Edge<'d>> {
+        let agents = &drafts.agents.all;
+        let nodes =
+            agents.iter().filter_map(|it| it.node.listeners.as_ref().ok().zip(it.node.host.as_ref().ok()));
+        let listeners = nodes.flat_map(|(all, host)| all.all().map(|it| (it, it.addr, host.as_deref())));
+        let mut graph = Graph { drafts, listeners: ListenerIndex::of(listeners), onward: HashMap::new() };
+        let written: Vec<_> =
+            drafts.consumers.all.iter().filter_map(|it| graph.of_consumer(it)).flatten().collect();
+        let collected: Vec<_> = agents.iter().map(|agent| graph.of_collects(agent)).collect();
+        for Edge { from: (name, queue), .. } in collected.iter().flatten().chain(&written) {
+            graph.onward.entry(name).or_default().extend(queue);
+        }
+        let mut edges = Vec::new();
+        for (agent, collected) in agents.iter().zip(collected) {
+            edges.extend(agent.links.iter().flat_map(|link| graph.of_link(&agent.node, link)));
+            edges.extend(collected);
+        }
+        edges.extend(written);
         edges
     }
 
-    /// Adds an edge to each agent and each queue of a broker that a link names.
-    fn add_link(&mut self, from: usize, link: &'d LinkDraft<'c>, queues: &[Queue]) {
-        if link.queue.is_err() || queues.is_empty() {
-            return;
-        }
-        for name in link.nodes() {
-            if let Some(&to) = self.agents.get(name) {
-                self.add(from, to, Place::Forward(link.to()));
-            } else if let Some(numbers) = self.brokers.get(name).filter(|numbers| !numbers.is_empty()) {
-                let reached: Vec<_> =
-                    link.destinations(queues).filter_map(|it| numbers.get(it).copied()).collect();
-                reached.into_iter().for_each(|to| self.add(from, to, Place::Other(link.to())));
+    fn of_link(&self, node: &NodeDraft<'d>, link: &'d LinkDraft<'d>) -> Vec<Edge<'d>> {
+        let from = (node.name, None);
+        let at = target(&link.dial.section);
+        let edge = |to| Edge { from, to, at, cause: Cause::Link };
+        let mut edges = Vec::new();
+        for &(name, _) in link.nodes() {
+            let mut queues = link.destinations(self.drafts.queues);
+            if self.drafts.agents.get(name).is_some() {
+                edges.extend(queues.next().and_then(|queue| self.vertex(name, queue)).map(edge));
+            } else if let Some(onward) = self.onward.get(name) {
+                edges.extend(queues.filter(|it| onward.contains(it)).map(|it| edge((name, Some(it)))));
             }
         }
+        if let Some(Database::Graphite(graphite)) = link.model.upstream.database() {
+            edges.extend(self.mistaken(from, node, &graphite.endpoints, Protocol::Graphite, at));
+        }
+        for broker in link.nodes().iter().filter_map(|(name, _)| self.drafts.brokers.get(name)?.ok()) {
+            edges.extend(self.mistaken(from, node, &broker.stomp.endpoints, Protocol::Stomp, at));
+        }
+        edges
     }
 
-    /// The number of an agent, or of one queue of a broker.
-    fn node(&mut self, name: &'c str, queue: &'d str) -> Option<usize> {
-        if let Some(&agent) = self.agents.get(name) {
-            return Some(agent);
-        }
-        let number = *self.brokers.get_mut(name)?.entry(queue).or_insert(self.names.len());
-        if number == self.names.len() {
-            self.names.push(name);
-            self.from.push(Vec::new());
-        }
-        Some(number)
-    }
-
-    fn add(&mut self, from: usize, to: usize, at: Place<'d, 'c>) {
-        let has_own_fault = from == to && !matches!(at, Place::Listener(..));
-        if !has_own_fault && self.ends.insert((from, to)) {
-            self.from[from].push((to, at));
-        }
-    }
-}
-
-/// Searches depth first. It keeps its own path instead of recursing, so that a long chain of agents does not
-/// overflow the stack.
-fn search(start: usize, edges: &Edges<'_, '_>, marks: &mut [Mark]) {
-    if marks[start] != Mark::New {
-        return;
-    }
-    marks[start] = Mark::OnPath;
-    let mut path = vec![(start, 0)];
-    while let Some((at, next_edge)) = path.last_mut() {
-        let Some(&(to, place)) = edges.from[*at].get(*next_edge) else {
-            marks[*at] = Mark::Done;
-            path.pop();
-            continue;
+    fn of_collects(&self, agent: &'d AgentDraft<'d>) -> Vec<Edge<'d>> {
+        let edge = |collect: &'d CollectDraft<'d>| {
+            let from = self.vertex(collect.from.0, collect.queue(self.drafts.queues)?)?;
+            Some(Edge { from, to: (agent.node.name, None), at: &collect.from.1, cause: Cause::Collect })
         };
-        *next_edge += 1;
-        match marks[to] {
-            Mark::New => {
-                marks[to] = Mark::OnPath;
-                path.push((to, 0));
-            }
-            Mark::OnPath => {
-                let round: Vec<_> = path.iter().skip_while(|(node, _)| *node != to).collect();
-                let taken: Vec<Place<'_, '_>> = round
-                    .iter()
-                    .filter_map(|(node, next)| Some(edges.from[*node].get(next.checked_sub(1)?)?.1))
-                    .collect();
-                cycle(place, &taken, round.iter().map(|(node, _)| edges.names[*node]).collect());
-            }
-            Mark::Done => {}
+        agent.collects.iter().filter_map(edge).collect()
+    }
+
+    fn of_consumer(&self, consumer: &'d ConsumerDraft<'d>) -> Option<Vec<Edge<'d>>> {
+        let from = self.vertex(consumer.from.as_ref().ok()?.0, consumer.queue(self.drafts.queues)?)?;
+        let Database::Graphite(graphite) = &consumer.model.as_ref()?.database else { return None };
+        let at = target(&consumer.dial.section);
+        Some(self.mistaken(from, &consumer.node, &graphite.endpoints, Protocol::Graphite, at))
+    }
+
+    /// `None` if the node is unknown, or a faulty agent.
+    fn vertex(&self, name: &'d str, queue: &'d str) -> Option<Vertex<'d>> {
+        match self.drafts.agents.get(name) {
+            Some(agent) => agent.ok().map(|_| (name, None)),
+            None => self.drafts.brokers.get(name).map(|_| (name, Some(queue))),
         }
+    }
+
+    /// The edges to the listeners for `protocol` that `node` reaches at one of `endpoints`.
+    fn mistaken(
+        &self,
+        from: Vertex<'d>,
+        node: &NodeDraft<'_>,
+        endpoints: &[Endpoint],
+        protocol: Protocol,
+        at: &'d Value<'d>,
+    ) -> Vec<Edge<'d>> {
+        let found = node.host.iter().flat_map(|host| self.listeners.behind(endpoints, host.as_deref()));
+        let found = found.filter(|listener| listener.key.protocol == protocol);
+        found.map(|it| Edge { from, to: (it.owner, None), at, cause: Cause::Listener(it) }).collect()
     }
 }
 
-/// Reports a cycle at `place`, the link that closes it. If the cycle passes through a listener, the fault is
-/// at the setting that leads to this listener, because that is most likely the mistake.
-fn cycle(place: Place<'_, '_>, taken: &[Place<'_, '_>], mut round: Vec<&str>) {
-    let first = round.first().copied().unwrap_or_default();
-    if round.len() > SHOWN_MAX {
-        round.truncate(SHOWN_MAX);
-        round.push("...");
-    }
-    round.push(first);
-    let round: Vec<_> = round.into_iter().map(plain).collect();
-    let round = round.join(" -> ");
-    let to_listener = taken.iter().find_map(|place| match place {
-        Place::Listener(at, listener, said) => Some((at, listener, said)),
-        Place::Forward(_) | Place::Other(_) => None,
-    });
-    if let Some((at, listener, said)) = to_listener {
-        let listener = listener.place();
-        at.fault(format!("leads to {listener}, so that metrics would go in a circle: {round}"), said.fix());
+/// The value that names the target of a link or a consumer.
+fn target<'d>(section: &'d Section<'d>) -> &'d Value<'d> {
+    section.get("to").or(section.get("graphite")).unwrap_or(&section.at)
+}
+
+/// Reports a cycle at its last edge. If it passes through a listener, the fault is at the setting that leads to this listener,
+/// because that is most likely the mistake.
+fn report(cycle: &[&Edge<'_>]) {
+    let mut names: Vec<_> = cycle.iter().take(SHOWN_MAX).map(|edge| plain(edge.from.0)).collect();
+    names.extend((cycle.len() > SHOWN_MAX).then(|| "...".to_owned()));
+    let circle = format!("metrics would go in a circle: {} -> {}", names.join(" -> "), names[0]);
+    for Edge { at, cause, .. } in cycle {
+        let Cause::Listener(listener) = cause else { continue };
+        let fix = match listener.key.protocol {
+            Protocol::Graphite => "name the address of a Graphite",
+            _ => "write the address of a broker into its `urls`",
+        };
+        let fix = format!("{fix}, and give that listener another port if they share a machine");
+        at.fault(format!("leads to {}, so that {circle}", listener.place()), fix);
         return;
     }
-    let (Place::Forward(at) | Place::Other(at) | Place::Listener(at, ..)) = place;
-    let fix = if taken.iter().all(|place| matches!(place, Place::Forward(_))) {
-        "let one of these agents forward to a broker or a Graphite instead"
-    } else {
-        "let one of these agents forward to, or collect from, somewhere else"
+    let fix = match cycle.iter().all(|edge| matches!(edge.cause, Cause::Link)) {
+        true => "let one of these agents forward to a broker or a Graphite instead",
+        false => "let one of these agents forward to, or collect from, somewhere else",
     };
-    at.fault(format!("metrics would go in a circle: {}", round), fix);
+    cycle[cycle.len() - 1].at.fault(circle, fix);
 }
 
 #[cfg(test)]

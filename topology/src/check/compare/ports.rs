@@ -1,62 +1,49 @@
 //! Reports ports and Unix sockets that are taken twice on one machine.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::net::IpAddr;
-use std::path::PathBuf;
+use std::ptr;
 
+use crate::check::read::drafts::Drafts;
 use crate::check::read::listeners::Listener;
-use crate::check::read::machines::Machine;
-use crate::check::read::nodes::NodeDraft;
 use crate::check::read::value::Value;
+use crate::groups::repeats;
+use crate::model::Machine;
 
-/// The ports and the Unix sockets that are taken, by machine.
-#[derive(Default)]
-pub(crate) struct Ports<'c> {
-    /// The first listener of each port. A later one is admitted only if both have addresses of their own.
-    first: HashMap<(Machine, u16), Listener<'c>>,
-    later: HashMap<(Machine, u16, IpAddr), Listener<'c>>,
-    sockets: HashMap<(Machine, PathBuf), Value<'c>>,
-}
-
-impl<'c> Ports<'c> {
-    /// Takes the ports of a node. A node with a faulty `host` or `listen` is left out.
-    pub(crate) fn take(&mut self, node: &NodeDraft<'c>) {
-        let (Ok(host), Ok(listeners)) = (&node.host, &node.listeners) else {
-            return;
-        };
-        let machine = Machine::of(host.as_deref());
+/// A node with a faulty `host` or `listen` is left out.
+pub(super) fn check(drafts: &Drafts<'_>) {
+    let agents = drafts.agents.all.iter().map(|agent| &agent.node);
+    let nodes = agents.chain(drafts.consumers.all.iter().map(|consumer| &consumer.node));
+    let nodes: Vec<_> = nodes.filter_map(|node| node.machine().zip(node.listeners.as_ref().ok())).collect();
+    // The first listener of each port. A later one is admitted only if both have addresses of their own.
+    let mut first = HashMap::new();
+    let mut later = HashMap::new();
+    for (machine, listeners) in &nodes {
         for listener in listeners.all() {
             let port = listener.addr.port();
-            match self.first.entry((machine.clone(), port)) {
-                Entry::Vacant(free) => drop(free.insert(listener.clone())),
-                Entry::Occupied(first) if first.get().collides(listener) => {
-                    taken_twice(listener, first.get(), &machine)
-                }
-                Entry::Occupied(_) => match self.later.entry((machine.clone(), port, listener.ip())) {
-                    Entry::Vacant(free) => drop(free.insert(listener.clone())),
-                    Entry::Occupied(earlier) => taken_twice(listener, earlier.get(), &machine),
-                },
+            let mut earlier = *first.entry((machine, port)).or_insert(listener);
+            if !earlier.collides(listener) {
+                earlier = later.entry((machine, port, listener.ip())).or_insert(listener);
+            }
+            if !ptr::eq(earlier, listener) {
+                taken_twice(listener, earlier, machine);
             }
         }
-        if let Ok(Some(socket)) = &listeners.unix {
-            match self.sockets.entry((machine.clone(), socket.path.clone())) {
-                Entry::Occupied(earlier) => {
-                    let (path, by, on_line) =
-                        (socket.path.display(), earlier.get().path(), earlier.get().on_line());
-                    let taken = format!("{path} is taken by {by}{on_line}");
-                    taken_by_another_node(&socket.at, &taken, "path", &machine);
-                }
-                Entry::Vacant(free) => drop(free.insert(socket.at.clone())),
-            }
-        }
+    }
+    let sockets = nodes.iter().filter_map(|(machine, it)| Some((machine, it.unix.as_ref()?)));
+    for ((machine, (path, at)), (_, (_, first))) in repeats(sockets.map(|it| ((it.0, &it.1.0), it))) {
+        taken_by_another_node(
+            at,
+            &format!("{} is taken by {}", path.display(), first.place()),
+            "path",
+            machine,
+        );
     }
 }
 
 fn taken_twice(listener: &Listener<'_>, earlier: &Listener<'_>, machine: &Machine) {
     let port = listener.addr.port();
-    let (by, on_line) = (earlier.at.path(), earlier.at.on_line());
-    let taken = format!("port {port}{} is taken by {by}{}{on_line}", listener.note(), earlier.note());
+    let taken =
+        format!("port {port}{} is taken by {}{}", listener.note(), earlier.place(), earlier.at.on_line());
     if listener.owner == earlier.owner {
         listener.at.fault(taken, "give one of them another port");
     } else {

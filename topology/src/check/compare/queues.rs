@@ -1,15 +1,15 @@
 //! Reports limits of queues that never count, and queues and metrics that no link of an agent takes.
 
-use super::dialers::Dialers;
 use crate::check::read::agents::AgentDraft;
+use crate::check::read::drafts::Drafts;
 use crate::check::read::queues::FIX;
 use crate::check::read::section::Section;
 use crate::model::{Queue, SPOOL_BYTES_DEFAULT};
 use crate::names::plain;
 use crate::yaml::Node;
 
-/// Reports a queue that may hold more than the whole spool of an agent.
-pub(crate) fn check_limits(top: &Section<'_>, queues: &[Queue], agents: &[&AgentDraft<'_>]) {
+/// Reports a queue whose limit is larger than the whole spool of an agent.
+pub(crate) fn check_limits(top: &Section<'_>, queues: &[Queue], agents: &[AgentDraft<'_>]) {
     let declared = top.get("queues").filter(|at| matches!(at.node(), Node::Map(_)));
     let Some(Ok(entries)) = declared.map(|at| at.entries(FIX)) else { return };
     for (name, at) in entries {
@@ -25,45 +25,30 @@ pub(crate) fn check_limits(top: &Section<'_>, queues: &[Queue], agents: &[&Agent
             let agent = plain(agent.node.name);
             let message =
                 format!("is more than the whole spool of `{agent}` may hold, so it would never count");
-            at.fault_at(
-                "max_size",
-                message,
-                format!("lower it, or raise the `max_size` of the spool of `{agent}`"),
-            );
+            let fix = format!("lower it, or raise the `max_size` of the spool of `{agent}`");
+            at.fault_at("max_size", message, fix);
         }
     }
 }
 
 /// Reports a queue that no link carries, and metrics that no link takes.
-pub(crate) fn check_carried(agent: &AgentDraft<'_>, queues: &[Queue], dialers: &Dialers<'_>) {
-    let Some(at) = agent.forward_at.as_ref().filter(|_| !agent.links.is_empty()) else { return };
+pub(crate) fn check_carried(agent: &AgentDraft<'_>, drafts @ Drafts { queues, .. }: &Drafts<'_>) {
     // Subscribers take everything.
-    if dialers.serves(agent) != Ok(false) {
-        return;
-    }
+    let (Some(at), Ok(false)) = (&agent.forward_at, drafts.serves(agent)) else { return };
     if agent.links.iter().any(|link| link.queue == Ok(None) && link.takes_what_is_left()) {
         return;
     }
-    for (number, queue) in queues.iter().enumerate() {
-        let carrying: Vec<_> =
-            agent.links.iter().filter(|link| link.carries(queue, number == 0, queues)).collect();
+    for queue in *queues {
+        let name = plain(&queue.name);
+        let carrying: Vec<_> = agent.links.iter().filter(|link| link.carries(queue, queues)).collect();
         if carrying.is_empty() {
-            at.fault(
-                format!("no link carries the queue `{}`", plain(&queue.name)),
-                "add a link without `queue`, or one with this queue, or `serve: true`",
-            );
-        }
-        if !carrying.is_empty() && !carrying.iter().any(|link| link.takes_what_is_left()) {
-            let carries = match queues.len() {
-                1 => String::new(),
-                _ => format!(" that carries `{}`", plain(&queue.name)),
-            };
-            at.fault(
-                format!(
-                    "each link{carries} has a `match`, and metrics that match none would have nowhere to go"
-                ),
-                "add a link without `match`, or one with `match: \"**\"`",
-            );
+            let fix = "add a link without `queue`, or one with this queue, or `serve: true`";
+            at.fault(format!("no link carries the queue `{name}`"), fix);
+        } else if !carrying.iter().any(|link| link.takes_what_is_left()) {
+            let link = if queues.len() > 1 { &format!("link that carries `{name}`") } else { "link" };
+            let message =
+                format!("each {link} has a `match`, and metrics that match none would have nowhere to go");
+            at.fault(message, "add a link without `match`, or one with `match: \"**\"`");
         }
     }
 }

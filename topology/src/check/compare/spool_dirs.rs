@@ -1,20 +1,14 @@
 //! Reports a spool directory that two agents share.
 
-use std::collections::HashMap;
-
 use crate::check::read::agents::AgentDraft;
-use crate::check::read::machines::Machine;
 use crate::check::read::spools::Spool;
+use crate::groups::grouped;
+use crate::model::Machine;
 
 /// Reports spool directories that two agents of one machine share, or that lie in one another.
-pub(crate) fn check(agents: &[&AgentDraft<'_>]) {
-    let mut by_machine: HashMap<Machine, Vec<&Spool<'_>>> = HashMap::new();
-    for agent in agents {
-        if let (Ok(host), Ok(spool)) = (&agent.node.host, &agent.spool) {
-            by_machine.entry(Machine::of(host.as_deref())).or_default().push(spool);
-        }
-    }
-    for (machine, mut spools) in by_machine {
+pub(super) fn check(agents: &[AgentDraft<'_>]) {
+    let spools = agents.iter().filter_map(|agent| agent.node.machine().zip(agent.spool.as_ref().ok()));
+    for (machine, mut spools) in grouped(spools) {
         // Paths sort by component, so a directory comes directly before everything that lies in it.
         spools.sort_by(|a, b| a.settings.dir.cmp(&b.settings.dir));
         let mut outer: Option<&Spool<'_>> = None;
@@ -29,9 +23,8 @@ pub(crate) fn check(agents: &[&AgentDraft<'_>]) {
 
 fn shared(spool: &Spool<'_>, outer: &Spool<'_>, machine: &Machine) {
     let how = if spool.settings.dir == outer.settings.dir { "is" } else { "lies in" };
-    let (by, on_line) = (outer.dir_at.path(), outer.dir_at.on_line());
     let dir = spool.settings.dir.display();
-    let mut message = format!("the spool directory {dir} {how} that of {by}{on_line}");
+    let mut message = format!("the spool directory {dir} {how} that of {}", outer.dir_at.place());
     let mut fix = "give each spool a directory of its own".to_owned();
     if *machine == Machine::Unnamed {
         message.push_str("; nodes without `host` count as one machine");

@@ -2,76 +2,67 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::fault_list::FaultText;
+use super::value::{Parsed, refused, wrong};
 use crate::model::{Endpoint, GRAPHITE_PORT, HttpUrl, STOMP_PORT};
 use crate::names::plain;
 
-pub(crate) const STOMP_TLS_PORT: u16 = 61614;
+const STOMP_TLS_PORT: u16 = 61614;
 const MUNIN_PORT: u16 = 4949;
 
 /// Parses one of a broker's `urls`: `stomp://host[:port]` or `stomp+tls://host[:port]`. Tells whether it uses
 /// TLS.
-pub(crate) fn broker_url(text: &str) -> Result<(Endpoint, bool), FaultText> {
+pub(crate) fn broker_url(text: &str) -> Parsed<(Endpoint, bool)> {
     let Some((scheme, rest)) = split_scheme(text)? else {
-        let fix = format!("write stomp://{}", plain(text));
-        return Err(FaultText::new(format!("`{}` has no scheme", plain(text)), fix));
+        return wrong(text, "has no scheme", format!("write stomp://{}", plain(text)));
     };
     match scheme {
         "stomp" => Ok((endpoint(rest, STOMP_PORT)?, false)),
         "stomp+tls" => Ok((endpoint(rest, STOMP_TLS_PORT)?, true)),
         "stomp+ssl" | "stomps" => {
-            let fix = format!("write stomp+tls://{}", plain(rest));
-            Err(FaultText::new(format!("{scheme}:// is not supported"), fix))
+            refused(format!("{scheme}:// is not supported"), format!("write stomp+tls://{}", plain(rest)))
         }
-        _ => Err(FaultText::new(
+        _ => refused(
             format!("{}:// is not supported", plain(scheme)),
             "write stomp://HOST:PORT, or stomp+tls://HOST:PORT, with the port of the broker's STOMP listener",
-        )),
+        ),
     }
 }
 
 /// Parses the address of a Graphite: `host[:port]` or `graphite://host[:port]`.
-pub(crate) fn graphite(text: &str) -> Result<Endpoint, FaultText> {
+pub(crate) fn graphite(text: &str) -> Parsed<Endpoint> {
     match split_scheme(text)? {
         None => endpoint(text, GRAPHITE_PORT),
         Some(("graphite", rest)) => endpoint(rest, GRAPHITE_PORT),
-        Some((scheme, _)) => Err(FaultText::new(
+        Some((scheme, _)) => refused(
             format!("{}:// is no Graphite", plain(scheme)),
             "write HOST:PORT with the port of carbon's line receiver",
-        )),
+        ),
     }
 }
 
 /// Parses the address of a munin-node: `host[:port]`.
-pub(crate) fn munin(text: &str) -> Result<Endpoint, FaultText> {
+pub(crate) fn munin(text: &str) -> Parsed<Endpoint> {
     match split_scheme(text)? {
         None => endpoint(text, MUNIN_PORT),
-        Some(_) => Err(FaultText::new(format!("`{}` is a URL", plain(text)), "write HOST or HOST:PORT")),
+        Some(_) => wrong(text, "is a URL", "write HOST or HOST:PORT"),
     }
 }
 
 /// Parses the address of an exporter: `host[:port]`, or a URL with http:// or https://.
-pub(crate) fn exporter(text: &str) -> Result<HttpUrl, FaultText> {
-    let (scheme, rest) = split_scheme(text)?.unwrap_or(("http", text));
-    let is_tls = match scheme {
-        "http" => false,
-        "https" => true,
-        _ => {
-            let message = format!("{}:// is no exporter", plain(scheme));
-            return Err(FaultText::new(message, "write http:// or https://"));
-        }
-    };
-    http_url(is_tls, rest, "/metrics")
+pub(crate) fn exporter(text: &str) -> Parsed<HttpUrl> {
+    match split_scheme(text)?.unwrap_or(("http", text)) {
+        (scheme @ ("http" | "https"), rest) => http_url(scheme == "https", rest, "/metrics"),
+        (scheme, _) => refused(format!("{}:// is no exporter", plain(scheme)), "write http:// or https://"),
+    }
 }
 
 /// Parses a URL behind its scheme.
-pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Result<HttpUrl, FaultText> {
+pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Parsed<HttpUrl> {
     let port = if is_tls { 443 } else { 80 };
     let (address, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let path = if path.is_empty() { default_path } else { path };
     if !path.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#') {
-        let fix = "write other characters than letters and digits as %XX";
-        return Err(FaultText::new(format!("`{}` is no path of a URL", plain(path)), fix));
+        return wrong(path, "is no path of a URL", "write other characters than letters and digits as %XX");
     }
     // People write `?match[]={job="x"}`, but a request cannot have all of these characters.
     let path = path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
@@ -79,95 +70,78 @@ pub(crate) fn http_url(is_tls: bool, rest: &str, default_path: &str) -> Result<H
 }
 
 /// Splits a URL into scheme and rest. `None` if the text is no URL. The error for a login inside an address
-/// does not repeat the text, because it may hold a passcode.
-pub(crate) fn split_scheme(text: &str) -> Result<Option<(&str, &str)>, FaultText> {
+/// does not repeat the text, because it may contain a passcode.
+pub(crate) fn split_scheme(text: &str) -> Parsed<Option<(&str, &str)>> {
     // Behind the `/` of a URL in a query, `@` is an ordinary character: `probe?target=https://social.example/@shop`.
     let has_login = |url: &str| url.split('/').next().is_some_and(|host| host.contains('@'));
     let (address, query) =
         text.split_once('?').filter(|(it, _)| it.replace("://", "").contains('/')).unwrap_or((text, ""));
     if address.contains('@') || query.split("://").skip(1).any(has_login) {
-        return Err(FaultText::new(
+        return refused(
             "a login inside an address ends up in logs and process lists",
             "remove it, and use `login` and `passcode_file`",
-        ));
+        );
     }
-    // The query of an address without a scheme may hold a URL: `web1:9115/probe?target=https://shop`.
+    // The query of an address without a scheme may contain a URL: `web1:9115/probe?target=https://shop`.
     Ok(text.split_once("://").filter(|(scheme, _)| !scheme.contains(['/', '?'])))
 }
 
-pub(super) fn endpoint(text: &str, default_port: u16) -> Result<Endpoint, FaultText> {
+pub(super) fn endpoint(text: &str, default_port: u16) -> Parsed<Endpoint> {
     if let Some(extra) = text.find(['/', '?', '#']) {
-        let message = format!("`{}` says more than host and port", plain(text));
-        return Err(FaultText::new(message, format!("end it before `{}`", plain(&text[extra..]))));
+        return wrong(
+            text,
+            "says more than host and port",
+            format!("end it before `{}`", plain(&text[extra..])),
+        );
     }
     let (host_text, port_text) = split_port(text)?;
-    let port = match port_text {
-        None => default_port,
-        Some(digits) => port(digits)?,
-    };
+    let port = port_text.map_or(Ok(default_port), port)?;
     Ok(Endpoint { host: host(host_text)?, port })
 }
 
 /// `host`, `host:port`, `[v6]` or `[v6]:port`.
-fn split_port(text: &str) -> Result<(&str, Option<&str>), FaultText> {
+fn split_port(text: &str) -> Parsed<(&str, Option<&str>)> {
     if text.starts_with('[') {
         let end = text.find(']').map_or(text.len(), |bracket| bracket + 1);
-        return match &text[end..] {
-            "" => Ok((text, None)),
-            port => match port.strip_prefix(':') {
-                Some(port) => Ok((&text[..end], Some(port))),
-                None => Err(FaultText::new(
-                    format!("`{}` is not an address", plain(text)),
-                    "write a colon between the bracket and the port: [2001:db8::1]:61613",
-                )),
-            },
+        return match text.split_at(end) {
+            (host, "") => Ok((host, None)),
+            (host, port) if port.starts_with(':') => Ok((host, Some(&port[1..]))),
+            _ => wrong(
+                text,
+                "is not an address",
+                "write a colon between the bracket and the port: [2001:db8::1]:61613",
+            ),
         };
     }
     match text.split_once(':') {
         None => Ok((text, None)),
-        Some((_, rest)) if rest.contains(':') => Err(FaultText::new(
-            format!("`{}` is an IPv6 address without brackets", plain(text)),
-            "write it like [2001:db8::1]:61613, in quotes",
-        )),
+        Some((_, rest)) if rest.contains(':') => {
+            wrong(text, "is an IPv6 address without brackets", "write it like [2001:db8::1]:61613, in quotes")
+        }
         Some((host, port)) => Ok((host, Some(port))),
     }
 }
 
-fn port(digits: &str) -> Result<u16, FaultText> {
+fn port(digits: &str) -> Parsed<u16> {
     match digits.parse() {
         Ok(port) if port > 0 && digits.bytes().all(|byte| byte.is_ascii_digit()) => Ok(port),
-        _ => Err(FaultText::new(
-            format!("`{}` is not a port", plain(digits)),
-            "write a number from 1 to 65535",
-        )),
+        _ => wrong(digits, "is not a port", "write a number from 1 to 65535"),
     }
 }
 
 /// A DNS name or an IP address. IPv6 may have brackets, but the result has none.
-pub(crate) fn host(text: &str) -> Result<String, FaultText> {
-    let host = name_or_address(text)?;
+pub(crate) fn host(text: &str) -> Parsed<String> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let host = match bare.unwrap_or(text).parse::<Ipv6Addr>() {
+        Ok(address) => address.to_string(),
+        Err(_) if is_host_name(text) => text.to_owned(),
+        Err(_) => return wrong(text, "is not a host", "write a DNS name or an IP address, and nothing else"),
+    };
     if host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_unspecified()) {
-        return Err(FaultText::new(
-            format!(
-                "`{}` is an address to listen on; a node that connects to it reaches itself",
-                plain(text)
-            ),
-            "write the name or the address by which others reach it",
-        ));
+        let what = "is an address to listen on; a node that connects to it reaches itself";
+        return wrong(text, what, "write the name or the address by which others reach it");
     }
     Ok(host)
-}
-
-fn name_or_address(text: &str) -> Result<String, FaultText> {
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    if let Ok(address) = bare.unwrap_or(text).parse::<Ipv6Addr>() {
-        return Ok(address.to_string());
-    }
-    if is_host_name(text) {
-        return Ok(text.to_owned());
-    }
-    let fix = "write a DNS name or an IP address, and nothing else";
-    Err(FaultText::new(format!("`{}` is not a host", plain(text)), fix))
 }
 
 fn is_host_name(text: &str) -> bool {
@@ -183,16 +157,13 @@ fn is_host_name(text: &str) -> bool {
 }
 
 /// Parses the address of a listener: an IP address and a port.
-pub(crate) fn listen(text: &str) -> Result<SocketAddr, FaultText> {
+pub(crate) fn listen(text: &str) -> Parsed<SocketAddr> {
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() == 0 => {
-            Err(FaultText::new("port 0 means another port at each start", "write a number from 1 to 65535"))
+            refused("port 0 means another port at each start", "write a number from 1 to 65535")
         }
         Ok(addr) => Ok(addr),
-        Err(_) => Err(FaultText::new(
-            format!("`{}` is not an IP address with a port", plain(text)),
-            listen_fix(text),
-        )),
+        Err(_) => wrong(text, "is not an IP address with a port", listen_fix(text)),
     }
 }
 
@@ -212,6 +183,7 @@ fn listen_fix(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::read::value::FaultText;
     use crate::tests::check_agent;
 
     fn complaint<T: std::fmt::Debug>(read: Result<T, FaultText>) -> String {

@@ -1,33 +1,30 @@
 //! Reads the brokers: STOMP servers that are not Packetboat agents.
 
-use super::credentials::{Credentials, LOGIN, PASSCODE_FILE, absolute};
-use super::fault_list::{Checked, FaultText, every};
-use super::section::{Section, check_repeats};
-use super::shape::{Key, Shape, TEXTS};
-use super::value::Value;
+use super::dials::{Credentials, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::section::{Key, Section, Shape, TEXTS, keys};
+use super::value::{Checked, Parsed, Value, every, wrong};
 use super::{addresses, tls};
 use crate::model::{Broker, Endpoint, HttpUrl, Management, StompUpstream, TlsClient};
-use crate::names::plain;
 use crate::yaml::Node;
 
-pub(crate) const KEYS: &[Key] = &[
+keys! { Broker:
     Key::required(
         "urls",
         Shape::List(&Shape::Text),
         "Where the broker speaks STOMP, in failover order: stomp://HOST:PORT or stomp+tls://HOST:PORT.",
     ),
-    Key::new("vhost", Shape::Text, "The virtual host, by default `/`."),
+    Key::new("vhost", Shape::Text, "The virtual host, by default `/`.") => stomp.vhost = Value::text,
     LOGIN,
     PASSCODE_FILE,
-    TLS,
-    PREFER_FIRST,
+    TLS => stomp.tls = tls::client,
+    PREFER_FIRST => stomp.prefer_first = Value::flag,
     Key::new("headers", Shape::Map(HEADER_KEYS), "Extra headers for the broker."),
     Key::new(
         "management",
         Shape::Map(MANAGEMENT_KEYS),
         "RabbitMQ's management API. With it, /mesh and `status -t` show queues, consumers and alarms.",
-    ),
-];
+    ) => management = management,
+}
 const MANAGEMENT_KEYS: &[Key] = &[
     Key::required(
         "urls",
@@ -42,14 +39,6 @@ const HEADER_KEYS: &[Key] = &[
     Key::new("send", Shape::Names(&Shape::Scalar), "Extra headers for each SEND."),
     Key::new("subscribe", Shape::Names(&Shape::Scalar), "Extra headers for each SUBSCRIBE."),
 ];
-/// The `tls` of everything that has no listener.
-pub(crate) const TLS: Key =
-    Key::new("tls", Shape::Map(tls::CLIENT_KEYS), "The CA to trust, and the certificate to show.");
-pub(crate) const PREFER_FIRST: Key = Key::new(
-    "prefer_first",
-    Shape::Flag,
-    "Return to the first address as soon as it accepts connections again, by default false.",
-);
 const URLS_FIX: &str = "write a list such as [stomp://mq.example.net:61613]";
 const MANAGEMENT_FIX: &str = "write an address such as http://mq.example.net:15672";
 
@@ -76,67 +65,41 @@ const OURS: [&str; 14] = [
 ];
 
 pub(crate) fn read(name: &str, at: &Value<'_>) -> Checked<Broker> {
-    let section = Section::open(at.clone(), KEYS)?;
-    let endpoints = section.need("urls", URLS_FIX, urls);
-    let vhost = section.read("vhost", Value::text);
-    let credentials = Credentials::read(&section).and_then(|credentials| credentials.complete(&section));
-    let headers = section.read("headers", headers);
-    let tls = section.read("tls", tls::client);
-    let prefer_first = section.read("prefer_first", Value::flag);
-    let management = section.read("management", management);
-    if let (Some(at), Ok((_, false))) = (section.get("tls"), &endpoints) {
-        at.fault(
-            "has no effect on stomp:// urls, which are not encrypted",
-            "write stomp+tls:// in `urls`, or remove the key",
-        );
+    let section = Section::open(at, KEYS)?;
+    let mut stomp = StompUpstream { vhost: VHOST.to_owned(), ..StompUpstream::default() };
+    let urls = section.need("urls", URLS_FIX, |at| urls(at, &mut stomp));
+    let credentials = Credentials::read(&section).and_then(|it| it.override_in(&mut stomp, &section));
+    let headers = section.inner("headers", HEADER_KEYS).and_then(|it| headers(&it, &mut stomp));
+    let is_plain = urls.is_ok() && stomp.tls.is_none();
+    let mut broker = Broker { name: name.to_owned(), stomp, management: None };
+    let filled = fill(&mut broker, &section);
+    if is_plain && section.has("tls") {
+        let fix = "write stomp+tls:// in `urls`, or remove the key";
+        section.fault("tls", "has no effect on stomp:// urls, which are not encrypted", fix);
     }
-
-    let (endpoints, is_tls) = endpoints?;
-    let (login, passcode_file) = credentials?;
-    let (send_headers, subscribe_headers) = headers?.unwrap_or_default();
-    let stomp = StompUpstream {
-        endpoints,
-        vhost: vhost?.unwrap_or(VHOST).to_owned(),
-        login,
-        passcode_file,
-        send_headers,
-        subscribe_headers,
-        tls: tls?.or_else(|| is_tls.then(TlsClient::default)),
-        prefer_first: prefer_first?.unwrap_or(false),
-        ..StompUpstream::default()
-    };
-    Ok(Broker { name: name.to_owned(), stomp, management: management? })
+    urls.and(credentials).and(headers).and(filled).map(|()| broker)
 }
 
 fn management(at: &Value<'_>) -> Checked<Management> {
-    let section = Section::open(at.clone(), MANAGEMENT_KEYS)?;
-    let urls = section.need("urls", MANAGEMENT_FIX, |at| {
-        every(at.one_or_more(MANAGEMENT_FIX)?.iter().map(|url| url.parse(management_url)))
-    });
-    let login = section.need("login", "name a user with the tag `monitoring`", Value::text);
+    let section = Section::open(at, MANAGEMENT_KEYS)?;
+    let urls =
+        section.need("urls", MANAGEMENT_FIX, |at| at.each(MANAGEMENT_FIX, |it| it.parse(management_url)));
+    let login = section.need("login", "name a user with the tag `monitoring`", Value::string);
     let passcode_file =
-        section.need("passcode_file", "name the file with the passcode of `login`", |at| at.parse(absolute));
+        section.need("passcode_file", "name the file with the passcode of `login`", Value::file);
     let tls = section.read("tls", tls::client);
-    let urls: Vec<HttpUrl> = urls?;
+    let urls = urls?;
     if let Some(at) = section.get("tls").filter(|_| urls.iter().all(|url| !url.is_tls)) {
         return Err(at.fault("has no effect on http://", "write https:// in `urls`, or remove the key"));
     }
-    Ok(Management {
-        urls,
-        login: login?.to_owned(),
-        passcode_file: passcode_file?,
-        tls: tls?.unwrap_or_default(),
-    })
+    Ok(Management { urls, login: login?, passcode_file: passcode_file?, tls: tls?.unwrap_or_default() })
 }
 
 /// The address of the management pages. It has a path behind a proxy, or with `management.path_prefix`.
-fn management_url(text: &str) -> Result<HttpUrl, FaultText> {
-    let wrong =
-        || FaultText::new(format!("`{}` is no address of a management API", plain(text)), MANAGEMENT_FIX);
+fn management_url(text: &str) -> Parsed<HttpUrl> {
     let (is_tls, rest) = match addresses::split_scheme(text)? {
-        Some(("http", rest)) if !rest.contains('?') => (false, rest),
-        Some(("https", rest)) if !rest.contains('?') => (true, rest),
-        _ => return Err(wrong()),
+        Some((scheme @ ("http" | "https"), rest)) if !rest.contains('?') => (scheme == "https", rest),
+        _ => return wrong(text, "is no address of a management API", MANAGEMENT_FIX),
     };
     // People copy the address from a browser, or from the manual of the API.
     let url = addresses::http_url(is_tls, rest.split('#').next().unwrap_or(rest), "")?;
@@ -144,40 +107,35 @@ fn management_url(text: &str) -> Result<HttpUrl, FaultText> {
     Ok(HttpUrl { path: path.strip_suffix("/api").unwrap_or(path).to_owned(), ..url })
 }
 
-/// The endpoints, and whether they are reached over TLS.
-fn urls(at: &Value<'_>) -> Checked<(Vec<Endpoint>, bool)> {
+/// Reads the endpoints, and whether they are reached over TLS.
+fn urls(at: &Value<'_>, stomp: &mut StompUpstream) -> Checked<()> {
     let urls = every(at.items(URLS_FIX)?.iter().map(|url| url.parse(addresses::broker_url)))?;
-    let (endpoints, over_tls): (Vec<_>, Vec<_>) = urls.into_iter().unzip();
-    let is_tls = over_tls.contains(&true);
-    if is_tls && over_tls.contains(&false) {
-        return Err(at.fault(
-            "mixes stomp:// and stomp+tls://, and a failover would go on in clear",
-            "write all of them with stomp+tls://",
-        ));
+    let (endpoints, over_tls): (Vec<Endpoint>, Vec<bool>) = urls.into_iter().unzip();
+    if over_tls.contains(&true) && over_tls.contains(&false) {
+        let message = "mixes stomp:// and stomp+tls://, and a failover would go on in clear";
+        return Err(at.fault(message, "write all of them with stomp+tls://"));
     }
-    Ok((endpoints, is_tls))
+    stomp.endpoints = endpoints;
+    stomp.tls = over_tls.contains(&true).then(TlsClient::default);
+    Ok(())
 }
 
-type Headers = Vec<(String, String)>;
-
-fn headers(at: &Value<'_>) -> Checked<(Headers, Headers)> {
-    let section = Section::open(at.clone(), HEADER_KEYS)?;
-    let send = section.read("send", header_map);
-    let subscribe = section.read("subscribe", header_map);
-    Ok((send?.unwrap_or_default(), subscribe?.unwrap_or_default()))
-}
-
-fn header_map(at: &Value<'_>) -> Checked<Headers> {
-    let entries = at.entries("write a map such as { x-queue-type: quorum }")?;
-    check_repeats(&entries);
-    every(entries.iter().map(|(key, value)| header(key, value)))
+fn headers(section: &Section<'_>, stomp: &mut StompUpstream) -> Checked<()> {
+    let read = |at: &Value<'_>| {
+        every(at.map("write a map such as { x-queue-type: quorum }")?.iter().map(|(key, at)| header(key, at)))
+    };
+    let [send, subscribe] = ["send", "subscribe"].map(|key| section.read(key, read));
+    stomp.send_headers = send?.unwrap_or_default();
+    stomp.subscribe_headers = subscribe?.unwrap_or_default();
+    Ok(())
 }
 
 fn header(key: &str, at: &Value<'_>) -> Checked<(String, String)> {
     let fits = |byte: u8| byte.is_ascii_graphic() && byte != b':' && byte != b'\\';
     if key.is_empty() || !key.bytes().all(fits) {
-        return Err(at.fault(
-            format!("`{}` is not a header name", plain(key)),
+        return Err(at.wrong(
+            key,
+            "is not a header name",
             "use visible ASCII characters other than `:` and `\\`",
         ));
     }
@@ -187,7 +145,7 @@ fn header(key: &str, at: &Value<'_>) -> Checked<(String, String)> {
     let value = match at.node() {
         Node::Number(number) => number.clone(),
         Node::Flag(flag) => flag.to_string(),
-        _ => at.text()?.to_owned(),
+        _ => at.string()?,
     };
     Ok((key.to_owned(), value))
 }

@@ -2,19 +2,15 @@
 
 use std::collections::HashMap;
 
-use super::brokers::{PREFER_FIRST, TLS};
-use super::credentials::{LOGIN, PASSCODE_FILE};
-use super::fault_list::Checked;
-use super::links::{LinkDraft, node_name};
-use super::nodes::DialDraft;
-use super::pacing::{FRESH_FIRST, MAX_RATE};
+use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST, TLS};
+use super::links::{LinkDraft, Named, node_name};
+use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
-use super::{pacing, queues, tls};
+use super::section::{Key, Section, Shape};
+use super::value::{Checked, Value};
+use super::{queues, tls};
+
 use crate::model::{Pacing, Queue};
-use crate::yaml::Node;
 
 const KEYS: &[Key] = &[
     Key::required("from", Shape::Text, "The agent or broker to fetch metrics from."),
@@ -38,16 +34,26 @@ const FIX: &str = "name an agent or a broker, or write a list of them";
 
 /// An entry of `collect` whose node is not resolved yet.
 pub(crate) struct CollectDraft<'c> {
-    pub(crate) from: &'c str,
-    pub(crate) from_at: Value<'c>,
+    pub(crate) from: Named<'c>,
     pub(crate) name: Checked<String>,
     pub(crate) queue: Checked<Option<String>>,
     pub(crate) dial: DialDraft<'c>,
     pub(crate) pacing: Pacing,
-    pub(crate) section: Section<'c>,
 }
 
-impl CollectDraft<'_> {
+impl<'c> CollectDraft<'c> {
+    pub(crate) fn read(at: &Value<'c>, queues: &[Queue]) -> Checked<Self> {
+        let section = Section::open_or_short(at, KEYS)?;
+        let from = section.need("from", FIX, node_name)?;
+        Ok(CollectDraft {
+            queue: section.read("queue", |at| queues::known(at, queues)),
+            name: section.get("name").map_or(Ok(from.0.to_owned()), Value::name),
+            from,
+            dial: DialDraft::read(&section, tls::client),
+            pacing: pacing::read(&section, None),
+        })
+    }
+
     /// The queue to fetch. Without a `queue`, this is the default queue.
     pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
         let named = self.queue.as_ref().ok()?.as_deref();
@@ -55,44 +61,17 @@ impl CollectDraft<'_> {
     }
 }
 
-/// Reads one entry or a list of entries.
-pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Vec<CollectDraft<'c>> {
-    // A faulty entry does not hide the others.
-    at.zero_or_more().iter().filter_map(|item| one(item, queues).ok()).collect()
-}
-
-fn one<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<CollectDraft<'c>> {
-    let section = match at.node() {
-        Node::Map(_) => Section::open(at.clone(), KEYS)?,
-        _ => Section::short("from", at),
-    };
-    let from_at = section.need("from", FIX, |at| Ok(at.clone()))?;
-    let from = node_name(&from_at)?;
-    let queue = section.read("queue", |at| queues::known(at, queues));
-    Ok(CollectDraft {
-        from,
-        from_at,
-        name: section.get("name").map_or(Ok(from.to_owned()), Value::name),
-        queue,
-        dial: DialDraft::read(&section, tls::client),
-        pacing: pacing::read(&section),
-        section,
-    })
-}
-
 /// Reports an entry that has the name of a link or of another entry.
 pub(crate) fn check_names(links: &[LinkDraft<'_>], collects: &[CollectDraft<'_>]) {
-    let mut taken: HashMap<&str, &Value<'_>> = HashMap::new();
     // The first of several links with one name counts.
-    taken.extend(links.iter().rev().filter_map(|link| Some((link.name.as_deref().ok()?, link.section.at()))));
-    for collect in collects {
-        let Ok(name) = &collect.name else { continue };
-        let at = collect.section.at();
-        if let Some(by) = taken.get(&**name) {
-            let message = format!("`{name}` is the name of {}{} too", by.path(), by.on_line());
-            at.fault(message, "give one of them a `name` of its own");
+    let mut taken: HashMap<_, _> = links.iter().rev().map(|link| (&link.model.name, &link.dial)).collect();
+    for CollectDraft { name, dial, .. } in collects {
+        let Ok(name) = name else { continue };
+        if let Some(first) = taken.get(name) {
+            let message = format!("`{name}` is the name of {} too", first.section.at.place());
+            dial.section.at.fault(message, "give one of them a `name` of its own");
         }
-        taken.entry(name).or_insert(at);
+        taken.entry(name).or_insert(dial);
     }
 }
 

@@ -1,21 +1,18 @@
-//! Reads the consumers, which drain a broker or an agent into a database.
+//! Reads the consumers, which fetch from a broker or an agent and write into a database.
 
 use std::sync::Arc;
 
-use super::brokers::PREFER_FIRST;
-use super::credentials::{LOGIN, PASSCODE_FILE};
-use super::fault_list::{Checked, FaultText, by_ref, every};
+use super::dials::{DialDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
+use super::links::{Named, node_name};
 use super::listeners::{CONSUMER_KEYS, Listeners};
-use super::nodes::{DialDraft, NodeDraft};
-use super::pacing::{FRESH_FIRST, MAX_RATE};
+use super::nodes::{self, NodeDraft};
+use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
-use super::section::Section;
-use super::shape::{Key, Shape};
+use super::section::{Key, Section, Shape};
 use super::spools::{self, Spool};
-use super::tls;
-use super::value::Value;
-use super::{addresses, graphite, pacing, prometheus, rings, rules};
-use crate::model::{Consumer, Database, Endpoint, Queue, Ring, StompUpstream};
+use super::value::{Checked, Parsed, Value, refused, wrong};
+use super::{addresses, graphite, prometheus, rules, tls};
+use crate::model::{Consumer, Database, Endpoint, HttpUrl, Queue, Ring, StompUpstream};
 use crate::names::plain;
 use crate::yaml::Node;
 
@@ -23,7 +20,7 @@ pub(crate) const KEYS: &[Key] = &[
     Key::required("from", Shape::Text, "The broker or agent to drain."),
     Key::new(
         "graphite",
-        Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(rings::KEYS)]),
+        Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text), Shape::Map(graphite::RING_KEYS)]),
         "The addresses of Graphite, such as 127.0.0.1:2003. Each of them may take every metric. Or a cluster with a hash `ring`.",
     ),
     Key::new(
@@ -38,7 +35,7 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new("queue", Shape::Text, "The queue to drain, by default the default queue."),
     LOGIN,
     PASSCODE_FILE,
-    Key::new("tls", Shape::Map(tls::NODE_KEYS), "The certificate of this node, and the CAs to trust."),
+    nodes::TLS,
     Key {
         about: "The proxy on the way to `from`: http://HOST:PORT, socks5://HOST:PORT, or a map with this `url` and a login.",
         ..PROXY
@@ -47,9 +44,10 @@ pub(crate) const KEYS: &[Key] = &[
     FRESH_FIRST,
     MAX_RATE,
     Key::new("host", Shape::Text, "The name or address of the machine that it runs on."),
-    Key::new("open", Shape::Flag, "Allow listeners that other machines can reach without protection."),
+    nodes::OPEN,
     Key::new("listen", Shape::Map(CONSUMER_KEYS), "The listeners. By default there is none."),
 ];
+const GRAPHITE: &str = "graphite://";
 const GRAPHITE_FIX: &str = "write a list such as [127.0.0.1:2003]";
 const TO_FIX: &str = "write graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
 
@@ -58,84 +56,63 @@ const CONNECTIONS: usize = 4;
 
 /// A consumer whose `from` is not resolved yet.
 pub(crate) struct ConsumerDraft<'c> {
-    /// The consumer without the node and the queue that it drains. With a ring, its database has the addresses of all stores.
+    /// The consumer without the node and the queue that it fetches. With a ring, its database has the addresses of all stores.
     /// `None` if its database is faulty.
     pub(crate) model: Option<Consumer>,
     pub(crate) node: NodeDraft<'c>,
     pub(crate) dial: DialDraft<'c>,
-    pub(crate) section: Section<'c>,
-    pub(crate) from: Checked<Value<'c>>,
+    pub(crate) from: Checked<Named<'c>>,
     /// Its ring, and the spool that a ring needs.
     pub(crate) ring: Option<(Arc<Ring>, Spool<'c>)>,
 }
 
 impl<'c> ConsumerDraft<'c> {
     pub(crate) fn read(name: &'c str, at: &Value<'c>) -> Checked<ConsumerDraft<'c>> {
-        let section = Section::open(at.clone(), KEYS)?;
-        let node = NodeDraft::read(&section, name, Listeners::of_consumer);
-        let from = section.need("from", "name the broker or agent to drain", |at| Ok(at.clone()));
+        let section = Section::open(at, KEYS)?;
+        let node = NodeDraft::read(&section, name, Listeners::of_consumer(&section, name));
+        let from = section.need("from", "name the broker or agent to drain", node_name);
         let ring = ring(&section, name);
         let database = match &ring {
-            Ok(Some((ring, _))) => pool(&section, Ok(ring.endpoints())),
+            Ok(Some((ring, _))) => graphite::pool(&section, ring.endpoints(), CONNECTIONS),
             Ok(None) => database(&section),
             Err(_) => None,
         };
-        let pacing = pacing::read(&section);
-        let mut dial = DialDraft::read(&section, |_| by_ref(&node.tls).map(|_| node.client_tls()));
-        dial.tls_at.take_if(|_| node.listeners.as_ref().map_or(true, |it| it.has(|key| key.is_tls)));
-        let rules = rules::read(&section).unwrap_or_default();
+        let pacing = pacing::read(&section, database.as_ref());
+        let is_tls_shared = node.listeners.as_ref().map_or(true, |it| it.has(|key| key.is_tls));
+        let dial = DialDraft { is_tls_shared, ..DialDraft::read(&section, |_| node.client_tls()) };
+        let rules = section.value("rules", rules::read).unwrap_or_default();
         let model = database.map(|database| Consumer {
             name: name.to_owned(),
             host: node.host.clone().unwrap_or_default(),
             from: String::new(),
             broker: StompUpstream::default(),
             queue: String::new(),
-            pacing: if database.needs_order() { pacing.strict() } else { pacing },
+            pacing,
             database,
             rules,
             listen: node.listen(),
             tls: node.server_tls(),
-            client_tls: node.client_tls(),
+            client_tls: node.client_tls().unwrap_or_default(),
         });
-        Ok(ConsumerDraft { model, node, dial, section, from, ring: ring.unwrap_or_default() })
+        Ok(ConsumerDraft { model, node, dial, from, ring: ring.unwrap_or_default() })
     }
 
-    /// The name of the node that it drains.
-    pub(crate) fn from(&self) -> Option<&'c str> {
-        match self.from.as_ref().ok()?.node() {
-            Node::Text(name) => Some(name),
-            _ => None,
-        }
-    }
-
-    /// The queue that it drains, if it can be read.
+    /// The queue that it fetches, if it can be read.
     pub(crate) fn queue<'q>(&'q self, queues: &'q [Queue]) -> Option<&'q str> {
-        match self.section.get("queue").map(Value::node) {
+        match self.dial.section.get("queue").map(Value::node) {
             Some(Node::Text(name)) => Some(name),
             Some(_) => None,
             None => queues.first().map(|queue| &*queue.name),
         }
     }
-
-    /// The addresses of its Graphite.
-    pub(crate) fn endpoints(&self) -> &[Endpoint] {
-        match self.model.as_ref().map(|consumer| &consumer.database) {
-            Some(Database::Graphite(graphite)) => &graphite.endpoints,
-            _ => &[],
-        }
-    }
-
-    /// The value that names its Graphite, for the place of a fault.
-    pub(crate) fn graphite_at(&self) -> &Value<'c> {
-        self.section.get("to").or(self.section.get("graphite")).unwrap_or(self.section.at())
-    }
 }
 
 fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spool<'c>)>> {
-    let is_ring = |at: &&Value<'_>| matches!(at.node(), Node::Map(_)) && section.get("to").is_none();
+    let is_ring = |at: &&Value<'_>| matches!(at.node(), Node::Map(_)) && !section.has("to");
     match (section.get("graphite").filter(is_ring), section.get("spool")) {
         (Some(at), _) => {
-            let (ring, spool) = (rings::read(at), Spool::read(section, name));
+            let ring = graphite::ring(at);
+            let spool = Spool::read(section, name);
             Ok(Some((ring?, spool?)))
         }
         (None, Some(at)) => Err(at.fault("has no effect without a `ring`", "remove the key")),
@@ -144,77 +121,56 @@ fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spo
 }
 
 fn database(section: &Section<'_>) -> Option<Database> {
+    let pool = |endpoints: Checked<_>| graphite::pool(section, endpoints.unwrap_or_default(), CONNECTIONS);
     let Some(to) = section.get("to") else {
         let fix = "write a list such as [127.0.0.1:2003], or name the database under `to`";
-        let endpoints = section.need("graphite", fix, |at| graphites(at, listed_graphite));
-        return pool(section, endpoints);
+        return pool(
+            section.need("graphite", fix, |at| at.each(GRAPHITE_FIX, |it| it.parse(listed_graphite))),
+        );
     };
     if let Some(at) = section.get("graphite") {
         at.fault("has no effect beside `to`", "remove the key");
     }
-    if names_graphite(to) {
-        return pool(section, graphites(to, pooled_graphite));
+    // No other database has a list of addresses.
+    if matches!(to.node(), Node::List(_)) || matches!(to.node(), Node::Text(url) if url.starts_with(GRAPHITE))
+    {
+        return pool(to.each(GRAPHITE_FIX, |it| it.parse(pooled_graphite)));
     }
-    let database = remote_write(to)?;
-    for at in ["connections", "confirm", "fresh_first"].iter().filter_map(|key| section.get(key)) {
-        at.fault("has no effect on Prometheus remote write", "remove the key");
-    }
+    let to = Section::open_or_short(to, prometheus::KEYS).ok()?;
+    let url = to.need("url", "write prometheus+https://HOST/api/v1/write", |at| at.parse(remote_write));
+    let database = prometheus::database(&DialDraft::read(&to, tls::client), url.ok())?;
+    section.refuse(&["connections", "confirm", "fresh_first"], "Prometheus remote write");
     Some(database)
 }
 
-/// Whether `to` is meant for Graphite. No other database has a list of addresses.
-fn names_graphite(to: &Value<'_>) -> bool {
-    match to.node() {
-        Node::Text(text) => text.starts_with("graphite://"),
-        node => matches!(node, Node::List(_)),
-    }
-}
-
-fn graphites(at: &Value<'_>, parse: fn(&str) -> Result<Endpoint, FaultText>) -> Checked<Vec<Endpoint>> {
-    every(at.one_or_more(GRAPHITE_FIX)?.iter().map(|item| item.parse(parse)))
-}
-
 /// An address under `graphite`.
-fn listed_graphite(text: &str) -> Result<Endpoint, FaultText> {
+fn listed_graphite(text: &str) -> Parsed<Endpoint> {
     match prometheus::url(text) {
-        Ok(Some(_)) => Err(FaultText::new("is remote write, and no Graphite", "write it under `to`")),
+        Ok(Some(_)) => refused("is remote write, and no Graphite", "write it under `to`"),
         _ => addresses::graphite(text),
     }
 }
 
 /// The address of a Graphite under `to`. It has a scheme, as that of a link.
-fn pooled_graphite(text: &str) -> Result<Endpoint, FaultText> {
+fn pooled_graphite(text: &str) -> Parsed<Endpoint> {
     match addresses::split_scheme(text)? {
         Some(("graphite", _)) => addresses::graphite(text),
-        _ => Err(FaultText::new(
-            format!("`{}` cannot be in a list", plain(text)),
+        _ => wrong(
+            text,
+            "cannot be in a list",
             "list only addresses like graphite://HOST:PORT, or write one address without brackets",
-        )),
+        ),
     }
 }
 
-/// The address of remote write, or a map with its settings.
-fn remote_write(at: &Value<'_>) -> Option<Database> {
-    let url = |at: &Value<'_>| {
-        at.parse(|text| match prometheus::url(text)? {
-            Some(url) => Ok(url),
-            None if text.starts_with("graphite://") => {
-                Err(FaultText::new("is only for remote write", format!("write `to: {}`", plain(text))))
-            }
-            None => Err(FaultText::new(format!("`{}` is no address of a database", plain(text)), TO_FIX)),
-        })
-    };
-    let section = match at.node() {
-        Node::Map(_) => Section::open(at.clone(), prometheus::KEYS).ok()?,
-        _ => Section::short("url", at),
-    };
-    let url = section.need("url", "write prometheus+https://HOST/api/v1/write", url);
-    prometheus::database(&section, url.ok(), &DialDraft::read(&section, tls::client))
-}
-
-fn pool(section: &Section<'_>, endpoints: Checked<Vec<Endpoint>>) -> Option<Database> {
-    Some(graphite::pool(section, endpoints.unwrap_or_default(), CONNECTIONS))
-        .filter(|it| !it.endpoints().is_empty())
+fn remote_write(text: &str) -> Parsed<HttpUrl> {
+    match prometheus::url(text)? {
+        Some(url) => Ok(url),
+        None if text.starts_with(GRAPHITE) => {
+            refused("is only for remote write", format!("write `to: {}`", plain(text)))
+        }
+        None => wrong(text, "is no address of a database", TO_FIX),
+    }
 }
 
 #[cfg(test)]

@@ -1,8 +1,13 @@
-//! Reads the Graphite settings of a link or a consumer.
+//! Reads the Graphite of a link or a consumer: its pool of connections, and the `ring` of a cluster.
 
-use super::section::Section;
-use super::shape::{Key, Shape};
-use crate::model::{Database, Endpoint, GraphiteConfirm, GraphiteUpstream};
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use super::addresses;
+use super::section::{Key, Section, Shape};
+use super::value::{Checked, Parsed, Value, every, refused, wrong};
+use crate::model::{Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Store};
+use crate::names::plain;
 
 /// A larger pool does not make carbon faster.
 const CONNECTIONS_MAX: usize = 64;
@@ -14,16 +19,209 @@ pub(crate) const CONNECTIONS: Key = Key::new(
 );
 pub(crate) const CONFIRM: Key = Key::new(
     "confirm",
-    Shape::Choice(&["half-close", "kernel"]),
+    Shape::Choice(&RECEIPTS),
     "The signal that counts as Graphite's receipt: it answers a half-close, or its kernel has every byte.",
 );
+const RECEIPTS: [(&str, GraphiteConfirm); 2] =
+    [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
 
-/// Reads the pool of connections to `endpoints`. It has so many `connections` by default.
-pub(crate) fn pool(section: &Section<'_>, endpoints: Vec<Endpoint>, connections: usize) -> Database {
-    let receipts = [("half-close", GraphiteConfirm::HalfClose), ("kernel", GraphiteConfirm::Kernel)];
-    Database::Graphite(GraphiteUpstream {
+const REPLICAS_MAX: usize = 8;
+pub(crate) const RING_KEYS: &[Key] = &[
+    Key::required(
+        "ring",
+        Shape::List(&Shape::Text),
+        "The carbon-caches as HOST:PORT or HOST:PORT:INSTANCE, in the order of the relay's DESTINATIONS, each with its line port.",
+    ),
+    Key::new("replicas", Shape::Count(REPLICAS_MAX), "How many stores keep each metric, by default 1."),
+    Key::new("hash", Shape::Choice(&HASHES), "The function that chooses the stores, by default carbon_ch."),
+    Key::new(
+        "relay",
+        Shape::Choice(&RELAYS),
+        "The relay that has filled the cluster so far, because their rings differ in details. By default carbon-relay.",
+    ),
+    Key::new(
+        "diverse_replicas",
+        Shape::Flag,
+        "Whether the replicas of a metric are on different hosts. By default on for carbon-relay, and off for the other relays.",
+    ),
+];
+const HASHES: [(&str, RingHash); 3] =
+    [("carbon_ch", RingHash::Carbon), ("fnv1a_ch", RingHash::Fnv1a), ("jump_fnv1a_ch", RingHash::JumpFnv1a)];
+const RELAYS: [(&str, Relay); 4] = [
+    ("carbon-relay", Relay::Carbon),
+    ("carbon-c-relay", Relay::C),
+    ("carbon-relay-ng", Relay::Ng),
+    ("carbon-relay-ng-v2", Relay::NgV2),
+];
+const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
+/// An agent fills one batch for each choice of stores.
+const CHOICES_MAX: usize = 1024;
+
+/// Reads the pool of connections to `endpoints`. It has so many `connections` by default. `None` without endpoints.
+pub(crate) fn pool(section: &Section<'_>, endpoints: Vec<Endpoint>, connections: usize) -> Option<Database> {
+    let connections = section.value("connections", |at| at.count(CONNECTIONS_MAX)).unwrap_or(connections);
+    let confirm = section.value("confirm", |at| at.choice(&RECEIPTS)).unwrap_or(GraphiteConfirm::HalfClose);
+    (!endpoints.is_empty()).then_some(Database::Graphite(GraphiteUpstream {
         endpoints,
-        connections: section.value("connections", |at| at.count(CONNECTIONS_MAX)).unwrap_or(connections),
-        confirm: section.value("confirm", |at| at.choice(&receipts)).unwrap_or(GraphiteConfirm::HalfClose),
-    })
+        connections,
+        confirm,
+    }))
+}
+
+pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {
+    let section = Section::open(at, RING_KEYS)?;
+    let hash = section.read("hash", |at| at.choice(&HASHES)).map(|hash| hash.unwrap_or(RingHash::Carbon));
+    let replicas = section.read("replicas", |at| at.count(REPLICAS_MAX));
+    let is_diverse = section.read("diverse_replicas", Value::flag);
+    let relay = relay(&section, hash);
+    let stores = section.need("ring", RING_FIX, |at| stores(at, hash?, relay?))?;
+    let replicas = replicas?.unwrap_or(1);
+    if hash? == RingHash::JumpFnv1a && is_diverse? == Some(true) {
+        return Err(at.fault_at("diverse_replicas", "is not possible with jump_fnv1a_ch", "remove the key"));
+    }
+    let is_diverse = is_diverse?.unwrap_or(relay? == Relay::Carbon);
+    let hosts: HashSet<_> = stores.iter().map(|store| &store.endpoint.host).collect();
+    if replicas > stores.len() {
+        return Err(at.fault_at("replicas", "is more than the ring has stores", "lower it, or add stores"));
+    }
+    if is_diverse && replicas > hosts.len() {
+        let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
+        return Err(at.fault_at("replicas", "is more than the ring has hosts", fix));
+    }
+    let ring = Ring::new(stores, replicas, hash?, relay?, is_diverse);
+    if ring.choices(CHOICES_MAX).is_none() {
+        let message =
+            format!("gives more than {CHOICES_MAX} choices of stores, and each needs batches of its own");
+        return Err(at.fault_at("replicas", message, "lower it, or split the cluster with `match`"));
+    }
+    Ok(Arc::new(ring))
+}
+
+/// Only carbon-c-relay has the jump hash, so that needs no `relay`.
+fn relay(section: &Section<'_>, hash: Checked<RingHash>) -> Checked<Relay> {
+    let relay = section.read("relay", |at| match (at.choice(&RELAYS)?, hash?) {
+        (relay, RingHash::Carbon) | (relay @ Relay::Carbon, RingHash::Fnv1a) | (relay @ Relay::C, _) => {
+            Ok(relay)
+        }
+        _ => Err(at.fault("does not have this `hash`", "write carbon-c-relay, or remove `hash`")),
+    });
+    Ok(relay?.unwrap_or(if hash? == RingHash::JumpFnv1a { Relay::C } else { Relay::Carbon }))
+}
+
+fn stores(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Store>> {
+    let items = at.items(RING_FIX)?;
+    if items.len() > Ring::STORES_MAX {
+        return Err(
+            at.fault(format!("has more than {} stores", Ring::STORES_MAX), "split the cluster with `match`")
+        );
+    }
+    let stores = every(items.iter().map(|item| item.parse(store)))?;
+    for (number, (store, item)) in stores.iter().zip(&items).enumerate() {
+        let earlier = || stores[..number].iter();
+        if earlier().any(|other| other.endpoint == store.endpoint) {
+            return Err(item.fault(
+                format!("{} is in the ring twice", store.endpoint),
+                "give each cache its own line port",
+            ));
+        }
+        if let Some(other) = earlier().find(|other| other.key(hash, relay, 0) == store.key(hash, relay, 0)) {
+            let message = format!("has the same place on the ring as {other}");
+            let mut fix = "give it an instance of its own, as in HOST:PORT:b".to_owned();
+            if (hash, relay, &store.instance) == (RingHash::Fnv1a, Relay::Carbon, &None) {
+                fix += ", or add `relay: carbon-c-relay`";
+            }
+            return Err(item.fault(message, fix));
+        }
+    }
+    Ok(stores)
+}
+
+/// Parses `HOST`, `HOST:PORT` or `HOST:PORT:INSTANCE`.
+fn store(text: &str) -> Parsed<Store> {
+    if let Some((address, instance)) = text.split_once('=') {
+        let fix = format!("write {}:{}", plain(address), plain(instance));
+        return refused("names its instance as carbon-c-relay does", fix);
+    }
+    let host_end = text.find("://").or(text.find(']')).map_or(0, |at| at + 1);
+    let second_colon = text[host_end..].match_indices(':').nth(1).map(|(at, _)| host_end + at);
+    let instance = second_colon.map(|at| &text[at + 1..]);
+    let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    // With carbon-c-relay, a store that has moved has its former HOST:PORT as its instance.
+    let mut parts = instance.iter().flat_map(|instance| instance.splitn(2, ':'));
+    if parts.any(|part| part.is_empty() || !part.bytes().all(is_fit)) {
+        let fix = "write HOST:PORT:INSTANCE, with an IPv6 address in brackets, and letters or digits as the instance";
+        return wrong(text, "is no carbon-cache", fix);
+    }
+    let endpoint = addresses::graphite(&text[..second_colon.unwrap_or(text.len())])?;
+    Ok(Store { endpoint, instance: instance.map(str::to_owned) })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Topology;
+    use crate::tests::check;
+
+    fn text(forward: &str) -> String {
+        format!("mesh: m\nagents:\n  a: {{ forward: {forward} }}\n")
+    }
+
+    #[test]
+    fn each_store_has_a_link() {
+        let mesh =
+            Topology::parse(&text("{ graphite: { ring: [a, b:2103:x, '[::1]:2203:y'] }, max_rate: 5/s }"))
+                .unwrap();
+        let links = &mesh.agents[0].forward;
+        let names: Vec<&str> = links.iter().map(|link| &*link.name).collect();
+        assert_eq!(names, ["graphite:a:2003", "graphite:b:2103:x", "graphite:[::1]:2203:y"]);
+        assert!(links.iter().all(|link| link.pacing.max_rate == Some(5)));
+    }
+
+    #[test]
+    fn a_consumer_with_a_ring_is_an_agent_that_collects() {
+        let text = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }
+consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { max_size: 1GiB } } }";
+        let mesh = Topology::parse(text).unwrap();
+        let agent = mesh.agent("c").unwrap();
+        assert_eq!((&*agent.collect[0].from, agent.forward.len()), ("mq", 2));
+        assert_eq!((&*agent.unit(), agent.spool.max_size_bytes), ("packetboat-consumer@c", Some(1 << 30)));
+    }
+
+    #[test]
+    fn a_wrong_ring_has_a_remedy() {
+        for (ring, fault) in [
+            (
+                "ring: [a:1, a:2]",
+                "ring[1]: has the same place on the ring as a:1; give it an instance of its own, as in HOST:PORT:b",
+            ),
+            ("ring: [a:1:x, a:1:y]", "ring[1]: a:1 is in the ring twice; give each cache its own line port"),
+            (
+                "ring: [a:1, b:1], hash: fnv1a_ch",
+                "ring[1]: has the same place on the ring as a:1; give it an instance of its own, as in HOST:PORT:b, or add `relay: carbon-c-relay`",
+            ),
+            (
+                "ring: [a], hash: jump_fnv1a_ch, relay: carbon-relay",
+                "relay: does not have this `hash`; write carbon-c-relay, or remove `hash`",
+            ),
+            ("ring: [a:1=x]", "ring[0]: names its instance as carbon-c-relay does; write a:1:x"),
+            ("ring: [a], replicas: 2", "replicas: is more than the ring has stores; lower it, or add stores"),
+            (
+                "ring: [a:1:x, a:2:y], replicas: 2",
+                "replicas: is more than the ring has hosts; lower it, or allow replicas on one host with `diverse_replicas: false`",
+            ),
+        ] {
+            check(
+                &text(&format!("{{ graphite: {{ {ring} }} }}")),
+                &format!("line 3: agents.a.forward.graphite.{fault}"),
+            );
+        }
+        check(
+            &text("{ graphite: 'a:2003' }"),
+            "line 3: agents.a.forward.graphite: is no map with a `ring`; write `to: graphite://HOST:PORT` for one Graphite, or \
+             `graphite: { ring: [a:2003, b:2003] }` for a cluster",
+        );
+        check(
+            &text("[{ graphite: { ring: [a, b] } }, { name: two, graphite: { ring: [c, d] } }]"),
+            "line 3: agents.a.forward[1]: is a second ring for the same metrics; let another agent write to it, or give one a `match`",
+        );
+    }
 }

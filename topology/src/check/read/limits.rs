@@ -1,9 +1,7 @@
 //! Reads the limits on the clients of an agent, for one client and for all together.
 
-use super::fault_list::Checked;
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
+use super::section::{Key, Section, Shape, keys};
+use super::value::{Checked, Value};
 use crate::model::Limits;
 
 /// `LimitNOFILE` of the systemd unit has room for this many on each input.
@@ -13,19 +11,20 @@ const NODE_CONNECTIONS: usize = 2;
 /// A higher limit would make no difference.
 const RATE_MAX: usize = 100_000_000;
 
-pub(crate) const KEYS: &[Key] = &[
-    Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections to one listener."),
+keys! { Limits:
+    Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections to one listener.")
+        => connections = |at| at.count::<usize>(CONNECTIONS_MAX),
     Key::new(
         "connections_per_client",
         Shape::Count(CONNECTIONS_MAX),
         "Maximum number of connections per client address, by default a quarter of `connections`.",
-    ),
+    ) => connections_per_client = |at| at.count::<usize>(CONNECTIONS_MAX),
     Key::new(
         "lines_per_second",
         Shape::Count(RATE_MAX),
         "Maximum number of metrics per second and client address. The agent reads more slowly from a client that sends more.",
-    ),
-];
+    ) => lines_per_second = |at| at.count::<u32>(RATE_MAX),
+}
 
 impl Default for Limits {
     fn default() -> Limits {
@@ -35,26 +34,20 @@ impl Default for Limits {
 
 /// The `limits` of an agent.
 pub(crate) fn read(at: &Value<'_>) -> Checked<Limits> {
-    let section = Section::open(at.clone(), KEYS)?;
-    let usual = Limits::default();
-    let connections = section.read("connections", |at| at.count(CONNECTIONS_MAX));
-    let per_client = section.read("connections_per_client", |at| at.count(CONNECTIONS_MAX));
-    let rate = section.read("lines_per_second", |at| at.count(RATE_MAX))?;
-    // `count` accepts at most `RATE_MAX`, which fits.
-    let lines_per_second = rate.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX));
-    let connections = connections?.unwrap_or(usual.connections);
-    let connections_per_client = per_client?;
-    if connections_per_client.is_some_and(|per_client| per_client > connections) {
-        let message = "is more than all clients together may have";
-        let fix = format!("write at most {connections}, or raise `connections`");
-        return Err(section.at().fault_at("connections_per_client", message, fix));
+    let mut limits = Limits::default();
+    fill(&mut limits, &Section::open(at, KEYS)?)?;
+    let fault = |message, fix| Err(at.fault_at("connections_per_client", message, fix));
+    match limits.connections_per_client {
+        Some(most) if most > limits.connections => {
+            let fix = format!("write at most {}, or raise `connections`", limits.connections);
+            fault("is more than all clients together may have", fix)
+        }
+        Some(..NODE_CONNECTIONS) => {
+            let fix = format!("write at least {NODE_CONNECTIONS}");
+            fault("keeps the backlogs of other nodes out: each queue of a node needs two connections", fix)
+        }
+        _ => Ok(limits),
     }
-    if connections_per_client.is_some_and(|per_client| per_client < NODE_CONNECTIONS) {
-        let message = "keeps the backlogs of other nodes out: each queue of a node needs two connections";
-        let fix = format!("write at least {NODE_CONNECTIONS}");
-        return Err(section.at().fault_at("connections_per_client", message, fix));
-    }
-    Ok(Limits { connections, connections_per_client, lines_per_second })
 }
 
 #[cfg(test)]

@@ -6,12 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use super::addresses;
-use super::credentials::absolute;
-use super::fault_list::{Checked, FaultText, by_ref};
-use super::section::Section;
-use super::shape::{Key, Shape};
+use super::section::{Key, Section, Shape};
 use super::tls::NodeTls;
-use super::value::Value;
+use super::value::{Checked, Value, by_ref};
 use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_BYTES_MAX};
 
 pub(crate) const AGENT_KEYS: &[Key] = filled(&keys(true));
@@ -22,7 +19,8 @@ type Keys = ([Key; 2 * PROTOCOLS.len()], usize);
 
 /// The keys of all protocols, with or without those that take metrics in.
 const fn keys(with_inputs: bool) -> Keys {
-    let (mut keys, mut count): Keys = ([Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len()], 0);
+    let mut keys = [Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len()];
+    let mut count = 0;
     let mut rows = PROTOCOLS;
     while let [row, rest @ ..] = rows {
         rows = rest;
@@ -43,7 +41,6 @@ const fn filled((keys, count): &Keys) -> &[Key] {
 }
 
 /// A listener, and its place in the file.
-#[derive(Clone)]
 pub(crate) struct Listener<'c> {
     pub(crate) at: Value<'c>,
     pub(crate) owner: &'c str,
@@ -53,17 +50,11 @@ pub(crate) struct Listener<'c> {
     pub(crate) addr: SocketAddr,
 }
 
-/// A Unix socket, and its place in the file.
-#[derive(Clone)]
-pub(crate) struct UnixSocket<'c> {
-    pub(crate) at: Value<'c>,
-    pub(crate) path: PathBuf,
-}
-
 /// The listeners of one node. Faulty ones are reported already.
 pub(crate) struct Listeners<'c> {
     ports: BTreeMap<ListenKey, Checked<Listener<'c>>>,
-    pub(crate) unix: Checked<Option<UnixSocket<'c>>>,
+    /// The path of its Unix socket, and its place in the file.
+    pub(crate) unix: Option<(PathBuf, Value<'c>)>,
 }
 
 impl<'c> Listeners<'c> {
@@ -73,14 +64,14 @@ impl<'c> Listeners<'c> {
             let defaults = PROTOCOLS.iter().filter_map(|row| {
                 let key = row.protocol.plain();
                 let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, row.default_port?));
-                Some((key, Ok(Listener { at: agent.at().clone(), owner, key, is_default: true, addr })))
+                Some((key, Ok(Listener { at: agent.at.clone(), owner, key, is_default: true, addr })))
             });
-            return Ok(Listeners { ports: defaults.collect(), unix: Ok(None) });
+            return Ok(Listeners { ports: defaults.collect(), unix: None });
         };
-        let section = Section::open(at.clone(), AGENT_KEYS)?;
-        let fetches = ["collect", "poll"].iter().any(|key| agent.get(key).is_some());
+        let section = Section::open(at, AGENT_KEYS)?;
+
         let mut inputs = ListenKey::all().filter(|key| key.protocol.row().takes_metrics);
-        if inputs.all(|key| section.get(key.name()).is_none()) && !fetches {
+        if !(inputs.any(|key| section.has(key.name())) || agent.has("collect") || agent.has("poll")) {
             let fix = "add `stomp: 127.0.0.1:61613` or `graphite: 127.0.0.1:2003`";
             at.fault("names no listener that takes metrics in", fix);
         }
@@ -89,24 +80,21 @@ impl<'c> Listeners<'c> {
 
     /// The listeners of a consumer, which takes no metrics in.
     pub(crate) fn of_consumer(consumer: &Section<'c>, owner: &'c str) -> Checked<Listeners<'c>> {
-        match consumer.get("listen") {
-            Some(at) => Ok(Listeners::read(&Section::open(at.clone(), CONSUMER_KEYS)?, owner)),
-            None => Ok(Listeners { ports: BTreeMap::new(), unix: Ok(None) }),
-        }
+        Ok(Listeners::read(&consumer.inner("listen", CONSUMER_KEYS)?, owner))
     }
 
     fn read(section: &Section<'c>, owner: &'c str) -> Listeners<'c> {
-        let mut listeners = Listeners { ports: BTreeMap::new(), unix: Ok(None) };
+        let mut listeners = Listeners { ports: BTreeMap::new(), unix: None };
         for key in ListenKey::all() {
             let Some(at) = section.get(key.name()).cloned() else { continue };
             if key.transport() == Transport::Unix {
-                listeners.unix = at.parse(unix_path).map(|path| Some(UnixSocket { at, path }));
-            } else {
-                let addr = at.parse(addresses::listen);
-                listeners
-                    .ports
-                    .insert(key, addr.map(|addr| Listener { at, owner, key, is_default: false, addr }));
+                listeners.unix = unix_path(&at).ok().map(|path| (path, at));
+                continue;
             }
+            let addr = at.parse(addresses::listen);
+            listeners
+                .ports
+                .insert(key, addr.map(|addr| Listener { at, owner, key, is_default: false, addr }));
         }
         listeners
     }
@@ -114,7 +102,7 @@ impl<'c> Listeners<'c> {
     /// The addresses of those that could be read.
     pub(crate) fn listen(&self) -> Listen {
         let ports = self.all().map(|listener| (listener.key, listener.addr)).collect();
-        Listen { ports, unix: self.unix.iter().flatten().next().map(|socket| socket.path.clone()) }
+        Listen { ports, unix: self.unix.clone().map(|(path, _)| path) }
     }
 
     pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {
@@ -134,17 +122,17 @@ impl<'c> Listeners<'c> {
     }
 
     /// Without `open: true`, a listener must be on loopback or have a guard. `users` guard the protocols with logins, and
-    /// client certificates guard TLS listeners.
-    pub(crate) fn check_open(&self, open: bool, guards: Guards) {
-        for listener in self.all().filter(|listener| !open && !listener.is_loopback()) {
+    /// client certificates guard TLS listeners. A faulty key counts as a guard, because its meaning is unknown.
+    pub(crate) fn check_guards(&self, has_users: bool, asks_for_certificates: bool) {
+        for listener in self.all().filter(|listener| !listener.is_loopback()) {
             let users_could = listener.key.protocol.row().has_logins;
             let certificates_could = listener.key.is_tls;
-            if users_could && guards.users || certificates_could && guards.certificates {
+            if users_could && has_users || certificates_could && asks_for_certificates {
                 continue;
             }
             let owner = listener.owner;
             let mut message = format!("{} can be reached from other machines, by anybody", listener.addr);
-            if guards.users {
+            if has_users {
                 message += &format!(", for `users` guard {} only", Protocol::with_logins());
             }
             let guard = match (users_could, certificates_could) {
@@ -159,15 +147,13 @@ impl<'c> Listeners<'c> {
     }
 
     /// Reports a TLS listener without a certificate, and a `client_ca` without a TLS listener.
-    pub(crate) fn check_tls(&self, node: &Section<'c>, tls: Option<&NodeTls>) {
-        if let (Some(at), Some(NodeTls { client_ca: Some(_), .. })) = (node.get("tls"), tls)
-            && !self.has(|key| key.is_tls)
-        {
-            let key = if node.get("from").is_some() { Protocol::Pages } else { Protocol::Stomp }.tls();
+    pub(crate) fn check_tls(&self, node: &Section<'c>, tls: &NodeTls) {
+        if let Some(at) = node.get("tls").filter(|_| tls.client_ca.is_some() && !self.has(|key| key.is_tls)) {
+            let key = if node.has("from") { Protocol::Pages } else { Protocol::Stomp }.tls();
             let fix = format!("add `{key}` to `listen`, or remove the key");
             at.fault_at("client_ca", "has no effect without a TLS listener", fix);
         }
-        if tls.is_none_or(|tls| tls.client.identity.is_none()) {
+        if tls.client.identity.is_none() {
             for listener in self.all().filter(|listener| listener.key.is_tls) {
                 let owner = listener.owner;
                 let fix = format!(
@@ -179,24 +165,14 @@ impl<'c> Listeners<'c> {
     }
 }
 
-/// The guards that keep unknown clients out. A faulty key counts as a guard, because its meaning is unknown.
-#[derive(Clone, Copy)]
-pub(crate) struct Guards {
-    /// The node has `users`, and each needs a passcode or a certificate.
-    pub(crate) users: bool,
-    /// The TLS listeners ask clients for a certificate.
-    pub(crate) certificates: bool,
-}
-
-fn unix_path(text: &str) -> Result<PathBuf, FaultText> {
-    let path = absolute(text)?;
-    match path.as_os_str().len() {
-        0..=UNIX_PATH_BYTES_MAX => Ok(path),
-        bytes => Err(FaultText::new(
-            format!("is {bytes} bytes long, and a Unix socket allows {UNIX_PATH_BYTES_MAX}"),
-            "choose a shorter path, such as /run/packetboat/edge.sock",
-        )),
+fn unix_path(at: &Value<'_>) -> Checked<PathBuf> {
+    let path = at.file()?;
+    let bytes = path.as_os_str().len();
+    if bytes > UNIX_PATH_BYTES_MAX {
+        let message = format!("is {bytes} bytes long, and a Unix socket allows {UNIX_PATH_BYTES_MAX}");
+        return Err(at.fault(message, "choose a shorter path, such as /run/packetboat/edge.sock"));
     }
+    Ok(path)
 }
 
 impl Listener<'_> {
@@ -213,6 +189,7 @@ impl Listener<'_> {
         format!("{}{}", self.at.path(), self.note())
     }
 
+    /// Tells in a message that the file does not mention the listener.
     pub(crate) fn note(&self) -> String {
         if self.is_default { format!(" ({}, by default)", self.key) } else { String::new() }
     }

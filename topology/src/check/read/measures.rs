@@ -3,8 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use super::fault_list::FaultText;
-use crate::names::plain;
+use super::value::{Parsed, wrong};
 
 const UNITS: [(&str, u64); 9] = [
     ("B", 1),
@@ -24,38 +23,33 @@ const SIZE_BYTES_MIN: u64 = 16 << 20;
 /// SQLite counts in signed 64 bits, and no disk is larger.
 const SIZE_BYTES_MAX: u64 = i64::MAX as u64;
 
-const INTERVAL_MIN: Duration = Duration::from_millis(1);
-/// A producer waits this long for its receipt.
-const INTERVAL_MAX: Duration = Duration::from_secs(10);
-
-const POLL_MIN: Duration = Duration::from_secs(10);
-const POLL_MAX: Duration = Duration::from_secs(24 * 3600);
-
-/// Fresh metrics may be this old.
-const AGE_MIN: Duration = Duration::from_secs(60);
-const AGE_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
+/// A producer may wait this long for its receipt.
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
+const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(24 * 3600);
+/// Fresh metrics may be as old as the shortest age.
+const AGES: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(3650 * 24 * 3600);
 
 /// A size on disk, in bytes.
-pub(crate) fn size(text: &str) -> Result<u64, FaultText> {
-    let complain = |what: &str, fix: &str| Err(FaultText::new(format!("`{}` {what}", plain(text)), fix));
+pub(crate) fn size(text: &str) -> Parsed<u64> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = (&text[..digits], text[digits..].trim());
+    let (number, unit) = text.split_at(digits);
+    let unit = unit.trim();
     if number.is_empty() {
-        return complain("is not a size", SIZE_FIX);
+        return wrong(text, "is not a size", SIZE_FIX);
     }
     if unit.is_empty() {
-        return complain("is a size without a unit", SIZE_FIX);
+        return wrong(text, "is a size without a unit", SIZE_FIX);
     }
     let Some((_, factor)) = UNITS.iter().find(|(known, _)| *known == unit) else {
         return match likely_unit(unit) {
-            Some(meant) => complain("has an unknown unit", &format!("did you mean {number}{meant}?")),
-            None => complain("is not a size", SIZE_FIX),
+            Some(meant) => wrong(text, "has an unknown unit", format!("did you mean {number}{meant}?")),
+            None => wrong(text, "is not a size", SIZE_FIX),
         };
     };
     match number.parse::<u64>().ok().and_then(|number| number.checked_mul(*factor)) {
-        Some(bytes) if bytes < SIZE_BYTES_MIN => complain("is too small", "write 16MiB or more"),
+        Some(bytes) if bytes < SIZE_BYTES_MIN => wrong(text, "is too small", "write 16MiB or more"),
         Some(bytes) if bytes <= SIZE_BYTES_MAX => Ok(bytes),
-        _ => complain("is more than any disk holds", "write less than 8000000TiB"),
+        _ => wrong(text, "is more than any disk holds", "write less than 8000000TiB"),
     }
 }
 
@@ -83,55 +77,44 @@ fn likely_unit(unit: &str) -> Option<&'static str> {
 }
 
 /// Parses the longest time that an open batch may wait.
-pub(crate) fn interval(text: &str) -> Result<Duration, FaultText> {
-    let complain = |what: &str, fix: &str| Err(FaultText::new(format!("`{}` {what}", plain(text)), fix));
-    let fix = "write a number and a unit, such as 20ms";
+pub(crate) fn interval(text: &str) -> Parsed<Duration> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
-        return complain("is a duration without a unit", fix);
+        return wrong(text, "is a duration without a unit", "write a number and a unit, such as 20ms");
     }
-    match humantime::parse_duration(text) {
-        Ok(interval) if (INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) => Ok(interval),
-        Ok(_) => complain("is out of range", "write 1ms to 10s"),
-        Err(_) => complain("is not a duration", fix),
-    }
+    duration(text, INTERVALS, "write 1ms to 10s", "20ms")
 }
 
 /// Parses the time between two questions to a polled program.
-pub(crate) fn poll_interval(text: &str) -> Result<Duration, FaultText> {
-    duration(text, POLL_MIN..=POLL_MAX, "write 10s to 1d", "1m")
+pub(crate) fn poll_interval(text: &str) -> Parsed<Duration> {
+    duration(text, POLL_INTERVALS, "write 10s to 1d", "1m")
 }
 
 /// Parses a number of lines per second.
-pub(crate) fn rate(text: &str) -> Result<u32, FaultText> {
-    let number = text.strip_suffix("/s").and_then(|number| number.trim().parse().ok());
-    number.filter(|rate| *rate > 0).ok_or_else(|| {
-        FaultText::new(format!("`{}` is no rate", plain(text)), "write metrics per second, such as 50000/s")
-    })
+pub(crate) fn rate(text: &str) -> Parsed<u32> {
+    match text.strip_suffix("/s").map(|number| number.trim().parse()) {
+        Some(Ok(rate @ 1..)) => Ok(rate),
+        _ => wrong(text, "is no rate", "write metrics per second, such as 50000/s"),
+    }
 }
 
 /// Parses the age from which metrics are of no use.
-pub(crate) fn age(text: &str) -> Result<Duration, FaultText> {
-    duration(text, AGE_MIN..=AGE_MAX, "write 1m to 3650d", "7d")
+pub(crate) fn age(text: &str) -> Parsed<Duration> {
+    duration(text, AGES, "write 1m to 3650d", "7d")
 }
 
 /// Parses a duration within `range`. `fix` names its limits.
-fn duration(
-    text: &str,
-    range: RangeInclusive<Duration>,
-    fix: &str,
-    example: &str,
-) -> Result<Duration, FaultText> {
-    let complain = |what: &str, fix: &str| Err(FaultText::new(format!("`{}` {what}", plain(text)), fix));
+fn duration(text: &str, range: RangeInclusive<Duration>, fix: &str, example: &str) -> Parsed<Duration> {
     match humantime::parse_duration(text) {
         Ok(duration) if range.contains(&duration) => Ok(duration),
-        Ok(_) => complain("is out of range", fix),
-        Err(_) => complain("is not a duration", &format!("write a number and a unit, such as {example}")),
+        Ok(_) => wrong(text, "is out of range", fix),
+        Err(_) => wrong(text, "is not a duration", format!("write a number and a unit, such as {example}")),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::read::value::FaultText;
 
     fn size_error(text: &str) -> String {
         let FaultText { message, fix } = size(text).unwrap_err();

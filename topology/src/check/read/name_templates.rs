@@ -1,37 +1,32 @@
 //! Reads the templates for the names of polled metrics.
 
-use super::fault_list::FaultText;
+use super::value::{Parsed, wrong};
 use crate::model::{LABELS, LABELS_AS_WRITTEN, NamePart, NameTemplate};
 use crate::names::plain;
 
 /// The usual names of the bridges between Munin and Graphite.
-const MUNIN: &str = "servers.{host}.{category}.{plugin}.{field}";
+pub(crate) const MUNIN: &str = "servers.{host}.{category}.{plugin}.{field}";
 
 /// Parses a template for the metrics of munin-nodes.
-pub(crate) fn munin(text: &str) -> Result<NameTemplate, FaultText> {
+pub(crate) fn munin(text: &str) -> Parsed<NameTemplate> {
     parse(text, Some(&["category", "plugin", "field"]), &["plugin", "field"])
 }
 
-/// The template for munin-nodes without a `name`.
-pub(crate) fn munin_default() -> Result<NameTemplate, FaultText> {
-    munin(MUNIN)
-}
-
 /// Parses a template for the metrics of exporters. It may name any label.
-pub(crate) fn prometheus(text: &str) -> Result<NameTemplate, FaultText> {
+pub(crate) fn prometheus(text: &str) -> Parsed<NameTemplate> {
     let is_as_written = text.contains(&format!("{{{LABELS_AS_WRITTEN}}}"));
     let template = parse(text, None, &["metric", if is_as_written { LABELS_AS_WRITTEN } else { LABELS }])?;
     if is_as_written && template.names(LABELS) {
         let fix = format!("remove {{{LABELS}}} or {{{LABELS_AS_WRITTEN}}}");
-        return Err(FaultText::new(format!("`{}` has the labels twice", plain(text)), fix));
+        return wrong(text, "has the labels twice", fix);
     }
     Ok(template)
 }
 
 /// Parses a template. It must give every metric a name of its own, so it needs a host and the `required` placeholders.
-fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Result<NameTemplate, FaultText> {
-    let complain = |what: String, fix: String| Err(FaultText::new(format!("`{}` {what}", plain(text)), fix));
-    let (mut parts, mut rest) = (Vec::new(), text);
+fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTemplate> {
+    let mut parts = Vec::new();
+    let mut rest = text;
     while !rest.is_empty() {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         let end = rest.bytes().take_while(|byte| is_plain(*byte)).count();
@@ -52,7 +47,7 @@ fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Result<NameTe
             let fix = format!(
                 "write letters, digits, `.`, `-`, `_`, and any of {{host}}, {{short_host}}, {{reversed_host}}, {{{told}}}"
             );
-            return complain(format!("has an unknown part at `{}`", plain(rest)), fix);
+            return wrong(text, format!("has an unknown part at `{}`", plain(rest)), fix);
         };
         parts.push(part);
         rest = behind;
@@ -63,9 +58,7 @@ fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Result<NameTe
     let template = NameTemplate(parts);
     let missing = if has_host { required.iter().find(|name| !template.names(name)) } else { Some(&"host") };
     match missing {
-        Some(missing) => {
-            complain("gives several metrics the same name".to_owned(), format!("add {{{missing}}}"))
-        }
+        Some(missing) => wrong(text, "gives several metrics the same name", format!("add {{{missing}}}")),
         None => Ok(template),
     }
 }

@@ -1,111 +1,84 @@
 //! All nodes of the mesh by name. Each name is used once, whatever the kind of the node.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::fmt;
 
-use super::fault_list::Reported;
-use super::section::{Section, repeated};
-use super::value::Value;
+use super::section::Section;
+use super::value::{Checked, Reported, Value, by_ref};
 use crate::names::{NAME_RULE, closest, is_name, plain};
 
 /// Maximum number of names that a message lists.
 const LISTED_MAX: usize = 5;
 
-/// The kind of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Broker,
-    Agent,
-    Consumer,
+/// The nodes of one kind.
+pub(crate) struct Nodes<'c, T> {
+    /// Those that could be read, in the order of the file.
+    pub(crate) all: Vec<T>,
+    numbers: HashMap<&'c str, Checked<usize>>,
 }
 
-impl Kind {
-    fn section(self) -> &'static str {
-        match self {
-            Kind::Broker => "brokers",
-            Kind::Agent => "agents",
-            Kind::Consumer => "consumers",
-        }
+impl<T> Nodes<'_, T> {
+    pub(crate) fn get(&self, name: &str) -> Option<Checked<&T>> {
+        self.numbers.get(name).map(|&number| Ok(&self.all[number?]))
     }
 }
 
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Kind::Broker => "a broker",
-            Kind::Agent => "an agent",
-            Kind::Consumer => "a consumer",
-        })
-    }
-}
-
-/// All nodes in the order of the file, by section.
+/// The names that are taken.
+#[derive(Default)]
 pub(crate) struct NodeIndex<'c> {
-    nodes: Vec<Node<'c>>,
-    kinds: HashMap<&'c str, (Kind, Value<'c>)>,
-}
-
-struct Node<'c> {
-    kind: Kind,
-    name: &'c str,
-    at: Value<'c>,
-    /// Whether an earlier node has the same name. Such a node is read only to report its faults.
-    is_namesake: bool,
+    /// The kind of the first node with each name, and its place.
+    firsts: HashMap<&'c str, (&'static str, Value<'c>)>,
+    /// The names of brokers and agents, in the order of the file.
+    servers: Vec<&'c str>,
 }
 
 impl<'c> NodeIndex<'c> {
-    /// Reads the names under `brokers`, `agents` and `consumers`.
-    pub(crate) fn read(top: &Section<'c>) -> NodeIndex<'c> {
-        let mut node_index = NodeIndex { nodes: Vec::new(), kinds: HashMap::new() };
-        for kind in [Kind::Broker, Kind::Agent, Kind::Consumer] {
-            for section in top.all(kind.section()) {
-                let entries = section.entries("write a map from names to settings");
-                for (name, at) in entries.unwrap_or_default() {
-                    node_index.add(kind, name, at);
-                }
+    /// Reads each node under `key` with `reader`. `kind` names such a node in a message. A node whose name is taken is read
+    /// only to report its faults.
+    pub(crate) fn read<T>(
+        &mut self,
+        top: &Section<'c>,
+        (key, kind): (&str, &'static str),
+        reader: impl Fn(&'c str, &Value<'c>) -> Checked<T>,
+    ) -> Nodes<'c, T> {
+        let mut nodes = Nodes { all: Vec::new(), numbers: HashMap::new() };
+        for (name, at) in
+            top.all(key).flat_map(|at| at.entries("write a map from names to settings")).flatten()
+        {
+            self.servers.extend((key != "consumers").then_some(name));
+            let is_free = self.take(name, kind, &at);
+            let node = reader(name, &at);
+            if is_free.is_ok() {
+                nodes.numbers.insert(name, by_ref(&node).map(|_| nodes.all.len()));
+                nodes.all.extend(node);
             }
         }
-        node_index
+        nodes
     }
 
-    fn add(&mut self, kind: Kind, name: &'c str, at: Value<'c>) {
+    fn take(&mut self, name: &'c str, kind: &'static str, at: &Value<'c>) -> Checked<()> {
         if !is_name(name) {
-            at.fault(format!("`{}` is not a valid name", plain(name)), NAME_RULE);
+            at.wrong(name, "is not a valid name", NAME_RULE);
         }
-        let is_namesake = match self.kinds.entry(name) {
-            Entry::Vacant(free) => {
-                free.insert((kind, at.clone()));
-                false
+        match self.firsts.get(name) {
+            Some((first_kind, first)) if *first_kind == kind => Err(at.repeats(first)),
+            Some((first_kind, first)) => {
+                let what = format!("is already {first_kind}{}", first.on_line());
+                Err(at.wrong(name, what, "give each broker, agent and consumer a name of its own"))
             }
-            Entry::Occupied(taken) => {
-                namesake(name, kind, &at, taken.get());
-                true
+            None => {
+                self.firsts.insert(name, (kind, at.clone()));
+                Ok(())
             }
-        };
-        self.nodes.push(Node { kind, name, at, is_namesake });
-    }
-
-    /// Reads each node of a kind with `reader`. Results of nodes with a name that is already taken are left
-    /// out.
-    pub(crate) fn each<T>(&self, kind: Kind, mut reader: impl FnMut(&'c str, &Value<'c>) -> T) -> Vec<T> {
-        let of_kind = self.nodes.iter().filter(|node| node.kind == kind);
-        let read = of_kind.map(|node| (node.is_namesake, reader(node.name, &node.at)));
-        read.filter(|(is_namesake, _)| !is_namesake).map(|(_, read)| read).collect()
-    }
-
-    pub(crate) fn has(&self, kind: Kind) -> bool {
-        self.nodes.iter().any(|node| node.kind == kind)
+        }
     }
 
     /// Reports that `name` is no broker and no agent. `owner` is the node whose settings contain the name, so it is not suggested.
-    pub(crate) fn missing(&self, at: &Value<'c>, name: &str, owner: &str) -> Reported {
-        if self.kinds.contains_key(name) {
+    pub(crate) fn missing(&self, at: &Value<'_>, name: &str, owner: &str) -> Reported {
+        if self.firsts.contains_key(name) {
             let message = format!("`{name}` is a consumer, and consumers fetch for themselves");
             return at.fault(message, "name the node that it drains");
         }
-        let others = self.nodes.iter().filter(|node| node.kind != Kind::Consumer && node.name != owner);
-        let known = others.map(|node| node.name);
+        let known = self.servers.iter().copied().filter(|server| *server != owner);
         let fix = match closest(name, known.clone()) {
             Some(meant) => format!("did you mean `{}`?", plain(meant)),
             None => {
@@ -117,14 +90,6 @@ impl<'c> NodeIndex<'c> {
         };
         at.fault(format!("no broker or agent is called `{}`", plain(name)), fix)
     }
-}
-
-fn namesake(name: &str, kind: Kind, at: &Value<'_>, (first_kind, first): &(Kind, Value<'_>)) -> Reported {
-    if *first_kind == kind {
-        return repeated(at, first);
-    }
-    let message = format!("`{}` is already {first_kind}{}", plain(name), first.on_line());
-    at.fault(message, "give each broker, agent and consumer a name of its own")
 }
 
 #[cfg(test)]

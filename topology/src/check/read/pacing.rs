@@ -1,10 +1,9 @@
 //! Reads how fast a link or a consumer may send, and in which order.
 
 use super::measures;
-use super::section::Section;
-use super::shape::{Key, Shape};
+use super::section::{Key, Section, Shape};
 use super::value::Value;
-use crate::model::Pacing;
+use crate::model::{Database, Pacing};
 
 pub(crate) const FRESH_FIRST: Key = Key::new(
     "fresh_first",
@@ -14,14 +13,15 @@ pub(crate) const FRESH_FIRST: Key = Key::new(
 pub(crate) const MAX_RATE: Key =
     Key::new("max_rate", Shape::Text, "Maximum number of metrics per second, such as 50000/s.");
 
-/// Reads `fresh_first` and `max_rate`.
-pub(crate) fn read(section: &Section<'_>) -> Pacing {
+/// Reads `fresh_first` and `max_rate`. A `database` that the section writes to may demand strict order.
+pub(crate) fn read(section: &Section<'_>, database: Option<&Database>) -> Pacing {
     let fresh_first = section.value("fresh_first", Value::flag);
-    Pacing {
+    let pacing = Pacing {
         fresh_first: fresh_first.unwrap_or(true),
         is_order_given: fresh_first.is_some(),
         max_rate: section.value("max_rate", |at| at.parse(measures::rate)),
-    }
+    };
+    if database.is_some_and(Database::needs_order) { pacing.strict() } else { pacing }
 }
 
 #[cfg(test)]

@@ -3,11 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use super::credentials::Credentials;
-use super::fault_list::{Checked, every};
-use super::section::Section;
-use super::shape::{Key, Shape, TEXTS};
-use super::value::Value;
+use super::dials::Credentials;
+use super::section::{Key, Section, Shape, TEXTS};
+use super::value::{Checked, Value, every};
 use super::{addresses, measures, name_templates, tls};
 use crate::model::{Endpoint, Exporter, HttpUrl, NameTemplate, Poll, PollTarget, write_word};
 
@@ -72,7 +70,7 @@ struct Taken {
 }
 
 fn entry(at: &Value<'_>, taken: &mut Taken) -> Checked<Vec<Poll>> {
-    let section = Section::open(at.clone(), KEYS)?;
+    let section = Section::open(at, KEYS)?;
     let interval = section.read("every", |at| at.parse(measures::poll_interval))?.unwrap_or(EVERY);
     let targets = match (section.get("munin"), section.get("prometheus")) {
         (Some(nodes), None) => munin(&section, nodes)?,
@@ -107,14 +105,12 @@ fn munin<'c>(section: &Section<'c>, nodes: &Value<'c>) -> Checked<Vec<(Value<'c>
     }
     let name = match section.get("name") {
         Some(at) => at.parse(name_templates::munin)?,
-        None => section.at().checked(name_templates::munin_default())?,
+        None => section.at.checked(name_templates::munin(name_templates::MUNIN))?,
     };
     let rate = section.read("rate", Value::flag)?.unwrap_or(false);
-    let nodes = nodes.one_or_more("list the munin-nodes, such as [web1, web2]")?;
-    every(nodes.into_iter().map(|at| {
-        let node = at.parse(addresses::munin)?;
-        Ok((at, PollTarget::Munin { node, name: name.clone(), rate }))
-    }))
+    nodes.each("list the munin-nodes, such as [web1, web2]", |at| {
+        Ok((at.clone(), PollTarget::Munin { node: at.parse(addresses::munin)?, name: name.clone(), rate }))
+    })
 }
 
 fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value<'c>, PollTarget)>> {
@@ -122,14 +118,13 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
         return Err(at.fault("has no effect on exporters", "remove the key, and use perSecond() in Graphite"));
     }
     let name = section.read("name", |at| at.parse(name_templates::prometheus))?;
-    let job = section.read("job", |at| at.text().map(str::to_owned))?;
+    let job = section.read("job", Value::string)?;
     if let Some(at) = section.get("job").filter(|_| name.is_some()) {
         return Err(at.fault("has no effect beside `name`", "remove one of the two"));
     }
     let tls = section.read("tls", tls::client)?;
-    let (login, passcode_file) = Credentials::read(section)?.for_http(section)?;
-    let urls = urls.one_or_more("list the exporters, such as [web1:9100, web2:9100]")?;
-    let targets = every(urls.into_iter().map(|at| {
+    let Credentials { login, passcode_file } = Credentials::read(section)?.for_http(section)?;
+    let targets = urls.each("list the exporters, such as [web1:9100, web2:9100]", |at| {
         let url = at.parse(addresses::exporter)?;
         let path = if url.path == "/metrics" { "" } else { &url.path };
         let exporter = Exporter {
@@ -141,15 +136,12 @@ fn prometheus<'c>(section: &Section<'c>, urls: &Value<'c>) -> Checked<Vec<(Value
             login: login.clone(),
             passcode_file: passcode_file.clone(),
         };
-        Ok((at, PollTarget::Prometheus(exporter)))
-    }))?;
-    let is_tls = |target: &PollTarget| matches!(target, PollTarget::Prometheus(it) if it.url.is_tls);
-    if let Some(at) = section.get("tls")
-        && !targets.iter().any(|(_, target)| is_tls(target))
-    {
-        return Err(
-            at.fault("has no effect on http://", "write https:// before the hosts, or remove the key")
-        );
+        Ok((at.clone(), PollTarget::Prometheus(exporter)))
+    })?;
+    let is_tls = |(_, target): &(_, _)| matches!(target, PollTarget::Prometheus(it) if it.url.is_tls);
+    if section.has("tls") && !targets.iter().any(is_tls) {
+        let fix = "write https:// before the hosts, or remove the key";
+        return Err(section.fault("tls", "has no effect on http://", fix));
     }
     Ok(targets)
 }

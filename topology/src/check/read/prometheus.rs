@@ -1,14 +1,10 @@
 //! Reads the settings of Prometheus remote write.
 
 use super::addresses;
-use super::brokers::TLS;
-use super::credentials::{LOGIN, PASSCODE_FILE};
-use super::fault_list::{Checked, FaultText, every};
-use super::nodes::DialDraft;
+use super::dials::{Credentials, DialDraft, LOGIN, PASSCODE_FILE, TLS};
 use super::proxies::{self, PROXY};
-use super::section::{Section, check_repeats};
-use super::shape::{Key, Shape, TEXTS};
-use super::value::Value;
+use super::section::{Key, Shape, TEXTS};
+use super::value::{Checked, Parsed, Value, every, refused, wrong};
 use crate::model::{Database, HttpUrl, LabelPart, LabelTemplate, PrometheusUpstream};
 use crate::names::plain;
 
@@ -51,33 +47,29 @@ const OURS: [&str; 8] = [
 ];
 
 /// Parses the address of remote write. `None` if the text has another scheme.
-pub(crate) fn url(text: &str) -> Result<Option<HttpUrl>, FaultText> {
-    let is_tls = match addresses::split_scheme(text)? {
-        Some(("prometheus+http", _)) => false,
-        Some(("prometheus+https", _)) => true,
+pub(crate) fn url(text: &str) -> Parsed<Option<HttpUrl>> {
+    match addresses::split_scheme(text)? {
+        Some(("prometheus+http", rest)) => addresses::http_url(false, rest, PATH).map(Some),
+        Some(("prometheus+https", rest)) => addresses::http_url(true, rest, PATH).map(Some),
         Some((scheme @ ("http" | "https" | "prometheus"), rest)) => {
             let scheme = if scheme == "http" { "prometheus+http" } else { "prometheus+https" };
             let fix = format!("write {scheme}://{}", plain(rest));
-            return Err(FaultText::new("has to name the protocol, which is Prometheus remote write", fix));
+            refused("has to name the protocol, which is Prometheus remote write", fix)
         }
-        _ => return Ok(None),
-    };
-    let rest = text.split_once("://").map_or("", |(_, rest)| rest);
-    addresses::http_url(is_tls, rest, PATH).map(Some)
+        _ => Ok(None),
+    }
 }
 
 /// Reads the database at `url`. If there is no such address, it only reports the faults of `headers` and `labels`.
-pub(crate) fn database(
-    section: &Section<'_>,
-    url: Option<HttpUrl>,
-    dial: &DialDraft<'_>,
-) -> Option<Database> {
+pub(crate) fn database(dial: &DialDraft<'_>, url: Option<HttpUrl>) -> Option<Database> {
+    let section = &dial.section;
     let headers = section.value("headers", headers).unwrap_or_default();
-    let labels = section.value("labels", labels).unwrap_or_default();
+    let fix = "write a template such as servers.{host}.{name}, or a list of them";
+    let labels = section.value("labels", |at| at.each(fix, |item| item.parse(template))).unwrap_or_default();
     let url = url?;
     let proxy = proxies::read(section, std::slice::from_ref(&url.endpoint)).ok().flatten().map(Box::new);
-    let tls = dial.tls.clone().ok()?.unwrap_or_default();
-    let (login, passcode_file) = dial.credentials.clone().ok()?.for_http(section).ok()?;
+    let tls = dial.tls.clone().ok()?;
+    let Credentials { login, passcode_file } = dial.credentials.clone().ok()?.for_http(section).ok()?;
     if let (Some(at), false) = (section.get("tls"), url.is_tls) {
         at.fault("has no effect on prometheus+http://", "write prometheus+https://, or remove the key");
     }
@@ -85,35 +77,23 @@ pub(crate) fn database(
 }
 
 fn headers(at: &Value<'_>) -> Checked<Vec<(String, String)>> {
-    let entries = at.entries("write a map such as { X-Scope-OrgID: acme }")?;
-    check_repeats(&entries);
+    let entries = at.map("write a map such as { X-Scope-OrgID: acme }")?;
     every(entries.iter().map(|(name, at)| {
         let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         if name.is_empty() || !name.bytes().all(fits) {
-            return Err(at.fault(
-                format!("`{}` is no name of a header", plain(name)),
-                "use letters, digits, `-` and `_`",
-            ));
+            return Err(at.wrong(name, "is no name of a header", "use letters, digits, `-` and `_`"));
         }
         if OURS.contains(&&*name.to_ascii_lowercase()) {
             return Err(at.fault(format!("packetboat writes the header `{name}` itself"), "remove it"));
         }
-        let value =
-            at.parse(|text| match text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-                true => Ok(text.to_owned()),
-                false => Err(FaultText::new("is no value of a header", "use ASCII characters")),
-            })?;
-        Ok(((*name).to_owned(), value))
+        at.parse(|text| match text.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
+            true => Ok(((*name).to_owned(), text.to_owned())),
+            false => refused("is no value of a header", "use ASCII characters"),
+        })
     }))
 }
 
-fn labels(at: &Value<'_>) -> Checked<Vec<LabelTemplate>> {
-    let items = at.one_or_more("write a template such as servers.{host}.{name}, or a list of them")?;
-    every(items.iter().map(|item| item.parse(template)))
-}
-
-fn template(text: &str) -> Result<LabelTemplate, FaultText> {
-    let complain = |what: &str, fix: &str| FaultText::new(format!("`{}` {what}", plain(text)), fix);
+fn template(text: &str) -> Parsed<LabelTemplate> {
     let mut parts = Vec::new();
     for part in text.split('.') {
         let label = part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
@@ -129,7 +109,7 @@ fn template(text: &str) -> Result<LabelTemplate, FaultText> {
             }
             _ => {
                 let fix = "write words and labels with dots between them, such as servers.{host}.{name}";
-                return Err(complain("is no template", fix));
+                return wrong(text, "is no template", fix);
             }
         });
     }
@@ -138,13 +118,10 @@ fn template(text: &str) -> Result<LabelTemplate, FaultText> {
         matches!(part, LabelPart::Label(_)) && parts[..index].contains(part)
     };
     if parts.iter().enumerate().any(repeats) {
-        return Err(complain("names a label twice", "give each part a label of its own"));
+        return wrong(text, "names a label twice", "give each part a label of its own");
     }
     let Some(place) = parts.iter().position(is_name) else {
-        return Err(complain(
-            "has no {name}",
-            "write {name} for the parts that become the name of the metric",
-        ));
+        return wrong(text, "has no {name}", "write {name} for the parts that become the name of the metric");
     };
     let after_name = parts.split_off(place + 1);
     parts.pop();

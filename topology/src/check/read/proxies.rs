@@ -1,15 +1,10 @@
 //! Reads the proxy through which a link, a `collect` or a consumer connects.
 
 use super::addresses;
-use super::credentials::{Credentials, PASSCODE_FILE};
-use super::fault_list::{Checked, FaultText};
-use super::machines::is_loopback;
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
-use crate::model::{Endpoint, Proxy, ProxyKind, ProxyLogin};
-use crate::names::plain;
-use crate::yaml::Node;
+use super::dials::{Credentials, PASSCODE_FILE, given_without};
+use super::section::{Key, Section, Shape};
+use super::value::{Checked, Parsed, Value, refused, wrong};
+use crate::model::{Endpoint, Proxy, ProxyKind, ProxyLogin, is_loopback};
 
 pub(crate) const PROXY: Key = Key::new(
     "proxy",
@@ -49,15 +44,20 @@ pub(crate) fn refuse_for_graphite(section: &Section<'_>) {
 }
 
 fn proxy(at: &Value<'_>) -> Checked<Proxy> {
-    let Node::Map(_) = at.node() else { return at.parse(url) };
-    let section = Section::open(at.clone(), KEYS)?;
+    let section = Section::open_or_short(at, KEYS)?;
     let proxy = section.need("url", URL_FIX, |at| at.parse(url));
-    let (login, passcode_file) = Credentials::read(&section)?.complete(&section)?;
+    let Credentials { login, passcode_file } = Credentials::read(&section)?;
+    let Some(login) = login else {
+        return if passcode_file.is_some() {
+            Err(given_without(&section, "passcode_file", "login"))
+        } else {
+            proxy
+        };
+    };
     let proxy = proxy?;
-    let Some(login) = login else { return Ok(proxy) };
-    let fault = |message, fix| Err(at.fault_at("login", message, fix));
+    let fault = |message, fix| Err(section.fault("login", message, fix));
     match (passcode_file, proxy.kind) {
-        (None, _) => fault("is given without a `passcode_file`", "add the `passcode_file`"),
+        (None, _) => Err(given_without(&section, "login", "passcode_file")),
         (_, ProxyKind::Http) if login.contains(':') => {
             fault("has a colon, which HTTP cannot carry in a login", "write only the name of the user")
         }
@@ -68,13 +68,13 @@ fn proxy(at: &Value<'_>) -> Checked<Proxy> {
     }
 }
 
-fn url(text: &str) -> Result<Proxy, FaultText> {
-    // The passcode of a URL may hold any character, so no other fault may quote the text.
+fn url(text: &str) -> Parsed<Proxy> {
+    // The passcode of a URL may contain any character, so no other fault may quote the text.
     if text.contains('@') {
-        return Err(FaultText::new(
+        return refused(
             "a login inside an address ends up in logs and process lists",
             "write a map with `url`, `login` and `passcode_file`",
-        ));
+        );
     }
     let (kind, rest) = match text.split_once("://") {
         Some(("http", rest)) => (ProxyKind::Http, rest),
@@ -82,15 +82,14 @@ fn url(text: &str) -> Result<Proxy, FaultText> {
         Some(("socks5" | "socks5h", rest)) => (ProxyKind::Socks5, rest),
         Some(("https", _)) => {
             let fix = "write http://HOST:PORT; the TLS of the link passes through the proxy";
-            return Err(FaultText::new("TLS to the proxy itself is not supported", fix));
+            return refused("TLS to the proxy itself is not supported", fix);
         }
-        _ => return Err(FaultText::new(format!("`{}` is no address of a proxy", plain(text)), URL_FIX)),
+        _ => return wrong(text, "is no address of a proxy", URL_FIX),
     };
     // Programs disagree about the default port of a proxy, so there is none.
     let endpoint = addresses::endpoint(rest.strip_suffix('/').unwrap_or(rest), 0)?;
     if endpoint.port == 0 {
-        let fix = "add it; squid has 3128, tinyproxy 8888, and SOCKS5 1080";
-        return Err(FaultText::new(format!("`{}` has no port", plain(text)), fix));
+        return wrong(text, "has no port", "add it; squid has 3128, tinyproxy 8888, and SOCKS5 1080");
     }
     Ok(Proxy { kind, endpoint, login: None })
 }

@@ -1,13 +1,10 @@
 //! Reads the queues of the mesh. Each agent keeps a separate backlog for each queue.
 
-use std::collections::HashSet;
-
-use super::fault_list::{Checked, every};
 use super::measures;
-use super::section::{Section, check_repeats};
-use super::shape::{Key, Shape};
+use super::section::{Key, Section, Shape};
 use super::spools::{MAX_SIZE, WHEN_FULL, when_full};
-use super::value::Value;
+use super::value::{Checked, Value, every};
+use crate::groups::repeats;
 use crate::model::{Queue, WhenFull};
 use crate::names::plain;
 use crate::yaml::Node;
@@ -23,13 +20,12 @@ pub(crate) const FIX: &str = "write a list such as [/queue/graphite, /queue/bill
 /// If `queue` or `queues` is faulty, the other checks get an empty list of queues. They then accept any
 /// queue, because nobody knows which ones were meant.
 pub(crate) fn read(top: &Section<'_>, default: &str) -> Checked<Vec<Queue>> {
-    let declared = top.read("queues", queues)?.unwrap_or_default();
-    let (mut first, rest): (Vec<_>, Vec<_>) = declared.into_iter().partition(|queue| queue.name == default);
-    if first.is_empty() {
-        first.push(without_limit(default));
+    let mut queues = top.read("queues", queues)?.unwrap_or_default();
+    if queues.iter().all(|queue| queue.name != default) {
+        queues.push(without_limit(default));
     }
-    first.extend(rest);
-    Ok(first)
+    queues.sort_by_key(|queue| queue.name != default);
+    Ok(queues)
 }
 
 pub(crate) fn has(queues: &[Queue], name: &str) -> bool {
@@ -46,7 +42,7 @@ pub(crate) fn listed(queues: &[Queue]) -> String {
 pub(crate) fn destination(at: &Value<'_>) -> Checked<String> {
     let text = at.text()?;
     if text.contains(char::is_whitespace) {
-        return Err(at.fault(format!("`{}` holds a blank", plain(text)), "write it like /queue/graphite"));
+        return Err(at.wrong(text, "holds a blank", "write it like /queue/graphite"));
     }
     check_kept(at, text)?;
     Ok(text.to_owned())
@@ -57,8 +53,11 @@ pub(crate) fn destination(at: &Value<'_>) -> Checked<String> {
 fn check_kept(at: &Value<'_>, name: &str) -> Checked<()> {
     let keeps_nothing = ["/topic/", "/exchange/", "/temp-queue/", "/temp-topic/", "/reply-queue/"];
     if keeps_nothing.iter().any(|kind| name.starts_with(kind)) {
-        let message = format!("`{}` keeps no metrics that nobody receives at that moment", plain(name));
-        return Err(at.fault(message, "write a queue, such as /queue/graphite"));
+        return Err(at.wrong(
+            name,
+            "keeps no metrics that nobody receives at that moment",
+            "write a queue, such as /queue/graphite",
+        ));
     }
     Ok(())
 }
@@ -71,45 +70,33 @@ pub(crate) fn known(at: &Value<'_>, queues: &[Queue]) -> Checked<String> {
     }
     // Queue names begin alike, so every one of them would look like the name that was meant.
     let fix = format!("name one of {}, or add it to `queues`", listed(queues));
-    Err(at.fault(format!("`{}` is not a queue of the mesh", plain(&name)), fix))
+    Err(at.wrong(&name, "is not a queue of the mesh", fix))
 }
 
 fn queues(at: &Value<'_>) -> Checked<Vec<Queue>> {
     match at.node() {
-        Node::Map(_) => {
-            let entries = at.entries(FIX)?;
-            check_repeats(&entries);
-            every(entries.iter().map(|(name, at)| with_limit(name, at)))
-        }
+        Node::Map(_) => every(at.map(FIX)?.iter().map(|(name, at)| with_limit(name, at))),
+        Node::List(list) if list.is_empty() => Ok(Vec::new()),
         _ => {
-            if matches!(at.node(), Node::List(list) if list.is_empty()) {
-                return Ok(Vec::new());
-            }
             let items = at.items(FIX)?;
-            let queues = every(items.iter().map(|item| Ok(without_limit(&destination(item)?))))?;
-            let mut names = HashSet::new();
-            if let Some(again) = queues.iter().position(|queue| !names.insert(&queue.name)) {
-                return Err(items[again].fault("is given twice", "keep one of the two"));
+            let names = every(items.iter().map(destination))?;
+            if let Some((again, _)) = repeats(names.iter().zip(&items)).next() {
+                return Err(again.fault("is given twice", "keep one of the two"));
             }
-            Ok(queues)
+            Ok(names.iter().map(|name| without_limit(name)).collect())
         }
     }
 }
 
 fn with_limit(name: &str, at: &Value<'_>) -> Checked<Queue> {
     if name.trim().is_empty() || name.contains(|char: char| char.is_whitespace() || char.is_control()) {
-        return Err(
-            at.fault(format!("`{}` is not a destination", plain(name)), "write it like /queue/graphite")
-        );
+        return Err(at.wrong(name, "is not a destination", "write it like /queue/graphite"));
     }
     check_kept(at, name)?;
-    if *at.node() == Node::Null {
-        return Ok(without_limit(name));
-    }
-    let section = Section::open(at.clone(), LIMIT_KEYS)?;
+    let section = Section::open(at, LIMIT_KEYS)?;
     let max_size = section.read("max_size", |value| value.parse(measures::size));
-    let policy = section.read("when_full", when_full);
-    let (max_size_bytes, policy) = (max_size?, policy?);
+    let policy = section.read("when_full", when_full)?;
+    let max_size_bytes = max_size?;
     if max_size_bytes.is_none() && policy.is_some() {
         let fix = "add the queue's own `max_size`, or set it under `spool`";
         return Err(at.fault_at("when_full", "has no effect without a `max_size`", fix));

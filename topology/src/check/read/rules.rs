@@ -1,16 +1,13 @@
 //! Reads the `rules` of an agent or a consumer.
 
-use super::fault_list::{Checked, FaultText, every};
-use super::links::patterns;
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
+use super::section::{Key, Section, Shape};
+use super::value::{Checked, Parsed, Value, every, wrong};
 use crate::model::{Action, Pattern, Rule};
 use crate::names::plain;
 use crate::text::has_stray_invisible;
 use crate::yaml::Node;
 
-const PATTERNS: Shape = Shape::AnyOf(&[Shape::Scalar, Shape::List(&Shape::Scalar)]);
+pub(crate) const PATTERNS: Shape = Shape::AnyOf(&[Shape::Scalar, Shape::List(&Shape::Scalar)]);
 const KEYS: &[Key] = &[
     Key::new("drop", PATTERNS, "Drop the metrics with these names, such as web.debug.**."),
     Key::new("keep", PATTERNS, "Let these metrics pass. No later rule applies to them."),
@@ -23,9 +20,8 @@ const FIX: &str = "write { drop: PATTERN }, { keep: PATTERN } or { rename: PATTE
 /// `docs/limits.md` has the memory that so many patterns take.
 const RULES_MAX: usize = 10_000;
 
-/// Reads the rules of `node`. An entry with several patterns gives one rule for each.
-pub(crate) fn read(node: &Section<'_>) -> Checked<Vec<Rule>> {
-    let Some(at) = node.get("rules") else { return Ok(Vec::new()) };
+/// Reads the rules of a node. An entry with several patterns gives one rule for each.
+pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let items = match at.node() {
         Node::List(list) if list.is_empty() => Vec::new(),
         _ => at.items(&format!("write a list, and in each item {}", &FIX["write ".len()..]))?,
@@ -47,12 +43,10 @@ pub(crate) fn read(node: &Section<'_>) -> Checked<Vec<Rule>> {
 }
 
 fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
-    let section = Section::open(at.clone(), KEYS)?;
+    let section = Section::open(at, KEYS)?;
     let mut given = ["drop", "keep", "rename"].into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let (key, patterns) = match (given.next(), given.next()) {
-        (Some((key, names)), None) => {
-            (key, patterns(names).and_then(|patterns| no_expression(names, patterns))?)
-        }
+        (Some((key, names)), None) => (key, no_expression(names, patterns(names)?)?),
         (None, _) => return Err(at.fault("does nothing", FIX)),
         (Some(_), Some((_, other))) => {
             return Err(other.fault("is a second action in one rule", "begin a new item with `-`"));
@@ -71,41 +65,38 @@ fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
     Ok(patterns.into_iter().map(|pattern| Rule { pattern, action: action.clone() }).collect())
 }
 
-/// Refuses `node_.*`, as Prometheus has it. As a pattern it would match none of the names that it means.
-fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>> {
-    let start = |pattern: &Pattern| {
-        Some(plain(pattern.as_str().strip_suffix("_.*").filter(|it| !it.contains('.'))?).to_string())
-    };
-    match patterns.iter().find_map(start) {
-        Some(start) => {
-            Err(at.fault(format!("`{start}_.*` is a regular expression"), format!("write `{start}_*`")))
-        }
-        None => Ok(patterns),
-    }
+/// One pattern or a list of them.
+pub(crate) fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
+    at.each("write patterns such as [cpu.*, disk.**]", |at| {
+        at.parse(|text| Pattern::parse(text).or_else(|error| wrong(text, error.reason, error.fix)))
+    })
 }
 
-fn new_name(text: &str, patterns: &[Pattern]) -> Result<String, FaultText> {
-    let fault = |message: String, fix: &str| Err(FaultText::new(format!("`{}` {message}", plain(text)), fix));
+/// Refuses `node_.*`, as Prometheus has it. As a pattern it would match none of the names that it means.
+fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>> {
+    let mut starts = patterns.iter().filter_map(|pattern| pattern.as_str().strip_suffix("_.*"));
+    let Some(start) = starts.find(|start| !start.contains('.')).map(plain) else { return Ok(patterns) };
+    Err(at.fault(format!("`{start}_.*` is a regular expression"), format!("write `{start}_*`")))
+}
+
+fn new_name(text: &str, patterns: &[Pattern]) -> Parsed<String> {
     if text.is_empty()
         || text.contains(|char: char| char.is_whitespace() || char.is_control() || char == ';')
         || has_stray_invisible(text)
     {
-        return fault("is no name of a metric".to_owned(), "write a name without blanks and tags");
+        return wrong(text, "is no name of a metric", "write a name without blanks and tags");
     }
     if text.contains(['*', '\\']) {
-        return fault(
-            "has `*` or `\\`".to_owned(),
-            "write $1 for what the first star caught, $2 for the second",
-        );
+        return wrong(text, "has `*` or `\\`", "write $1 for what the first star caught, $2 for the second");
     }
     for after in text.split('$').skip(1) {
         let Some(number @ 1..) = after.chars().next().and_then(|char| char.to_digit(10)) else {
-            return fault("has a `$` without a number".to_owned(), "write $1 to $9");
+            return wrong(text, "has a `$` without a number", "write $1 to $9");
         };
         if let Some(short) = patterns.iter().find(|pattern| pattern.stars() < number as usize) {
             let message =
                 format!("has ${number}, but `{}` catches only {}", plain(short.as_str()), short.stars());
-            return fault(message, "each `*` and each `**` counts as one");
+            return wrong(text, message, "each `*` and each `**` counts as one");
         }
     }
     Ok(text.to_owned())

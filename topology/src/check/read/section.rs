@@ -1,50 +1,137 @@
-//! Reads a map that may have certain keys only.
+//! Describes the keys that a map may have, and reads such a map. The parser refuses every key that is not described, and the
+//! JSON Schema is made from the same descriptions.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-
-use super::fault_list::{Checked, Reported};
-use super::shape::Key;
-use super::value::Value;
+use super::value::{Checked, Reported, Value};
 use crate::names::{closest, plain};
+use crate::yaml::Node;
+
+/// A key that a map may have.
+#[derive(Clone, Copy)]
+pub(crate) struct Key {
+    pub(crate) name: &'static str,
+    pub(crate) shape: Shape,
+    /// An explanation for the editor of an operator.
+    pub(crate) about: &'static str,
+    pub(crate) is_required: bool,
+}
+
+/// The form of a value. A value of the right form may still be faulty.
+#[derive(Clone, Copy)]
+pub(crate) enum Shape {
+    Text,
+    /// A text, a number or a flag. All of them count as texts.
+    Scalar,
+    Flag,
+    /// `on` or `off`.
+    Switch,
+    /// A whole number from 1 to this one.
+    Count(usize),
+    /// One of these words.
+    Choice(&'static dyn Words),
+    /// A map with these keys.
+    Map(&'static [Key]),
+    /// A map from names to values.
+    Names(&'static Shape),
+    List(&'static Shape),
+    AnyOf(&'static [Shape]),
+}
+
+/// One text or a list of texts.
+pub(crate) const TEXTS: Shape = Shape::AnyOf(&[Shape::Text, Shape::List(&Shape::Text)]);
+
+/// A table of words with their meanings, as [`Value::choice`] takes it.
+pub(crate) trait Words {
+    fn words(&self) -> Vec<&'static str>;
+}
+
+impl<T, const N: usize> Words for [(&'static str, T); N] {
+    fn words(&self) -> Vec<&'static str> {
+        self.iter().map(|(word, _)| *word).collect()
+    }
+}
+
+/// Declares the `KEYS` of a map, and the function `fill` that reads them into a model.
+///
+/// A row `KEY => field = reader` is all that a key needs if no other value concerns it. A missing or faulty value leaves its
+/// field as it is. The code beside the table reads the keys without `=>`.
+macro_rules! keys {
+    ($model:ty: $($key:expr $(=> $($field:ident).+ = $reader:expr)?,)*) => {
+        pub(crate) const KEYS: &[Key] = &[$($key),*];
+
+        fn fill(model: &mut $model, section: &Section<'_>) -> Checked<()> {
+            let mut checked = Ok(());
+            $($(match section.read(const { $key.name }, $reader) {
+                Ok(Some(value)) => model.$($field).+ = value.into(),
+                other => checked = checked.and(other.map(drop)),
+            })?)*
+            checked
+        }
+    };
+}
+pub(crate) use keys;
+
+impl Key {
+    pub(crate) const fn new(name: &'static str, shape: Shape, about: &'static str) -> Key {
+        Key { name, shape, about, is_required: false }
+    }
+
+    pub(crate) const fn required(name: &'static str, shape: Shape, about: &'static str) -> Key {
+        Key { name, shape, about, is_required: true }
+    }
+}
 
 /// Keys that people use to put a secret into the topology.
 const SECRETS: [&str; 4] = ["passcode", "passwd", "password", "secret"];
 
 /// A map with known keys. Its unknown and duplicate keys are reported already.
+#[derive(Clone)]
 pub(crate) struct Section<'c> {
-    at: Value<'c>,
+    /// The map itself.
+    pub(crate) at: Value<'c>,
     entries: Vec<(&'c str, Value<'c>)>,
 }
 
 impl<'c> Section<'c> {
     /// Reads the map at `at`, which may have the keys `known`.
-    pub(crate) fn open(at: Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
-        let known: &[&str] = &known.iter().map(|key| key.name).collect::<Vec<_>>();
-        let mut entries = at.entries(&format!("write a map with keys like `{}`", known.join("`, `")))?;
-        check_repeats(&entries);
-        for (key, value) in
-            entries.iter().filter(|(key, value)| !known.contains(key) && !value.is_extension())
-        {
-            unknown(key, value, known);
+    pub(crate) fn open(at: &Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
+        let known: Vec<&str> = known.iter().map(|key| key.name).collect();
+        let mut entries = at.map(&format!("write a map with keys like `{}`", known.join("`, `")))?;
+        for (key, value) in entries.extract_if(.., |(key, _)| !known.contains(key)) {
+            if !value.is_extension() {
+                unknown(key, &value, &known);
+            }
         }
-        entries.retain(|(key, _)| known.contains(key));
-        Ok(Section { at, entries })
+        Ok(Section { at: at.clone(), entries })
     }
 
-    /// Reads a short form such as `forward: eu` as a map with only this `key`.
-    pub(crate) fn short(key: &'c str, at: &Value<'c>) -> Section<'c> {
-        Section { at: at.clone(), entries: vec![(key, at.clone())] }
+    /// Also reads a short form such as `collect: eu`, as a map with only the first of the `known` keys.
+    pub(crate) fn open_or_short(at: &Value<'c>, known: &[Key]) -> Checked<Section<'c>> {
+        match at.node() {
+            Node::Map(_) => Section::open(at, known),
+            _ => Ok(Section { at: at.clone(), entries: vec![(known[0].name, at.clone())] }),
+        }
     }
 
-    /// A map that the file leaves out. Its faults stand `at` the map around it.
-    pub(crate) fn empty(at: &Value<'c>) -> Section<'c> {
-        Section { at: at.clone(), entries: Vec::new() }
+    /// Reads the map under `key`. If the file leaves it out, it is empty, and its faults stand at this map.
+    pub(crate) fn inner(&self, key: &str, known: &[Key]) -> Checked<Section<'c>> {
+        let inner = self.read(key, |at| Section::open(at, known))?;
+        Ok(inner.unwrap_or_else(|| Section { at: self.at.clone(), entries: Vec::new() }))
     }
 
-    /// The map itself.
-    pub(crate) fn at(&self) -> &Value<'c> {
-        &self.at
+    pub(crate) fn has(&self, key: &str) -> bool {
+        self.get(key).is_some()
+    }
+
+    /// Reports a fault of a key, which may be missing.
+    pub(crate) fn fault(&self, key: &str, message: impl Into<String>, fix: impl Into<String>) -> Reported {
+        self.at.fault_at(key, message, fix)
+    }
+
+    /// Reports each of these keys that the map has, because it has no effect on `far_end`.
+    pub(crate) fn refuse(&self, keys: &[&str], far_end: &str) {
+        for at in keys.iter().filter_map(|key| self.get(key)) {
+            at.fault(format!("has no effect on {far_end}"), "remove the key");
+        }
     }
 
     /// The value of a key; the first one if it is given twice.
@@ -79,10 +166,7 @@ impl<'c> Section<'c> {
         fix: &str,
         reader: impl FnOnce(&Value<'c>) -> Checked<T>,
     ) -> Checked<T> {
-        match self.get(key) {
-            Some(value) => reader(value),
-            None => Err(self.at.fault_at(key, "is missing", fix)),
-        }
+        self.read(key, reader)?.ok_or_else(|| self.fault(key, "is missing", fix))
     }
 }
 
@@ -101,26 +185,6 @@ fn unknown(key: &str, value: &Value<'_>, known: &[&str]) -> Reported {
         None => format!("the keys here are `{}`", known.join("`, `")),
     };
     value.fault(format!("there is no key `{}` here", plain(key)), fix)
-}
-
-/// Reports every key that occurs twice in a map.
-pub(crate) fn check_repeats(entries: &[(&str, Value<'_>)]) {
-    let mut first = HashMap::new();
-    for (key, value) in entries {
-        match first.entry(key) {
-            Entry::Vacant(free) => {
-                free.insert(value);
-            }
-            Entry::Occupied(earlier) => {
-                repeated(value, earlier.get());
-            }
-        }
-    }
-}
-
-/// Reports a key or name that occurs twice.
-pub(crate) fn repeated(again: &Value<'_>, first: &Value<'_>) -> Reported {
-    again.fault(format!("is given twice, before this{}", first.on_line()), "keep one of the two")
 }
 
 #[cfg(test)]

@@ -1,32 +1,38 @@
-//! Reads the spool settings of agents.
+//! Reads the settings of a spool, and the shares that links have of it: their own limit, and their `hold`.
 
 use std::path::Path;
 use std::time::Duration;
 
-use super::credentials::absolute;
-use super::fault_list::Checked;
 use super::measures;
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
-use crate::model::{SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
+use super::section::{Key, Section, Shape, keys};
+use super::value::{Checked, Value};
+use crate::model::{Hold, SPOOL_BYTES_DEFAULT, SpoolSettings, WhenFull};
 
-pub(crate) const KEYS: &[Key] = &[
+keys! { SpoolSettings:
     Key::new("dir", Shape::Text, "The directory of the spool, by default /var/lib/packetboat/NAME."),
     MAX_SIZE,
-    WHEN_FULL,
+    WHEN_FULL => when_full = when_full,
     Key::new(
         "commit_interval",
         Shape::Text,
         "The longest time that metrics wait for others before they are written, such as 20ms.",
+    ) => commit_interval = |at| at.parse(measures::interval),
+}
+pub(crate) const HOLD_KEYS: &[Key] = &[
+    Key::required(
+        "for",
+        Shape::Text,
+        "How long to keep metrics that the next hop has confirmed, such as 24h.",
     ),
+    MAX_SIZE,
 ];
 pub(crate) const MAX_SIZE: Key = Key::new("max_size", Shape::Text, "The size limit on disk, such as 20GiB.");
 pub(crate) const WHEN_FULL: Key = Key::new(
     "when_full",
-    Shape::Choice(&["refuse", "drop_oldest"]),
+    Shape::Choice(&POLICIES),
     "At the limit, let producers wait (`refuse`), or drop the oldest metrics (`drop_oldest`).",
 );
+const POLICIES: [(&str, WhenFull); 2] = [("refuse", WhenFull::Refuse), ("drop_oldest", WhenFull::DropOldest)];
 
 /// The parent of the default spool directories. Each of them has the name of its agent.
 const HOME: &str = "/var/lib/packetboat";
@@ -39,48 +45,71 @@ pub(crate) struct Spool<'c> {
 }
 
 impl<'c> Spool<'c> {
-    pub(crate) fn read(agent: &Section<'c>, name: &str) -> Checked<Spool<'c>> {
-        let section = agent.get("spool").map(|at| Section::open(at.clone(), KEYS)).transpose()?;
-        let section = section.unwrap_or_else(|| Section::empty(agent.at()));
-        let dir = section.read("dir", |at| at.parse(absolute));
+    /// Reads the `spool` of the node `name`. Only a faulty directory or size makes it faulty, because other checks need them.
+    pub(crate) fn read(node: &Section<'c>, name: &str) -> Checked<Spool<'c>> {
+        let section = node.inner("spool", KEYS)?;
+        let dir = section.read("dir", Value::file);
         let max_size = section.read("max_size", |at| at.parse(measures::size));
-        let settings = SpoolSettings {
-            when_full: section.value("when_full", when_full).unwrap_or_default(),
-            commit_interval: section
-                .value("commit_interval", |at| at.parse(measures::interval))
-                .unwrap_or(COMMIT_INTERVAL),
-            dir: dir?.unwrap_or_else(|| Path::new(HOME).join(name)),
-            max_size_bytes: max_size?,
-        };
-        Ok(Spool { settings, dir_at: section.get("dir").unwrap_or(section.at()).clone() })
-    }
-
-    /// Reads the `max_size` of a link or of its `hold`. Their batches lie in the spool, so they cannot take more than the spool may.
-    pub(crate) fn share(spool: &Checked<Self>, section: &Section<'_>) -> Checked<Option<u64>> {
-        section.read("max_size", |at| {
-            let bytes = at.parse(measures::size)?;
-            if spool
-                .as_ref()
-                .is_ok_and(|it| bytes > it.settings.max_size_bytes.unwrap_or(SPOOL_BYTES_DEFAULT))
-            {
-                let message = "is more than the whole spool may hold, so it would never count";
-                return Err(at.fault(message, "lower it, or raise the spool's `max_size`"));
-            }
-            Ok(bytes)
-        })
+        let mut settings = SpoolSettings { commit_interval: COMMIT_INTERVAL, ..SpoolSettings::default() };
+        _ = fill(&mut settings, &section);
+        settings.dir = dir?.unwrap_or_else(|| Path::new(HOME).join(name));
+        settings.max_size_bytes = max_size?;
+        Ok(Spool { settings, dir_at: section.get("dir").unwrap_or(&section.at).clone() })
     }
 }
 
 pub(crate) fn when_full(at: &Value<'_>) -> Checked<WhenFull> {
-    at.choice(&[("refuse", WhenFull::Refuse), ("drop_oldest", WhenFull::DropOldest)])
+    at.choice(&POLICIES)
+}
+
+/// Reads the `max_size` of a link or of its `hold`. Their batches lie in the `spool`, so they cannot take more than it may.
+fn share(section: &Section<'_>, spool: Option<&SpoolSettings>) -> Checked<Option<u64>> {
+    let bytes = section.read("max_size", |at| at.parse(measures::size))?;
+    if spool.is_some_and(|spool| bytes > spool.max_size_bytes.or(Some(SPOOL_BYTES_DEFAULT))) {
+        let message = "is more than the whole spool may hold, so it would never count";
+        return Err(section.fault("max_size", message, "lower it, or raise the spool's `max_size`"));
+    }
+    Ok(bytes)
+}
+
+/// The link's own limit, and how the link acts there. It drops its own oldest batches, because it must not stop the other links.
+pub(crate) fn link_limit(
+    section: &Section<'_>,
+    spool: Option<&SpoolSettings>,
+) -> Checked<(Option<u64>, WhenFull)> {
+    let max_size = share(section, spool);
+    let when_full = section.read("when_full", when_full)?;
+    let fault = |message, fix| Err(section.fault("when_full", message, fix));
+    match (max_size?, when_full) {
+        (None, None) => Ok((None, spool.map(|it| it.when_full).unwrap_or_default())),
+        (None, Some(_)) => fault(
+            "has no effect without a `max_size`",
+            "add the link's own `max_size`, or set it under `spool`",
+        ),
+        (Some(_), Some(WhenFull::Refuse)) => fault(
+            "would let one link stop the others; a link can only drop its own oldest metrics",
+            "write `drop_oldest`, or set `when_full: refuse` under `spool`",
+        ),
+        (Some(bytes), _) => Ok((Some(bytes), WhenFull::DropOldest)),
+    }
+}
+
+/// Reads how long a link keeps the batches that the next node has confirmed.
+pub(crate) fn hold(at: &Value<'_>, spool: Option<&SpoolSettings>) -> Checked<Hold> {
+    let section = Section::open(at, HOLD_KEYS)?;
+    let fix = "write how long to keep confirmed metrics, such as 24h";
+    let time = section.need("for", fix, |at| at.parse(measures::age));
+    let max_size = share(&section, spool);
+    Ok(Hold { time: time?, max_size_bytes: max_size? })
 }
 
 #[cfg(test)]
 mod tests {
+
     use std::path::Path;
     use std::time::Duration;
 
-    use crate::model::{SpoolSettings, WhenFull};
+    use crate::model::{Hold, SpoolSettings, WhenFull};
     use crate::tests::{agent, check_agent};
 
     #[test]
@@ -105,6 +134,46 @@ mod tests {
              TiB (kB, MB, GB, TB), such as 4GiB\n\
              line 4: agents.a.spool.commit_interval: `20` is a duration without a unit; write a number and a unit, such \
              as 20ms",
+        );
+    }
+
+    #[test]
+    fn a_link_may_hold_what_was_confirmed() {
+        let hold = |more| agent(&format!("forward: {{ to: eu{more} }}")).forward.remove(0).hold;
+        let day = Duration::from_secs(24 * 3600);
+        assert_eq!(hold(""), None);
+        assert_eq!(hold(", hold: { for: 24h }"), Some(Hold { time: day, max_size_bytes: None }));
+        assert_eq!(
+            hold(", hold: { for: 24h, max_size: 1GiB }"),
+            Some(Hold { time: day, max_size_bytes: Some(1 << 30) })
+        );
+    }
+
+    #[test]
+    fn a_hold_has_a_time_and_fits_into_the_spool() {
+        let check = |hold, rest| {
+            check_agent(
+                &format!("forward: {{ to: eu, hold: {hold} }}"),
+                &format!("line 4: agents.a.forward.hold{rest}"),
+            );
+        };
+        check(
+            "{ max_size: 1GiB }",
+            ".for: is missing; write how long to keep confirmed metrics, such as 24h",
+        );
+        check("{ for: 0s }", ".for: `0s` is out of range; write 1m to 3650d");
+        check(
+            "24h",
+            ": is the text `24h`, and a map is wanted; write a map with keys like `for`, `max_size`",
+        );
+        check(
+            "{ for: 1h, size: 1GiB }",
+            ".size: there is no key `size` here; the keys here are `for`, `max_size`",
+        );
+        check(
+            "{ for: 1h, max_size: 5GiB }",
+            ".max_size: is more than the whole spool may hold, so it would never count; lower it, or raise the \
+             spool's `max_size`",
         );
     }
 }

@@ -2,12 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::credentials::absolute;
-use super::fault_list::Checked;
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
-use crate::model::{TlsClient, TlsIdentity, TlsServer};
+use super::section::{Key, Section, Shape};
+use super::value::{Checked, Value};
+use crate::model::{TlsClient, TlsIdentity};
 
 const CA: Key = Key::new("ca", Shape::Text, "PEM file of the CAs to trust, by default those of the system.");
 const CERT: Key = Key::new("cert", Shape::Text, "PEM file of the certificate to show, with its chain.");
@@ -31,54 +28,29 @@ pub(crate) struct NodeTls {
     pub(crate) client_ca: Option<PathBuf>,
 }
 
-impl NodeTls {
-    /// The settings for the listeners. `None` if there is no certificate.
-    pub(crate) fn server(&self) -> Option<TlsServer> {
-        let identity = self.client.identity.clone()?;
-        Some(TlsServer { identity, client_ca: self.client_ca.clone() })
-    }
-}
-
 /// Reads the `tls` of a broker or a link, which has no listener.
 pub(crate) fn client(at: &Value<'_>) -> Checked<TlsClient> {
-    read(&Section::open(at.clone(), CLIENT_KEYS)?)
+    read(&Section::open(at, CLIENT_KEYS)?)
 }
 
-/// Reads the `tls` of a node, which may have listeners.
-pub(crate) fn node(at: &Value<'_>) -> Checked<NodeTls> {
-    let section = Section::open(at.clone(), NODE_KEYS)?;
+/// Reads the `tls` in the section of a node, which may have listeners.
+pub(crate) fn node(node: &Section<'_>) -> Checked<NodeTls> {
+    let section = node.inner("tls", NODE_KEYS)?;
     let client = read(&section);
-    let client_ca = section.read("client_ca", path);
+    let client_ca = section.read("client_ca", Value::file);
     Ok(NodeTls { client: client?, client_ca: client_ca? })
 }
 
-/// Whether the TLS listeners ask clients for a certificate. With a faulty `tls`, the answer is yes.
-pub(crate) fn asks_for_certificates(tls: &Checked<Option<NodeTls>>) -> bool {
-    match tls {
-        Ok(tls) => tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
-        Err(_) => true,
-    }
-}
-
 fn read(section: &Section<'_>) -> Checked<TlsClient> {
-    let (ca, cert, key) = (section.read("ca", path), section.read("cert", path), section.read("key", path));
-    let identity = match (cert?, key?) {
-        (Some(cert), Some(key)) => Some(TlsIdentity { cert, key }),
-        (None, None) => None,
-        (Some(_), None) => {
-            let fix = "name the file of the certificate's private key";
-            return Err(section.at().fault_at("key", "is missing beside `cert`", fix));
+    let [ca, cert, key] = ["ca", "cert", "key"].map(|key| section.read(key, Value::file));
+    let missing = |key, other, fix| Err(section.fault(key, format!("is missing beside `{other}`"), fix));
+    match (cert?, key?) {
+        (Some(_), None) => missing("key", "cert", "name the file of the certificate's private key"),
+        (None, Some(_)) => missing("cert", "key", "name the file of the certificate that belongs to the key"),
+        (cert, key) => {
+            Ok(TlsClient { ca: ca?, identity: cert.zip(key).map(|(cert, key)| TlsIdentity { cert, key }) })
         }
-        (None, Some(_)) => {
-            let fix = "name the file of the certificate that belongs to the key";
-            return Err(section.at().fault_at("cert", "is missing beside `key`", fix));
-        }
-    };
-    Ok(TlsClient { ca: ca?, identity })
-}
-
-fn path(at: &Value<'_>) -> Checked<PathBuf> {
-    at.parse(absolute)
+    }
 }
 
 #[cfg(test)]

@@ -1,15 +1,10 @@
 //! Reads the users of an agent's STOMP listeners, and their rights.
 
-use std::collections::HashMap;
-
-use super::credentials::absolute;
-use super::fault_list::{Checked, every};
 use super::queues;
-use super::section::{Section, check_repeats, repeated};
-use super::shape::{Key, Shape, TEXTS};
-use super::value::Value;
+use super::section::{Key, Section, Shape, TEXTS};
+use super::value::{Checked, Value, every};
+use crate::groups::repeats;
 use crate::model::{PASSCODE_COSTS_MAX, PasscodeHash, Queue, User};
-use crate::names::plain;
 use crate::yaml::Node;
 
 pub(crate) const KEYS: &[Key] = &[
@@ -21,11 +16,12 @@ pub(crate) const KEYS: &[Key] = &[
     Key::new("subscribe", TEXTS, "The queues that the user may subscribe to, by default none."),
     Key::new(
         "role",
-        Shape::Choice(&["node"]),
+        Shape::Choice(&ROLES),
         "`node`: an agent or consumer of this file logs in as this user.",
     ),
     Key::new("node", Shape::Text, "The name of that node, if it is not the login."),
 ];
+const ROLES: [(&str, ()); 1] = [("node", ())];
 const FIX: &str = "write a map from logins to what each may do, or remove the key";
 /// Minimum lengths in base64. The salt needs 8 bytes, the least that argon2 accepts. The hash needs 16 bytes,
 /// because a shorter one could match by chance.
@@ -43,47 +39,31 @@ pub(crate) struct UserDraft<'c> {
 
 /// The users of an agent.
 pub(crate) fn read<'c>(at: &Value<'c>, queues: &[Queue]) -> Checked<Vec<UserDraft<'c>>> {
-    let entries = at.entries(FIX)?;
+    let entries = at.map(FIX)?;
     if entries.is_empty() {
         // In the model, an empty list of users means that every client may do everything.
         return Err(at.fault("names nobody", FIX));
     }
-    check_repeats(&entries);
     let users = every(entries.iter().map(|(login, at)| user(login, at, queues)))?;
-    check_certificates(&users);
-    Ok(users)
-}
-
-/// Reports a certificate that belongs to two users.
-fn check_certificates(users: &[UserDraft<'_>]) {
-    let mut first: HashMap<&str, &Value<'_>> = HashMap::new();
-    for at in users.iter().filter_map(|user| user.certificate.as_ref()) {
-        let Ok(name) = at.text() else { continue };
-        match first.get(name) {
-            None => {
-                first.insert(name, at);
-            }
-            Some(earlier) => {
-                repeated(at, earlier);
-            }
-        }
+    let certificates = users.iter().flat_map(|user| &user.certificate);
+    for (again, first) in repeats(certificates.filter_map(|at| Some((at.text().ok()?, at)))) {
+        again.repeats(first);
     }
+    Ok(users)
 }
 
 fn user<'c>(login: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<UserDraft<'c>> {
     if login.trim().is_empty() || login.contains(char::is_control) {
-        return Err(
-            at.fault(format!("`{}` is not a valid login", plain(login)), "write one line of plain text")
-        );
+        return Err(at.wrong(login, "is not a valid login", "write one line of plain text"));
     }
-    let section = Section::open(at.clone(), KEYS)?;
+    let section = Section::open(at, KEYS)?;
     let passcode = passcode(&section);
-    let certificate = section.read("certificate", Value::text);
-    let send = section.read("send", |at| known_queues(at, queues));
-    let prefixes = section.read("prefixes", prefixes);
-    let subscribe = section.read("subscribe", |at| known_queues(at, queues));
-    let is_node = section.read("role", |at| at.choice(&[("node", true)])).map(|role| role.unwrap_or(false));
-    let node = node(&section, login, is_node);
+    let certificate = section.read("certificate", Value::string);
+    let known = |at: &Value<'_>| at.each("write a queue, or a list of them", |it| queues::known(it, queues));
+    let send = section.read("send", known);
+    let prefixes = section.read("prefixes", |at| at.each("write a list such as [dmz.web.]", prefix));
+    let subscribe = section.read("subscribe", known);
+    let node = node(&section, login);
     if matches!((&passcode, &certificate), (Ok(None), Ok(None))) {
         let fix = "add a `passcode_hash`, which `packetboat passcode` makes, or a `certificate`";
         return Err(at.fault("could never log in", fix));
@@ -96,7 +76,7 @@ fn user<'c>(login: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<UserDra
         Ok(User {
             login: login.to_owned(),
             passcode: passcode?,
-            certificate: certificate?.map(str::to_owned),
+            certificate: certificate?,
             send: send?.unwrap_or_default(),
             prefixes: prefixes?.unwrap_or_default(),
             subscribe: subscribe?.unwrap_or_default(),
@@ -108,9 +88,9 @@ fn user<'c>(login: &'c str, at: &Value<'c>, queues: &[Queue]) -> Checked<UserDra
 
 fn passcode(section: &Section<'_>) -> Checked<Option<PasscodeHash>> {
     let text = section.read("passcode_hash", hash);
-    let file = section.read("passcode_hash_file", |at| at.parse(absolute));
+    let file = section.read("passcode_hash_file", Value::file);
     match (text?, file?) {
-        (Some(_), Some(_)) => Err(section.at().fault_at(
+        (Some(_), Some(_)) => Err(section.fault(
             "passcode_hash_file",
             "stands beside `passcode_hash`, and only one can count",
             "remove one of the two",
@@ -159,40 +139,22 @@ fn costs_of(text: &str) -> Option<[u32; 3]> {
     (is_whole && passes > 0 && lanes > 0 && memory >= lanes.saturating_mul(8)).then_some(costs)
 }
 
-fn node<'c>(
-    section: &Section<'c>,
-    login: &str,
-    is_node: Checked<bool>,
-) -> Checked<Option<(String, Value<'c>)>> {
-    let at = section.get("node");
-    match (is_node?, at) {
-        (false, None) => Ok(None),
-        (false, Some(at)) => Err(at.fault("has no effect without `role: node`", "add `role: node`")),
-        (true, Some(at)) => Ok(Some((at.name()?, at.clone()))),
-        (true, None) => {
-            let at = section.get("role").unwrap_or(section.at());
-            Ok(Some((login.to_owned(), at.clone())))
-        }
+fn node<'c>(section: &Section<'c>, login: &str) -> Checked<Option<(String, Value<'c>)>> {
+    let role = section.read("role", |at| at.choice(&ROLES).map(|()| at.clone()))?;
+    match (role, section.get("node")) {
+        (None, Some(at)) => Err(at.fault("has no effect without `role: node`", "add `role: node`")),
+        (Some(_), Some(at)) => Ok(Some((at.name()?, at.clone()))),
+        (role, None) => Ok(role.map(|at| (login.to_owned(), at))),
     }
 }
 
-/// Reads a queue or a list of queues, which must all be queues of the mesh.
-fn known_queues(at: &Value<'_>, queues: &[Queue]) -> Checked<Vec<String>> {
-    let items = at.one_or_more("write a queue, or a list of them")?;
-    every(items.iter().map(|item| queues::known(item, queues)))
-}
-
-fn prefixes(at: &Value<'_>) -> Checked<Vec<String>> {
-    let one = |at: &Value<'_>| {
-        let text = at.text()?;
-        if text.contains(char::is_whitespace) || text.contains('*') {
-            let message = format!("`{}` is not the beginning of a metric name", plain(text));
-            return Err(at.fault(message, "write it like `dmz.web.`, without blanks and stars"));
-        }
-        Ok(text.to_owned())
-    };
-    let items = at.one_or_more("write a list such as [dmz.web.]")?;
-    every(items.iter().map(one))
+fn prefix(at: &Value<'_>) -> Checked<String> {
+    let text = at.string()?;
+    if text.contains(char::is_whitespace) || text.contains('*') {
+        let fix = "write it like `dmz.web.`, without blanks and stars";
+        return Err(at.wrong(&text, "is not the beginning of a metric name", fix));
+    }
+    Ok(text)
 }
 
 #[cfg(test)]

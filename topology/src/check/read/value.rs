@@ -1,10 +1,81 @@
-//! A value of the file together with its place. Each method that reads it returns the wanted type or reports
-//! a fault.
+//! A value of the file together with its place. Each method that reads it returns the wanted type, or adds a fault to one
+//! list and goes on.
 
-use super::fault_list::{Checked, FaultList, FaultText, Reported};
+use std::cell::RefCell;
+use std::collections::HashSet;
+use std::fmt::Display;
+use std::path::{Component, Path, PathBuf};
+
 use crate::fault::Fault;
+use crate::groups::repeats;
 use crate::names::{NAME_RULE, is_name, plain};
 use crate::yaml::{Node, Placed, entry_path, is_extension, item_path};
+
+/// The faults found so far.
+#[derive(Default)]
+pub(crate) struct FaultList(RefCell<Vec<Fault>>);
+
+/// The proof that a fault is in the list. Only [`FaultList::write`] creates one. A check that returns it has
+/// reported the reason, so its caller need not report anything.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Reported(());
+
+/// The value that a check has read, or the proof that its fault is in the list.
+pub(crate) type Checked<T> = Result<T, Reported>;
+
+/// A fault without a place. The parser of a text returns it, and the caller adds the place.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FaultText {
+    pub(crate) message: String,
+    pub(crate) fix: String,
+}
+
+/// All values, if all could be read. It evaluates every item first, because an early stop would hide later
+/// faults.
+pub(crate) fn every<T>(read: impl IntoIterator<Item = Checked<T>>) -> Checked<Vec<T>> {
+    let all: Vec<_> = read.into_iter().collect();
+    all.into_iter().collect()
+}
+
+/// Borrows the value that was read.
+pub(crate) fn by_ref<T>(read: &Checked<T>) -> Checked<&T> {
+    read.as_ref().map_err(|reported| *reported)
+}
+
+/// The result of a parser of a text.
+pub(crate) type Parsed<T> = Result<T, FaultText>;
+
+/// The fault of a parser.
+pub(crate) fn refused<T>(message: impl Into<String>, fix: impl Into<String>) -> Parsed<T> {
+    Err(FaultText { message: message.into(), fix: fix.into() })
+}
+
+/// The same with a message that quotes `text`, and then says `what` is wrong with it.
+pub(crate) fn wrong<T>(text: &str, what: impl Display, fix: impl Into<String>) -> Parsed<T> {
+    refused(format!("`{}` {what}", plain(text)), fix)
+}
+
+impl From<FaultText> for String {
+    fn from(FaultText { message, fix }: FaultText) -> String {
+        format!("{message}; {fix}")
+    }
+}
+
+impl FaultList {
+    fn write(&self, fault: Fault) -> Reported {
+        self.0.borrow_mut().push(fault);
+        Reported(())
+    }
+
+    /// All faults, and those of misread values. The reader cannot know whether the written text matters: the value may
+    /// be a header that an alias repeats. A value with another fault is left out, since one fix is enough.
+    pub(crate) fn into_faults(self, misread: Vec<Fault>) -> Vec<Fault> {
+        let mut faults = self.0.into_inner();
+        let faulty: HashSet<String> = faults.iter().map(|fault| fault.path.clone()).collect();
+        faults.extend(misread.into_iter().filter(|fault| !faulty.contains(&fault.path)));
+        faults
+    }
+}
 
 /// A value, its place, and the list for its faults.
 #[derive(Clone)]
@@ -39,12 +110,24 @@ impl<'c> Value<'c> {
         self.placed.line.map_or_else(String::new, |line| format!(" on line {line}"))
     }
 
-    pub(crate) fn fault(&self, message: impl Into<String>, fix: impl Into<String>) -> Reported {
-        self.write(FaultText::new(message, fix))
+    /// The key path and the line, for the message of another value.
+    pub(crate) fn place(&self) -> String {
+        format!("{}{}", self.path, self.on_line())
     }
 
-    fn write(&self, FaultText { message, fix }: FaultText) -> Reported {
-        self.fault_list.write(Fault { path: self.path.clone(), line: self.placed.line, message, fix })
+    pub(crate) fn fault(&self, message: impl Into<String>, fix: impl Into<String>) -> Reported {
+        self.fault_list
+            .write(Fault { line: self.placed.line, ..Fault::of_key(self.path.clone(), message, fix) })
+    }
+
+    /// Reports a fault whose message quotes `text`, and then says `what` is wrong with it.
+    pub(crate) fn wrong(&self, text: &str, what: impl Display, fix: impl Into<String>) -> Reported {
+        self.fault(format!("`{}` {what}", plain(text)), fix)
+    }
+
+    /// Reports a key or a name that occurs twice.
+    pub(crate) fn repeats(&self, first: &Value<'_>) -> Reported {
+        self.fault(format!("is given twice, before this{}", first.on_line()), "keep one of the two")
     }
 
     /// Reports a fault of one key in this map: a key that is missing, or one that should not be there.
@@ -54,23 +137,19 @@ impl<'c> Value<'c> {
             _ => None,
         };
         let path = entry_path(&self.path, key);
-        let (message, fix) = (message.into(), fix.into());
-        self.fault_list.write(Fault { path, line: line.or(self.placed.line), message, fix })
+        self.fault_list.write(Fault { line: line.or(self.placed.line), ..Fault::of_key(path, message, fix) })
     }
 
     fn wrong_type(&self, wanted: &str, fix: impl Into<String>) -> Reported {
-        self.fault(format!("is {}, and {wanted} is wanted", self.description()), fix)
-    }
-
-    fn description(&self) -> String {
-        match self.node() {
-            Node::Null => "empty".to_owned(),
-            Node::Flag(flag) => format!("the flag {flag}"),
-            Node::Number(number) => format!("the number {number}"),
-            Node::Text(text) => format!("the text `{}`", plain(text)),
-            Node::List(_) => "a list".to_owned(),
-            Node::Map(_) => "a map".to_owned(),
-        }
+        let found = match self.node() {
+            Node::Null => "empty",
+            Node::Flag(flag) => &format!("the flag {flag}"),
+            Node::Number(number) => &format!("the number {number}"),
+            Node::Text(text) => &format!("the text `{}`", plain(text)),
+            Node::List(_) => "a list",
+            Node::Map(_) => "a map",
+        };
+        self.fault(format!("is {found}, and {wanted} is wanted"), fix)
     }
 
     /// A text that is not empty and has no control characters, so that it fits a header and a log line.
@@ -80,8 +159,7 @@ impl<'c> Value<'c> {
                 Err(self.fault("is empty", "write a text, or remove the key"))
             }
             Node::Text(text) if text.contains(char::is_control) => {
-                let message = format!("`{}` holds a control character", plain(text));
-                Err(self.fault(message, "write it as one line of plain text"))
+                Err(self.wrong(text, "holds a control character", "write it as one line of plain text"))
             }
             Node::Text(text) => Ok(text),
             Node::Flag(_) | Node::Number(_) => Err(self.wrong_type("a text", "put it in quotes")),
@@ -90,8 +168,12 @@ impl<'c> Value<'c> {
         }
     }
 
+    pub(crate) fn string(&self) -> Checked<String> {
+        self.text().map(str::to_owned)
+    }
+
     /// A text that `parser` accepts. A number counts as a text here: `20` may lack a unit, not quotes.
-    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&str) -> Result<T, FaultText>) -> Checked<T> {
+    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&'c str) -> Parsed<T>) -> Checked<T> {
         let text = match self.node() {
             Node::Number(number) => number,
             _ => self.text()?,
@@ -99,17 +181,30 @@ impl<'c> Value<'c> {
         self.checked(parser(text))
     }
 
-    /// Reports a complaint about this value.
-    pub(crate) fn checked<T>(&self, parsed: Result<T, FaultText>) -> Checked<T> {
-        parsed.map_err(|complaint| self.write(complaint))
+    /// Reports the fault of a parser at this value.
+    pub(crate) fn checked<T>(&self, parsed: Parsed<T>) -> Checked<T> {
+        parsed.map_err(|FaultText { message, fix }| self.fault(message, fix))
     }
 
     pub(crate) fn name(&self) -> Checked<String> {
-        let text = self.text()?;
-        if !is_name(text) {
-            return Err(self.fault(format!("`{}` is not a valid name", plain(text)), NAME_RULE));
-        }
-        Ok(text.to_owned())
+        let text = self.string()?;
+        if is_name(&text) { Ok(text) } else { Err(self.wrong(&text, "is not a valid name", NAME_RULE)) }
+    }
+
+    /// An absolute path without `..`. A relative path would mean different files to a service, which runs in `/`,
+    /// and to an operator's shell.
+    pub(crate) fn file(&self) -> Checked<PathBuf> {
+        self.parse(|text| match Path::new(text) {
+            path if !path.is_absolute() => wrong(
+                text,
+                "is a relative path",
+                "write the whole path, from / on (`~` and `$` are not expanded)",
+            ),
+            path if path.components().any(|component| component == Component::ParentDir) => {
+                wrong(text, "goes up by `..`", "write the path without `..`")
+            }
+            path => Ok(path.to_owned()),
+        })
     }
 
     pub(crate) fn flag(&self) -> Checked<bool> {
@@ -128,17 +223,13 @@ impl<'c> Value<'c> {
     }
 
     /// A whole number from 1 to `most`.
-    pub(crate) fn count(&self, most: usize) -> Checked<usize> {
-        let Node::Number(number) = self.node() else {
-            return Err(self.wrong_type("a number", format!("write a whole number from 1 to {most}")));
-        };
-        match number.parse() {
-            Ok(count) if (1..=most).contains(&count) => Ok(count),
-            _ => {
-                let fix = format!("write a whole number from 1 to {most}");
-                Err(self.fault(format!("{number} is out of range"), fix))
-            }
-        }
+    pub(crate) fn count<T: TryFrom<usize>>(&self, most: usize) -> Checked<T> {
+        let fix = format!("write a whole number from 1 to {most}");
+        let Node::Number(number) = self.node() else { return Err(self.wrong_type("a number", fix)) };
+        let count = number.parse().ok().filter(|count| (1..=most).contains(count));
+        count
+            .and_then(|it| T::try_from(it).ok())
+            .ok_or_else(|| self.fault(format!("{number} is out of range"), fix))
     }
 
     /// One of the given words.
@@ -147,10 +238,7 @@ impl<'c> Value<'c> {
         let found = choices.iter().find(|(word, _)| *word == text);
         found.map(|(_, choice)| *choice).ok_or_else(|| {
             let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
-            self.fault(
-                format!("`{}` is not a valid value", plain(text)),
-                format!("write {}", words.join(" or ")),
-            )
+            self.wrong(text, "is not a valid value", format!("write {}", words.join(" or ")))
         })
     }
 
@@ -171,6 +259,11 @@ impl<'c> Value<'c> {
         }
     }
 
+    /// Reads [one or more](Value::one_or_more) values with `reader`.
+    pub(crate) fn each<T>(&self, fix: &str, reader: impl FnMut(&Value<'c>) -> Checked<T>) -> Checked<Vec<T>> {
+        every(self.one_or_more(fix)?.iter().map(reader))
+    }
+
     /// Like [`Value::one_or_more`], but the list may be empty.
     pub(crate) fn zero_or_more(&self) -> Vec<Value<'c>> {
         let Node::List(list) = self.node() else { return vec![self.clone()] };
@@ -189,6 +282,15 @@ impl<'c> Value<'c> {
             (key.as_str(), self.inner(value, entry_path(&self.path, key)))
         };
         Ok(map.iter().map(entry).collect())
+    }
+
+    /// Like [`Value::entries`], and reports each key that occurs twice.
+    pub(crate) fn map(&self, fix: &str) -> Checked<Vec<(&'c str, Value<'c>)>> {
+        let entries = self.entries(fix)?;
+        for (again, first) in repeats(entries.iter().map(|(key, value)| (key, value))) {
+            again.repeats(first);
+        }
+        Ok(entries)
     }
 
     fn inner(&self, placed: &'c Placed, path: String) -> Value<'c> {

@@ -3,104 +3,86 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::check::read::agents::AgentDraft;
+use crate::check::read::drafts::Drafts;
+use crate::check::read::links::{LinkDraft, Named};
 use crate::check::read::value::Value;
-use crate::model::{StompUpstream, User};
+use crate::model::{Queue, StompUpstream, User};
 use crate::names::{closest, plain};
 
-/// The use that a link makes of a queue at its far end.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LinkUse {
-    Send,
-    Subscribe,
+/// The use that a link makes of queues at its far end.
+#[derive(Clone, Copy)]
+pub(super) enum LinkUse<'q> {
+    /// The link sends to its destinations among these queues of the mesh.
+    Send(&'q LinkDraft<'q>, &'q [Queue]),
+    Subscribe(&'q str),
 }
 
-/// The users of an agent that admits nobody else.
-pub(crate) struct Logins<'m> {
-    agent: &'m str,
-    /// In the order of the file.
-    users: Vec<&'m User>,
-    by_login: HashMap<&'m str, &'m User>,
-}
+/// The users of each agent that admits nobody else, in the order of the file and by login.
+pub(super) struct Logins<'d>(HashMap<&'d str, (&'d [User], HashMap<&'d str, &'d User>)>);
 
-impl<'m> Logins<'m> {
-    /// `None` if the agent has no users, or a faulty one.
-    pub(crate) fn of(agent: &'m AgentDraft<'_>) -> Option<Self> {
-        let drafts = Some(&agent.users).filter(|drafts| !drafts.is_empty())?;
-        let users: Vec<&User> = drafts.iter().map(|draft| draft.user.as_ref().ok()).collect::<Option<_>>()?;
+impl<'d> Logins<'d> {
+    pub(super) fn of(drafts: &'d Drafts<'d>) -> Self {
+        let agents = drafts.agents.all.iter().map(|it| &it.model).filter(|agent| !agent.users.is_empty());
         // The first of several users with one login counts.
-        let by_login = users.iter().rev().map(|user| (&*user.login, *user)).collect();
-        Some(Self { agent: agent.node.name, users, by_login })
+        let by_login = |users: &'d [User]| users.iter().rev().map(|user| (&*user.login, user)).collect();
+        Self(agents.map(|agent| (&*agent.name, (&*agent.users, by_login(&agent.users)))).collect())
     }
-}
 
-/// Reports at `at` why `agent` would refuse the link of `node`, or the use that it makes of `queues`.
-pub(crate) fn check<'q>(
-    at: &Value<'_>,
-    node: &str,
-    Logins { agent, users, by_login }: &Logins<'_>,
-    link: &StompUpstream,
-    link_use: LinkUse,
-    queues: impl Iterator<Item = &'q str>,
-) {
-    let name = plain(agent);
-    // The topology does not know the names in a certificate, so it does not know the user either.
-    let shows_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
-    let Some(login) = &link.login else {
-        if !shows_certificate {
-            let message = format!("agent `{name}` accepts only its `users`, and this link has no `login`");
-            at.fault(message, "add `login` and `passcode_file`");
-        }
-        return;
-    };
-    let login_shown = plain(login);
-    match by_login.get(&**login) {
-        None if shows_certificate => {}
-        None => {
-            let fix = match closest(login, users.iter().map(|user| &*user.login)) {
-                Some(meant) => format!("did you mean `{}`?", plain(meant)),
-                None => format!("add `{login_shown}` to the `users` of `{name}`"),
-            };
-            at.fault(format!("agent `{name}` has no user `{login_shown}`, as which this link logs in"), fix);
-        }
-        Some(_) if link.passcode_file.is_none() && !shows_certificate => {
-            let message =
-                format!("agent `{name}` wants a passcode of `{login_shown}`, and this link has none");
-            at.fault(message, "add a `passcode_file`");
-        }
-        Some(user) => {
-            check_role(at, node, &name, user);
-            check_rights(at, &name, user, link_use, queues);
+    /// Reports why the agent at the far end would refuse the `link` of `node`, or the use that it makes of its queues.
+    pub(super) fn check(
+        &self,
+        node: &str,
+        (agent, at): &Named<'_>,
+        link: &StompUpstream,
+        link_use: LinkUse<'_>,
+    ) {
+        let Some((users, by_login)) = self.0.get(agent) else { return };
+        let agent = plain(agent);
+        // The topology does not know the names in a certificate, so it does not know the user either.
+        let shows_certificate = link.tls.as_ref().is_some_and(|tls| tls.identity.is_some());
+        let login = link.login.as_deref().map(plain).unwrap_or_default();
+        let fault = |what: &str, fix: &str| _ = at.fault(format!("agent `{agent}` {what}"), fix);
+        match link.login.as_deref().map(|login| by_login.get(login).ok_or(login)) {
+            Some(Ok(user)) if shows_certificate || link.passcode_file.is_some() => {
+                check_user(at, node, &agent, user, link_use);
+            }
+            _ if shows_certificate => {}
+            Some(Ok(_)) => fault(
+                &format!("wants a passcode of `{login}`, and this link has none"),
+                "add a `passcode_file`",
+            ),
+            Some(Err(unknown)) => {
+                let fix = match closest(unknown, users.iter().map(|user| &*user.login)) {
+                    Some(meant) => format!("did you mean `{}`?", plain(meant)),
+                    None => format!("add `{login}` to the `users` of `{agent}`"),
+                };
+                fault(&format!("has no user `{login}`, as which this link logs in"), &fix);
+            }
+            None => fault(
+                "accepts only its `users`, and this link has no `login`",
+                "add `login` and `passcode_file`",
+            ),
         }
     }
 }
 
-/// Reports a node that logs in as a user without `role: node`. The agent would treat it as a plain client. It
+/// Reports missing rights, and a node that logs in as a user without `role: node`. The agent would treat it as a plain client. It
 /// would ignore the `packetboat-*` headers, and suspect every batch that the node gives back.
-fn check_role(at: &Value<'_>, node: &str, agent: &str, user: &User) {
-    if user.node.is_some() {
-        return;
-    }
+fn check_user(at: &Value<'_>, node: &str, agent: &str, user: &User, link_use: LinkUse<'_>) {
     let login = plain(&user.login);
-    let role = if user.login == node { "`role: node`" } else { &format!("`role: node` and `node: {node}`") };
-    let message = format!("`{node}` logs in as user `{login}` of agent `{agent}`, which has no `role: node`");
-    at.fault(message, format!("add {role} to `{login}` there"));
-}
-
-fn check_rights<'q>(
-    at: &Value<'_>,
-    agent: &str,
-    user: &User,
-    link_use: LinkUse,
-    queues: impl Iterator<Item = &'q str>,
-) {
-    let (verb, rights, key) = match link_use {
-        LinkUse::Send => ("send to", &user.send, "send"),
-        LinkUse::Subscribe => ("subscribe to", &user.subscribe, "subscribe"),
+    if user.node.is_none() {
+        let role =
+            if user.login == node { "`role: node`" } else { &format!("`role: node` and `node: {node}`") };
+        let message =
+            format!("`{node}` logs in as user `{login}` of agent `{agent}`, which has no `role: node`");
+        at.fault(message, format!("add {role} to `{login}` there"));
+    }
+    let (verb, key, rights, queues) = match link_use {
+        LinkUse::Send(link, queues) => ("send to", "send", &user.send, link.destinations(queues).collect()),
+        LinkUse::Subscribe(queue) => ("subscribe to", "subscribe", &user.subscribe, vec![queue]),
     };
     let rights: HashSet<&str> = rights.iter().map(String::as_str).collect();
-    for queue in queues.filter(|queue| !rights.contains(queue)) {
-        let (login, queue) = (plain(&user.login), plain(queue));
+    for queue in queues.iter().filter(|queue| !rights.contains(*queue)).map(|queue| plain(queue)) {
         let message =
             format!("user `{login}` of agent `{agent}` may not {verb} `{queue}`, as this link would");
         at.fault(message, format!("add the queue to its `{key}` there"));

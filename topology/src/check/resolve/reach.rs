@@ -1,10 +1,8 @@
 //! Finds the address at which a node reaches the STOMP listener of an agent. It does not resolve any host.
 
 use crate::check::read::agents::AgentDraft;
-use crate::check::read::fault_list::{Checked, by_ref};
-use crate::check::read::machines::Machine;
-use crate::check::read::value::Value;
-use crate::model::{Endpoint, Protocol};
+use crate::check::read::value::{Checked, Value, by_ref};
+use crate::model::{Endpoint, Machine, Protocol};
 
 /// The address of the STOMP listener of the agent `next`, and whether it uses TLS. The TLS listener is
 /// preferred. On the same machine the address may be loopback. From another machine it is the `host` of

@@ -1,93 +1,91 @@
-//! Reads the login and the passcode file of a broker or a link, and checks the paths of files. A link may
-//! override the credentials of its broker.
+//! Reads the keys with which a node dials a server: login, passcode file and TLS. A link may override those of its broker.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
-use super::fault_list::{Checked, FaultText};
-use super::section::Section;
-use super::shape::{Key, Shape};
-use super::value::Value;
-use crate::model::StompUpstream;
-use crate::names::plain;
+use super::section::{Key, Section, Shape};
+use super::tls;
+use super::value::{Checked, Reported, Value};
+use crate::model::{StompUpstream, TlsClient};
 
-/// The keys that [`Credentials::read`] reads.
 pub(crate) const LOGIN: Key = Key::new("login", Shape::Text, "The login at the upstream.");
 pub(crate) const PASSCODE_FILE: Key = Key::new(
     "passcode_file",
     Shape::Text,
     "A file whose first line is the passcode. Each connect reads it again.",
 );
+/// The `tls` of everything that has no listener.
+pub(crate) const TLS: Key =
+    Key::new("tls", Shape::Map(tls::CLIENT_KEYS), "The CA to trust, and the certificate to show.");
+pub(crate) const PREFER_FIRST: Key = Key::new(
+    "prefer_first",
+    Shape::Flag,
+    "Return to the first address as soon as it accepts connections again, by default false.",
+);
+
+/// The settings with which a link, a `collect` or a consumer dials. They replace those of the node at the far end.
+pub(crate) struct DialDraft<'c> {
+    /// The map that has them.
+    pub(crate) section: Section<'c>,
+    pub(crate) credentials: Checked<Credentials>,
+    pub(crate) tls: Checked<TlsClient>,
+    /// Whether a listener may use `tls` too, so that it has an effect in any case.
+    pub(crate) is_tls_shared: bool,
+    pub(crate) prefer_first: Option<bool>,
+}
+
+impl<'c> DialDraft<'c> {
+    pub(crate) fn read(section: &Section<'c>, tls: impl FnOnce(&Value<'c>) -> Checked<TlsClient>) -> Self {
+        Self {
+            section: section.clone(),
+            credentials: Credentials::read(section),
+            tls: section.read("tls", tls).map(Option::unwrap_or_default),
+            is_tls_shared: false,
+            prefer_first: section.value("prefer_first", Value::flag),
+        }
+    }
+}
 
 /// The credentials in a section.
 #[derive(Clone)]
 pub(crate) struct Credentials {
-    login: Option<String>,
-    passcode_file: Option<PathBuf>,
+    pub(crate) login: Option<String>,
+    pub(crate) passcode_file: Option<PathBuf>,
 }
 
 impl Credentials {
     pub(crate) fn read(section: &Section<'_>) -> Checked<Credentials> {
-        let login = section.read("login", Value::text);
-        let passcode_file = section.read("passcode_file", |value| value.parse(absolute));
-        Ok(Credentials { login: login?.map(str::to_owned), passcode_file: passcode_file? })
-    }
-
-    /// The credentials of a broker. It has no others to fall back on, so a passcode needs a login.
-    pub(crate) fn complete(self, section: &Section<'_>) -> Checked<(Option<String>, Option<PathBuf>)> {
-        match section.get("passcode_file") {
-            Some(at) if self.login.is_none() => {
-                Err(at.fault("is given without a `login`", "add the `login`"))
-            }
-            _ => Ok((self.login, self.passcode_file)),
-        }
+        let login = section.read("login", Value::string);
+        let passcode_file = section.read("passcode_file", Value::file);
+        Ok(Credentials { login: login?, passcode_file: passcode_file? })
     }
 
     /// The credentials for an HTTP server. A passcode without a login is a bearer token.
-    pub(crate) fn for_http(self, section: &Section<'_>) -> Checked<(Option<String>, Option<PathBuf>)> {
-        match section.get("login") {
-            Some(at) if self.passcode_file.is_none() => {
-                Err(at.fault("is given without a `passcode_file`", "add the `passcode_file`"))
-            }
-            _ => Ok((self.login, self.passcode_file)),
+    pub(crate) fn for_http(self, section: &Section<'_>) -> Checked<Credentials> {
+        if self.login.is_some() && self.passcode_file.is_none() {
+            return Err(given_without(section, "login", "passcode_file"));
         }
+        Ok(self)
     }
 
-    /// Replaces the credentials of the target node with those of the link, if the link has any.
-    pub(crate) fn override_in(self, upstream: &mut StompUpstream, link: &Section<'_>) -> Checked<()> {
-        let inherits_passcode = self.passcode_file.is_none() && upstream.passcode_file.is_some();
-        if let Some(at) = link.get("login").filter(|_| inherits_passcode) {
-            return Err(at.fault(
-                "replaces the broker's login but not its passcode, which belongs to the other login",
-                "add the `passcode_file` of this login",
-            ));
+    /// Replaces the credentials of `upstream` with those that `section` has. A passcode needs a login there.
+    pub(crate) fn override_in(self, upstream: &mut StompUpstream, section: &Section<'_>) -> Checked<()> {
+        if self.login.is_some() && self.passcode_file.is_none() && upstream.passcode_file.is_some() {
+            let message =
+                "replaces the broker's login but not its passcode, which belongs to the other login";
+            return Err(section.fault("login", message, "add the `passcode_file` of this login"));
         }
         upstream.login = self.login.or(upstream.login.take());
         upstream.passcode_file = self.passcode_file.or(upstream.passcode_file.take());
-        match link.get("passcode_file") {
-            Some(at) if upstream.login.is_none() => {
-                Err(at.fault("is given without a `login`", "add the `login`"))
-            }
-            _ => Ok(()),
+        if upstream.login.is_none() && upstream.passcode_file.is_some() {
+            return Err(given_without(section, "passcode_file", "login"));
         }
+        Ok(())
     }
 }
 
-/// An absolute path without `..`. A relative path would mean different files to a service, which runs in `/`,
-/// and to an operator's shell.
-pub(crate) fn absolute(text: &str) -> Result<PathBuf, FaultText> {
-    let path = Path::new(text);
-    if !path.is_absolute() {
-        let message = format!("`{}` is a relative path", plain(text));
-        return Err(FaultText::new(
-            message,
-            "write the whole path, from / on (`~` and `$` are not expanded)",
-        ));
-    }
-    if path.components().any(|component| component == Component::ParentDir) {
-        let message = format!("`{}` goes up by `..`", plain(text));
-        return Err(FaultText::new(message, "write the path without `..`"));
-    }
-    Ok(path.to_owned())
+/// Reports a `key` that needs the `other` one.
+pub(crate) fn given_without(section: &Section<'_>, key: &str, other: &str) -> Reported {
+    section.fault(key, format!("is given without a `{other}`"), format!("add the `{other}`"))
 }
 
 #[cfg(test)]

@@ -3,10 +3,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::addresses;
-use super::fault_list::Checked;
-use super::value::Value;
-use crate::model::{Endpoint, Member};
+use super::Endpoint;
 
 /// A machine, as the topology describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -29,16 +26,6 @@ impl Machine {
     }
 }
 
-impl Member {
-    /// The name of its machine, in lower case. `None`: the machine of all nodes that have no `host`, or a loopback one.
-    pub fn machine(&self) -> Option<String> {
-        match Machine::of(self.host.as_deref()) {
-            Machine::Named(name) => Some(name),
-            Machine::Unnamed => None,
-        }
-    }
-}
-
 /// Whether `host` always means the machine that dials it.
 pub(crate) fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost")
@@ -56,7 +43,7 @@ fn leads_to(name: &str, from: Option<&str>, ip: IpAddr, to: Option<&str>) -> boo
     named == Some(ip) || (!ip.is_loopback() && Machine::of(Some(name)) == Machine::of(to))
 }
 
-/// Finds the listeners behind an address, without a look at all the others. `T` describes a listener.
+/// Finds the listeners behind an address, without a search through all the others. `T` describes a listener.
 pub(crate) struct ListenerIndex<'h, T> {
     /// Each listener with its address and the host of its node.
     all: Vec<(T, IpAddr, Option<&'h str>)>,
@@ -94,11 +81,6 @@ impl<'h, T> ListenerIndex<'h, T> {
         found.dedup();
         found.into_iter().map(|number| &self.all[number].0).collect()
     }
-}
-
-/// Reads `host`.
-pub(crate) fn host(at: &Value<'_>) -> Checked<String> {
-    at.parse(addresses::host)
 }
 
 #[cfg(test)]

@@ -42,11 +42,12 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::batch::count_metrics;
 use forwarder::remote_write::Piece;
-use forwarder::{Epoch, LogThrottle};
+use forwarder::{Epoch, LogThrottle, Period, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::line::{self, Checked};
@@ -109,8 +110,8 @@ pub struct RawBatch {
     pub raw: Vec<u8>,
     /// Number of lines.
     pub lines: u32,
-    /// When the first and the last line were accepted, in ms since the Unix epoch.
-    pub accepted_ms: (i64, i64),
+    /// When the first and the last line were accepted.
+    pub accepted_at: Period,
     /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
     pub timestamps: (i64, i64),
     /// Lines by [`Input`], for the counters.
@@ -122,8 +123,8 @@ pub struct RawBatch {
 /// A refused line, or a whole body, on its way to the dead letters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewDeadLetter {
-    /// When it was refused, in ms since the Unix epoch.
-    pub at_ms: i64,
+    /// When it was refused.
+    pub at: Wall,
     /// The sender.
     pub from: Sender,
     /// The reason.
@@ -184,8 +185,8 @@ struct Disk {
     usage: Usage,
     /// Bytes by which the usage may have grown since that measurement.
     unmeasured_bytes: u64,
-    /// When a corrupt file was replaced last, in ms since the Unix epoch.
-    replaced_ms: Option<i64>,
+    /// When a corrupt file was replaced last.
+    replaced_at: Option<Wall>,
     /// The warnings about another process that reads the file.
     reader_warnings: LogThrottle,
     /// The errors about a deleted file that cannot be written again.
@@ -234,7 +235,7 @@ impl Disk {
             is_full,
             usage: Usage::default(),
             unmeasured_bytes: 0,
-            replaced_ms: None,
+            replaced_at: None,
             reader_warnings: LogThrottle::default(),
             copy_warnings: LogThrottle::default(),
         }
@@ -259,27 +260,28 @@ pub enum Verdict {
 
 impl RawBatch {
     /// A piece of a request. One without samples gets the time at which it was accepted.
-    pub(crate) fn of_piece(piece: Piece, accepted_ms: (i64, i64)) -> Self {
-        let timestamps = piece.timestamps().unwrap_or((accepted_ms.0 / 1000, accepted_ms.1 / 1000));
-        Self { lines: piece.metrics(), raw: piece.content, accepted_ms, timestamps, ..Self::default() }
+    pub(crate) fn of_piece(piece: Piece, accepted_at: Period) -> Self {
+        let timestamps =
+            piece.timestamps().unwrap_or((accepted_at.first.seconds(), accepted_at.last.seconds()));
+        Self { lines: piece.metrics(), raw: piece.content, accepted_at, timestamps, ..Self::default() }
     }
 
     /// Stored lines, or a piece of a request.
-    pub(crate) fn of_content(content: Vec<u8>, accepted_ms: (i64, i64)) -> Self {
+    pub(crate) fn of_content(content: Vec<u8>, accepted_at: Period) -> Self {
         if let Ok(mut piece) = Piece::read(&content) {
             piece.content = content;
-            return Self::of_piece(piece, accepted_ms);
+            return Self::of_piece(piece, accepted_at);
         }
         let mut checked = Checked::default();
         line::check_accepted(&content, 0, &mut checked);
         let (lines, timestamps) = (count_metrics(&content), checked.timestamps.unwrap_or_default());
-        Self { raw: content, lines, accepted_ms, timestamps, ..Self::default() }
+        Self { raw: content, lines, accepted_at, timestamps, ..Self::default() }
     }
 }
 
 impl Spool {
     /// Opens the spool of `config`, or creates it. The caller has checked the whole topology.
-    pub fn open(config: SpoolConfig, now_ms: i64) -> Result<Self, OpenError> {
+    pub fn open(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
         let mut file = SpoolFile::lock(&config.dir)?;
         let epoch = draw_epoch().map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
         let disk_free = disk_free_bytes(&config.dir)
@@ -290,19 +292,19 @@ impl Spool {
             SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
         let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
         let was_log_damaged = salvage::damaged_log::hides_commits(&file.database());
-        let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
+        let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
         let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
         if is_disk_full {
             file.free_an_inode();
             let released = reserve.release();
-            begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
+            begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
             if begun.is_ok() {
                 log_full_disk(released, &config);
             }
         }
         let mut spool = Self::new(config, Disk::new(file, reserve, limits, is_disk_full), begun?);
         if was_log_damaged {
-            spool.note_damaged_log(now_ms);
+            spool.note_damaged_log(now);
         }
         spool.measure();
         spool.claim_log();
@@ -364,19 +366,19 @@ impl Spool {
 
     /// Continues in a new file. [`Spool::salvage`] then copies the readable batches of the corrupt file into
     /// it. Leases stay valid.
-    fn replace_corrupt(&mut self, now_ms: i64, cause: rusqlite::Error) -> Result<(), SpoolError> {
+    fn replace_corrupt(&mut self, now: Wall, cause: rusqlite::Error) -> Result<(), SpoolError> {
         // A disk that damages each new file within a minute would fill up with corrupt files.
-        if self.disk.replaced_ms.is_some_and(|last| now_ms < last + 60_000) {
+        if self.disk.replaced_at.is_some_and(|last| now < last + Duration::from_secs(60)) {
             return Err(SpoolError::Fatal(cause));
         }
-        self.disk.replaced_ms = Some(now_ms);
+        self.disk.replaced_at = Some(now);
         // SQLite must not have the file open while it is moved.
         self.db = Connection::open_in_memory()?;
         let last = self.records.next_id - 1;
-        let db = match self.disk.file.replace_corrupt(now_ms, last) {
+        let db = match self.disk.file.replace_corrupt(now, last) {
             Err(error) if error.is_disk_full() => {
                 self.give_up_reserve();
-                self.disk.file.replace_corrupt(now_ms, last)?
+                self.disk.file.replace_corrupt(now, last)?
             }
             replaced => replaced?,
         };
@@ -401,9 +403,9 @@ impl Spool {
         &self.config.dir
     }
 
-    /// The losses that ended at `since_ms` or later, newest first. `since_ms` is in ms since the Unix epoch.
-    pub fn losses(&self, since_ms: i64) -> Result<Vec<Loss>, SpoolError> {
-        Ok(losses::since(&self.db, since_ms)?)
+    /// The losses that ended at `since` or later, newest first.
+    pub fn losses(&self, since: Wall) -> Result<Vec<Loss>, SpoolError> {
+        Ok(losses::since(&self.db, since)?)
     }
 
     /// Writes outages into the list, new ones and changed ones. Returns false if the disk has no room for that.
@@ -435,9 +437,10 @@ impl Spool {
                     known.refused = self.upkeep.refusals.borrow_mut().read(&self.db, *row, known.aside)?;
                 }
                 // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
-                let stuck_ms = known.oldest_ms.max(known.confirmed_ms).unwrap_or(i64::MAX);
-                let fresh_ms = report::fresh_oldest_ms(&self.db, *row, leases)?;
-                known.fresh_oldest_ms = fresh_ms.map(|ms| stuck_ms.clamp(ms.saturating_sub(60_000), ms));
+                let stuck = known.oldest_ms.max(known.confirmed_ms).unwrap_or(Wall::MAX);
+                let fresh = report::fresh_oldest(&self.db, *row, leases)?;
+                known.fresh_oldest_ms =
+                    fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
             }
         }
         let (queues, full) = (self.config.queues.iter(), self.full_queues());

@@ -6,7 +6,6 @@ mod gauges;
 mod history;
 pub(crate) mod inputs;
 pub(crate) mod losses;
-pub(crate) mod memory;
 pub(crate) mod monitor;
 pub(crate) mod next_hop;
 pub(crate) mod outages;
@@ -19,7 +18,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forwarder::fault::LinkFault;
-use forwarder::{LinkState, LinkWatch};
+use forwarder::{LinkState, LinkWatch, Reading, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::clients::clocks::ClockShown;
@@ -41,12 +40,11 @@ pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");
 pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("PACKETBOAT_REVISION"), ")");
 
 /// A spool fills for real if its oldest metric has waited for this long.
-const FILLS_AFTER_MS: i64 = 5 * 60 * 1000;
+const FILLS_AFTER: Duration = Duration::from_secs(5 * 60);
 /// A spool that would be full later than this does not fill.
 const FILLS_WITHIN_SECONDS: u64 = 365 * 24 * 3600;
 
-/// The state of a node at one moment. Times are in ms since the Unix epoch. Another release may have written it,
-/// so missing parts are empty.
+/// The state of a node at one moment. Another release may have written it, so missing parts are empty.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Status {
@@ -60,7 +58,7 @@ pub(crate) struct Status {
     pub(crate) version: String,
     /// The commit that the program was built from. Releases before 0.2.0 do not tell it.
     pub(crate) revision: Option<String>,
-    pub(crate) now_ms: i64,
+    pub(crate) now_ms: Wall,
     /// Everything that is wrong, worst first.
     pub(crate) problems: Vec<Problem>,
     pub(crate) forecast: ForecastShown,
@@ -80,7 +78,7 @@ pub(crate) struct Status {
     /// The ten rules that have dropped or renamed most metrics, in their order.
     pub(crate) rules: Vec<RuleShown>,
     /// Since when the agent takes no new metrics, because of `packetboat drain`.
-    pub(crate) draining_since_ms: Option<i64>,
+    pub(crate) draining_since_ms: Option<Wall>,
     /// Why the node does not use all of its topology file.
     pub(crate) stale_topology: Option<StaleTopology>,
     pub(crate) locked_out_users: Vec<LockedOutUser>,
@@ -144,7 +142,7 @@ pub(crate) mod as_word {
 pub(crate) struct StaleTopology {
     pub(crate) file: PathBuf,
     /// The time of the reload.
-    pub(crate) since_ms: i64,
+    pub(crate) since_ms: Wall,
     /// The first reason why the file was refused. `None` if it was taken.
     pub(crate) fault: Option<String>,
     /// The changed keys that need a restart.
@@ -158,19 +156,19 @@ pub(crate) struct LinkShown {
     pub(crate) name: String,
     #[serde(with = "as_word")]
     pub(crate) state: LinkState,
-    pub(crate) since_ms: i64,
+    pub(crate) since_ms: Wall,
     /// Whether a few batches pass, although the link is stalled.
     pub(crate) trickles: bool,
     /// The nodes at the far end. A consumer has two: its Graphite, and the node that it drains.
     pub(crate) next_hops: Vec<NextHop>,
     pub(crate) in_flight_batches: usize,
     /// When the oldest batch in flight was sent.
-    pub(crate) oldest_in_flight_ms: Option<i64>,
+    pub(crate) oldest_in_flight_ms: Option<Wall>,
     /// The age of its batches, if all of them have been late for a while.
     pub(crate) late_seconds: Option<u64>,
     /// The samples that it has left out because they have no line, and when it last did so.
     pub(crate) left_out_metrics: u64,
-    pub(crate) left_out_ms: Option<i64>,
+    pub(crate) left_out_ms: Option<Wall>,
     /// The metrics a second that the next hop takes, if it is slow and more are waiting.
     pub(crate) slow_metrics_per_second: Option<u64>,
     pub(crate) last_error: Option<String>,
@@ -201,8 +199,8 @@ pub(crate) struct OutageShown {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ForecastShown {
-    /// When the spool became full, in ms since the Unix epoch. `None` if it is not full.
-    pub(crate) full_since_ms: Option<i64>,
+    /// When the spool became full. `None` if it is not full.
+    pub(crate) full_since_ms: Option<Wall>,
     /// The time until the spool is full at the present rate. `None` if it does not fill, or has hardly begun to.
     pub(crate) full_seconds: Option<u64>,
     /// How long an empty spool could keep everything that comes, at the average rate of the last day.
@@ -216,7 +214,7 @@ impl LinkShown {
     /// restart.
     pub(crate) fn with_history(self, spool: &Report, forecast: &ForecastShown, outages: &[Outage]) -> Self {
         let lasting = outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none());
-        let began_ms = lasting.filter(|_| self.state.is_failing()).map(|outage| outage.began_ms);
+        let began = lasting.filter(|_| self.state.is_failing()).map(|outage| outage.began_ms);
         let report = spool.links.iter().find(|report| report.name == self.name);
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
         let drain = |lines| match self.state {
@@ -224,24 +222,23 @@ impl LinkShown {
             _ => Some(outages::drain_seconds(&self.name, lines, max_rate, outages)),
         };
         let drain_seconds = report.and_then(|report| drain(report.backlog.lines));
-        Self { since_ms: began_ms.unwrap_or(self.since_ms), drain_seconds, ..self }
+        Self { since_ms: began.unwrap_or(self.since_ms), drain_seconds, ..self }
     }
 
-    /// The state of a link at `now_ms`, which leads to `next_hops`.
-    pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now_ms: i64) -> Self {
+    /// The state of a link at `now`, which leads to `next_hops`.
+    pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now: Wall) -> Self {
         let status = watch.status();
-        let sent_ms = |age: Duration| now_ms - i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         Self {
             name: watch.name().to_owned(),
             state: status.state,
-            since_ms: status.since_ms,
+            since_ms: status.since,
             trickles: status.trickles,
             next_hops: next_hops.to_vec(),
             in_flight_batches: status.in_flight_batches,
-            oldest_in_flight_ms: status.oldest_in_flight.map(sent_ms),
+            oldest_in_flight_ms: status.oldest_in_flight.map(|age| now - age),
             slow_metrics_per_second: status.slow_rate,
             left_out_metrics: status.left_out.map_or(0, |(metrics, _)| metrics),
-            left_out_ms: status.left_out.map(|(_, at_ms)| at_ms),
+            left_out_ms: status.left_out.map(|(_, at)| at),
             late_seconds: status.late_by.map(|age| age.as_secs()),
             last_error: status.last_error,
             fault: status.fault,
@@ -264,14 +261,14 @@ impl OutageShown {
 }
 
 impl ForecastShown {
-    /// The forecasts for `spool` at `now_ms`.
-    pub(crate) fn of(forecast: &Forecast, spool: &Report, now_ms: i64) -> Self {
+    /// The forecasts for `spool` at `now`.
+    pub(crate) fn of(forecast: &Forecast, spool: &Report, now: Reading) -> Self {
         // The rates of a spool that has just begun to fill change too much for a forecast.
-        let has_backlog = spool.oldest_ms().is_some_and(|oldest_ms| now_ms - oldest_ms >= FILLS_AFTER_MS);
+        let has_backlog = spool.oldest().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
         let is_filling = has_backlog || spool.used_bytes >= spool.limit_bytes / 10;
         let drain = |name: &str| Some((name.to_owned(), whole(forecast.drain_seconds(name))?));
         Self {
-            full_since_ms: forecast.full_since_ms(),
+            full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds: whole(forecast.full_seconds())
                 .filter(|seconds| is_filling && *seconds < FILLS_WITHIN_SECONDS),
             holds_seconds: whole(forecast.holds_seconds()),

@@ -142,8 +142,8 @@ impl Surveyor {
         let (own, _) = tokio::join!(own, timeout(SURVEY_TIME, seen.ask(&asker, others, drop)));
         seen.excuse_other_machines(&asker);
         seen.note(&self.own, own.as_ref());
-        let now_ms = self.clock.now_ms();
-        self.history.compare(&mut seen, now_ms);
-        Overview::of(&self.mesh, seen, now_ms)
+        let now = self.clock.now();
+        self.history.compare(&mut seen, now);
+        Overview::of(&self.mesh, seen, now)
     }
 }

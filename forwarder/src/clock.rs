@@ -1,18 +1,141 @@
-//! The wall clock, passed in so that a test can set it. Monotonic time is `tokio::time::Instant`,
-//! which a test can step.
+//! The kinds of time, and the clock that tells them. It is passed in, so that a test can set it.
+//!
+//! | type | use |
+//! |---|---|
+//! | [`Wall`] | a time that is stored, sent or shown |
+//! | [`Steady`] | a time that stays in this process, and is shown later |
+//! | `tokio::time::Instant` | a timer, or a time that is never shown |
+//! | `Duration` | an age or a limit |
+//! | [`Offset`] | the difference between two clocks |
 //!
 //! Somebody may step the wall clock while the process runs. The steady clock is the wall clock without these steps, so it follows
-//! the monotonic clock. Ages come from it.
+//! the monotonic clock. Only [`Clock::read`] detects a step.
+//!
+//! Other nodes and damaged files may tell any time, so all arithmetic saturates.
 
 use std::fmt;
+use std::ops::{Add, Sub};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use serde::{Deserialize, Serialize};
+
 /// A smaller difference between the wall clock and the monotonic clock is no step.
 const STEP_MIN_MS: i64 = 1000;
 
-/// Tells the wall time. Cheap to clone. Only clones have the same steady clock.
+/// A time on a wall clock, in ms since the Unix epoch. JSON, the spool and the wire have this number.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wall(pub i64);
+
+/// A time on the steady clock, in ms. It keeps its age when the wall clock is stepped. [`Reading::to_wall`] shows it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Steady(pub i64);
+
+/// How far one clock is ahead of another, in ms. It is negative if that clock is behind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Offset(pub i64);
+
+/// The times of the first and the last of some events.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Period {
+    /// The time of the first event.
+    pub first: Wall,
+    /// The time of the last event.
+    pub last: Wall,
+}
+
+/// Gives a kind of time its arithmetic with durations.
+macro_rules! arithmetic {
+    ($time:ty) => {
+        impl $time {
+            /// The time that has passed since `earlier`. It is zero if that is later.
+            pub fn since(self, earlier: Self) -> Duration {
+                Duration::from_millis(self.0.saturating_sub(earlier.0).max(0).unsigned_abs())
+            }
+        }
+
+        impl Add<Duration> for $time {
+            type Output = Self;
+            fn add(self, time: Duration) -> Self {
+                Self(self.0.saturating_add(ms(time)))
+            }
+        }
+
+        impl Sub<Duration> for $time {
+            type Output = Self;
+            fn sub(self, time: Duration) -> Self {
+                Self(self.0.saturating_sub(ms(time)))
+            }
+        }
+    };
+}
+arithmetic!(Wall);
+arithmetic!(Steady);
+
+impl Wall {
+    /// Earlier than any other time.
+    pub const MIN: Self = Self(i64::MIN);
+    /// Later than any other time.
+    pub const MAX: Self = Self(i64::MAX);
+    /// The Unix epoch.
+    pub const EPOCH: Self = Self(0);
+
+    /// Whole seconds since the Unix epoch.
+    pub fn seconds(self) -> i64 {
+        self.0.div_euclid(1000)
+    }
+
+    /// How far a clock that tells this time is ahead of one that tells `other`.
+    pub fn ahead_of(self, other: Self) -> Offset {
+        Offset(self.0.saturating_sub(other.0))
+    }
+}
+
+impl Steady {
+    /// The number of its minute.
+    pub fn minute(self) -> i64 {
+        self.0.div_euclid(60_000)
+    }
+}
+
+impl Offset {
+    /// The size of the difference.
+    pub fn abs(self) -> Duration {
+        Duration::from_millis(self.0.unsigned_abs())
+    }
+
+    /// Whether the clock is behind the other one.
+    pub fn is_behind(self) -> bool {
+        self.0 < 0
+    }
+}
+
+impl Sub for Offset {
+    type Output = Self;
+    fn sub(self, other: Self) -> Self {
+        Self(self.0.saturating_sub(other.0))
+    }
+}
+
+impl Period {
+    /// The period of one event.
+    pub fn at(time: Wall) -> Self {
+        Self { first: time, last: time }
+    }
+
+    /// The period between two numbers of ms since the Unix epoch.
+    pub fn from_ms(first: i64, last: i64) -> Self {
+        Self { first: Wall(first), last: Wall(last) }
+    }
+
+    /// The period that covers both.
+    pub fn join(self, other: Self) -> Self {
+        Self { first: self.first.min(other.first), last: self.last.max(other.last) }
+    }
+}
+
+/// Tells the time. Cheap to clone. Only clones have the same steady clock.
 #[derive(Clone)]
 pub struct Clock(Arc<Inner>);
 
@@ -23,19 +146,29 @@ struct Inner {
     stepped_ms: AtomicI64,
 }
 
-/// One look at a [`Clock`].
+/// Both times of a [`Clock`] at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reading {
-    /// Milliseconds since the Unix epoch.
-    pub wall_ms: i64,
-    /// The sum of all steps so far. A steady time plus this sum is a time on the wall clock as it is set now.
-    pub stepped_ms: i64,
+    /// The time on the wall clock.
+    pub wall: Wall,
+    /// How far the wall clock is ahead of the steady clock: the sum of all steps so far.
+    pub stepped: Offset,
 }
 
 impl Reading {
     /// The time on the steady clock.
-    pub fn steady_ms(self) -> i64 {
-        self.wall_ms - self.stepped_ms
+    pub fn steady(self) -> Steady {
+        self.to_steady(self.wall)
+    }
+
+    /// A `time` on the wall clock as it is set now.
+    pub fn to_wall(self, time: Steady) -> Wall {
+        Wall(time.0.saturating_add(self.stepped.0))
+    }
+
+    /// A past `time` on the steady clock. A clock that was ahead may have told it, so a later time counts as now.
+    pub fn to_steady(self, time: Wall) -> Steady {
+        Steady(time.min(self.wall).0.saturating_sub(self.stepped.0))
     }
 }
 
@@ -44,7 +177,8 @@ impl Clock {
     #[expect(clippy::disallowed_methods, reason = "the one place that reads the system's clocks")]
     pub fn system() -> Self {
         let wall_ms = || ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-        let (began_ms, began) = (wall_ms(), Instant::now());
+        let began_ms = wall_ms();
+        let began = Instant::now();
         Self::new(wall_ms, move || began_ms.saturating_add(ms(began.elapsed())))
     }
 
@@ -65,33 +199,43 @@ impl Clock {
         }))
     }
 
-    /// Milliseconds since the Unix epoch.
+    /// The time on the wall clock.
+    pub fn now(&self) -> Wall {
+        Wall(self.now_ms())
+    }
+
+    /// The same in ms since the Unix epoch, as samples have it.
     pub fn now_ms(&self) -> i64 {
         (self.0.wall_ms)()
     }
 
-    /// Whole seconds since the Unix epoch.
+    /// The same in whole seconds, as lines have it.
     pub fn now_seconds(&self) -> i64 {
-        self.now_ms().div_euclid(1000)
+        self.now().seconds()
     }
 
-    /// The time on the steady clock, in ms.
-    pub fn steady_ms(&self) -> i64 {
-        self.read().steady_ms()
+    /// The time on the steady clock.
+    pub fn steady(&self) -> Steady {
+        self.read().steady()
     }
 
     /// The wall time, and how far it was stepped.
     pub fn read(&self) -> Reading {
-        // The thread may be held up between two of these readings. That is no step.
-        let (before_ms, wall_ms, after_ms) =
-            ((self.0.monotonic_ms)(), self.now_ms(), (self.0.monotonic_ms)());
-        let possible = wall_ms - after_ms - STEP_MIN_MS..=wall_ms - before_ms + STEP_MIN_MS;
+        // The thread may be suspended between two of these readings. That is no step.
+        let before_ms = (self.0.monotonic_ms)();
+        let wall = self.now();
+        let after_ms = (self.0.monotonic_ms)();
+        let possible = wall.0 - after_ms - STEP_MIN_MS..=wall.0 - before_ms + STEP_MIN_MS;
         let mut stepped_ms = self.0.stepped_ms.load(Ordering::Relaxed);
         if !possible.contains(&stepped_ms) {
-            stepped_ms = wall_ms - after_ms;
-            self.0.stepped_ms.store(stepped_ms, Ordering::Relaxed);
+            stepped_ms = wall.0 - after_ms;
+            let step_ms = stepped_ms - self.0.stepped_ms.swap(stepped_ms, Ordering::Relaxed);
+            // Another thread may have found the same step.
+            if step_ms.abs() >= STEP_MIN_MS {
+                tracing::info!(seconds = step_ms / 1000, "the clock of this host was stepped");
+            }
         }
-        Reading { wall_ms, stepped_ms }
+        Reading { wall, stepped: Offset(stepped_ms) }
     }
 }
 
@@ -102,5 +246,27 @@ fn ms(time: Duration) -> i64 {
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Clock({} ms)", self.now_ms())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_time_overflows() {
+        assert_eq!(Wall::MAX.since(Wall::MIN), Duration::from_millis(i64::MAX.unsigned_abs()));
+        assert_eq!(Wall::MIN.since(Wall::MAX), Duration::ZERO);
+        assert_eq!((Wall(1) + Duration::MAX, Wall(-1) - Duration::MAX), (Wall::MAX, Wall::MIN));
+        assert_eq!(Wall::MIN.ahead_of(Wall::MAX) - Offset(1), Offset(i64::MIN));
+    }
+
+    #[test]
+    fn a_steady_time_keeps_its_age_when_the_clock_is_stepped() {
+        let then = Reading { wall: Wall(9000), stepped: Offset(0) }.steady();
+        let now = Reading { wall: Wall(1200), stepped: Offset(-8000) };
+        assert_eq!(now.steady().since(then), Duration::from_millis(200));
+        assert_eq!((now.to_wall(then), now.to_steady(Wall(1000))), (Wall(1000), then));
+        assert_eq!(now.to_steady(Wall(9000)), now.steady(), "a time in the future");
     }
 }

@@ -73,15 +73,14 @@ enum Entry<'a> {
 }
 
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
-    let since = arguments.since.unwrap_or(Duration::MAX).as_millis();
-    let since_ms = Clock::system().now_ms().saturating_sub(i64::try_from(since).unwrap_or(i64::MAX));
+    let since = Clock::system().now() - arguments.since.unwrap_or(Duration::MAX);
     let mut history = match (&arguments.dir, &arguments.url) {
         (Some(dir), _) => History::of_spool(dir)?,
         (None, Some(url)) => History::of_node(url, &arguments.tls)?,
         (None, None) => History::of_this_host(&arguments.tls)?,
     };
-    history.losses.retain(|loss| loss.ended_ms >= since_ms);
-    history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained_ms| drained_ms >= since_ms));
+    history.losses.retain(|loss| loss.ended_ms >= since);
+    history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained| drained >= since));
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
@@ -163,14 +162,13 @@ impl History {
 }
 
 fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
-    let began_ms = outage.began_ms;
-    let lasted = |ended_ms: i64| Duration::from_millis((ended_ms - began_ms).max(0).unsigned_abs());
-    let lasted = outage.ended_ms.map(|ended_ms| Rounded(lasted(ended_ms)).to_string());
+    let began = outage.began_ms;
+    let lasted = outage.ended_ms.map(|ended| Rounded(ended.since(began)).to_string());
     let when = match outage.ended_ms {
-        Some(ended_ms) => range(began_ms, ended_ms, ""),
-        None => format!("since {}", minute(began_ms)),
+        Some(ended) => range(began, ended, ""),
+        None => format!("since {}", minute(began)),
     };
-    let drained = outage.drained_ms.map(|drained_ms| range(drained_ms, drained_ms, &day(began_ms)));
+    let drained = outage.drained_ms.map(|drained| range(drained, drained, &day(began)));
     let lines = |lines: i64| grouped(lines.max(0).unsigned_abs());
     let lost_tone = if *lost_lines > 0 { Tone::Bad } else { Tone::Plain };
     vec![
@@ -209,6 +207,8 @@ fn loss_row(loss: &Loss) -> Vec<Cell> {
 
 #[cfg(test)]
 mod tests {
+    use forwarder::Wall;
+
     use super::*;
     use crate::spool::Outage;
 
@@ -232,7 +232,8 @@ mod tests {
             ..outage.clone()
         };
         let outages = [(stalled, 0), (outage, 367_095)];
-        let outages = outages.map(|(outage, lost_lines)| OutageShown { outage, lost_lines });
+        let outages =
+            outages.map(|(outage, lost_lines)| OutageShown { outage: outage.map(Wall), lost_lines });
         let history = History { refused: Vec::new(), outages: outages.into(), losses: Vec::new() };
         insta::assert_snapshot!(history.page(&Screen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Subcommand;
-use forwarder::Clock;
+use forwarder::{Clock, Wall};
 
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
@@ -172,10 +172,8 @@ fn export(arguments: &ExportArguments) -> Result<(), Failure> {
 }
 
 fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), Failure> {
-    let since_ms = i64::try_from(since.as_millis()).unwrap_or(i64::MAX);
-    let since_ms = Clock::system().now_ms().saturating_sub(since_ms);
     let mut out = io::BufWriter::new(io::stdout().lock());
-    spool.dead_letters(since_ms, |letter| {
+    spool.dead_letters(Clock::system().now() - since, |letter| {
         if json {
             serde_json::to_writer(&mut out, &letter)?;
             writeln!(out)
@@ -189,8 +187,7 @@ fn dead_letters(spool: &Inspection, since: Duration, json: bool) -> Result<(), F
 
 /// Writes time, input, sender, reason, line and any hint, separated by tabs, so that `cut` can split them.
 fn show(out: &mut impl Write, letter: &DeadLetter) -> io::Result<()> {
-    let at = Duration::from_millis(letter.at_ms.unsigned_abs());
-    let at = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + at);
+    let at = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + letter.at_ms.since(Wall::EPOCH));
     let DeadLetter { input, sender, reason, line, hint, .. } = letter;
     let (sender, reason, line) = (OneLine(sender), OneLine(reason), OneLine(line));
     let hint = hint.map(|hint| format!("\t({hint})")).unwrap_or_default();

@@ -127,6 +127,6 @@ fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Fail
     };
     reach::block_on(seen.ask(&asker, roster.members.iter().collect(), keep))?;
     let unreachable = seen.failures().map(|(name, why)| (name.to_owned(), reach::explain(why))).collect();
-    let overview = Overview::of(&mesh.name, seen, Clock::system().now_ms());
+    let overview = Overview::of(&mesh.name, seen, Clock::system().now());
     Ok(MeshStatus { overview, states: nodes, unreachable })
 }

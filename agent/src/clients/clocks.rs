@@ -7,21 +7,22 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
-use forwarder::{Lane, Reading};
+use forwarder::{Lane, Offset, Reading, Steady, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// A clock that is further ahead than this is wrong.
-const AHEAD_MAX_MS: i64 = 30_000;
+const AHEAD_MAX: Duration = Duration::from_secs(30);
 /// A clock that is further behind than this is wrong. A slow link delays its frames by less.
-const BEHIND_MAX_MS: i64 = 120_000;
+const BEHIND_MAX: Duration = Duration::from_secs(120);
 /// The frames of two periods of at least this length count. An idle agent sends one frame a minute.
-const PERIOD_MS: i64 = 45_000;
+const PERIOD: Duration = Duration::from_secs(45);
 /// A frame that came on time shows for this long that its broker delays nothing.
-const ON_TIME_FOR_MS: i64 = 90_000;
+const ON_TIME_FOR: Duration = Duration::from_secs(90);
 /// A node that has not told its time for this long is forgotten.
-const KEPT_MS: i64 = 10 * 60_000;
+const KEPT: Duration = Duration::from_secs(10 * 60);
 /// The limits on the names that come through a broker.
 const NODES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 128;
@@ -30,19 +31,18 @@ const NAME_BYTES_MAX: usize = 128;
 #[derive(Debug, Default)]
 pub(crate) struct Clocks(Mutex<Known>);
 
-/// With times of the steady clock.
 #[derive(Debug, Default)]
 struct Known {
     nodes: BTreeMap<Arc<str>, Measured>,
     /// By broker: the node whose frame last came on time, and when.
-    on_time: HashMap<String, (Arc<str>, i64)>,
+    on_time: HashMap<String, (Arc<str>, Steady)>,
 }
 
 #[derive(Debug)]
 struct Measured {
-    period_began_ms: i64,
+    period_began: Steady,
     /// How far the clock was ahead of the steady clock at most, in this period and in the one before.
-    ahead_ms: [i64; 2],
+    ahead: [Offset; 2],
 }
 
 /// The clock of another node in `/status.json`.
@@ -50,68 +50,63 @@ struct Measured {
 pub(crate) struct ClockShown {
     pub(crate) node: String,
     /// How far it is ahead of this node's clock. Negative if it is behind.
-    pub(crate) ahead_ms: i64,
+    pub(crate) ahead_ms: Offset,
 }
 
 impl ClockShown {
     /// Whether one of the two clocks is wrong.
     pub(crate) fn differs(&self) -> bool {
-        !(-BEHIND_MAX_MS..=AHEAD_MAX_MS).contains(&self.ahead_ms)
+        self.ahead_ms.abs() > if self.ahead_ms.is_behind() { BEHIND_MAX } else { AHEAD_MAX }
     }
 }
 
 impl Clocks {
     /// Notes the time on a frame that came straight from `node`.
-    pub(crate) fn heard(&self, node: &str, clock_ms: i64, now: Reading) {
-        self.0.lock().note(node, clock_ms, now.steady_ms());
+    pub(crate) fn heard(&self, node: &str, clock: Wall, now: Reading) {
+        self.0.lock().note(node, clock, now);
     }
 
     /// Notes the time on a frame of `node` that came through `broker`, in this `lane`.
-    pub(crate) fn heard_through(
-        &self,
-        broker: &str,
-        node: &Arc<str>,
-        lane: Lane,
-        clock_ms: i64,
-        now: Reading,
-    ) {
-        let (mut known, ahead_ms) = (self.0.lock(), clock_ms - now.wall_ms);
+    pub(crate) fn heard_through(&self, broker: &str, node: &Arc<str>, lane: Lane, clock: Wall, now: Reading) {
+        let mut known = self.0.lock();
+        let ahead = clock.ahead_of(now.wall);
+        let is_on_time = ahead.abs() <= AHEAD_MAX;
         let is_prompt =
-            |(other, at_ms): &(Arc<str>, i64)| other != node && now.steady_ms() - at_ms < ON_TIME_FOR_MS;
+            |(other, at): &(Arc<str>, Steady)| other != node && now.steady().since(*at) < ON_TIME_FOR;
         // A broker may let fresh batches overtake the others.
-        if ahead_ms >= -AHEAD_MAX_MS
+        if is_on_time
+            || !ahead.is_behind()
             || (lane == Lane::Fresh && known.on_time.get(broker).is_some_and(is_prompt))
         {
-            known.note(node, clock_ms, now.steady_ms());
+            known.note(node, clock, now);
         }
-        if ahead_ms.abs() <= AHEAD_MAX_MS {
-            known.on_time.insert(broker.to_owned(), (Arc::clone(node), now.steady_ms()));
+        if is_on_time {
+            known.on_time.insert(broker.to_owned(), (Arc::clone(node), now.steady()));
         }
     }
 
     /// The clocks that are known at `now`, by name.
     pub(crate) fn shown(&self, now: Reading) -> Vec<ClockShown> {
         let mut known = self.0.lock();
-        known.nodes.retain(|_, it| now.steady_ms() - it.period_began_ms < KEPT_MS);
+        known.nodes.retain(|_, it| now.steady().since(it.period_began) < KEPT);
         let shown = |(node, it): (&Arc<str>, &Measured)| ClockShown {
             node: node.to_string(),
-            ahead_ms: it.ahead_ms[0].max(it.ahead_ms[1]) - now.stepped_ms,
+            ahead_ms: it.ahead[0].max(it.ahead[1]) - now.stepped,
         };
         known.nodes.iter().map(shown).collect()
     }
 }
 
 impl Known {
-    fn note(&mut self, node: &str, clock_ms: i64, now_ms: i64) {
-        let ahead_ms = clock_ms - now_ms;
+    fn note(&mut self, node: &str, clock: Wall, now: Reading) {
+        let ahead = Offset(clock.ahead_of(now.wall).0 + now.stepped.0);
+        let now = now.steady();
         let has_room = self.nodes.len() < NODES_MAX && node.len() <= NAME_BYTES_MAX;
         match self.nodes.get_mut(node) {
-            Some(it) if now_ms - it.period_began_ms < PERIOD_MS => {
-                it.ahead_ms[0] = it.ahead_ms[0].max(ahead_ms)
-            }
-            Some(it) => *it = Measured { period_began_ms: now_ms, ahead_ms: [ahead_ms, it.ahead_ms[0]] },
+            Some(it) if now.since(it.period_began) < PERIOD => it.ahead[0] = it.ahead[0].max(ahead),
+            Some(it) => *it = Measured { period_began: now, ahead: [ahead, it.ahead[0]] },
             None if has_room => {
-                self.nodes.insert(node.into(), Measured { period_began_ms: now_ms, ahead_ms: [ahead_ms; 2] });
+                self.nodes.insert(node.into(), Measured { period_began: now, ahead: [ahead; 2] });
             }
             None => {}
         }
@@ -126,20 +121,20 @@ mod tests {
     const HOURS_MS: i64 = 120 * MINUTE_MS;
 
     fn at(minute: i64) -> Reading {
-        Reading { wall_ms: 1_000_000_000 + minute * MINUTE_MS, stepped_ms: 0 }
+        Reading { wall: Wall(1_000_000_000 + minute * MINUTE_MS), stepped: Offset(0) }
     }
 
     fn differing(clocks: &Clocks, now: Reading) -> Vec<(String, i64)> {
-        clocks.shown(now).into_iter().filter(ClockShown::differs).map(|it| (it.node, it.ahead_ms)).collect()
+        clocks.shown(now).into_iter().filter(ClockShown::differs).map(|it| (it.node, it.ahead_ms.0)).collect()
     }
 
     #[test]
     fn a_wrong_clock_differs_until_it_is_corrected() {
         for ahead_ms in [HOURS_MS, -HOURS_MS] {
             let clocks = Clocks::default();
-            clocks.heard("us", at(0).wall_ms + ahead_ms, at(0));
+            clocks.heard("us", Wall(at(0).wall.0 + ahead_ms), at(0));
             assert_eq!(differing(&clocks, at(0)), [("us".to_owned(), ahead_ms)]);
-            (1..=2).for_each(|minute| clocks.heard("us", at(minute).wall_ms, at(minute)));
+            (1..=2).for_each(|minute| clocks.heard("us", at(minute).wall, at(minute)));
             assert_eq!(differing(&clocks, at(2)), []);
         }
     }
@@ -147,15 +142,15 @@ mod tests {
     #[test]
     fn a_step_of_this_clock_counts_at_once() {
         let clocks = Clocks::default();
-        clocks.heard("us", at(0).wall_ms + HOURS_MS, at(0));
-        assert_eq!(differing(&clocks, Reading { stepped_ms: HOURS_MS, ..at(120) }), []);
+        clocks.heard("us", Wall(at(0).wall.0 + HOURS_MS), at(0));
+        assert_eq!(differing(&clocks, Reading { stepped: Offset(HOURS_MS), ..at(120) }), []);
     }
 
     #[test]
     fn frames_that_were_held_up_show_no_wrong_clock() {
         let clocks = Clocks::default();
-        clocks.heard("us", at(0).wall_ms, at(0));
-        clocks.heard("us", at(1).wall_ms, at(9));
+        clocks.heard("us", at(0).wall, at(0));
+        clocks.heard("us", at(1).wall, at(9));
         assert_eq!(differing(&clocks, at(9)), []);
     }
 
@@ -163,7 +158,7 @@ mod tests {
     fn a_broker_with_a_backlog_shows_no_wrong_clock() {
         let clocks = Clocks::default();
         let through = |node: &str, lane, sent, came| {
-            clocks.heard_through("mq", &node.into(), lane, at(sent).wall_ms, at(came));
+            clocks.heard_through("mq", &node.into(), lane, at(sent).wall, at(came));
         };
         through("us", Lane::Fresh, 0, 0);
         through("asia", Lane::Fresh, 1, 120);
@@ -178,7 +173,7 @@ mod tests {
     #[test]
     fn the_memory_is_bounded() {
         let clocks = Clocks::default();
-        (0..2 * NODES_MAX).for_each(|node| clocks.heard(&node.to_string(), 0, at(0)));
+        (0..2 * NODES_MAX).for_each(|node| clocks.heard(&node.to_string(), Wall(0), at(0)));
         assert_eq!((clocks.shown(at(0)).len(), clocks.shown(at(10)).len()), (NODES_MAX, 0));
     }
 }

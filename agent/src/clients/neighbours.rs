@@ -1,14 +1,14 @@
 //! Knows the nodes that send metrics to this agent: when each last sent something, and how much waits there.
 //! It also tells this agent's own backlog and time to the next nodes.
 //!
-//! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in times of the steady
-//! clock.
+//! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use forwarder::Reading;
 use forwarder::wire::{News, NewsFeed, Waiting};
+use forwarder::{Reading, Steady, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use topology::model;
 use crate::clients::clocks::Clocks;
 
 /// A neighbour that sends nothing for this long is silent. It reports itself once a minute.
-pub(crate) const SILENT_AFTER_MS: i64 = 3 * 60 * 1000;
+pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3 * 60);
 
 /// The neighbours of one node. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -41,24 +41,24 @@ struct Known {
 #[derive(Debug, Clone, Copy)]
 struct Heard {
     /// When the node last sent something. Before that, when this agent started.
-    last_ms: i64,
+    at: Steady,
     /// The last known backlog of the node.
     waiting: Option<Waiting>,
 }
 
-/// A neighbour in `/status.json`. Times are in ms since the Unix epoch.
+/// A neighbour in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourShown {
     /// Its name.
     pub name: String,
     /// When it last sent something. If nothing has come, when this agent started.
-    pub last_seen_ms: i64,
+    pub last_seen_ms: Wall,
     /// The same time, if the node is silent although it should report itself every minute.
-    pub silent_since_ms: Option<i64>,
+    pub silent_since_ms: Option<Wall>,
     /// The metrics that waited there when it last said so.
     pub backlog_metrics: Option<i64>,
     /// When the oldest of them was accepted. `None` without a backlog.
-    pub backlog_oldest_ms: Option<i64>,
+    pub backlog_oldest_ms: Option<Wall>,
 }
 
 impl Neighbours {
@@ -69,11 +69,11 @@ impl Neighbours {
         Self(Arc::new(Inner { known: Mutex::default(), reports, clocks: Clocks::default(), news }))
     }
 
-    /// Sets the `neighbours` of a topology that the agent loads at `now_ms`. It still knows those that it had before.
-    pub(crate) fn set(&self, neighbours: &[model::Neighbour], now_ms: i64) {
+    /// Sets the `neighbours` of a topology that the agent loads at `now`. It still knows those that it had before.
+    pub(crate) fn set(&self, neighbours: &[model::Neighbour], now: Steady) {
         let mut known = self.0.known.lock();
         let neighbour = |model::Neighbour { name, reports }: &model::Neighbour| {
-            let heard = known.get(name).map_or(Heard { last_ms: now_ms, waiting: None }, |known| known.heard);
+            let heard = known.get(name).map_or(Heard { at: now, waiting: None }, |known| known.heard);
             (name.clone(), Known { reports: *reports, heard })
         };
         *known = neighbours.iter().map(neighbour).collect();
@@ -84,20 +84,20 @@ impl Neighbours {
         self.0.news.clone()
     }
 
-    /// Tells the next nodes what waits in this agent's spool at `now_ms` of the wall clock.
-    pub fn report(&self, waiting: Waiting, now_ms: i64) {
-        self.0.reports.send_replace(News { waiting: Some(waiting), clock_ms: Some(now_ms) });
+    /// Tells the next nodes what waits in this agent's spool at `now`.
+    pub fn report(&self, waiting: Waiting, now: Wall) {
+        self.0.reports.send_replace(News { waiting: Some(waiting), clock: Some(now) });
     }
 
     /// Notes that the node `name` has sent a batch itself, and the news on its frame.
     pub fn heard(&self, name: &str, news: News, now: Reading) {
-        news.clock_ms.into_iter().for_each(|clock_ms| self.0.clocks.heard(name, clock_ms, now));
+        news.clock.into_iter().for_each(|clock| self.0.clocks.heard(name, clock, now));
         let mut known = self.0.known.lock();
         let Some(Known { heard, .. }) = known.get_mut(name) else { return };
         // The age of its backlog is right even if its clock is wrong.
-        let ahead_ms = news.clock_ms.map_or(0, |clock_ms| clock_ms - now.wall_ms);
-        let waiting = news.waiting.map(|it| Waiting { oldest_ms: it.oldest_ms - ahead_ms, ..it });
-        heard.last_ms = now.steady_ms();
+        let here = |oldest| news.clock.map_or(oldest, |clock| now.wall - clock.since(oldest));
+        let waiting = news.waiting.map(|it| Waiting { oldest: here(it.oldest), ..it });
+        heard.at = now.steady();
         heard.waiting = waiting.or(heard.waiting);
     }
 
@@ -106,27 +106,17 @@ impl Neighbours {
         &self.0.clocks
     }
 
-    /// As [`Self::shown`], with times of the wall clock.
-    pub(crate) fn shown_at(&self, now: Reading) -> Vec<NeighbourShown> {
-        let mut shown = self.shown(now.steady_ms());
-        for node in &mut shown {
-            node.last_seen_ms += now.stepped_ms;
-            node.silent_since_ms = node.silent_since_ms.and(Some(node.last_seen_ms));
-        }
-        shown
-    }
-
-    /// Everything that is known of each neighbour at `now_ms`.
-    pub fn shown(&self, now_ms: i64) -> Vec<NeighbourShown> {
+    /// Everything that is known of each neighbour at `now`.
+    pub fn shown(&self, now: Reading) -> Vec<NeighbourShown> {
         let shown = |(name, known): (&String, &Known)| {
-            let Heard { last_ms, waiting } = known.heard;
-            let is_silent = known.reports && now_ms - last_ms >= SILENT_AFTER_MS;
+            let Heard { at, waiting } = known.heard;
+            let is_silent = known.reports && now.steady().since(at) >= SILENT_AFTER;
             NeighbourShown {
                 name: name.clone(),
-                last_seen_ms: last_ms,
-                silent_since_ms: is_silent.then_some(last_ms),
+                last_seen_ms: now.to_wall(at),
+                silent_since_ms: is_silent.then_some(now.to_wall(at)),
                 backlog_metrics: waiting.map(|waiting| waiting.lines),
-                backlog_oldest_ms: waiting.filter(|it| it.lines > 0).map(|it| it.oldest_ms),
+                backlog_oldest_ms: waiting.filter(|it| it.lines > 0).map(|it| it.oldest),
             }
         };
         self.0.known.lock().iter().map(shown).collect()
@@ -135,89 +125,96 @@ impl Neighbours {
 
 #[cfg(test)]
 mod tests {
+    use forwarder::Offset;
+
     use super::*;
 
-    const START_MS: i64 = 1_000_000;
+    const START: Wall = Wall(1_000_000);
+    const MS: Duration = Duration::from_millis(1);
+
+    fn at(wall: Wall) -> Reading {
+        Reading { wall, stepped: Offset(0) }
+    }
 
     fn neighbours() -> Neighbours {
         let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
         let neighbours = Neighbours::none();
-        neighbours.set(&[neighbour("dmz", true), neighbour("standby", false)], START_MS);
+        neighbours.set(&[neighbour("dmz", true), neighbour("standby", false)], at(START).steady());
         neighbours
     }
 
-    fn hear(neighbours: &Neighbours, name: &str, waiting: Option<Waiting>, wall_ms: i64) {
-        neighbours.heard(name, News { waiting, clock_ms: None }, Reading { wall_ms, stepped_ms: 0 });
+    fn hear(neighbours: &Neighbours, name: &str, waiting: Option<Waiting>, wall: Wall) {
+        neighbours.heard(name, News { waiting, clock: None }, at(wall));
     }
 
-    /// Checks when the nodes `dmz` and `standby` are shown as silent at `now_ms`.
-    fn check_silent(neighbours: &Neighbours, now_ms: i64, expected: Option<i64>) {
-        let silent: Vec<_> = neighbours.shown(now_ms).iter().map(|node| node.silent_since_ms).collect();
-        assert_eq!(silent, [expected, None], "at {now_ms}");
+    /// Checks when the nodes `dmz` and `standby` are shown as silent at `now`.
+    fn check_silent(neighbours: &Neighbours, now: Wall, expected: Option<Wall>) {
+        let silent: Vec<_> = neighbours.shown(at(now)).iter().map(|node| node.silent_since_ms).collect();
+        assert_eq!(silent, [expected, None], "at {now:?}");
     }
 
     #[test]
     fn a_neighbour_that_should_report_is_silent_after_three_minutes() {
         let neighbours = neighbours();
-        check_silent(&neighbours, START_MS + SILENT_AFTER_MS - 1, None);
-        check_silent(&neighbours, START_MS + SILENT_AFTER_MS, Some(START_MS));
-        let heard_ms = START_MS + SILENT_AFTER_MS + 7;
-        hear(&neighbours, "dmz", None, heard_ms);
-        check_silent(&neighbours, heard_ms, None);
-        check_silent(&neighbours, heard_ms + SILENT_AFTER_MS, Some(heard_ms));
-        check_silent(&neighbours, 0, None);
+        check_silent(&neighbours, START + SILENT_AFTER - MS, None);
+        check_silent(&neighbours, START + SILENT_AFTER, Some(START));
+        let heard = START + SILENT_AFTER + 7 * MS;
+        hear(&neighbours, "dmz", None, heard);
+        check_silent(&neighbours, heard, None);
+        check_silent(&neighbours, heard + SILENT_AFTER, Some(heard));
+        check_silent(&neighbours, Wall(0), None);
     }
 
     #[test]
     fn a_reload_does_not_hide_a_silent_neighbour() {
         let neighbours = neighbours();
-        hear(&neighbours, "dmz", None, START_MS + 7);
+        hear(&neighbours, "dmz", None, START + 7 * MS);
         let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
-        neighbours.set(&[neighbour("dmz", true), neighbour("new", false)], START_MS + SILENT_AFTER_MS);
-        check_silent(&neighbours, START_MS + SILENT_AFTER_MS + 7, Some(START_MS + 7));
+        neighbours.set(&[neighbour("dmz", true), neighbour("new", false)], at(START + SILENT_AFTER).steady());
+        check_silent(&neighbours, START + SILENT_AFTER + 7 * MS, Some(START + 7 * MS));
     }
 
     #[test]
     fn the_last_backlog_stays_known_until_the_node_tells_another() {
         let neighbours = neighbours();
         let backlog = || {
-            let dmz = neighbours.shown(START_MS).swap_remove(0);
+            let dmz = neighbours.shown(at(START)).swap_remove(0);
             (dmz.backlog_metrics, dmz.backlog_oldest_ms)
         };
         assert_eq!(backlog(), (None, None));
-        hear(&neighbours, "dmz", Some(Waiting { lines: 12, oldest_ms: 700 }), START_MS);
-        hear(&neighbours, "dmz", None, START_MS);
-        assert_eq!(backlog(), (Some(12), Some(700)));
-        hear(&neighbours, "dmz", Some(Waiting::default()), START_MS);
+        hear(&neighbours, "dmz", Some(Waiting { lines: 12, oldest: Wall(700) }), START);
+        hear(&neighbours, "dmz", None, START);
+        assert_eq!(backlog(), (Some(12), Some(Wall(700))));
+        hear(&neighbours, "dmz", Some(Waiting::default()), START);
         assert_eq!(backlog(), (Some(0), None));
     }
 
     #[test]
     fn only_neighbours_are_kept() {
         let neighbours = neighbours();
-        hear(&neighbours, "broker", Some(Waiting { lines: 12, oldest_ms: 700 }), START_MS);
-        assert_eq!(neighbours.shown(START_MS).len(), 2);
+        hear(&neighbours, "broker", Some(Waiting { lines: 12, oldest: Wall(700) }), START);
+        assert_eq!(neighbours.shown(at(START)).len(), 2);
     }
 
     #[test]
     fn the_next_nodes_learn_the_backlog() {
         let neighbours = neighbours();
-        let waiting = Waiting { lines: 12, oldest_ms: 800 };
-        neighbours.report(waiting, 900);
-        assert_eq!(neighbours.news().take(), News { waiting: Some(waiting), clock_ms: Some(900) });
+        let waiting = Waiting { lines: 12, oldest: Wall(800) };
+        neighbours.report(waiting, Wall(900));
+        assert_eq!(neighbours.news().take(), News { waiting: Some(waiting), clock: Some(Wall(900)) });
     }
 
     #[test]
     fn a_wrong_clock_does_not_change_the_age_of_a_backlog() {
         let neighbours = neighbours();
-        let news = News { waiting: Some(Waiting { lines: 1, oldest_ms: 700 }), clock_ms: Some(1000) };
-        neighbours.heard("dmz", news, Reading { wall_ms: START_MS, stepped_ms: 0 });
-        assert_eq!(neighbours.shown(START_MS)[0].backlog_oldest_ms, Some(START_MS - 300));
+        let news = News { waiting: Some(Waiting { lines: 1, oldest: Wall(700) }), clock: Some(Wall(1000)) };
+        neighbours.heard("dmz", news, at(START));
+        assert_eq!(neighbours.shown(at(START))[0].backlog_oldest_ms, Some(START - 300 * MS));
     }
 
     #[test]
     fn a_corrected_clock_does_not_hide_a_silent_neighbour() {
-        let now = Reading { wall_ms: 7 + SILENT_AFTER_MS, stepped_ms: 7 - START_MS };
-        assert_eq!(neighbours().shown_at(now)[0].silent_since_ms, Some(7));
+        let now = Reading { wall: Wall(7) + SILENT_AFTER, stepped: Wall(7).ahead_of(START) };
+        assert_eq!(neighbours().shown(now)[0].silent_since_ms, Some(Wall(7)));
     }
 }

@@ -2,7 +2,9 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::time::Duration;
 
+use forwarder::Steady;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -12,19 +14,19 @@ const SHOWN_MAX: usize = 10;
 /// Beyond this many producers, the smaller half is forgotten.
 const KNOWN_MAX: usize = 4096;
 /// The lines of the present period and of the one before it count.
-const PERIOD_MS: i64 = 150_000;
+const PERIOD: Duration = Duration::from_secs(150);
 const EXAMPLE_BYTES_MAX: usize = 100;
 
 /// The producers of one agent.
 #[derive(Debug)]
 pub(crate) struct Producers(Mutex<Known>);
 
-/// Each pair has the present period first. Times are those of the steady clock.
+/// Each pair has the present period first.
 #[derive(Debug)]
 struct Known {
     counts: HashMap<Sender, Count>,
     lines: [u64; 2],
-    began_ms: [i64; 2],
+    began: [Steady; 2],
 }
 
 #[derive(Debug)]
@@ -48,8 +50,8 @@ pub(crate) struct ProducerShown {
 }
 
 impl Producers {
-    pub(crate) fn new(now_ms: i64) -> Self {
-        Self(Mutex::new(Known { counts: HashMap::new(), lines: [0; 2], began_ms: [now_ms; 2] }))
+    pub(crate) fn new(now: Steady) -> Self {
+        Self(Mutex::new(Known { counts: HashMap::new(), lines: [0; 2], began: [now; 2] }))
     }
 
     /// Counts `lines` of `from`. `text` has the good ones among them.
@@ -71,10 +73,10 @@ impl Producers {
     }
 
     /// Begins the next period when it is due. Call this about once a second.
-    pub(crate) fn look(&self, now_ms: i64) {
+    pub(crate) fn tick(&self, now: Steady) {
         let mut known = self.0.lock();
-        if now_ms - known.began_ms[0] >= PERIOD_MS {
-            (known.lines, known.began_ms) = ([0, known.lines[0]], [now_ms, known.began_ms[0]]);
+        if now.since(known.began[0]) >= PERIOD {
+            (known.lines, known.began) = ([0, known.lines[0]], [now, known.began[0]]);
             known.counts.retain(|_, count| {
                 count.lines = [0, count.lines[0]];
                 count.sum() > 0
@@ -83,9 +85,9 @@ impl Producers {
     }
 
     /// The largest producers, the largest first.
-    pub(crate) fn shown(&self, now_ms: i64) -> Vec<ProducerShown> {
+    pub(crate) fn shown(&self, now: Steady) -> Vec<ProducerShown> {
         let known = self.0.lock();
-        let seconds = (now_ms - known.began_ms[1]).max(1000) as f64 / 1000.0;
+        let seconds = now.since(known.began[1]).as_secs_f64().max(1.0);
         let mut counts: Vec<_> = known.counts.iter().collect();
         counts.sort_unstable_by_key(|&(from, count)| (Reverse(count.sum()), &from.peer));
         let shown = |(from, count): (&Sender, &Count)| ProducerShown {
@@ -131,10 +133,10 @@ mod tests {
 
     #[test]
     fn a_producer_is_shown_for_two_periods() {
-        let producers = Producers::new(0);
+        let producers = Producers::new(Steady(0));
         producers.sent(&from("small"), 1500, b"a 1 1\n");
         producers.sent(&from("large"), 4500, b"web.load 1 1\nb 1 1\n");
-        producers.look(PERIOD_MS);
+        producers.tick(Steady(0) + PERIOD);
         let large = ProducerShown {
             client: "large".to_owned(),
             input: "graphite".to_owned(),
@@ -142,19 +144,22 @@ mod tests {
             share: 0.75,
             example: "web.load".to_owned(),
         };
-        assert_eq!((&producers.shown(PERIOD_MS)[0], producers.shown(PERIOD_MS).len()), (&large, 2));
-        producers.look(2 * PERIOD_MS);
-        assert_eq!(producers.shown(2 * PERIOD_MS), []);
+        assert_eq!(
+            (&producers.shown(Steady(0) + PERIOD)[0], producers.shown(Steady(0) + PERIOD).len()),
+            (&large, 2)
+        );
+        producers.tick(Steady(0) + 2 * PERIOD);
+        assert_eq!(producers.shown(Steady(0) + 2 * PERIOD), []);
     }
 
     #[test]
     fn a_crowd_hides_no_large_producer() {
-        let producers = Producers::new(0);
+        let producers = Producers::new(Steady(0));
         for client in 0..10 * KNOWN_MAX {
             producers.sent(&from(client), 1, b"");
             producers.sent(&from(format!("large {}", client % 10)), 1, b"");
         }
-        let shown = producers.shown(1000);
+        let shown = producers.shown(Steady(1000));
         assert!(shown.iter().all(|it| it.client.starts_with("large") && it.share == 0.05), "{shown:?}");
         assert!(shown.len() == SHOWN_MAX && producers.0.lock().counts.len() <= KNOWN_MAX);
     }

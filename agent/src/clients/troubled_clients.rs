@@ -1,9 +1,11 @@
 //! Remembers which clients send lines that are refused, or have sessions that end with an error, such as a
 //! failed login. The memory is bounded.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use forwarder::Clock;
+use forwarder::{Clock, Steady, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -12,18 +14,27 @@ use crate::line::{self, Input, Refused, Sender};
 
 /// The most entries. Beyond that the one that has been quiet for longest is forgotten.
 const KNOWN_MAX: usize = 100;
-/// An entry ends if nothing was refused for this long, in ms.
-const KEPT_MS: i64 = 10 * 60 * 1000;
+/// An entry ends if nothing was refused for this long.
+const KEPT: Duration = Duration::from_secs(10 * 60);
 
 /// The clients in trouble. All listeners of a node share them.
 #[derive(Debug)]
 pub(crate) struct TroubledClients {
-    /// With times of the steady clock.
-    known: Mutex<Vec<TroubledClient>>,
+    known: Mutex<BTreeMap<(String, Trouble), Known>>,
     clock: Clock,
 }
 
-/// A client, and what was refused. Times are in ms since the Unix epoch.
+/// The refusals of one client and one kind.
+#[derive(Debug)]
+struct Known {
+    count: u64,
+    reason: String,
+    hint: Option<String>,
+    first: Steady,
+    last: Steady,
+}
+
+/// A client, and what was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TroubledClient {
     /// Its address, its uid, or the queue, node or link that the lines came from.
@@ -36,8 +47,8 @@ pub(crate) struct TroubledClient {
     /// The likely cause of refused lines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) hint: Option<String>,
-    pub(crate) first_ms: i64,
-    pub(crate) last_ms: i64,
+    pub(crate) first_ms: Wall,
+    pub(crate) last_ms: Wall,
 }
 
 /// The things of a client that a node may refuse.
@@ -76,41 +87,41 @@ impl TroubledClients {
 
     /// Forgets the troubles of `node`.
     pub(crate) fn poll_succeeded(&self, node: &str) {
-        self.known.lock().retain(|it| it.trouble != Trouble::Polls || it.client != node);
+        self.known.lock().remove(&(node.to_owned(), Trouble::Polls));
     }
 
     /// The clients that were in trouble lately.
     pub(crate) fn shown(&self) -> Vec<TroubledClient> {
         let now = self.clock.read();
         let mut known = self.known.lock();
-        known.retain(|it| now.steady_ms() - it.last_ms < KEPT_MS);
-        let shown = |it: &TroubledClient| TroubledClient {
-            first_ms: it.first_ms + now.stepped_ms,
-            last_ms: it.last_ms + now.stepped_ms,
-            ..it.clone()
+        known.retain(|_, it| now.steady().since(it.last) < KEPT);
+        let shown = |((client, trouble), it): (&(String, Trouble), &Known)| TroubledClient {
+            client: client.clone(),
+            trouble: *trouble,
+            count: it.count,
+            reason: it.reason.clone(),
+            hint: it.hint.clone(),
+            first_ms: now.to_wall(it.first),
+            last_ms: now.to_wall(it.last),
         };
         known.iter().map(shown).collect()
     }
 
     fn note(&self, client: &str, trouble: Trouble, count: u64, reason: &str, hint: Option<&str>) {
-        let now_ms = self.clock.steady_ms();
+        let now = self.clock.steady();
+        let key = (client.to_owned(), trouble);
         let mut known = self.known.lock();
-        let place = known.iter().position(|it| it.trouble == trouble && it.client == client);
-        let before = place.map(|place| known.swap_remove(place)).filter(|it| now_ms - it.last_ms < KEPT_MS);
+        let before = known.remove(&key).filter(|it| now.since(it.last) < KEPT);
         if known.len() >= KNOWN_MAX
-            && let Some((quietest, _)) = known.iter().enumerate().min_by_key(|(_, it)| it.last_ms)
+            && let Some(quietest) = known.iter().min_by_key(|(_, it)| it.last).map(|(key, _)| key.clone())
         {
-            known.swap_remove(quietest);
+            known.remove(&quietest);
         }
-        known.push(TroubledClient {
-            client: client.to_owned(),
-            trouble,
-            count: before.as_ref().map_or(0, |it| it.count) + count,
-            reason: reason.to_owned(),
-            hint: hint.map(str::to_owned),
-            first_ms: before.map_or(now_ms, |it| it.first_ms),
-            last_ms: now_ms,
-        });
+        let (first, count) = before.map_or((now, count), |it| (it.first, it.count + count));
+        known.insert(
+            key,
+            Known { count, reason: reason.to_owned(), hint: hint.map(str::to_owned), first, last: now },
+        );
     }
 }
 
@@ -121,6 +132,8 @@ mod tests {
 
     use super::*;
     use crate::line::Reason;
+
+    const KEPT_MS: i64 = KEPT.as_secs().cast_signed() * 1000;
 
     #[test]
     fn a_client_has_one_entry_until_it_is_quiet_for_ten_minutes() {
@@ -135,8 +148,8 @@ mod tests {
                 count,
                 reason,
                 hint: None,
-                first_ms,
-                last_ms,
+                first_ms: Wall(first_ms),
+                last_ms: Wall(last_ms),
             }]
         };
         let refused = |reason| Refused { reason, line: b"x".to_vec() };
@@ -161,6 +174,6 @@ mod tests {
         }
         let shown = clients.shown();
         assert_eq!(shown.len(), KNOWN_MAX);
-        assert!(shown.iter().all(|client| client.last_ms > 2 * KNOWN_MAX as i64));
+        assert!(shown.iter().all(|client| client.last_ms.0 > 2 * KNOWN_MAX as i64));
     }
 }

@@ -6,13 +6,14 @@ mod replay;
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use forwarder::{Period, Wall};
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, StoreLink};
 
 use crate::figures::grouped;
 use crate::spool::tables::schema::{self, ASIDE, HELD, Names, WAITING};
-use crate::spool::{DropReason, Spool, SpoolClosed, SpoolError};
+use crate::spool::{DropReason, Spool, SpoolClosed, SpoolError, sqlite};
 use replay::Replay;
 
 /// Batches that one slice changes.
@@ -47,8 +48,8 @@ pub enum ChangeAction {
     Discard,
     /// Send again what the next hop confirmed and the link holds, and nothing else.
     Replay {
-        /// When the next hop confirmed it, in ms since the Unix epoch.
-        confirmed_ms: RangeInclusive<i64>,
+        /// When the next hop confirmed it.
+        confirmed_ms: RangeInclusive<Wall>,
         /// Only metrics whose names match this pattern.
         pattern: Option<String>,
         /// Leave out the batches that an earlier run of the same replay has sent.
@@ -80,8 +81,8 @@ pub struct Selection {
     pub waiting: bool,
     /// Include batches that are set aside.
     pub set_aside: bool,
-    /// Only batches whose last line was accepted before this time, in ms since the Unix epoch.
-    pub accepted_before_ms: Option<i64>,
+    /// Only batches whose last line was accepted before this time.
+    pub accepted_before_ms: Option<Wall>,
 }
 
 /// The batches of one link that a change touches.
@@ -93,10 +94,10 @@ pub struct Touched {
     pub batches: u64,
     /// Lines.
     pub lines: u64,
-    /// When the first line was accepted, in ms since the Unix epoch.
-    pub accepted_first_ms: i64,
-    /// When the last line was accepted, in ms since the Unix epoch.
-    pub accepted_last_ms: i64,
+    /// When the first line was accepted.
+    pub accepted_first_ms: Wall,
+    /// When the last line was accepted.
+    pub accepted_last_ms: Wall,
 }
 
 /// The progress of a change.
@@ -105,7 +106,7 @@ pub struct ChangeProgress {
     action: ChangeAction,
     replay: Option<Replay>,
     is_dry_run: bool,
-    accepted_before_ms: i64,
+    accepted_before: Wall,
     /// Lists that are still to be done, each with the name of a link and a state of its
     /// deliveries. The last one is next.
     lists: Vec<(String, i64)>,
@@ -190,9 +191,9 @@ struct FoundDelivery {
     state: i64,
     batch: i64,
     lines: u64,
-    accepted_ms: (i64, i64),
+    accepted_at: Period,
     /// When the next hop confirmed it, if the link holds it.
-    confirmed_ms: Option<i64>,
+    confirmed_at: Option<Wall>,
     /// The marks of earlier replays, if the link holds it.
     marks: String,
 }
@@ -255,7 +256,7 @@ impl ChangeProgress {
             action,
             replay,
             is_dry_run,
-            accepted_before_ms: selection.accepted_before_ms.unwrap_or(i64::MAX),
+            accepted_before: selection.accepted_before_ms.unwrap_or(Wall::MAX),
             lists,
             after: 0,
             last,
@@ -276,7 +277,7 @@ impl ChangeProgress {
         };
         let mut selected = self.find(db, (row, *state), at_once)?;
         let next = selected.get(at_once - 1).map(|last| last.batch);
-        selected.retain(|found| found.accepted_ms.1 < self.accepted_before_ms);
+        selected.retain(|found| found.accepted_at.last < self.accepted_before);
         if let Some(replay) = &self.replay {
             selected = replay.select(db, selected)?;
             if self.is_dry_run {
@@ -300,9 +301,15 @@ impl ChangeProgress {
              ORDER BY delivery.batch LIMIT ?5",
         )?;
         let found = found.query_map(params![link, state, self.after, self.last, at_once], |row| {
-            let accepted_ms = (row.get(2)?, row.get(3)?);
-            let (batch, lines, confirmed_ms) = (row.get(0)?, row.get(1)?, row.get(4)?);
-            Ok(FoundDelivery { link, state, batch, lines, accepted_ms, confirmed_ms, marks: row.get(5)? })
+            Ok(FoundDelivery {
+                link,
+                state,
+                batch: row.get(0)?,
+                lines: row.get(1)?,
+                accepted_at: Period::from_ms(row.get(2)?, row.get(3)?),
+                confirmed_at: sqlite::optional_time(row, 4)?,
+                marks: row.get(5)?,
+            })
         })?;
         Ok(found.collect::<Result<_, _>>()?)
     }
@@ -335,7 +342,7 @@ impl ChangeProgress {
     }
 
     fn touch(&mut self, link: &str, found: &FoundDelivery) {
-        let (first_ms, last_ms) = found.accepted_ms;
+        let Period { first, last } = found.accepted_at;
         let known = self.touched.iter().position(|touched| touched.link == link);
         let number = known.unwrap_or(self.touched.len());
         if known.is_none() {
@@ -343,15 +350,15 @@ impl ChangeProgress {
                 link: link.to_owned(),
                 batches: 0,
                 lines: 0,
-                accepted_first_ms: first_ms,
-                accepted_last_ms: last_ms,
+                accepted_first_ms: first,
+                accepted_last_ms: last,
             });
         }
         let touched = &mut self.touched[number];
         touched.batches += 1;
         touched.lines += found.lines;
-        touched.accepted_first_ms = touched.accepted_first_ms.min(first_ms);
-        touched.accepted_last_ms = touched.accepted_last_ms.max(last_ms);
+        touched.accepted_first_ms = touched.accepted_first_ms.min(first);
+        touched.accepted_last_ms = touched.accepted_last_ms.max(last);
     }
 }
 
@@ -362,15 +369,15 @@ impl Spool {
     }
 
     /// Makes the next slice of a change. Returns whether there is more to do.
-    pub fn change_slice(&mut self, progress: &mut ChangeProgress, now_ms: i64) -> Result<bool, SpoolError> {
+    pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
         if progress.lacks_room(self) {
             return Ok(false);
         }
         let mut slice = progress.select(&self.db, &mut self.records.names)?;
         if let Some(replay) = &mut progress.replay {
-            self.replay(replay, &mut slice.selected, progress.is_dry_run, now_ms)?;
+            self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
         } else if !progress.is_dry_run {
-            self.change(&progress.action, &slice.selected, now_ms)?;
+            self.change(&progress.action, &slice.selected, now)?;
         }
         Ok(progress.pass(&slice))
     }
@@ -379,12 +386,12 @@ impl Spool {
         &mut self,
         action: &ChangeAction,
         found: &[FoundDelivery],
-        now_ms: i64,
+        now: Wall,
     ) -> Result<(), SpoolError> {
         match action {
             ChangeAction::Discard => self.transact(|transaction| {
                 found.iter().try_for_each(|found| {
-                    transaction.drop_delivery(found.link, found.batch, DropReason::Discarded, now_ms)?;
+                    transaction.drop_delivery(found.link, found.batch, DropReason::Discarded, now)?;
                     transaction.release_batches(found.batch, found.batch)
                 })
             }),

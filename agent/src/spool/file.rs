@@ -17,6 +17,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use forwarder::Wall;
 use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 use rustix::io::Errno;
@@ -297,10 +298,10 @@ impl SpoolFile {
     }
 
     /// Opens the file `new` in the database's place. A file that is there is kept under another name.
-    pub(super) fn put_back(&mut self, new: &Path, now_ms: i64) -> Result<Connection, OpenError> {
+    pub(super) fn put_back(&mut self, new: &Path, now: Wall) -> Result<Connection, OpenError> {
         let path = self.database();
         for suffix in ["", "-wal", "-shm"] {
-            let other = self.dir.join(format!("{DATABASE}.replaced-{now_ms}"));
+            let other = self.dir.join(format!("{DATABASE}.replaced-{}", now.0));
             drop(fs::rename(with_suffix(&path, suffix), with_suffix(&other, suffix)));
         }
         self.rename(new, &path)?;
@@ -319,7 +320,7 @@ impl SpoolFile {
     }
 
     /// Opens the database, or creates it. Replaces a corrupt one.
-    pub(super) fn open_database(&mut self, now_ms: i64) -> Result<Connection, OpenError> {
+    pub(super) fn open_database(&mut self, now: Wall) -> Result<Connection, OpenError> {
         let path = self.database();
         let replacement = self.dir.join(REPLACEMENT);
         if path.exists() {
@@ -334,7 +335,7 @@ impl SpoolFile {
         durable::rewrite_log(&path)?;
         match self.open_existing() {
             Ok(db) => Ok(db),
-            Err(cause) if sqlite::is_corrupt(&cause) => self.replace_corrupt(now_ms, last_id(now_ms)),
+            Err(cause) if sqlite::is_corrupt(&cause) => self.replace_corrupt(now, last_id(now)),
             Err(cause) => Err(OpenError::sqlite(&path, cause)),
         }
     }
@@ -343,18 +344,18 @@ impl SpoolFile {
     /// The new one notes what to copy from the old one (see `salvage`). No batch has a higher id than `last`.
     /// After a crash at any point, the corrupt file is still in its place, or the next start puts the
     /// replacement there.
-    pub(super) fn replace_corrupt(&mut self, now_ms: i64, last: i64) -> Result<Connection, OpenError> {
+    pub(super) fn replace_corrupt(&mut self, now: Wall, last: i64) -> Result<Connection, OpenError> {
         let path = self.database();
         // SQLite has closed the database. The room of its log is free once nobody has that open.
         self.log = None;
-        let mut names = (now_ms..).map(|ms| format!("{DATABASE}.corrupt-{ms}"));
+        let mut names = (now.0..).map(|ms| format!("{DATABASE}.corrupt-{ms}"));
         let aside = names.find(|name| !self.dir.join(name).exists()).unwrap_or_default();
         let new = self.create()?;
         if !salvage::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))? {
             header::mend(&path, &new).map_err(|cause| OpenError::io(&path, cause))?;
         }
         let begun =
-            Connection::open(&new).and_then(|mut db| salvage::begin(&path, &mut db, &aside, last, now_ms));
+            Connection::open(&new).and_then(|mut db| salvage::begin(&path, &mut db, &aside, last, now));
         begun.map_err(|cause| OpenError::sqlite(&new, cause))?;
         let replacement = self.dir.join(REPLACEMENT);
         self.rename(&new, &replacement)?;
@@ -421,10 +422,10 @@ impl SpoolFile {
     }
 }
 
-/// An upper bound for the ids of batches at `now_ms`, for a file whose ids cannot be read. Each batch takes
+/// An upper bound for the ids of batches at `now`, for a file whose ids cannot be read. Each batch takes
 /// more than a microsecond to commit, so there are fewer batches than microseconds since the Unix epoch.
-pub(super) fn last_id(now_ms: i64) -> i64 {
-    (now_ms << 20).max(1 << 40)
+pub(super) fn last_id(now: Wall) -> i64 {
+    (now.0 << 20).max(1 << 40)
 }
 
 /// The path of the database in `dir`.

@@ -15,7 +15,7 @@ mod thread;
 use std::sync::Arc;
 
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
-use forwarder::{Clock, Lane, LeaseKey};
+use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
@@ -285,10 +285,10 @@ impl SpoolHandle {
         }
     }
 
-    /// Counts `lines` that were lost without the knowledge of their sender. They came at `now_ms`, in ms
-    /// since the Unix epoch. The next tick writes them into the list of losses.
-    pub fn lose(&self, reason: DropReason, lines: u32, now_ms: i64) {
-        self.pending_losses.add(InputLoss { reason, lines: u64::from(lines), came_ms: (now_ms, now_ms) });
+    /// Counts `lines` that were lost without the knowledge of their sender. They came at `now`.
+    /// The next tick writes them into the list of losses.
+    pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
+        self.pending_losses.add(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
     }
 
     /// Runs `look` on the spool between two transactions.
@@ -337,7 +337,7 @@ impl SpoolHandle {
 
     /// Makes a change for an operator, slice by slice. Between two slices, producers and links have their
     /// turn. If the future is dropped, the change ends after the present slice.
-    pub async fn change(&self, change: Change, now_ms: i64) -> Result<Vec<Touched>, ChangeError> {
+    pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
         let (begun, epoch) = self.look(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
         let mut progress = begun?;
         let mut is_retried = false;
@@ -348,7 +348,7 @@ impl SpoolHandle {
                 if spool.records.epoch != epoch {
                     return Ok(Err(ChangeError::Reloaded));
                 }
-                Ok(Ok((spool.change_slice(&mut next, now_ms)?, next)))
+                Ok(Ok((spool.change_slice(&mut next, now)?, next)))
             });
             match slice.await?.transpose()? {
                 Some((true, done)) => (progress, is_retried) = (done, false),

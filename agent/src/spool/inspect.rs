@@ -7,8 +7,8 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::Epoch;
 use forwarder::crc::crc32c;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 use topology::model::WhenFull;
@@ -37,8 +37,8 @@ pub struct Inspection {
 pub struct DeadLetter {
     /// The id. Later letters have higher ids.
     pub id: i64,
-    /// When it was refused, in ms since the Unix epoch.
-    pub at_ms: i64,
+    /// When it was refused.
+    pub at_ms: Wall,
     /// The input that it came through.
     pub input: String,
     /// The peer's address, or the queue's name.
@@ -72,10 +72,8 @@ pub struct StoredBatch {
 pub struct HeldTime {
     /// The name of the link.
     pub link: String,
-    /// The first confirmation, in ms since the Unix epoch.
-    pub first_ms: i64,
-    /// The last confirmation, in ms since the Unix epoch.
-    pub last_ms: i64,
+    /// The first and the last confirmation.
+    pub confirmed: Period,
     /// Whether the topology has the link.
     pub is_declared: bool,
 }
@@ -139,7 +137,7 @@ fn dead_letter(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
     let (reason, line): (String, _) = (row.get(4)?, row.get_ref(5)?.as_blob()?);
     Ok(DeadLetter {
         id: row.get(0)?,
-        at_ms: row.get(1)?,
+        at_ms: Wall(row.get(1)?),
         input: row.get(2)?,
         sender: row.get(3)?,
         hint: crate::line::hint(&reason, line),
@@ -189,8 +187,7 @@ impl Inspection {
         let held = |row: &Row<'_>| {
             Ok(HeldTime {
                 link: row.get(0)?,
-                first_ms: row.get(1)?,
-                last_ms: row.get(2)?,
+                confirmed: Period::from_ms(row.get(1)?, row.get(2)?),
                 is_declared: row.get(3)?,
             })
         };
@@ -205,7 +202,7 @@ impl Inspection {
 
     /// Every loss that the spool remembers, the newest first.
     pub fn losses(&self) -> Result<Vec<Loss>, OpenError> {
-        losses::since(&self.db, i64::MIN).map_err(|cause| self.failed(cause))
+        losses::since(&self.db, Wall::MIN).map_err(|cause| self.failed(cause))
     }
 
     /// Every outage that the spool remembers, the newest first.
@@ -252,15 +249,15 @@ impl Inspection {
         })
     }
 
-    /// Calls `show` with the dead letters, oldest first, from those accepted at `since_ms` on.
+    /// Calls `show` with the dead letters, oldest first, from those accepted at `since` on.
     pub fn dead_letters(
         &self,
-        since_ms: i64,
+        since: Wall,
         mut show: impl FnMut(DeadLetter) -> std::io::Result<()>,
     ) -> Result<(), OpenError> {
         let mut after = 0;
         loop {
-            let slice = self.slice(after, since_ms).map_err(|cause| self.failed(cause))?;
+            let slice = self.slice(after, since).map_err(|cause| self.failed(cause))?;
             let Some(last) = slice.last() else { return Ok(()) };
             after = last.id;
             for letter in slice {
@@ -435,11 +432,11 @@ impl Inspection {
             .optional()
     }
 
-    fn slice(&self, after: i64, since_ms: i64) -> Result<Vec<DeadLetter>, rusqlite::Error> {
+    fn slice(&self, after: i64, since: Wall) -> Result<Vec<DeadLetter>, rusqlite::Error> {
         let sql = "SELECT id, at_ms, input, sender, reason, line FROM reject
                    WHERE id > ?1 AND at_ms >= ?2 ORDER BY id LIMIT ?3";
         let mut statement = self.db.prepare_cached(sql)?;
-        let letters = statement.query_map(params![after, since_ms, SLICE], dead_letter)?;
+        let letters = statement.query_map(params![after, since.0, SLICE], dead_letter)?;
         letters.collect()
     }
 

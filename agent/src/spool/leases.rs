@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
-use forwarder::{Batch, Lane, LeaseKey, LeaseOwner, RestRule, Resting};
+use forwarder::{Batch, Lane, LeaseKey, LeaseOwner, RestRule, Resting, Wall};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -344,11 +344,11 @@ impl LinkLeases {
         !table.is_out(id)
     }
 
-    /// Gives back the batches that were read ahead and have a line that was accepted before `before_ms`.
-    pub(super) fn recall_older(&self, before_ms: i64) {
+    /// Gives back the batches that were read ahead and have a line that was accepted before `before`.
+    pub(super) fn recall_older(&self, before: Wall) {
         let mut table = self.table.lock();
         for lane in Lane::ALL {
-            if table.recall(lane, |_, ready| *ready.batch.accepted_ms.start() < before_ms) {
+            if table.recall(lane, |_, ready| ready.batch.accepted().first < before) {
                 self.wake();
             }
         }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use forwarder::{Epoch, Lane};
+use forwarder::{Epoch, Lane, Period, Wall};
 
 use crate::spool::Sealed;
 use crate::spool::tables::seen::{AGAIN, VIA};
@@ -34,8 +34,8 @@ pub struct PeerBatch {
     pub number: Number,
     /// The CRC32C of its lines as they came, without compression.
     pub content: u32,
-    /// When its first and its last line were accepted, in ms since the Unix epoch.
-    pub accepted_ms: (i64, i64),
+    /// When its first and its last line were accepted.
+    pub accepted_at: Period,
     /// The node that sent it.
     pub sent_by: Arc<str>,
     /// Whether batches of its origin come through that node according to the topology.
@@ -48,8 +48,8 @@ pub struct PeerBatch {
     pub kept: StoredAs,
     /// Refused lines that were too many for the dead letters.
     pub lost_lines: u64,
-    /// When it came, in ms since the Unix epoch.
-    pub came_ms: i64,
+    /// When it came.
+    pub came_at: Wall,
 }
 
 /// How the spool stores a batch from another node.

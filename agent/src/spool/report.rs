@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use forwarder::Wall;
 use forwarder::wire::Waiting;
 use rusqlite::{Connection, OptionalExtension, params};
 use serde::{Deserialize, Serialize, Serializer};
@@ -12,6 +13,7 @@ use crate::figures::ShellWord;
 use crate::spool::file::limits::{SpoolLimits, Usage};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::LinkLeases;
+use crate::spool::sqlite::optional_time;
 use crate::spool::tables::refusals::{self, Refusal};
 use crate::spool::tables::tally::NODE;
 use crate::spool::{DropReason, SpoolConfig, tables::schema};
@@ -84,14 +86,14 @@ pub struct LinkReport {
     pub keeps_order: bool,
     /// Batches that are committed and not confirmed.
     pub backlog: Amount,
-    /// When the oldest line of the backlog was accepted, in ms since the Unix epoch.
-    pub oldest_ms: Option<i64>,
+    /// When the oldest line of the backlog was accepted.
+    pub oldest_ms: Option<Wall>,
     /// The same for the fresh lane only, see `leases/freshness.rs`.
-    pub fresh_oldest_ms: Option<i64>,
+    pub fresh_oldest_ms: Option<Wall>,
     /// Everything that the next hop has confirmed.
     pub delivered: Amount,
-    /// When the next hop last confirmed a batch, in ms since the Unix epoch, accurate to about a second.
-    pub confirmed_ms: Option<i64>,
+    /// When the next hop last confirmed a batch, accurate to about a second.
+    pub confirmed_ms: Option<Wall>,
     /// Batches that are set aside.
     pub aside: Amount,
     /// The metrics among them that a database has refused.
@@ -117,8 +119,8 @@ impl Report {
         self.links.iter().map(|link| link.backlog.lines + link.aside.lines).sum()
     }
 
-    /// When the oldest waiting line was accepted, in ms since the Unix epoch.
-    pub fn oldest_ms(&self) -> Option<i64> {
+    /// When the oldest waiting line was accepted.
+    pub fn oldest(&self) -> Option<Wall> {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }
 
@@ -132,7 +134,7 @@ impl Report {
 
     /// The waiting lines and their age, as the next nodes learn them.
     pub(crate) fn waiting(&self) -> Waiting {
-        Waiting { lines: self.waiting_lines(), oldest_ms: self.oldest_ms().unwrap_or_default() }
+        Waiting { lines: self.waiting_lines(), oldest: self.oldest().unwrap_or_default() }
     }
 }
 
@@ -212,11 +214,12 @@ pub(super) fn links(
 ) -> Result<Vec<LinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
     let mut rows = db.prepare_cached("SELECT id, name, queue, confirmed_ms FROM link ORDER BY id")?;
-    let rows =
-        rows.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get::<_, String>(2)?, row.get(3)?)))?;
+    let rows = rows.query_map([], |row| {
+        Ok((row.get(0)?, row.get(1)?, row.get::<_, String>(2)?, optional_time(row, 3)?))
+    })?;
     for link in rows {
-        let (row, name, queue, confirmed_ms) = link?;
-        let mut report = LinkReport { confirmed_ms, ..link_report(db, row, name)? };
+        let (row, name, queue, confirmed_at) = link?;
+        let mut report = LinkReport { confirmed_ms: confirmed_at, ..link_report(db, row, name)? };
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
             report.remedy = (report.orphaned_lines() > 0).then(|| move_command(config, &report.name, &queue));
@@ -240,14 +243,14 @@ pub(super) fn move_command(config: &SpoolConfig, from: &str, queue: &str) -> Str
 }
 
 fn link_report(db: &Connection, row: i64, name: String) -> Result<LinkReport, rusqlite::Error> {
-    let oldest_ms = accepted_ms(db, schema::next_waiting(db, row, 0)?)?;
+    let oldest = accepted_at(db, schema::next_waiting(db, row, 0)?)?;
     Ok(LinkReport {
         name,
         is_configured: false,
         remedy: None,
         keeps_order: false,
         backlog: backlog(db, row)?,
-        oldest_ms,
+        oldest_ms: oldest,
         fresh_oldest_ms: None,
         delivered: amount(db, row, "delivered")?,
         confirmed_ms: None,
@@ -260,11 +263,11 @@ fn link_report(db: &Connection, row: i64, name: String) -> Result<LinkReport, ru
 }
 
 /// When the oldest line was accepted that waits in the fresh lane of link `row`.
-pub(super) fn fresh_oldest_ms(
+pub(super) fn fresh_oldest(
     db: &Connection,
     row: i64,
     leases: &LinkLeases,
-) -> Result<Option<i64>, rusqlite::Error> {
+) -> Result<Option<Wall>, rusqlite::Error> {
     let (border, late) = leases.border();
     let mut oldest = schema::next_waiting(db, row, border)?;
     for (first, last) in late {
@@ -272,14 +275,14 @@ pub(super) fn fresh_oldest_ms(
             oldest = schema::next_waiting(db, row, last)?;
         }
     }
-    accepted_ms(db, oldest)
+    accepted_at(db, oldest)
 }
 
 /// When the first line of a batch was accepted.
-fn accepted_ms(db: &Connection, batch: Option<i64>) -> Result<Option<i64>, rusqlite::Error> {
+fn accepted_at(db: &Connection, batch: Option<i64>) -> Result<Option<Wall>, rusqlite::Error> {
     let Some(id) = batch else { return Ok(None) };
     let mut read = db.prepare_cached("SELECT accepted_first_ms FROM batch WHERE id = ?1")?;
-    read.query_row([id], |row| row.get(0)).optional()
+    read.query_row([id], |row| row.get(0).map(Wall)).optional()
 }
 
 fn dropped(

@@ -28,7 +28,7 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::{Connection, OpenFlags, params};
 
 use crate::spool::file::log::LogFiles;
@@ -97,8 +97,8 @@ pub(super) struct Salvaged {
     pub(super) unreadable_batches: u64,
     /// Lost lines, summed over all links.
     pub(super) lost_lines: i64,
-    /// When the first and the last of the copied lines were accepted, in ms since the Unix epoch.
-    accepted_ms: Option<(i64, i64)>,
+    /// When the first and the last of the copied lines were accepted.
+    accepted_at: Option<Period>,
 }
 
 impl Salvage {
@@ -152,7 +152,7 @@ impl Salvage {
         &self,
         tx: &Connection,
         links: &[KnownLink<'_>],
-        now_ms: i64,
+        now: Wall,
     ) -> Result<Slice, rusqlite::Error> {
         let mut slice =
             Slice { ids: self.ids, waiting: Vec::new(), set_aside: Vec::new(), bytes: 0, end: None };
@@ -171,7 +171,7 @@ impl Salvage {
             let found = match read(from, id) {
                 // A higher id is damaged itself. It may belong to a new batch by now.
                 no_row @ (Ok(None) | Err(Damaged)) if id <= self.ids.last => {
-                    Row::of_body(from, id, &mut numbers, now_ms).map_or(no_row, |found| Ok(Some(found)))
+                    Row::of_body(from, id, &mut numbers, now).map_or(no_row, |found| Ok(Some(found)))
                 }
                 found => found,
             };
@@ -181,7 +181,7 @@ impl Salvage {
                     row.copy(&bytes, from, self.epoch, tx, links, &mut tallies).map(|batch| {
                         copied.batches += 1;
                         copied.lines += batch.lines;
-                        copied.accept(batch.accepted_ms);
+                        copied.accept(batch.accepted_at);
                         slice.bytes += batch.bytes;
                         slice.wait(id, batch.waits_for);
                         slice.set_aside.extend(batch.set_aside);
@@ -190,7 +190,7 @@ impl Salvage {
                 Ok(Some(FoundBatch::Lost(row))) => {
                     copied.unreadable_batches += 1;
                     slice.bytes += row.stored_bytes();
-                    let lost = row.lose(from, self.epoch, tx, links, &mut tallies, now_ms);
+                    let lost = row.lose(from, self.epoch, tx, links, &mut tallies, now);
                     lost.map(|lines| copied.lost_lines += lines)
                 }
                 Err(Damaged) => {
@@ -209,7 +209,7 @@ impl Salvage {
         tallies.write(tx)?;
         let noted = note(tx, &self.name, slice.ids.after, copied)?;
         if is_end {
-            slice.end = Some(end(tx, &self.name, noted, now_ms)?);
+            slice.end = Some(end(tx, &self.name, noted, now)?);
         }
         Ok(slice)
     }
@@ -221,9 +221,8 @@ impl Salvage {
 }
 
 impl Salvaged {
-    fn accept(&mut self, (first, last): (i64, i64)) {
-        let (from, to) = self.accepted_ms.unwrap_or((first, last));
-        self.accepted_ms = Some((from.min(first), to.max(last)));
+    fn accept(&mut self, at: Period) {
+        self.accepted_at = Some(self.accepted_at.unwrap_or(at).join(at));
     }
 }
 
@@ -245,23 +244,23 @@ fn note(tx: &Connection, name: &str, after: i64, copied: Salvaged) -> Result<Sal
                    first_ms = min(coalesce(first_ms, ?7), coalesce(?7, first_ms)),
                    last_ms = max(coalesce(last_ms, ?8), coalesce(?8, last_ms))
                WHERE file = ?1 RETURNING batches, lines, unreadable, lost, first_ms, last_ms";
-    let Salvaged { batches, lines, unreadable_batches, lost_lines, accepted_ms } = copied;
-    let (first_ms, last_ms) = accepted_ms.unzip();
-    let noted = params![name, after, batches, lines, unreadable_batches, lost_lines, first_ms, last_ms];
+    let Salvaged { batches, lines, unreadable_batches, lost_lines, accepted_at } = copied;
+    let (first, last) = accepted_at.map(|at| (at.first.0, at.last.0)).unzip();
+    let noted = params![name, after, batches, lines, unreadable_batches, lost_lines, first, last];
     tx.query_row(sql, noted, |row| {
-        let accepted_ms = row.get::<_, Option<i64>>(4)?.zip(row.get(5)?);
+        let accepted_at = sqlite::optional_period(row, 4)?;
         let (batches, lines, unreadable_batches) = (row.get(0)?, row.get(1)?, row.get(2)?);
-        Ok(Salvaged { batches, lines, unreadable_batches, lost_lines: row.get(3)?, accepted_ms })
+        Ok(Salvaged { batches, lines, unreadable_batches, lost_lines: row.get(3)?, accepted_at })
     })
 }
 
 /// Ends the salvage of the file `name`. The last salvage to end also balances the tallies.
-fn end(tx: &Connection, name: &str, salvaged: Salvaged, now_ms: i64) -> Result<Salvaged, rusqlite::Error> {
+fn end(tx: &Connection, name: &str, salvaged: Salvaged, now: Wall) -> Result<Salvaged, rusqlite::Error> {
     tx.execute("DELETE FROM salvage WHERE file = ?1", [name])?;
     if tx.query_row("SELECT EXISTS (SELECT 1 FROM salvage)", [], |row| row.get(0))? {
         return Ok(salvaged);
     }
     tx.execute("DELETE FROM tally WHERE reason = 'salvage'", [])?;
-    let lost = balance(tx, now_ms, salvaged.accepted_ms.unwrap_or((now_ms, now_ms)))?;
+    let lost = balance(tx, now, salvaged.accepted_at.unwrap_or(Period::at(now)))?;
     Ok(Salvaged { lost_lines: salvaged.lost_lines + lost.lines, ..salvaged })
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::Bytes;
 use forwarder::crc::crc32c;
-use forwarder::{Encoding, Part};
+use forwarder::{Encoding, Part, Period};
 use parking_lot::Mutex;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::{CParameter, compress_bound};
@@ -31,7 +31,7 @@ pub struct Sealed {
     /// need not decode it.
     pub(super) plain: Option<Bytes>,
     pub(super) checksum: u32,
-    pub(super) accepted_ms: (i64, i64),
+    pub(super) accepted_at: Period,
     pub(super) timestamps: (i64, i64),
     pub(super) inputs: [u32; Input::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
@@ -44,7 +44,7 @@ impl Sealed {
         part: &Part,
         encoding: Encoding,
         link_set: usize,
-        (accepted_ms, timestamps): ((i64, i64), (i64, i64)),
+        (accepted_at, timestamps): (Period, (i64, i64)),
         inputs: [u32; Input::ALL.len()],
     ) -> Self {
         // Copy the bytes. A slice would keep the whole read buffer in memory.
@@ -61,7 +61,7 @@ impl Sealed {
             body,
             plain,
             checksum,
-            accepted_ms,
+            accepted_at,
             timestamps,
             inputs,
             dead_letters,
@@ -110,7 +110,7 @@ impl CompressorPool {
             body,
             // A large request would hold all its pieces in memory until its commit.
             plain: (encoding != Encoding::Request).then_some(raw),
-            accepted_ms: batch.accepted_ms,
+            accepted_at: batch.accepted_at,
             timestamps: batch.timestamps,
             inputs: batch.inputs,
             dead_letters: batch.dead_letters,

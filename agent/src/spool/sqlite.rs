@@ -1,10 +1,11 @@
-//! Sorts SQLite's errors by their meaning for a spool, opens a database for readers, and names the files beside a database.
+//! Sorts SQLite's errors by their meaning for a spool, opens a database for readers, reads times, and names the files beside a database.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use forwarder::{Period, Wall};
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
+use rusqlite::{Connection, ErrorCode, OpenFlags, Row, ffi};
 
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,6 +81,17 @@ pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
         db.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
     }
     Ok(db)
+}
+
+/// Reads a time that may be NULL.
+pub(super) fn optional_time(row: &Row<'_>, column: usize) -> Result<Option<Wall>, rusqlite::Error> {
+    Ok(row.get::<_, Option<i64>>(column)?.map(Wall))
+}
+
+/// Reads a period that may be NULL from `column` and the next one.
+pub(super) fn optional_period(row: &Row<'_>, column: usize) -> Result<Option<Period>, rusqlite::Error> {
+    let times = optional_time(row, column)?.zip(optional_time(row, column + 1)?);
+    Ok(times.map(|(first, last)| Period { first, last }))
 }
 
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {

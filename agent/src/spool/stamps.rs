@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use forwarder::Reading;
+use forwarder::{Reading, Steady, Wall};
 
 use crate::spool::Report;
 
@@ -14,9 +14,9 @@ pub(crate) struct Stamps(HashMap<String, [Option<Stamp>; 3]>);
 
 #[derive(Debug, Clone, Copy)]
 struct Stamp {
-    written_ms: i64,
+    written: Wall,
     /// The same moment on the steady clock.
-    steady_ms: i64,
+    steady: Steady,
 }
 
 impl Stamps {
@@ -25,37 +25,39 @@ impl Stamps {
         for link in &mut report.links {
             let times = [&mut link.oldest_ms, &mut link.fresh_oldest_ms, &mut link.confirmed_ms];
             for (time, stamp) in times.into_iter().zip(self.0.entry(link.name.clone()).or_default()) {
-                *stamp = time.map(|written_ms| Stamp::after(*stamp, written_ms, now));
-                *time = stamp.map(|stamp| stamp.steady_ms.saturating_add(now.stepped_ms));
+                *stamp = time.map(|written| Stamp::after(*stamp, written, now));
+                *time = stamp.map(|stamp| now.to_wall(stamp.steady));
             }
         }
     }
 }
 
 impl Stamp {
-    fn after(before: Option<Self>, written_ms: i64, now: Reading) -> Self {
-        let steady_ms = match before {
-            Some(before) if written_ms == before.written_ms => before.steady_ms,
+    fn after(before: Option<Self>, written: Wall, now: Reading) -> Self {
+        let steady = match before {
+            Some(before) if written == before.written => before.steady,
             // The same wrong clock has written the next batch of a backlog.
-            Some(before) if written_ms > before.written_ms.max(now.wall_ms) => {
-                before.steady_ms.saturating_add(written_ms.saturating_sub(before.written_ms))
+            Some(before) if written > before.written.max(now.wall) => {
+                before.steady + written.since(before.written)
             }
-            _ => written_ms.saturating_sub(now.stepped_ms),
+            _ => now.to_steady(written),
         };
-        Self { written_ms, steady_ms: steady_ms.min(now.steady_ms()) }
+        Self { written, steady: steady.min(now.steady()) }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use forwarder::Offset;
+
     use super::*;
     use crate::spool::LinkReport;
 
     fn age(stamps: &mut Stamps, oldest_ms: i64, wall_ms: i64, stepped_ms: i64) -> i64 {
-        let link = LinkReport { oldest_ms: Some(oldest_ms), ..LinkReport::default() };
+        let link = LinkReport { oldest_ms: Some(Wall(oldest_ms)), ..LinkReport::default() };
         let mut report = Report { links: vec![link], ..Report::default() };
-        stamps.correct(&mut report, Reading { wall_ms, stepped_ms });
-        wall_ms - report.oldest_ms().unwrap()
+        stamps.correct(&mut report, Reading { wall: Wall(wall_ms), stepped: Offset(stepped_ms) });
+        wall_ms - report.oldest().unwrap().0
     }
 
     #[test]

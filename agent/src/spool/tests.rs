@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use forwarder::{Clock, Lane, LeaseOwner, Source};
+use forwarder::{Clock, Lane, LeaseOwner, Offset, Reading, Source};
 use futures_util::FutureExt;
 use rusqlite::{ffi, params};
 use tokio::task::unconstrained;
@@ -47,6 +47,11 @@ fn config(dir: &Path) -> SpoolConfig {
     SpoolConfig::for_test(dir)
 }
 
+/// A clock that was never stepped.
+fn at(ms: i64) -> Reading {
+    Reading { wall: Wall(ms), stepped: Offset(0) }
+}
+
 fn raw(lines: &str) -> RawBatch {
     RawBatch {
         raw: lines.as_bytes().to_vec(),
@@ -62,21 +67,21 @@ fn replace(spool: &mut Spool) {
 }
 
 fn finish_salvage(spool: &mut Spool) {
-    while spool.salvage(0).unwrap() {}
+    while spool.salvage(Wall(0)).unwrap() {}
     assert!(spool.records.salvages.is_empty());
 }
 
 fn begin_to_replace(spool: &mut Spool) {
-    let now_ms = spool.disk.replaced_ms.map_or(0, |last| last + 60_000);
+    let now_ms = spool.disk.replaced_at.map_or(0, |last| last.0 + 60_000);
     let corrupt = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
-    spool.replace_corrupt(now_ms, corrupt).unwrap();
+    spool.replace_corrupt(Wall(now_ms), corrupt).unwrap();
 }
 
 /// SQLite's locks keep other programs from removing its log. A process that closes a file loses all its locks on it.
 #[test]
 fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
     let dir = tempfile::tempdir().unwrap();
-    let _spool = Spool::open(config(dir.path()), 0).unwrap();
+    let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let inode = std::fs::metadata(dir.path().join("spool.db")).unwrap().ino();
     let locks = || {
         let all = std::fs::read_to_string("/proc/locks").unwrap();
@@ -115,7 +120,7 @@ fn lines_of(lease: &forwarder::Lease) -> String {
 #[tokio::test]
 async fn appended_batches_are_leased_and_survive_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
         append(&handle, "b 2 2\n").await;
@@ -125,7 +130,7 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
     })
     .await;
 
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 2);
     with_spool_thread(spool, async |handle| {
         append(&handle, "c 3 3\n").await;
@@ -149,9 +154,9 @@ async fn appended_batches_are_leased_and_survive_a_reopen() {
 async fn the_time_of_the_last_confirmation_survives_a_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let confirmed_ms = |spool: &Spool| spool.report().unwrap().links[0].confirmed_ms;
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     assert_eq!(confirmed_ms(&spool), None);
-    let before_ms = Clock::system().now_ms();
+    let before_ms = Clock::system().now();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
@@ -160,7 +165,7 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
         handle.tick().await.unwrap();
     })
     .await;
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     assert!(confirmed_ms(&spool) >= Some(before_ms), "{:?}", confirmed_ms(&spool));
 }
 
@@ -169,7 +174,7 @@ async fn the_time_of_the_last_confirmation_survives_a_reopen() {
 #[tokio::test]
 async fn a_verdict_does_not_wait_for_room_in_the_queue() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
@@ -191,7 +196,7 @@ async fn a_verdict_does_not_wait_for_room_in_the_queue() {
 #[test]
 fn a_drained_file_shrinks() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let compressors = seal::CompressorPool::default();
     let sealed: Vec<Sealed> =
         (0..4000).map(|number| compressors.seal(raw(&faults::noise(number)), 0)).collect();
@@ -202,7 +207,7 @@ fn a_drained_file_shrinks() {
     let rest = first.last + 1..=4000;
     spool.transact(|transaction| transaction.settle(0, rest, &Verdict::Delivered)).unwrap();
     for _ in 0..2 {
-        spool.look_after(0, || false).unwrap();
+        spool.look_after(at(0), || false).unwrap();
     }
     let (pages, free) = schema::page_counts(&spool.db).unwrap();
     assert!(
@@ -211,7 +216,7 @@ fn a_drained_file_shrinks() {
     );
     assert!(spool.disk.file.database_bytes() < before * PAGE_BYTES / 10);
     drop(spool);
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let again = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
     assert_eq!((again.first, again.batch), (first.first, first.batch));
 }
@@ -220,16 +225,16 @@ fn a_drained_file_shrinks() {
 #[test]
 fn a_large_file_shrinks_in_slices_between_other_work() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
     let pages = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0;
     let before = pages(&spool);
-    spool.look_after(0, || true).unwrap();
+    spool.look_after(at(0), || true).unwrap();
     assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
     while pages(&spool) > upkeep::FREE_PAGES_KEPT {
         let before = pages(&spool);
-        spool.look_after(0, || false).unwrap();
+        spool.look_after(at(0), || false).unwrap();
         assert!(pages(&spool) < before);
     }
 }
@@ -237,7 +242,7 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
 #[test]
 fn the_file_of_a_busy_spool_shrinks_too() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", []).unwrap();
     spool.db.execute("DELETE FROM body", []).unwrap();
     let compressors = seal::CompressorPool::default();
@@ -245,7 +250,7 @@ fn the_file_of_a_busy_spool_shrinks_too() {
     while pages > upkeep::REWRITE_FILE_PAGES_MAX {
         let sealed = compressors.seal(raw(&faults::noise(1)), 0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-        spool.look_after(0, || true).unwrap();
+        spool.look_after(at(0), || true).unwrap();
         let left = schema::page_counts(&spool.db).unwrap().0;
         assert!(left < pages, "{left} of {pages}");
         pages = left;
@@ -255,7 +260,7 @@ fn the_file_of_a_busy_spool_shrinks_too() {
 #[tokio::test]
 async fn verdicts_share_a_commit_and_are_written_before_any_read() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let metrics = Arc::new(Metrics::new().unwrap());
     let (handle, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
     let thread = std::thread::spawn(|| worker.run());
@@ -290,7 +295,7 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
     drop((source, handle));
     thread.join().unwrap().unwrap();
     assert_eq!(commits(), 7, "the last verdict is written at the end");
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.backlog.lines), (4, 1));
 }
@@ -317,7 +322,7 @@ async fn deliver(handle: &SpoolHandle, source: &mut SpoolSource, count: usize) {
 #[tokio::test]
 async fn few_verdicts_wait_for_more() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         deliver(&handle, &mut source, 15).await;
@@ -334,7 +339,7 @@ async fn few_verdicts_wait_for_more() {
 async fn with_drop_oldest_verdicts_are_written_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let spool = SpoolConfig { when_full: WhenFull::DropOldest, ..config(dir.path()) };
-    with_spool_thread(Spool::open(spool, 0).unwrap(), async |handle| {
+    with_spool_thread(Spool::open(spool, Wall(0)).unwrap(), async |handle| {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         deliver(&handle, &mut source, 1).await;
         assert_eq!(delivered_in(dir.path()), 1);

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use forwarder::{Batch, Epoch, Label, Lane, Part};
+use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
 use rusqlite::{Connection, params};
 
 use crate::spool::file::limits::PAGE_BYTES;
@@ -113,7 +113,7 @@ struct Counted {
     epoch: Epoch,
     seqs: Vec<u64>,
     /// When the first line was accepted.
-    first_ms: i64,
+    earliest: Wall,
     amount: Amount,
 }
 
@@ -182,10 +182,10 @@ impl<'a> SpoolTransaction<'a> {
     /// Appends a batch from another node, unless it came before. If only its number came before, it gets a number of
     /// this node, so that no later hop takes it for a duplicate.
     pub fn take(&mut self, peer_batch: &PeerBatch) -> Result<InsertOutcome, rusqlite::Error> {
-        let PeerBatch { number, hops, content, accepted_ms, .. } = peer_batch;
+        let PeerBatch { number, hops, content, accepted_at, .. } = peer_batch;
         let (record, earlier) = peer_batch.records(&self.config.node);
         let arrival =
-            self.records.seen.enter(self.tx, [&record, &earlier], number, *content, *accepted_ms)?;
+            self.records.seen.enter(self.tx, [&record, &earlier], number, *content, *accepted_at)?;
         if arrival == Arrival::Duplicate {
             return Ok(InsertOutcome::Duplicate);
         }
@@ -205,11 +205,11 @@ impl<'a> SpoolTransaction<'a> {
                     self.append_own(sealed, hops, Some(&part_of), peer_batch.lane)?;
                 }
                 if peer_batch.lost_lines > 0 {
-                    let came_ms = (peer_batch.came_ms, peer_batch.came_ms);
+                    let came_at = Period::at(peer_batch.came_at);
                     self.lose(&InputLoss {
                         reason: DropReason::Refused,
                         lines: peer_batch.lost_lines,
-                        came_ms,
+                        came_at,
                     })?;
                 }
             }
@@ -270,8 +270,8 @@ impl<'a> SpoolTransaction<'a> {
             sealed.body.len(),
             schema::encoding_to_row(sealed.encoding),
             sealed.checksum,
-            sealed.accepted_ms.0,
-            sealed.accepted_ms.1,
+            sealed.accepted_at.first.0,
+            sealed.accepted_at.last.0,
             sealed.timestamps.0,
             sealed.timestamps.1,
             label.hops,
@@ -353,7 +353,7 @@ impl<'a> SpoolTransaction<'a> {
         let from = if state == WAITING { Account::Backlog } else { Account::Aside };
         let to = if refusal.is_none() { Account::Delivered } else { Account::Aside };
         let holds = refusal.is_none() && self.config.links[link].hold.is_some();
-        for Counted { origin, epoch, seqs, amount, first_ms, .. } in
+        for Counted { origin, epoch, seqs, amount, earliest, .. } in
             self.list_deliveries(row, state, first, last)?
         {
             self.tallies.transfer(row, &origin, from, to, amount);
@@ -362,7 +362,7 @@ impl<'a> SpoolTransaction<'a> {
             }
             if refusal.is_none() {
                 let record = format!("{}{}", seen::CONFIRMED, self.config.links[link].leads_to);
-                self.ends.add_confirmed(record, epoch, seqs, first_ms);
+                self.ends.add_confirmed(record, epoch, seqs, earliest);
             }
         }
         match refusal {
@@ -400,8 +400,8 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Notes that the next hop of link number `link` has confirmed a batch. Call it before [`Self::settle`], which
     /// gives held batches this time.
-    pub fn note_confirmed(&self, link: usize, now_ms: i64) -> Result<(), rusqlite::Error> {
-        self.tx.prepare_cached(schema::NOTE_CONFIRMED)?.execute([self.links[link].row, now_ms])?;
+    pub fn note_confirmed(&self, link: usize, now: Wall) -> Result<(), rusqlite::Error> {
+        self.tx.prepare_cached(schema::NOTE_CONFIRMED)?.execute([self.links[link].row, now.0])?;
         Ok(())
     }
 
@@ -417,17 +417,17 @@ impl<'a> SpoolTransaction<'a> {
         let mut rows = statement.query(params![link, state, first, last])?;
         let mut counted: Vec<Counted> = Vec::new();
         while let Some(row) = rows.next()? {
-            let (identity, seq, first_ms): (i64, u64, i64) = (row.get(0)?, row.get(1)?, row.get(4)?);
+            let (identity, seq, earliest): (i64, u64, _) = (row.get(0)?, row.get(1)?, Wall(row.get(4)?));
             let amount = Amount { batches: 1, lines: row.get(2)?, bytes: row.get(3)? };
             match counted.last_mut().filter(|last| last.identity == identity) {
                 Some(last) => {
                     last.amount = last.amount.plus(amount);
                     last.seqs.push(seq);
-                    last.first_ms = last.first_ms.min(first_ms);
+                    last.earliest = last.earliest.min(earliest);
                 }
                 None => {
                     let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-                    counted.push(Counted { identity, origin, epoch, seqs: vec![seq], first_ms, amount });
+                    counted.push(Counted { identity, origin, epoch, seqs: vec![seq], earliest, amount });
                 }
             }
         }
@@ -453,6 +453,10 @@ fn batch(sealed: &Sealed, row: RowLabel<'_>) -> Batch {
         body: sealed.body.clone(),
         plain: sealed.plain.clone(),
     };
-    let accepted_ms = sealed.accepted_ms.0..=sealed.accepted_ms.1;
-    Batch { label: Some(label), encoding: sealed.encoding, parts: vec![part], accepted_ms }
+    Batch {
+        label: Some(label),
+        encoding: sealed.encoding,
+        parts: vec![part],
+        accepted_ms: sealed.accepted_at.first.0..=sealed.accepted_at.last.0,
+    }
 }

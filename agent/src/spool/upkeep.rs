@@ -10,6 +10,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use forwarder::{Offset, Reading, Steady, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
@@ -22,7 +23,6 @@ use crate::spool::sqlite::BUSY_TIMEOUT;
 use crate::spool::tables::refusals::KnownRefusals;
 use crate::spool::tables::{schema, tally::Account};
 use crate::spool::upkeep::aside::ReturningBatches;
-use crate::spool::upkeep::expiry::ClockJumps;
 use crate::spool::{Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
@@ -45,7 +45,9 @@ const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
 #[derive(Default)]
 pub(super) struct Upkeep {
     pub(super) freshness: Freshness,
-    pub(super) clock_jumps: ClockJumps,
+    /// The steps of the clock that the spool has seen, and when the last one was a jump.
+    stepped: Offset,
+    jumped_at: Option<Steady>,
     /// By link, the row after which the search for expired batches goes on.
     pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,
@@ -94,13 +96,13 @@ impl Spool {
 
     /// Copies the next slice of a corrupt file. Returns whether more can be copied at once. Without room, the
     /// next slice waits until the links have drained the copied batches.
-    pub(crate) fn salvage(&mut self, now_ms: i64) -> Result<bool, SpoolError> {
+    pub(crate) fn salvage(&mut self, now: Wall) -> Result<bool, SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
         if salvage.open_file().is_err() || self.excess_bytes() > 0 {
             return Ok(false);
         }
         let copied = match self.has_room_to_salvage() {
-            Ok(true) => self.copy_slice(now_ms).map(|()| true),
+            Ok(true) => self.copy_slice(now).map(|()| true),
             waits => waits,
         };
         if let Err(SpoolError::Full(_)) = copied {
@@ -127,12 +129,12 @@ impl Spool {
         Ok(may_grow)
     }
 
-    fn copy_slice(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
         let rings = self.config.links.iter().map(|link| link.ring.as_ref());
         let links: Vec<_> = self.links.iter().map(|link| link.row).zip(rings).collect();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let slice = salvage.copy_slice(&tx, &links, now_ms)?;
+        let slice = salvage.copy_slice(&tx, &links, now)?;
         tx.commit()?;
         salvage.committed(&slice);
         if !slice.waiting.is_empty() {
@@ -169,7 +171,8 @@ impl Spool {
 
     fn end_salvage(&mut self, salvaged: Salvaged) {
         let salvage = self.records.salvages.remove(0);
-        let is_counted = self.losses(0).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
+        let is_counted =
+            self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
         let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
         let advice = match (self.disk.is_full, is_whole) {
             (true, _) => "the disk is full, so the old file is deleted",
@@ -189,7 +192,7 @@ impl Spool {
 
     /// Writes the file again if somebody deleted or replaced it while the agent runs. Until then, the spool works
     /// on in the deleted file, which the disk keeps as long as it is open.
-    pub(super) fn put_back_if_gone(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(super) fn put_back_if_gone(&mut self, now: Wall) -> Result<(), SpoolError> {
         let locked = self.disk.file.keep_lock();
         if !self.disk.file.is_gone() {
             return Ok(());
@@ -216,7 +219,7 @@ impl Spool {
         };
         // SQLite must not have the old file open any more.
         self.db = Connection::open_in_memory()?;
-        let db = self.disk.file.put_back(&new, now_ms)?;
+        let db = self.disk.file.put_back(&new, now)?;
         self.switch_to(db)?;
         tracing::error!(
             file = %path.display(),
@@ -228,22 +231,27 @@ impl Spool {
     /// Looks after the file. Call it about once a second. It takes the reserve again once there is room, and
     /// empties a write-ahead log that fills the spool. It returns free pages to the disk, and most of them
     /// after an idle second, together with an overlong log. `is_wanted` tells whether other work waits.
-    pub(crate) fn look_after(&mut self, now_ms: i64, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
+    pub(crate) fn look_after(
+        &mut self,
+        reading: Reading,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<(), SpoolError> {
+        let now = reading.wall;
         if self.is_without_file() {
-            return self.make_file(now_ms);
+            return self.make_file(now);
         }
         self.look_for_room()?;
         self.move_borders();
-        self.put_back_if_gone(now_ms)?;
+        self.put_back_if_gone(now)?;
         self.find_damaged_set_aside()?;
-        self.drop_damaged(now_ms)?;
+        self.drop_damaged(now)?;
         self.find_hidden_batches()?;
-        self.look_for_setback(now_ms)?;
-        self.look_after_set_aside(now_ms)?;
-        self.drop_expired(now_ms)?;
-        self.look_after_held(now_ms)?;
+        self.look_for_setback(now)?;
+        self.look_after_set_aside(now)?;
+        self.drop_expired(reading)?;
+        self.look_after_held(reading)?;
         self.look_after_records()?;
-        self.make_room_for_idle_links(now_ms)?;
+        self.make_room_for_idle_links(now)?;
         let is_idle = !std::mem::take(&mut self.upkeep.was_used);
         if is_idle {
             self.forget_recent();
@@ -262,13 +270,13 @@ impl Spool {
 
     /// Applies the own limits of links while the spool refuses metrics that another link could send. Otherwise only
     /// incoming batches apply them, so a limit that is given to a dead link would never free a full spool.
-    fn make_room_for_idle_links(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    fn make_room_for_idle_links(&mut self, now: Wall) -> Result<(), SpoolError> {
         let has_limits = self.config.links.iter().any(|link| link.max_size_bytes.is_some());
         if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
         {
             let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
             let was_used = self.upkeep.was_used;
-            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now_ms))?;
+            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now))?;
             // The spool stays idle, so that it returns free pages to a full disk.
             self.upkeep.was_used = was_used;
         }

@@ -2,6 +2,9 @@
 //! present rates. Pure: the caller passes in a report about once a second.
 
 use std::collections::HashMap;
+use std::time::Duration;
+
+use forwarder::Steady;
 
 use crate::spool::{DropReason, Report};
 
@@ -10,25 +13,25 @@ const KEPT_AFTER_A_MINUTE: f64 = 0.37;
 /// The weight of metrics that came a day ago, in the average rate.
 const KEPT_AFTER_A_DAY: f64 = 0.37;
 
-/// How long a spool counts as full after its limit has dropped metrics, in ms.
-const DROPPING_MS: i64 = 60_000;
+/// How long a spool counts as full after its limit has dropped metrics.
+const DROPPING: Duration = Duration::from_secs(60);
 /// Roughly the bytes that a batch takes in the file besides its lines.
 const BATCH_BYTES: f64 = 150.0;
 
 /// Smoothed rates of one spool.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Forecast {
-    taken_ms: Option<i64>,
+    taken_at: Option<Steady>,
     used_bytes: Rate,
     /// The bytes that the spool may still take: what its limit allows, and what the disk has.
     room_bytes: f64,
     /// Since when the spool refuses or drops metrics. It refuses slightly below its limit, and when the disk is
     /// full.
-    full_since_ms: Option<i64>,
+    full_since: Option<Steady>,
     /// Lines that the spool has dropped to stay within its limit, summed over all links.
     dropped_lines: Option<i64>,
     /// When `dropped_lines` last grew.
-    dropped_ms: Option<i64>,
+    dropped_at: Option<Steady>,
     accepted_bytes: DayAverage,
     /// The backlogs in lines, by link.
     backlogs: HashMap<String, Rate>,
@@ -52,24 +55,20 @@ struct DayAverage {
 }
 
 impl Forecast {
-    /// Updates the rates with a report from `now_ms`, in ms since the Unix epoch. `confirmed` has the lines that
+    /// Updates the rates with a report from `now`. `confirmed` has the lines that
     /// the next hop of each link has confirmed since the start.
     pub(crate) fn take<'a>(
         &mut self,
         report: &Report,
         confirmed: impl IntoIterator<Item = (&'a str, u64)>,
-        now_ms: i64,
+        now: Steady,
     ) {
-        let elapsed_ms = self.taken_ms.map(|taken| now_ms - taken);
-        if elapsed_ms.is_some_and(|elapsed| elapsed <= 0) {
-            // The clock was set back. The rates continue from this time.
-            self.taken_ms = Some(now_ms);
+        let seconds = self.taken_at.replace(now).map(|taken| now.since(taken).as_secs_f64());
+        if seconds == Some(0.0) {
             return;
         }
-        self.taken_ms = Some(now_ms);
-        let seconds = elapsed_ms.map(|elapsed| elapsed as f64 / 1000.0);
-        let is_full = report.is_full || self.is_dropping(report, now_ms);
-        self.full_since_ms = is_full.then(|| self.full_since_ms.unwrap_or(now_ms));
+        let is_full = report.is_full || self.is_dropping(report, now);
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         // Held batches make room for others.
         let held_bytes: i64 = report.links.iter().map(|link| link.held.bytes).sum();
         let used_bytes = report.used_bytes.saturating_sub(held_bytes.unsigned_abs());
@@ -90,31 +89,25 @@ impl Forecast {
         }
     }
 
-    /// Moves all times along with a step of the clock.
-    pub(super) fn shift(&mut self, step_ms: i64) {
-        let times = [&mut self.taken_ms, &mut self.full_since_ms, &mut self.dropped_ms];
-        times.into_iter().flatten().for_each(|ms| *ms += step_ms);
-    }
-
     /// Whether the spool's limit has dropped metrics within the last minute. With `drop_oldest` each drop
     /// makes room again, so the size alone does not show it.
-    fn is_dropping(&mut self, report: &Report, now_ms: i64) -> bool {
+    fn is_dropping(&mut self, report: &Report, now: Steady) -> bool {
         let dropped = report.links.iter().map(|link| link.dropped(DropReason::SpoolLimit).lines).sum();
         if self.dropped_lines.replace(dropped).is_some_and(|before| dropped > before) {
-            self.dropped_ms = Some(now_ms);
+            self.dropped_at = Some(now);
         }
-        self.dropped_ms.is_some_and(|at| (0..DROPPING_MS).contains(&(now_ms - at)))
+        self.dropped_at.is_some_and(|at| now.since(at) < DROPPING)
     }
 
-    /// Since when the spool is full, in ms since the Unix epoch.
-    pub(crate) fn full_since_ms(&self) -> Option<i64> {
-        self.full_since_ms
+    /// Since when the spool is full.
+    pub(crate) fn full_since(&self) -> Option<Steady> {
+        self.full_since
     }
 
     /// Seconds until the spool is full; infinite if it does not fill.
     pub(crate) fn full_seconds(&self) -> f64 {
         match self.used_bytes.per_second {
-            _ if self.full_since_ms.is_some() || self.room_bytes == 0.0 => 0.0,
+            _ if self.full_since.is_some() || self.room_bytes == 0.0 => 0.0,
             rate if rate > 0.0 => self.room_bytes / rate,
             _ => f64::INFINITY,
         }
@@ -188,7 +181,7 @@ mod tests {
     fn after_ten_minutes(used: impl Fn(u64) -> u64, backlog: impl Fn(i64) -> i64) -> Forecast {
         let mut forecast = Forecast::default();
         for second in 0..=600_i64 {
-            forecast.take(&report(used(second.unsigned_abs()), backlog(second)), [], second * 1000);
+            forecast.take(&report(used(second.unsigned_abs()), backlog(second)), [], Steady(second * 1000));
         }
         forecast
     }
@@ -208,7 +201,7 @@ mod tests {
         let mut forecast = Forecast::default();
         for second in 0..=600 {
             let report = Report { disk_room_bytes: Some(50_000), ..report(1000 * second, 0) };
-            forecast.take(&report, [], second.cast_signed() * 1000);
+            forecast.take(&report, [], Steady(second.cast_signed() * 1000));
         }
         assert!(is_about(forecast.full_seconds(), 50.0), "{}", forecast.full_seconds());
     }
@@ -220,7 +213,7 @@ mod tests {
         for second in 0..=600 {
             // All comes in the first minute.
             let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
-            forecast.take(&Report { accepted, ..report(0, 0) }, [], second * 1000);
+            forecast.take(&Report { accepted, ..report(0, 0) }, [], Steady(second * 1000));
         }
         assert!(is_about(forecast.holds_seconds(), 10_000.0), "{}", forecast.holds_seconds());
     }
@@ -229,7 +222,7 @@ mod tests {
     fn a_link_shows_how_fast_it_is() {
         let mut forecast = Forecast::default();
         (0..=600).for_each(|second| {
-            forecast.take(&report(0, 0), [("eu", 70 * second)], second.cast_signed() * 1000)
+            forecast.take(&report(0, 0), [("eu", 70 * second)], Steady(second.cast_signed() * 1000))
         });
         assert!(is_about(forecast.confirmed_per_second("eu"), 70.0));
         assert_eq!(forecast.confirmed_per_second("us"), 0.0);
@@ -244,9 +237,9 @@ mod tests {
     #[test]
     fn a_spool_that_refuses_is_full_even_below_its_limit() {
         let mut forecast = Forecast::default();
-        forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], 0);
+        forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], Steady(0));
         assert_eq!(forecast.full_seconds(), 0.0);
-        forecast.take(&report(800_000, 0), [], 1000);
+        forecast.take(&report(800_000, 0), [], Steady(1000));
         assert_eq!(forecast.full_seconds(), f64::INFINITY);
     }
 
@@ -260,10 +253,10 @@ mod tests {
             forecast.take(&report, [], now_ms);
             forecast.full_seconds()
         };
-        assert_eq!(full_seconds_after(500, 0), f64::INFINITY, "dropped before this start");
-        assert_eq!(full_seconds_after(501, 1000), 0.0);
-        assert_eq!(full_seconds_after(501, 60_000), 0.0);
-        assert_eq!(full_seconds_after(501, 61_000), f64::INFINITY);
+        assert_eq!(full_seconds_after(500, Steady(0)), f64::INFINITY, "dropped before this start");
+        assert_eq!(full_seconds_after(501, Steady(1000)), 0.0);
+        assert_eq!(full_seconds_after(501, Steady(60_000)), 0.0);
+        assert_eq!(full_seconds_after(501, Steady(61_000)), f64::INFINITY);
     }
 
     #[test]
@@ -277,8 +270,8 @@ mod tests {
     #[test]
     fn a_clock_set_back_does_not_spoil_the_forecast() {
         let mut forecast = after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
-        forecast.take(&report(0, 40_000), [], 0);
-        forecast.take(&report(0, 39_900), [], 1000);
+        forecast.take(&report(0, 40_000), [], Steady(0));
+        forecast.take(&report(0, 39_900), [], Steady(1000));
         assert!(is_about(forecast.drain_seconds("eu"), 399.0));
     }
 }

@@ -1,11 +1,12 @@
 //! The gauges that are set when somebody reads the page: the spool, the clients and the neighbours of a node.
 
 use std::collections::HashMap;
-use std::time::Duration;
+
+use forwarder::Wall;
 
 use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
-use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER_MS};
+use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
 use crate::ingest::rules::RuleShown;
 use crate::line::Input;
 use crate::metrics::{Gauge, GaugeVec, IntCounter, IntCounterVec, Metrics, MetricsError, Registrar};
@@ -16,7 +17,7 @@ use crate::status::forecast::Forecast;
 struct Moment<'a> {
     spool: &'a Report,
     forecast: &'a Forecast,
-    now_ms: i64,
+    now: Wall,
 }
 
 /// The name of a gauge, its help text, and its value. Without a value, it stays as it was.
@@ -100,8 +101,8 @@ const OF_EACH_LINK: [LinkGauge; 10] = [
 ];
 
 impl Moment<'_> {
-    fn age_seconds(&self, oldest_ms: Option<i64>) -> f64 {
-        seconds(oldest_ms.map_or(0, |oldest_ms| self.now_ms - oldest_ms))
+    fn age_seconds(&self, oldest: Option<Wall>) -> f64 {
+        oldest.map_or(0.0, |oldest| self.now.since(oldest).as_secs_f64())
     }
 }
 
@@ -194,8 +195,8 @@ impl Gauges {
         self.ruled.reset();
     }
 
-    pub(super) fn show_spool(&self, spool: &Report, forecast: &Forecast, now_ms: i64) {
-        let moment = Moment { spool, forecast, now_ms };
+    pub(super) fn show_spool(&self, spool: &Report, forecast: &Forecast, now: Wall) {
+        let moment = Moment { spool, forecast, now };
         for (gauge, (.., value)) in self.spool.iter().zip(OF_THE_SPOOL) {
             value(&moment).into_iter().for_each(|value| gauge.set(value));
         }
@@ -240,16 +241,16 @@ impl Gauges {
         self.topology_stale.set(f64::from(is_topology_stale));
     }
 
-    pub(super) fn show_clocks(&self, clocks: &[ClockShown], now_ms: i64) {
-        self.clock_seconds.set(seconds(now_ms));
+    pub(super) fn show_clocks(&self, clocks: &[ClockShown], now: Wall) {
+        self.clock_seconds.set(seconds(now));
         self.clock_ahead_seconds.reset();
         for clock in clocks {
-            self.clock_ahead_seconds.with_label_values(&[&clock.node]).set(clock.ahead_ms as f64 / 1000.0);
+            self.clock_ahead_seconds.with_label_values(&[&clock.node]).set(clock.ahead_ms.0 as f64 / 1000.0);
         }
     }
 
-    pub(super) fn show_neighbours(&self, neighbours: &[NeighbourShown], now_ms: i64) {
-        neighbours.iter().for_each(|node| self.neighbours.show(node, now_ms));
+    pub(super) fn show_neighbours(&self, neighbours: &[NeighbourShown], now: Wall) {
+        neighbours.iter().for_each(|node| self.neighbours.show(node, now));
     }
 }
 
@@ -275,13 +276,13 @@ impl NeighbourGauges {
         })
     }
 
-    fn show(&self, node: &NeighbourShown, now_ms: i64) {
+    fn show(&self, node: &NeighbourShown, now: Wall) {
         let labels = &[node.name.as_str()];
         self.last_seen_seconds.with_label_values(labels).set(seconds(node.last_seen_ms));
-        if let Some(lines) = node.backlog_metrics.filter(|_| now_ms - node.last_seen_ms < SILENT_AFTER_MS) {
-            let age_ms = node.backlog_oldest_ms.map_or(0, |oldest_ms| now_ms - oldest_ms);
+        if let Some(lines) = node.backlog_metrics.filter(|_| now.since(node.last_seen_ms) < SILENT_AFTER) {
+            let age = now.since(node.backlog_oldest_ms.unwrap_or(now));
             self.backlog_metrics.with_label_values(labels).set(lines as f64);
-            self.backlog_oldest_age_seconds.with_label_values(labels).set(seconds(age_ms));
+            self.backlog_oldest_age_seconds.with_label_values(labels).set(age.as_secs_f64());
         }
     }
 }
@@ -291,7 +292,7 @@ fn raise(counter: &IntCounter, total: u64) {
     counter.inc_by(total.saturating_sub(counter.get()));
 }
 
-/// Negative times count as 0.
-fn seconds(ms: i64) -> f64 {
-    Duration::from_millis(u64::try_from(ms).unwrap_or_default()).as_secs_f64()
+/// Seconds since the Unix epoch.
+fn seconds(time: Wall) -> f64 {
+    time.since(Wall::EPOCH).as_secs_f64()
 }

@@ -1,15 +1,17 @@
 //! Knows when each input last got metrics, and notices one that has fallen quiet. Pure: the caller passes in
 //! the counters about once a second.
 
+use std::time::Duration;
+
+use forwarder::{Reading, Steady, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::line::Input;
 
-const MINUTE_MS: i64 = 60 * 1000;
 /// An input without metrics for this long is quiet.
-const QUIET_AFTER_MS: i64 = 10 * MINUTE_MS;
+const QUIET_AFTER: Duration = Duration::from_secs(10 * 60);
 /// After this time, the silence is taken for intended.
-const QUIET_UNTIL_MS: i64 = 24 * 60 * MINUTE_MS;
+const QUIET_UNTIL: Duration = Duration::from_secs(24 * 3600);
 /// An input that got metrics in fewer minutes than this, out of the last hour before its silence, does not count as
 /// quiet. It may belong to a job that runs once an hour.
 const BUSY_MINUTES_MIN: u32 = 5;
@@ -21,8 +23,8 @@ pub(crate) struct Inputs([Activity; Input::ALL.len()]);
 #[derive(Debug, Default)]
 struct Activity {
     metrics: u64,
-    last_ms: Option<i64>,
-    /// One bit for each minute up to `last_ms`, which is the lowest one. It is 1 if metrics came in that minute.
+    last: Option<Steady>,
+    /// One bit for each minute up to `last`, which is the lowest one. It is 1 if metrics came in that minute.
     minutes: u64,
 }
 
@@ -31,54 +33,50 @@ struct Activity {
 pub(crate) struct InputShown {
     /// The name of the input, as in the metrics.
     pub(crate) name: String,
-    /// When it last got metrics, in ms since the Unix epoch.
-    pub(crate) last_ms: i64,
+    /// When it last got metrics.
+    pub(crate) last_ms: Wall,
     /// Whether it got metrics steadily, and then none for ten minutes.
     pub(crate) is_quiet: bool,
 }
 
 impl Inputs {
-    /// Takes over the counters of all inputs at `now_ms`.
-    pub(crate) fn take(&mut self, metrics: [u64; Input::ALL.len()], now_ms: i64) {
+    /// Takes over the counters of all inputs at `now`.
+    pub(crate) fn take(&mut self, metrics: [u64; Input::ALL.len()], now: Steady) {
         for (activity, metrics) in self.0.iter_mut().zip(metrics) {
             // The counters start over at a reload.
             if std::mem::replace(&mut activity.metrics, metrics) < metrics {
-                activity.note(now_ms);
+                activity.note(now);
             }
         }
     }
 
-    /// Moves all times along with a step of the clock.
-    pub(super) fn shift(&mut self, step_ms: i64) {
-        self.0.iter_mut().flat_map(|it| &mut it.last_ms).for_each(|ms| *ms += step_ms);
-    }
-
     /// The inputs that got metrics since the start.
-    pub(crate) fn shown(&self, now_ms: i64) -> Vec<InputShown> {
+    pub(crate) fn shown(&self, now: Reading) -> Vec<InputShown> {
         let shown = |(input, activity): (&Input, &Activity)| {
-            let last_ms = activity.last_ms?;
-            let is_quiet = (QUIET_AFTER_MS..QUIET_UNTIL_MS).contains(&(now_ms - last_ms))
+            let last = activity.last?;
+            let is_quiet = (QUIET_AFTER..QUIET_UNTIL).contains(&now.steady().since(last))
                 && activity.minutes.count_ones() >= BUSY_MINUTES_MIN;
-            Some(InputShown { name: input.as_str().to_owned(), last_ms, is_quiet })
+            Some(InputShown { name: input.as_str().to_owned(), last_ms: now.to_wall(last), is_quiet })
         };
         Input::ALL.iter().zip(&self.0).filter_map(shown).collect()
     }
 }
 
 impl Activity {
-    fn note(&mut self, now_ms: i64) {
-        let minute = |ms: i64| ms.div_euclid(MINUTE_MS);
-        let passed = self.last_ms.map_or(0, |last_ms| minute(now_ms) - minute(last_ms));
-        // The clock may have been set back.
-        let passed = u32::try_from(passed).unwrap_or(0);
+    fn note(&mut self, now: Steady) {
+        let passed = self.last.and_then(|last| u32::try_from(now.minute() - last.minute()).ok()).unwrap_or(0);
         self.minutes = self.minutes.checked_shl(passed).unwrap_or(0) | 1;
-        self.last_ms = Some(now_ms);
+        self.last = Some(now);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use forwarder::Offset;
+
     use super::*;
+
+    const MINUTE_MS: i64 = 60_000;
 
     /// Whether the only input is quiet at `now_minute`, if it got metrics in these minutes.
     fn is_quiet(minutes: impl Iterator<Item = i64>, now_minute: i64) -> bool {
@@ -86,9 +84,9 @@ mod tests {
         for (metrics, minute) in (1..).zip(minutes) {
             let mut all = [0; Input::ALL.len()];
             all[Input::Graphite as usize] = metrics;
-            inputs.take(all, minute * MINUTE_MS);
+            inputs.take(all, Steady(minute * MINUTE_MS));
         }
-        let shown = inputs.shown(now_minute * MINUTE_MS);
+        let shown = inputs.shown(Reading { wall: Wall(now_minute * MINUTE_MS), stepped: Offset(0) });
         assert_eq!((shown.len(), &*shown[0].name), (1, "graphite"));
         shown[0].is_quiet
     }

@@ -4,15 +4,17 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use forwarder::{Steady, Wall};
+
 use crate::figures::{ShellWord, grouped};
 use crate::spool::{DropReason, Loss};
 
 /// The time between two warnings about one loss.
-const WARNING_APART_MS: i64 = 60_000;
+const WARNING_APART: Duration = Duration::from_secs(60);
 /// [`LossWarnings::due`] has to see all losses that ended within this time, so that it misses none.
-pub(crate) const WARNED_WITHIN_MS: i64 = 2 * WARNING_APART_MS;
+pub(crate) const WARNED_WITHIN: Duration = WARNING_APART.saturating_mul(2);
 /// The last millisecond of the year 9999. Later times cannot be formatted.
-const LAST_MS: u64 = 253_402_300_799_999;
+const LATEST: Wall = Wall(253_402_300_799_999);
 /// Stands for a number or a time that a damaged file no longer tells.
 const UNKNOWN: &str = "unknown";
 
@@ -22,26 +24,26 @@ pub(crate) struct LossWarnings(HashMap<(String, String), Warned>);
 
 #[derive(Debug, Clone, Copy)]
 struct Warned {
-    at_ms: i64,
+    at: Steady,
     lines: i64,
 }
 
 impl LossWarnings {
-    /// Returns the losses to warn of at `now_ms`. These are new losses, and losses that have grown since
+    /// Returns the losses to warn of at `now`. These are new losses, and losses that have grown since
     /// their last warning, which must be a minute old. With `is_last` it may be newer. `losses` holds all
-    /// that ended within [`WARNED_WITHIN_MS`].
-    pub(crate) fn due<'a>(&mut self, losses: &'a [Loss], now_ms: i64, is_last: bool) -> Vec<&'a Loss> {
+    /// that ended within [`WARNED_WITHIN`].
+    pub(crate) fn due<'a>(&mut self, losses: &'a [Loss], now: Steady, is_last: bool) -> Vec<&'a Loss> {
         let mut due = Vec::new();
         let mut warned = HashMap::new();
         for loss in losses {
             let key = (loss.link.clone(), loss.reason.clone());
             let last = self.0.remove(&key).filter(|last| {
-                let waits = !is_last && (0..WARNING_APART_MS).contains(&(now_ms - last.at_ms));
+                let waits = !is_last && (last.at..last.at + WARNING_APART).contains(&now);
                 waits || loss.lines <= last.lines
             });
             let last = last.unwrap_or_else(|| {
                 due.push(loss);
-                Warned { at_ms: now_ms, lines: loss.lines }
+                Warned { at: now, lines: loss.lines }
             });
             warned.insert(key, last);
         }
@@ -69,7 +71,7 @@ pub(crate) fn count(loss: &Loss) -> String {
 
 /// When the lost metrics were accepted, in UTC, without the date if that is `today`.
 pub(crate) fn accepted(loss: &Loss, today: &str) -> String {
-    if loss.accepted_last_ms == 0 {
+    if loss.accepted_last_ms == Wall::EPOCH {
         return UNKNOWN.to_owned();
     }
     range(loss.accepted_first_ms, loss.accepted_last_ms, today)
@@ -77,12 +79,12 @@ pub(crate) fn accepted(loss: &Loss, today: &str) -> String {
 
 /// When the first of the lost metrics were dropped, in UTC.
 pub(crate) fn began(loss: &Loss) -> String {
-    if loss.began_ms == 0 { UNKNOWN.to_owned() } else { minute(loss.began_ms) }
+    if loss.began_ms == Wall::EPOCH { UNKNOWN.to_owned() } else { minute(loss.began_ms) }
 }
 
-/// A range of times in ms since the Unix epoch, in UTC, without the date if that is `today`.
-pub(crate) fn range(first_ms: i64, last_ms: i64, today: &str) -> String {
-    let (first, last) = (minute(first_ms), minute(last_ms));
+/// A range of times, in UTC, without the date if that is `today`.
+pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
+    let [first, last] = [first, last].map(minute);
     let (day, time) = first.split_at(DATE_BYTES);
     let first = if day == today { time.trim_start() } else { &first };
     match last.strip_prefix(day).map_or(&*last, str::trim_start) {
@@ -93,14 +95,14 @@ pub(crate) fn range(first_ms: i64, last_ms: i64, today: &str) -> String {
 
 const DATE_BYTES: usize = "2026-12-17".len();
 
-/// The day of a time in ms since the Unix epoch, in UTC.
-pub(crate) fn day(ms: i64) -> String {
-    minute(ms)[..DATE_BYTES].to_owned()
+/// The day of a time, in UTC.
+pub(crate) fn day(time: Wall) -> String {
+    minute(time)[..DATE_BYTES].to_owned()
 }
 
-/// A time in ms since the Unix epoch, in UTC, to the minute: `2026-12-17 07:02`.
-pub(crate) fn minute(ms: i64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(ms.max(0).unsigned_abs().min(LAST_MS));
+/// A time, in UTC, to the minute: `2026-12-17 07:02`.
+pub(crate) fn minute(time: Wall) -> String {
+    let at = UNIX_EPOCH + time.min(LATEST).since(Wall::EPOCH);
     let text = humantime::format_rfc3339_seconds(at).to_string();
     text[..DATE_BYTES + "T07:02".len()].replace('T', " ")
 }
@@ -170,12 +172,12 @@ mod tests {
         Loss {
             link: link.to_owned(),
             reason: "spool_limit".to_owned(),
-            began_ms: 0,
-            ended_ms: 0,
+            began_ms: Wall(0),
+            ended_ms: Wall(0),
             batches: 1,
             lines,
-            accepted_first_ms: 0,
-            accepted_last_ms: 0,
+            accepted_first_ms: Wall(0),
+            accepted_last_ms: Wall(0),
         }
     }
 
@@ -185,7 +187,7 @@ mod tests {
         let mut warned = Vec::new();
         for second in 0..150 {
             let losses = [loss("eu", 10 + second), loss("archive", 5)];
-            for loss in warnings.due(&losses, second * SECOND_MS, false) {
+            for loss in warnings.due(&losses, Steady(second * SECOND_MS), false) {
                 warned.push((second, loss.link.clone(), loss.lines));
             }
         }
@@ -196,23 +198,24 @@ mod tests {
     #[test]
     fn the_last_check_reports_every_loss() {
         let mut warnings = LossWarnings::default();
-        assert_eq!(warnings.due(&[loss("eu", 1)], 0, false).len(), 1);
-        assert_eq!(warnings.due(&[loss("eu", 2)], SECOND_MS, false).len(), 0);
-        assert_eq!(warnings.due(&[loss("eu", 2)], SECOND_MS, true).len(), 1);
-        assert_eq!(warnings.due(&[loss("eu", 2)], SECOND_MS, true).len(), 0);
+        assert_eq!(warnings.due(&[loss("eu", 1)], Steady(0), false).len(), 1);
+        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(SECOND_MS), false).len(), 0);
+        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(SECOND_MS), true).len(), 1);
+        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(SECOND_MS), true).len(), 0);
     }
 
     #[test]
     fn a_clock_set_back_silences_no_warning() {
         let mut warnings = LossWarnings::default();
-        assert_eq!(warnings.due(&[loss("eu", 1)], 3_600_000, false).len(), 1);
-        assert_eq!(warnings.due(&[loss("eu", 2)], 0, false).len(), 1);
+        assert_eq!(warnings.due(&[loss("eu", 1)], Steady(3_600_000), false).len(), 1);
+        assert_eq!(warnings.due(&[loss("eu", 2)], Steady(0), false).len(), 1);
     }
 
     #[test]
     fn a_time_range_is_shown_as_short_as_possible() {
         let range = |first_ms, last_ms| {
-            let loss = Loss { accepted_first_ms: first_ms, accepted_last_ms: last_ms, ..loss("eu", 1) };
+            let loss =
+                Loss { accepted_first_ms: Wall(first_ms), accepted_last_ms: Wall(last_ms), ..loss("eu", 1) };
             accepted(&loss, "2026-12-17")
         };
         let seven = 1_797_490_920_000;

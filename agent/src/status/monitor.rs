@@ -1,12 +1,12 @@
 //! Watches a node: its spool, its links, its neighbours and its clients. It keeps the forecasts and the history, warns of
 //! losses, and writes outages into the spool's list.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::stomp::DRAINED;
-use forwarder::{Clock, LinkState, LinkWatch, Reading};
+use forwarder::{Clock, LinkState, LinkWatch, Reading, Steady, Wall};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
@@ -15,13 +15,18 @@ use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::line::Input;
 use crate::metrics::MetricsError;
+use crate::spool::stamps::Stamps;
 use crate::spool::{
-    Inspection, Loss, NumberAccount, OpenError, Report, Spool, SpoolClosed, SpoolError, SpoolHandle,
+    Inspection, NumberAccount, OpenError, Report, Spool, SpoolClosed, SpoolError, SpoolHandle,
 };
+use crate::status::forecast::Forecast;
 use crate::status::gauges::Gauges;
-use crate::status::memory::Recent;
+use crate::status::history::History;
+use crate::status::inputs::Inputs;
+use crate::status::losses::LossWarnings;
 use crate::status::next_hop::NextHop;
 use crate::status::outages::OutageLog;
+use crate::status::problem_log::ProblemLog;
 use crate::status::{
     ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, losses, problems,
 };
@@ -32,7 +37,7 @@ const DEAD_LETTERS_SHOWN: usize = 20;
 const DEAD_LETTER_BYTES_SHOWN: usize = 200;
 
 /// The backlog of a link is late once its oldest metric has waited for this long.
-const LATE_AFTER_MS: i64 = 10_000;
+const LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Watches one node, and tells what it knows. Cheap to clone.
 #[derive(Clone)]
@@ -51,13 +56,28 @@ struct Inner {
     reading_numbers: Arc<tokio::sync::Mutex<()>>,
 }
 
+/// The recent past of a node, as its pages show it.
+#[derive(Default)]
+struct Recent {
+    stamps: Stamps,
+    inputs: Inputs,
+    forecast: Forecast,
+    history: History,
+    /// `None` until the spool's list of outages is read.
+    outages: Option<OutageLog>,
+    warnings: LossWarnings,
+    problem_log: ProblemLog,
+    /// With the time of its reload.
+    stale_topology: Option<(StaleTopology, Steady)>,
+}
+
 /// The parts of a node that a reload or a drain changes.
 pub(crate) struct Watched {
     pub node: Node,
     pub links: Vec<WatchedLink>,
     pub users: Users,
-    /// Since when the node takes no new metrics, in ms since the Unix epoch.
-    pub draining_since_ms: Option<i64>,
+    /// Since when the node takes no new metrics.
+    pub draining_since_ms: Option<Wall>,
 }
 
 /// A link, and the nodes at its far end.
@@ -143,20 +163,17 @@ impl Monitor {
 
     /// Notes how a reload has ended. `None`: the node uses the whole file.
     pub(crate) fn reloaded(&self, stale: Option<StaleTopology>) {
-        self.recent().stale_topology = stale;
+        self.recent().stale_topology = stale.map(|stale| (stale, self.0.clock.steady()));
     }
 
-    /// The recent past, with times of the wall clock as it is set now.
     fn recent(&self) -> MutexGuard<'_, Recent> {
-        let mut recent = self.0.recent.lock();
-        recent.follow(self.0.clock.read().stepped_ms);
-        recent
+        self.0.recent.lock()
     }
 
     /// Updates the forecasts, reports the backlog to the next nodes, and logs losses and stalled links. The node
     /// calls it about once a second.
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
-        self.0.intake.producers().look(self.0.clock.steady_ms());
+        self.0.intake.producers().tick(self.0.clock.steady());
         self.update(false).await
     }
 
@@ -167,35 +184,34 @@ impl Monitor {
     }
 
     async fn update(&self, is_last: bool) -> Result<(), SpoolClosed> {
-        let since_ms = self.0.clock.now_ms() - losses::WARNED_WITHIN_MS;
+        let since = self.0.clock.now() - losses::WARNED_WITHIN;
+        let read =
+            move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
         // A read error is not logged here. Every request for a page gets it as its answer.
-        if let Ok((mut report, losses, dir)) = self.report(since_ms).await? {
-            let now_ms = self.correct(&mut report).wall_ms;
-            self.0.neighbours.report(report.waiting(), now_ms);
-            self.tick_links(&report, now_ms);
-            self.measure(&report, now_ms);
-            self.remember(&report, now_ms);
-            self.warn_of(&losses, &dir, now_ms, is_last);
-            // The links end before the node does. That is no outage.
-            if !is_last {
-                self.note_outages(&report, now_ms).await?;
-            }
+        let Ok((mut report, losses, dir)) = self.0.spool.read(read).await? else { return Ok(()) };
+        let now = self.correct(&mut report);
+        self.0.neighbours.report(report.waiting(), now.wall);
+        self.tick_links(&report, now.wall);
+        self.measure(&report, now.steady());
+        for loss in self.recent().warnings.due(&losses, now.steady(), is_last) {
+            losses::warn(loss, &dir);
         }
-        Ok(())
+        // The links end before the node does. That is no outage.
+        if is_last { Ok(()) } else { self.note_outages(&report, now).await }
     }
 
-    fn tick_links(&self, report: &Report, now_ms: i64) {
+    fn tick_links(&self, report: &Report, now: Wall) {
         for WatchedLink { watch, .. } in &self.watched().links {
             let backlog = report.links.iter().find(|it| it.name == watch.name());
-            let late = backlog
-                .filter(|it| it.oldest_ms.is_some_and(|oldest_ms| now_ms - oldest_ms >= LATE_AFTER_MS));
+            let late =
+                backlog.filter(|it| it.oldest_ms.is_some_and(|oldest| now.since(oldest) >= LATE_AFTER));
             watch.tick(late.map_or(0, |it| it.backlog.lines.unsigned_abs()));
         }
     }
 
     /// Writes the problems into the log that are not there yet.
     pub(crate) fn log_problems(&self, status: &Status) {
-        self.recent().problem_log.log(&status.problems, self.0.clock.steady_ms());
+        self.recent().problem_log.log(&status.problems, self.0.clock.steady());
     }
 
     /// Moves the times of `report` to the clock as it is set now, and returns the present time.
@@ -205,24 +221,9 @@ impl Monitor {
         now
     }
 
-    /// Adds the present state to the history.
-    fn remember(&self, report: &Report, now_ms: i64) {
-        let sent = match self.watched().node.kind {
-            // The spool of a consumer holds no metrics.
-            NodeKind::Consumer => self
-                .watched()
-                .links
-                .iter()
-                .map(|link| link.watch.status().confirmed_lines.cast_signed())
-                .sum(),
-            _ => report.links.iter().map(|link| link.delivered.lines).sum(),
-        };
-        self.recent().history.take(report, [report.accepted.lines, sent], now_ms);
-    }
-
     /// The last hours, as JSON.
     pub(crate) fn history(&self) -> Result<Bytes, ShowError> {
-        Ok(serde_json::to_vec(&self.recent().history)?.into())
+        Ok(serde_json::to_vec(&self.recent().history.shown(self.0.clock.read()))?.into())
     }
 
     /// The latest dead letters, as JSON.
@@ -231,59 +232,45 @@ impl Monitor {
         Ok(serde_json::to_vec(&self.0.spool.read(read).await??)?.into())
     }
 
-    fn warn_of(&self, losses: &[Loss], dir: &Path, now_ms: i64, is_last: bool) {
-        let mut recent = self.recent();
-        recent.warnings.due(losses, now_ms, is_last).into_iter().for_each(|loss| losses::warn(loss, dir));
-    }
-
     /// Writes the outages that have begun, changed or ended into the spool's list.
-    async fn note_outages(&self, report: &Report, now_ms: i64) -> Result<(), SpoolClosed> {
-        let recent = || self.recent();
-        if recent().outages.is_none() {
+    async fn note_outages(&self, report: &Report, now: Reading) -> Result<(), SpoolClosed> {
+        if self.recent().outages.is_none() {
             let Ok(known) = self.0.spool.read(|spool| spool.outages()).await? else { return Ok(()) };
-            recent().outages = Some(OutageLog::new(known));
+            self.recent().outages = Some(OutageLog::new(&known, now));
         }
-        let links = self.links(now_ms);
-        let due = recent().outages.as_mut().map(|log| log.tick(&links, report, now_ms)).unwrap_or_default();
+        let links = self.links(now.wall);
+        let due = self.recent().outages.as_mut().map(|log| log.tick(&links, report, now)).unwrap_or_default();
         if !due.is_empty()
             && self.0.spool.write_outages(due).await?
-            && let Some(log) = &mut recent().outages
+            && let Some(log) = &mut self.recent().outages
         {
-            log.written(now_ms);
+            log.written(now);
         }
         Ok(())
     }
 
-    fn links(&self, now_ms: i64) -> Vec<LinkShown> {
+    fn links(&self, now: Wall) -> Vec<LinkShown> {
         let recent = self.recent();
-        let link = |link: &WatchedLink| LinkShown::of(&link.watch, &link.next_hops, &recent.forecast, now_ms);
+        let link = |link: &WatchedLink| LinkShown::of(&link.watch, &link.next_hops, &recent.forecast, now);
         self.watched().links.iter().map(link).collect()
     }
 
-    /// Updates the forecasts, and notes which inputs got metrics.
-    fn measure(&self, report: &Report, now_ms: i64) {
-        let confirmed =
-            |link: &WatchedLink| (link.watch.name().to_owned(), link.watch.status().confirmed_lines);
-        let confirmed: Vec<(String, u64)> = self.watched().links.iter().map(confirmed).collect();
+    /// Updates the forecasts and the history, and notes which inputs got metrics.
+    fn measure(&self, report: &Report, now: Steady) {
+        let Watched { node, links, .. } = &*self.watched();
+        let confirmed = links.iter().map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
         let mut metrics = self.0.intake.metrics().accepted_by_input();
-        if self.watched().node.kind == NodeKind::Consumer {
-            metrics[Input::Queue as usize] += confirmed.iter().map(|(_, lines)| lines).sum::<u64>();
+        let mut sent = report.links.iter().map(|link| link.delivered.lines).sum();
+        // The metrics of a consumer do not pass its spool.
+        if node.kind == NodeKind::Consumer {
+            let lines: u64 = confirmed.clone().map(|(_, lines)| lines).sum();
+            metrics[Input::Queue as usize] += lines;
+            sent = lines.cast_signed();
         }
         let mut recent = self.recent();
-        recent.inputs.take(metrics, now_ms);
-        let confirmed = confirmed.iter().map(|(link, lines)| (&**link, *lines));
-        recent.forecast.take(report, confirmed, now_ms);
-    }
-
-    /// Reads the spool's report, its losses since `since_ms`, and its directory.
-    async fn report(
-        &self,
-        since_ms: i64,
-    ) -> Result<Result<(Report, Vec<Loss>, PathBuf), SpoolError>, SpoolClosed> {
-        self.0
-            .spool
-            .read(move |spool| Ok((spool.report()?, spool.losses(since_ms)?, spool.dir().to_owned())))
-            .await
+        recent.inputs.take(metrics, now);
+        recent.forecast.take(report, confirmed, now);
+        recent.history.take(report, [report.accepted.lines, sent], now);
     }
 
     /// Everything in Prometheus' text format.
@@ -291,15 +278,14 @@ impl Monitor {
         let mut report = self.0.spool.read(|spool| spool.report()).await??;
         let forecast = self.recent().forecast.clone();
         let now = self.correct(&mut report);
-        let now_ms = now.wall_ms;
         let Watched { node, links, .. } = &*self.watched();
         self.0.intake.metrics().name_node(&node.mesh, &node.name, &node.kind.to_string());
         self.0.gauges.clear();
-        self.0.gauges.show_spool(&report, &forecast, now_ms);
-        let mut neighbours = self.0.neighbours.shown_at(now);
+        self.0.gauges.show_spool(&report, &forecast, now.wall);
+        let mut neighbours = self.0.neighbours.shown(now);
         neighbours.retain(|node| !self.is_paused(&node.name));
-        self.0.gauges.show_neighbours(&neighbours, now_ms);
-        self.0.gauges.show_clocks(&self.0.neighbours.clocks().shown(now), now_ms);
+        self.0.gauges.show_neighbours(&neighbours, now.wall);
+        self.0.gauges.show_clocks(&self.0.neighbours.clocks().shown(now), now.wall);
         self.0.gauges.show_clients(&self.0.clients, self.watched().users.locked_out().len());
         self.0.gauges.show_rules(&self.0.intake.rules().shown());
         self.0.gauges.show_node(self.is_draining(), self.recent().stale_topology.is_some());
@@ -311,15 +297,15 @@ impl Monitor {
     /// Everything that the node knows about itself, with its problems.
     pub(crate) async fn status(&self) -> Result<Status, ShowError> {
         let read = |spool: &mut Spool| {
-            let (report, losses, outages) = (spool.report()?, spool.losses(i64::MIN)?, spool.outages()?);
+            let (report, losses, outages) = (spool.report()?, spool.losses(Wall::MIN)?, spool.outages()?);
             Ok((report, losses, outages, spool.dir().to_owned()))
         };
         let (mut spool, losses, outages, spool_dir) = self.0.spool.read(read).await??;
         let now = self.correct(&mut spool);
-        let (now_ms, node) = (now.wall_ms, self.watched().node.clone());
-        let forecast = ForecastShown::of(&self.recent().forecast, &spool, now_ms);
-        let links = self.links(now_ms).into_iter();
-        let stale_topology = self.recent().stale_topology.clone();
+        let node = self.watched().node.clone();
+        let forecast = ForecastShown::of(&self.recent().forecast, &spool, now);
+        let links = self.links(now.wall).into_iter();
+        let stale = self.recent().stale_topology.clone();
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -327,19 +313,19 @@ impl Monitor {
             unit: node.unit,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             revision: Some(super::REVISION.to_owned()),
-            now_ms,
+            now_ms: now.wall,
             problems: Vec::new(),
             links: links.map(|link| link.with_history(&spool, &forecast, &outages)).collect(),
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
-            neighbours: self.0.neighbours.shown_at(now),
-            inputs: self.recent().inputs.shown(now_ms),
+            neighbours: self.0.neighbours.shown(now),
+            inputs: self.recent().inputs.shown(now),
             clocks: self.0.neighbours.clocks().shown(now),
-            producers: self.0.intake.producers().shown(now.steady_ms()),
+            producers: self.0.intake.producers().shown(now.steady()),
             rules: self.0.intake.rules().busiest(),
             draining_since_ms: self.watched().draining_since_ms,
-            stale_topology,
+            stale_topology: stale.map(|(stale, at)| StaleTopology { since_ms: now.to_wall(at), ..stale }),
             locked_out_users: self.watched().users.locked_out(),
             certificates: self.0.intake.metrics().certificates(),
             troubled_clients: self.0.intake.troubled_clients().shown(),

@@ -1,31 +1,34 @@
 //! Writes each problem into the log with its remedy: when it appears, and again when it gets worse.
 
 use std::collections::HashMap;
+use std::time::Duration;
+
+use forwarder::Steady;
 
 use crate::status::problems::{Problem, Severity, Subject, Tense};
 
 /// A problem that comes back within this time is not logged again.
-const REMEMBERED_MS: i64 = 10 * 60 * 1000;
+const REMEMBERED: Duration = Duration::from_secs(10 * 60);
 
 /// The problems that are in the log, each with its worst severity and with when it was last seen.
 #[derive(Debug, Default)]
-pub(super) struct ProblemLog(HashMap<String, (Severity, i64)>);
+pub(super) struct ProblemLog(HashMap<String, (Severity, Steady)>);
 
 impl ProblemLog {
-    /// Logs the new ones among the present `problems`. `now_ms` is the time of the steady clock.
-    pub(super) fn log(&mut self, problems: &[Problem], now_ms: i64) {
-        for Problem { subject, text, remedy, .. } in self.due(problems, now_ms) {
+    /// Logs the new ones among the present `problems`.
+    pub(super) fn log(&mut self, problems: &[Problem], now: Steady) {
+        for Problem { subject, text, remedy, .. } in self.due(problems, now) {
             tracing::warn!(remedy, "{subject}: {text}");
         }
     }
 
-    fn due<'a>(&mut self, problems: &'a [Problem], now_ms: i64) -> Vec<&'a Problem> {
-        self.0.retain(|_, (_, seen_ms)| now_ms - *seen_ms < REMEMBERED_MS);
+    fn due<'a>(&mut self, problems: &'a [Problem], now: Steady) -> Vec<&'a Problem> {
+        self.0.retain(|_, (_, seen_at)| now.since(*seen_at) < REMEMBERED);
         let mut due = Vec::new();
         for problem in problems.iter().filter(|it| it.severity != Severity::Info && it.tense != Tense::Past) {
-            let (worst, seen_ms) = self.0.entry(identity(problem)).or_insert((Severity::Info, now_ms));
+            let (worst, seen_at) = self.0.entry(identity(problem)).or_insert((Severity::Info, now));
             due.extend((problem.severity < *worst).then_some(problem));
-            (*worst, *seen_ms) = (problem.severity.min(*worst), now_ms);
+            (*worst, *seen_at) = (problem.severity.min(*worst), now);
         }
         due
     }
@@ -51,7 +54,7 @@ mod tests {
         let mut is_due = |severity, text: &str, minute: i64| {
             let (subject, text, remedy) = ("link eu".into(), text.to_owned(), String::new());
             let problem = Problem { severity, subject, text, since_ms: None, remedy, tense: Tense::Present };
-            !log.due(&[problem], minute * 60_000).is_empty()
+            !log.due(&[problem], Steady(minute * 60_000)).is_empty()
         };
         assert!(is_due(Severity::Warning, "down for 10s", 0));
         assert!(!is_due(Severity::Warning, "down for 1m", 1));

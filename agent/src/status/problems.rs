@@ -13,9 +13,8 @@ mod steering;
 
 use std::cmp::Reverse;
 use std::fmt;
-use std::time::Duration;
 
-use forwarder::Rounded;
+use forwarder::{Rounded, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::figures::grouped;
@@ -23,7 +22,6 @@ use crate::status::{Status, as_word};
 
 pub(crate) use node::wrong_clock;
 
-const MINUTE_MS: i64 = 60 * 1000;
 /// Several clients, users or nodes with the same fault are one problem. At most this many of them are named.
 const NAMED_MAX: usize = 3;
 
@@ -36,8 +34,8 @@ pub(crate) struct Problem {
     pub(crate) subject: Subject,
     /// The problem in a few words, such as `down for 2h; 3,100,000 metrics wait`.
     pub(crate) text: String,
-    /// When it began, in ms since the Unix epoch, if that is known.
-    pub(crate) since_ms: Option<i64>,
+    /// When it began, if that is known.
+    pub(crate) since_ms: Option<Wall>,
     /// The cause, and a sentence or a command that helps.
     pub(crate) remedy: String,
     #[serde(default)]
@@ -144,9 +142,9 @@ pub(crate) fn foreign(text: &str) -> String {
     text.replace('`', "'")
 }
 
-/// The time since `since_ms`.
-fn age(status: &Status, since_ms: i64) -> Rounded {
-    Rounded(Duration::from_millis((status.now_ms - since_ms).max(0).unsigned_abs()))
+/// The time since `since`.
+fn age(status: &Status, since: Wall) -> Rounded {
+    Rounded(status.now_ms.since(since))
 }
 
 /// Names the first few of `names`, and counts the others.

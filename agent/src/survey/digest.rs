@@ -1,6 +1,6 @@
 //! The part of a node's status that the view of the mesh needs. Its size is bounded, whatever the node has sent.
 
-use forwarder::LinkState;
+use forwarder::{LinkState, Wall};
 use serde::Serialize;
 
 use crate::line::Input;
@@ -19,7 +19,7 @@ const TEXT_CHARS_MAX: usize = 1000;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Digest {
     /// The time on its clock.
-    pub(super) now_ms: i64,
+    pub(super) clock: Wall,
     pub(super) figures: Figures,
     /// Worst first.
     pub(super) problems: Vec<Problem>,
@@ -34,7 +34,7 @@ pub(crate) struct Figures {
     pub(crate) oldest_seconds: Option<u64>,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
-    pub(crate) draining_since_ms: Option<i64>,
+    pub(crate) draining_since_ms: Option<Wall>,
     /// Links that are not up come first.
     pub(crate) links: Vec<LinkFigures>,
 }
@@ -86,7 +86,7 @@ impl Digest {
         let figures = Figures {
             version: Some(cut(&status.version, NAME_CHARS_MAX)),
             waiting_metrics: (status.kind != NodeKind::Consumer).then(|| status.spool.waiting_lines()),
-            oldest_seconds: status.spool.oldest_ms().map(|oldest_ms| seconds(status.now_ms, oldest_ms)),
+            oldest_seconds: status.spool.oldest().map(|oldest| status.now_ms.since(oldest).as_secs()),
             full_seconds: status.forecast.full_seconds,
             draining_since_ms: status.draining_since_ms,
             links: links.into_iter().take(LINKS_MAX).map(|link| LinkFigures::of(link, status)).collect(),
@@ -101,7 +101,7 @@ impl Digest {
             metrics_per_second: producer.metrics_per_second,
         });
         Self {
-            now_ms: status.now_ms,
+            clock: status.now_ms,
             figures,
             problems: problems.iter().take(PROBLEMS_MAX).map(problem).collect(),
             producers: producers.collect(),
@@ -130,7 +130,7 @@ impl LinkFigures {
         Self {
             name: cut(&link.name, NAME_CHARS_MAX),
             state: link.state,
-            state_seconds: seconds(status.now_ms, link.since_ms),
+            state_seconds: status.now_ms.since(link.since_ms).as_secs(),
             node: node.map(|node| cut(&node.name, NAME_CHARS_MAX)).unwrap_or_default(),
             database: link.next_hops.iter().find_map(|next_hop| match next_hop.kind {
                 NextHopKind::Graphite => Some("Graphite"),
@@ -143,11 +143,6 @@ impl LinkFigures {
             drain_seconds: link.drain_seconds,
         }
     }
-}
-
-/// The whole seconds from `since_ms` to `now_ms`.
-pub(super) fn seconds(now_ms: i64, since_ms: i64) -> u64 {
-    now_ms.saturating_sub(since_ms).max(0).unsigned_abs() / 1000
 }
 
 /// The first `chars_max` characters of `text`.

@@ -3,7 +3,9 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use forwarder::Wall;
 use parking_lot::Mutex;
 use topology::model::Member;
 
@@ -11,7 +13,7 @@ use super::fetch::{Cause, NoAnswer};
 use super::seen::Seen;
 
 /// After this time, a node that has stopped answering is taken for one that cannot be reached by design.
-const LOST_FOR_MS: i64 = 24 * 3600 * 1000;
+const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// The results of earlier surveys, by node. They outlive a reload. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -20,12 +22,12 @@ pub(crate) struct SurveyHistory(Arc<Mutex<HashMap<String, NodeHistory>>>);
 #[derive(Debug, Default)]
 struct NodeHistory {
     /// When a survey last had the time to ask it.
-    asked_ms: i64,
+    asked_at: Wall,
     /// Why it did not answer then.
     failure: Option<NoAnswer>,
     has_answered: bool,
     /// When the failures after its last answer began.
-    lost_since_ms: Option<i64>,
+    lost_since: Option<Wall>,
 }
 
 impl SurveyHistory {
@@ -33,18 +35,18 @@ impl SurveyHistory {
     pub(super) fn order(&self, members: &mut [&Member]) {
         let known = self.0.lock();
         members.sort_by_cached_key(|member| {
-            known.get(&member.name).map_or((true, 0), |it| (it.failure.is_some(), it.asked_ms))
+            known.get(&member.name).map_or((true, Wall::EPOCH), |it| (it.failure.is_some(), it.asked_at))
         });
     }
 
     /// Notes the results of a survey, and adds to them what earlier ones have found.
-    pub(super) fn compare(&self, seen: &mut Seen<'_>, now_ms: i64) {
+    pub(super) fn compare(&self, seen: &mut Seen<'_>, now: Wall) {
         let mut known = self.0.lock();
         known.retain(|name, _| seen.nodes.contains_key(&**name));
         for (name, node) in &mut seen.nodes {
             let earlier = known.remove(*name);
             let entry = match (&mut node.answer, earlier) {
-                (Ok(_), _) => NodeHistory { asked_ms: now_ms, has_answered: true, ..NodeHistory::default() },
+                (Ok(_), _) => NodeHistory { asked_at: now, has_answered: true, ..NodeHistory::default() },
                 (Err(why), _) if why.cause == Cause::Closed => continue,
                 (Err(why), None) if why.cause == Cause::Skipped => continue,
                 // An old failure may stand in for a new one. An old answer never does.
@@ -53,12 +55,12 @@ impl SurveyHistory {
                     earlier
                 }
                 (Err(why), earlier) => {
-                    let NodeHistory { has_answered, lost_since_ms, .. } = earlier.unwrap_or_default();
-                    let lost_since_ms = lost_since_ms.or(has_answered.then_some(now_ms));
-                    NodeHistory { asked_ms: now_ms, failure: Some(why.clone()), has_answered, lost_since_ms }
+                    let NodeHistory { has_answered, lost_since, .. } = earlier.unwrap_or_default();
+                    let lost_since = lost_since.or(has_answered.then_some(now));
+                    NodeHistory { asked_at: now, failure: Some(why.clone()), has_answered, lost_since }
                 }
             };
-            node.lost_since_ms = entry.lost_since_ms.filter(|since_ms| now_ms - since_ms < LOST_FOR_MS);
+            node.lost_since = entry.lost_since.filter(|&since| now.since(since) < LOST_FOR);
             known.insert((*name).to_owned(), entry);
         }
     }

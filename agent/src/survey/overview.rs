@@ -9,7 +9,7 @@ mod tests;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::Rounded;
+use forwarder::{Rounded, Wall};
 use serde::Serialize;
 
 use super::digest::{Figures, PRODUCERS_MAX, Producer};
@@ -32,7 +32,7 @@ pub(crate) struct Overview {
     version: &'static str,
     /// Its commit.
     revision: &'static str,
-    pub(crate) now_ms: i64,
+    pub(crate) now_ms: Wall,
     /// The number of problems, also of those that are not listed.
     problem_count: usize,
     /// The problems that need an action, worst first.
@@ -100,9 +100,9 @@ pub(crate) enum Level {
 }
 
 impl Overview {
-    /// Judges a survey that ended at `now_ms`.
-    pub(crate) fn of(mesh: &str, seen: Seen<'_>, now_ms: i64) -> Self {
-        let (mut nodes, mut problems) = members::judge(&seen, now_ms);
+    /// Judges a survey that ended at `now`.
+    pub(crate) fn of(mesh: &str, seen: Seen<'_>, now: Wall) -> Self {
+        let (mut nodes, mut problems) = members::judge(&seen, now);
         brokers::judge(&seen, &mut nodes, &mut problems);
         problems.extend(skipped(&seen));
         problems.sort_by_key(MeshProblem::rank);
@@ -134,7 +134,7 @@ impl Overview {
             seen_from: None,
             version: env!("CARGO_PKG_VERSION"),
             revision: REVISION,
-            now_ms,
+            now_ms: now,
             problem_count: problems.len(),
             problems,
             nodes,

@@ -2,12 +2,13 @@
 
 use std::collections::{HashMap, HashSet};
 
+use forwarder::Wall;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use topology::model::{Member, Roster};
 
 use super::asker::{Asker, on_loopback_only};
-use super::digest::{Digest, cut, seconds};
+use super::digest::{Digest, cut};
 use super::fetch::{Cause, NoAnswer};
 use super::rabbitmq::{self, BrokerState};
 use crate::status::Status;
@@ -32,8 +33,8 @@ pub(crate) struct Seen<'r> {
 pub(super) struct SeenNode {
     pub(super) answer: Result<Digest, NoAnswer>,
     pub(super) heard: Option<Heard>,
-    /// Since when the surveys have got no answer, if one got an answer before. In ms since the Unix epoch.
-    pub(super) lost_since_ms: Option<i64>,
+    /// Since when the surveys have got no answer, if one got an answer before.
+    pub(super) lost_since: Option<Wall>,
 }
 
 /// The latest news that a neighbour has of a node.
@@ -52,7 +53,7 @@ impl<'r> Seen<'r> {
     /// No node is asked yet.
     pub(crate) fn new(roster: &'r Roster) -> Self {
         let skipped = || NoAnswer { cause: Cause::Skipped, text: "there was no time to ask it".to_owned() };
-        let unseen = || SeenNode { answer: Err(skipped()), heard: None, lost_since_ms: None };
+        let unseen = || SeenNode { answer: Err(skipped()), heard: None, lost_since: None };
         let nodes = roster.members.iter().map(|member| (&*member.name, unseen())).collect();
         Self { roster, nodes, brokers: HashMap::new() }
     }
@@ -120,10 +121,10 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
         let Some(node) = nodes.get_mut(&*neighbour.name) else { continue };
         let heard = Heard {
             by: name.to_owned(),
-            ago_seconds: seconds(status.now_ms, neighbour.last_seen_ms),
+            ago_seconds: status.now_ms.since(neighbour.last_seen_ms).as_secs(),
             is_silent: neighbour.silent_since_ms.is_some(),
             waiting_metrics: neighbour.backlog_metrics,
-            oldest_seconds: neighbour.backlog_oldest_ms.map(|oldest_ms| seconds(status.now_ms, oldest_ms)),
+            oldest_seconds: neighbour.backlog_oldest_ms.map(|oldest| status.now_ms.since(oldest).as_secs()),
         };
         // A neighbour that has never heard of it counts from its own start.
         let rank = |it: &Heard| (it.waiting_metrics.is_none() && !it.is_silent, it.ago_seconds);

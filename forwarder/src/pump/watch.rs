@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::batch::{Batch, Lane};
-use crate::clock::Clock;
+use crate::clock::{Clock, Steady, Wall};
 use crate::duration::Rounded;
 use crate::fault::{Fault, LinkFault};
 use crate::log_throttle::LogThrottle;
@@ -101,11 +101,8 @@ impl fmt::Display for LinkState {
 pub struct LinkStatus {
     /// The state of the link.
     pub state: LinkState,
-    /// When this state began, in ms since the Unix epoch. For a stalled link,
-    /// since when no batch was confirmed.
-    pub since_ms: i64,
-    /// Since when the link is stalled. A stall goes on while the link is down.
-    pub stalled_since_ms: Option<i64>,
+    /// When this state began. For a stalled link, since when no batch was confirmed.
+    pub since: Wall,
     /// Whether a few batches pass, although the link is stalled.
     pub trickles: bool,
     /// Batches that were sent and have no answer yet.
@@ -128,9 +125,8 @@ pub struct LinkStatus {
     pub confirmed_lines: u64,
     /// Batches that were set aside.
     pub set_aside_batches: u64,
-    /// The samples that the next hop did not get because they have no line, and when it last missed one, in ms since the Unix
-    /// epoch.
-    pub left_out: Option<(u64, i64)>,
+    /// The samples that the next hop did not get because they have no line, and when it last missed one.
+    pub left_out: Option<(u64, Wall)>,
 }
 
 /// Tracks one link. Clones track the same link.
@@ -149,14 +145,15 @@ struct Inner {
     data: Mutex<WatchData>,
 }
 
-/// Its times are those of the steady clock.
 #[derive(Default)]
 struct WatchData {
     status: LinkStatus,
+    /// When the state began.
+    since: Steady,
     stood_before: bool,
     stands: bool,
     /// When the next hop last confirmed a batch.
-    confirmed_ms: Option<i64>,
+    confirmed_at: Option<Steady>,
     /// Since when the link has a session and nothing to send.
     idle_since: Option<Instant>,
     detector: StallDetector,
@@ -174,14 +171,9 @@ struct WatchData {
 impl LinkWatch {
     /// A link that has not been dialled yet.
     pub fn new(name: &str, clock: Clock, observer: Arc<dyn LinkObserver>) -> Self {
-        let status = LinkStatus { since_ms: clock.steady_ms(), ..LinkStatus::default() };
-        let inner = Arc::new(Inner {
-            name: name.to_owned(),
-            clock,
-            observer,
-            flight: Flight::default(),
-            data: Mutex::new(WatchData { status, ..WatchData::default() }),
-        });
+        let data = Mutex::new(WatchData { since: clock.steady(), ..WatchData::default() });
+        let inner =
+            Arc::new(Inner { name: name.to_owned(), clock, observer, flight: Flight::default(), data });
         Self { inner, lane: Lane::Fresh }
     }
 
@@ -190,45 +182,33 @@ impl LinkWatch {
         Self { inner: Arc::clone(&self.inner), lane: Lane::Backlog }
     }
 
-    /// Sets when the next hop last confirmed a batch before this process started, in ms since the Unix epoch.
+    /// Sets when the next hop last confirmed a batch before this process started.
     /// Until a session is established, the link counts as down since then.
-    pub fn confirmed_before(self, confirmed_ms: Option<i64>) -> Self {
-        let confirmed_ms = confirmed_ms.map(|wall_ms| self.steady_ms(wall_ms));
+    pub fn confirmed_before(self, confirmed_at: Option<Wall>) -> Self {
         let mut data = self.data();
-        data.confirmed_ms = confirmed_ms;
-        data.status.since_ms = confirmed_ms.unwrap_or(data.status.since_ms);
+        data.confirmed_at = confirmed_at.map(|at| self.inner.clock.read().to_steady(at));
+        data.since = data.confirmed_at.unwrap_or(data.since);
         drop(data);
         self
     }
 
-    /// Shows the link as paused since this time, in ms since the Unix epoch. Nobody may run it until [`Self::resume`].
-    pub fn pause(&self, since_ms: i64) {
-        self.begin_anew(LinkState::Paused, self.steady_ms(since_ms));
+    /// Shows the link as paused since this time. Nobody may run it until [`Self::resume`].
+    pub fn pause(&self, since: Wall) {
+        self.begin_anew(LinkState::Paused, self.inner.clock.read().to_steady(since));
     }
 
     /// Ends a pause. The link is down until it has a session.
     pub fn resume(&self) {
-        self.begin_anew(LinkState::Down, self.inner.clock.steady_ms());
+        self.begin_anew(LinkState::Down, self.inner.clock.steady());
     }
 
     /// Forgets all troubles of a link that does not run, and keeps its counters.
-    fn begin_anew(&self, state: LinkState, since_ms: i64) {
+    fn begin_anew(&self, state: LinkState, since: Steady) {
         let mut data = self.data();
-        let status = LinkStatus {
-            state,
-            since_ms,
-            last_error: None,
-            fault: LinkFault::default(),
-            ..data.status.clone()
-        };
-        *data = WatchData { status, ..WatchData::default() };
+        let status =
+            LinkStatus { state, last_error: None, fault: LinkFault::default(), ..data.status.clone() };
+        *data = WatchData { status, since, ..WatchData::default() };
         self.inner.flight.answered();
-    }
-
-    /// A past time on the steady clock. A clock that was ahead may have told it.
-    fn steady_ms(&self, wall_ms: i64) -> i64 {
-        let now = self.inner.clock.read();
-        wall_ms.min(now.wall_ms) - now.stepped_ms
     }
 
     /// The link's name.
@@ -245,9 +225,7 @@ impl LinkWatch {
     pub fn status(&self) -> LinkStatus {
         let data = self.data();
         let mut status = LinkStatus { trickles: data.detector.trickles(), ..data.status.clone() };
-        let stepped_ms = self.inner.clock.read().stepped_ms;
-        status.since_ms += stepped_ms;
-        status.stalled_since_ms = data.detector.stalled_since_ms().map(|since_ms| since_ms + stepped_ms);
+        status.since = self.inner.clock.read().to_wall(data.since);
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
         status.late_by = data.lateness.late_by(Instant::now());
@@ -346,12 +324,12 @@ impl LinkWatch {
         data.status.last_error = Some(text);
         let has_stood = std::mem::take(&mut data.stands);
         if has_stood && !refused {
-            data.detector.session_failed(self.inner.clock.steady_ms());
+            data.detector.session_failed(self.inner.clock.steady());
         }
-        match data.detector.stalled_since_ms() {
+        match data.detector.stalled_since() {
             _ if refused => self.change(&mut data, LinkState::Refused),
             // The next attempt shows whether the next hop can be reached.
-            Some(since_ms) if has_stood => self.stalled(&mut data, since_ms),
+            Some(since) if has_stood => self.stalled(&mut data, since),
             _ => self.change(&mut data, LinkState::Down),
         }
     }
@@ -371,7 +349,7 @@ impl LinkWatch {
         }
         if let samples @ 1.. = left_out.histograms + left_out.long_samples {
             let before = &mut self.data().status.left_out;
-            *before = Some((before.map_or(0, |(samples, _)| samples) + samples, self.inner.clock.now_ms()));
+            *before = Some((before.map_or(0, |(samples, _)| samples) + samples, self.inner.clock.now()));
         }
     }
 
@@ -381,13 +359,12 @@ impl LinkWatch {
         data.status.confirmed_batches += 1;
         data.status.confirmed_lines += carried.lines;
         let now = self.inner.clock.read();
-        data.confirmed_ms = Some(now.steady_ms());
+        data.confirmed_at = Some(now.steady());
         self.answered(&mut data);
         if data.status.state == LinkState::Refused {
             self.show_session(&mut data);
         }
-        let age_ms = now.wall_ms.saturating_sub(carried.accepted_ms);
-        let age = Duration::from_millis(u64::try_from(age_ms).unwrap_or(0));
+        let age = now.wall.since(carried.accepted_at);
         data.lateness.confirmed(age, Instant::now());
         self.inner.observer.confirmed(carried.lines, since_sent, age);
     }
@@ -418,15 +395,13 @@ impl LinkWatch {
                 "the next hop takes batches and confirms none; check whether it hangs or its disk is full"
             );
         }
-        let silence_ms = i64::try_from(silence.as_millis()).unwrap_or(i64::MAX);
-        let now_ms = self.inner.clock.steady_ms();
-        data.detector.fell_silent(data.confirmed_ms.unwrap_or_else(|| now_ms.saturating_sub(silence_ms)));
+        data.detector.fell_silent(data.confirmed_at.unwrap_or_else(|| self.inner.clock.steady() - silence));
         self.show_session(data);
     }
 
-    fn stalled(&self, data: &mut WatchData, since_ms: i64) {
+    fn stalled(&self, data: &mut WatchData, since: Steady) {
         self.change(data, LinkState::Stalled);
-        data.status.since_ms = since_ms;
+        data.since = since;
     }
 
     /// The next hop has answered for a batch.
@@ -437,8 +412,8 @@ impl LinkWatch {
 
     /// Shows a link whose session refuses nothing: it is up, unless a stall goes on.
     fn show_session(&self, data: &mut WatchData) {
-        if let Some(since_ms) = data.detector.stalled_since_ms() {
-            return self.stalled(data, since_ms);
+        if let Some(since) = data.detector.stalled_since() {
+            return self.stalled(data, since);
         }
         if let Some(outage) = data.outage.recovered(Instant::now()) {
             let link = self.name();
@@ -455,7 +430,7 @@ impl LinkWatch {
             return;
         }
         data.status.state = state;
-        data.status.since_ms = self.inner.clock.steady_ms();
+        data.since = self.inner.clock.steady();
         let was_up = before == LinkState::Up;
         let is_up = state == LinkState::Up;
         if was_up != is_up {
@@ -473,12 +448,12 @@ impl LinkWatch {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SentBatch {
     pub(crate) lines: u64,
-    accepted_ms: i64,
+    accepted_at: Wall,
 }
 
 impl SentBatch {
     pub(crate) fn of(batch: &Batch) -> Self {
-        Self { lines: batch.lines(), accepted_ms: *batch.accepted_ms.start() }
+        Self { lines: batch.lines(), accepted_at: batch.accepted().first }
     }
 }
 

@@ -3,6 +3,8 @@
 
 use tokio::sync::watch;
 
+use crate::clock::Wall;
+
 pub(super) const WAITING: &str = "packetboat-waiting";
 const CLOCK: &str = "packetboat-clock";
 
@@ -11,8 +13,8 @@ const CLOCK: &str = "packetboat-clock";
 pub struct News {
     /// Its backlog. A broker does not learn it.
     pub waiting: Option<Waiting>,
-    /// The time on its clock, in ms since the Unix epoch.
-    pub clock_ms: Option<i64>,
+    /// The time on its clock.
+    pub clock: Option<Wall>,
 }
 
 /// The backlog of the node that sends a frame. It says nothing about the origin of the batch in the frame.
@@ -20,27 +22,30 @@ pub struct News {
 pub struct Waiting {
     /// The lines that wait, for all links together.
     pub lines: i64,
-    /// When the oldest of them was accepted, in ms since the Unix epoch. 0 without a backlog.
-    pub oldest_ms: i64,
+    /// When the oldest of them was accepted. 0 without a backlog.
+    pub oldest: Wall,
 }
 
 impl News {
     /// Reads the headers of a frame, and ignores those that are not valid.
     pub(super) fn read<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
-        Self { waiting: header(WAITING).and_then(Waiting::parse), clock_ms: header(CLOCK).and_then(number) }
+        Self {
+            waiting: header(WAITING).and_then(Waiting::parse),
+            clock: header(CLOCK).and_then(number).map(Wall),
+        }
     }
 
     /// The headers that tell these news.
     pub fn headers(self) -> impl Iterator<Item = (&'static str, String)> {
-        let waiting = self.waiting.map(|it| (WAITING, format!("{}:{}", it.lines, it.oldest_ms)));
-        waiting.into_iter().chain(self.clock_ms.map(|clock_ms| (CLOCK, clock_ms.to_string())))
+        let waiting = self.waiting.map(|it| (WAITING, format!("{}:{}", it.lines, it.oldest.0)));
+        waiting.into_iter().chain(self.clock.map(|clock| (CLOCK, clock.0.to_string())))
     }
 }
 
 impl Waiting {
     fn parse(text: &str) -> Option<Self> {
-        let (lines, oldest_ms) = text.split_once(':')?;
-        Some(Self { lines: number(lines)?, oldest_ms: number(oldest_ms)? })
+        let (lines, oldest) = text.split_once(':')?;
+        Some(Self { lines: number(lines)?, oldest: Wall(number(oldest)?) })
     }
 }
 
@@ -81,7 +86,7 @@ mod tests {
         let link = NewsFeed::of(&reports);
         let (mut first, none) = (link.clone(), News::default());
         assert_eq!(first.take(), none, "there was no report yet");
-        let news = News { waiting: Some(Waiting { lines: 1200, oldest_ms: 7 }), clock_ms: Some(9) };
+        let news = News { waiting: Some(Waiting { lines: 1200, oldest: Wall(7) }), clock: Some(Wall(9)) };
         reports.send_replace(news);
         assert_eq!((first.take(), first.take()), (news, none));
         assert_eq!(link.clone().take(), news, "a later connection tells it too");
@@ -92,7 +97,7 @@ mod tests {
 
     #[test]
     fn headers_carry_the_news() {
-        let news = News { waiting: Some(Waiting { lines: 1200, oldest_ms: 7 }), clock_ms: Some(9) };
+        let news = News { waiting: Some(Waiting { lines: 1200, oldest: Wall(7) }), clock: Some(Wall(9)) };
         let headers: Vec<_> = news.headers().collect();
         assert_eq!(headers, [(WAITING, "1200:7".to_owned()), (CLOCK, "9".to_owned())]);
         assert_eq!(News::read(|name| Some(&*headers.iter().find(|it| it.0 == name)?.1)), news);

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use forwarder::Wall;
 use serde::Serialize;
 use topology::model::{Agent, Mesh, Paths};
 
@@ -198,9 +199,9 @@ fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'
     }
     let origins = origins([sender]);
     missing.of_epochs(|epoch| {
-        let first_ms = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(i64::MIN);
+        let earliest = sender.epochs.get(epoch).and_then(|times| times.first_ms).unwrap_or(Wall::MIN);
         let origin = origins.get(epoch).map(String::as_str);
-        receivers.iter().any(|receiver| receiver.account.forgotten_until_ms(epoch, origin) >= Some(first_ms))
+        receivers.iter().any(|receiver| receiver.account.forgotten_until(epoch, origin) >= Some(earliest))
     })
 }
 

@@ -91,11 +91,9 @@ impl RetryArguments {
 
 impl DiscardArguments {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let accepted_before_ms = self.older_than.map(|age| {
-            Clock::system().now_ms().saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX))
-        });
+        let accepted_before = self.older_than.map(|age| Clock::system().now() - age);
         let (waiting, link) = (self.waiting, self.link.clone());
-        let selection = Selection { link, waiting, set_aside: !waiting, accepted_before_ms };
+        let selection = Selection { link, waiting, set_aside: !waiting, accepted_before_ms: accepted_before };
         Ok(change(&self.spool, selection, ChangeAction::Discard, "are discarded", self.dry_run)?)
     }
 }
@@ -140,8 +138,9 @@ pub(super) fn change_any(
 }
 
 fn describe(touched: &Touched) -> String {
-    let Touched { link, batches, lines, accepted_first_ms, accepted_last_ms } = touched;
-    let accepted = range(*accepted_first_ms, *accepted_last_ms, "");
+    let Touched { link, batches, lines, accepted_first_ms: accepted_first, accepted_last_ms: accepted_last } =
+        touched;
+    let accepted = range(*accepted_first, *accepted_last, "");
     let (lines, batches) = (grouped(*lines), grouped(*batches));
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }
@@ -184,7 +183,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
     }
     let config = Inspection::open(dir)?.config()?;
     let clock = Clock::system();
-    let spool = match Spool::open(config, clock.now_ms()) {
+    let spool = match Spool::open(config, clock.now()) {
         Err(OpenError::Owned { pid, .. }) => {
             bail!(
                 "process {pid} has the spool {} and does not answer yet: run the command again",
@@ -196,7 +195,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
     let (spool, worker) = SpoolHandle::new(spool, Arc::new(Metrics::new()?), clock.clone());
     let ended = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let changed = spool.change(change, clock.now_ms()).await;
+        let changed = spool.change(change, clock.now()).await;
         drop(spool);
         ended.await??;
         Ok(changed?)

@@ -1,11 +1,11 @@
 //! `packetboat spool replay`: sends again what the next hop confirmed, for example after Graphite lost its disk.
 
 use std::io::{self, Write as _};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use forwarder::Clock;
+use forwarder::{Clock, Wall};
 use topology::model::Pattern;
 
 use crate::cli::Failure;
@@ -15,7 +15,7 @@ use crate::figures::grouped;
 use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 
-const DAY_MS: i64 = 24 * 3600 * 1000;
+const DAY: Duration = Duration::from_secs(24 * 3600);
 const TURN_ON: &str = "give the link `hold: { for: 24h }` in the topology, and reload the agent";
 const REMOVED: &str =
     " (the topology no longer has it: add a link of that name with `hold`, reload, and replay)";
@@ -27,10 +27,10 @@ pub(in crate::cli) struct ReplayArguments {
     /// Send what the next hop confirmed from this time on: 09:10 (the last one, in UTC), "2026-12-18 09:10", or 2h
     /// for two hours ago
     #[arg(long, value_name = "TIME", value_parser = time)]
-    from: i64,
+    from: Wall,
     /// Send what it confirmed up to this time, by default now
     #[arg(long, value_name = "TIME", value_parser = time)]
-    to: Option<i64>,
+    to: Option<Wall>,
     /// Only metrics whose names match, such as 'web.**'
     #[arg(long = "match", value_name = "PATTERN", value_parser = Pattern::parse)]
     pattern: Option<Pattern>,
@@ -47,10 +47,11 @@ pub(in crate::cli) struct ReplayArguments {
 
 impl ReplayArguments {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let now_ms = Clock::system().now_ms();
-        let (from_ms, to_ms) = (self.from, self.to.unwrap_or(now_ms));
-        if to_ms < from_ms {
-            let (from, to) = (range(from_ms, from_ms, ""), range(to_ms, to_ms, ""));
+        let now = Clock::system().now();
+        let from = self.from;
+        let to = self.to.unwrap_or(now);
+        if to < from {
+            let (from, to) = (range(from, from, ""), range(to, to, ""));
             return Err(
                 anyhow::anyhow!("`--from` is {from} UTC, and `--to` is {to}: write the date too").into()
             );
@@ -58,10 +59,10 @@ impl ReplayArguments {
         let pattern = self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned());
         let only_once = !self.again;
         let replay = |only_once| ChangeAction::Replay {
-            confirmed_ms: from_ms..=to_ms,
+            confirmed_ms: from..=to,
             pattern: pattern.clone(),
             only_once,
-            until_now: to_ms >= now_ms,
+            until_now: to >= now,
         };
         let left_out = match only_once {
             true => self.lines_of(replay(false))?.saturating_sub(self.lines_of(replay(true))?),
@@ -113,7 +114,7 @@ impl ReplayArguments {
             format!(
                 "link {} holds what was confirmed {} UTC{remedy}",
                 held.link,
-                range(held.first_ms, held.last_ms, "")
+                range(held.confirmed.first, held.confirmed.last, "")
             )
         });
         bail!("there is nothing of that time to send again; {}", held.collect::<Vec<_>>().join(", "));
@@ -125,28 +126,23 @@ fn explain_left_out(lines: u64) -> Result<()> {
     Ok(writeln!(io::stdout(), "{} metrics are left out, because {why}", grouped(lines))?)
 }
 
-/// Parses a time. Returns ms since the Unix epoch.
-fn time(text: &str) -> Result<i64, &'static str> {
-    parse_time(text, Clock::system().now_ms())
+/// Parses a time.
+fn time(text: &str) -> Result<Wall, &'static str> {
+    parse_time(text, Clock::system().now())
         .ok_or("write a time in UTC, such as 09:10 or \"2026-12-18 09:10\", or a time ago, such as 2h")
 }
 
-fn parse_time(text: &str, now_ms: i64) -> Option<i64> {
+fn parse_time(text: &str, now: Wall) -> Option<Wall> {
     if let Ok(ago) = humantime::parse_duration(text) {
-        return now_ms.checked_sub(i64::try_from(ago.as_millis()).ok()?);
+        return Some(now - ago);
     }
     let is_time_of_day = text.find(':').is_some_and(|colon| colon <= 2);
-    let dated = if is_time_of_day { format!("{} {text}", day(now_ms)) } else { text.to_owned() };
+    let dated = if is_time_of_day { format!("{} {text}", day(now)) } else { text.to_owned() };
     let parsed = humantime::parse_rfc3339_weak(&dated);
     let at = parsed.or_else(|_| humantime::parse_rfc3339_weak(&format!("{dated}:00"))).ok()?;
-    let at_ms = ms(at)?;
+    let at = Wall::EPOCH + at.duration_since(UNIX_EPOCH).ok()?;
     // A time of day that is still to come was yesterday.
-    Some(if is_time_of_day && at_ms > now_ms { at_ms - DAY_MS } else { at_ms })
-}
-
-fn ms(at: SystemTime) -> Option<i64> {
-    let since: Duration = at.duration_since(UNIX_EPOCH).ok()?;
-    i64::try_from(since.as_millis()).ok()
+    Some(if is_time_of_day && at > now { at - DAY } else { at })
 }
 
 #[cfg(test)]
@@ -155,9 +151,9 @@ mod tests {
 
     #[test]
     fn a_time_is_of_today_or_yesterday_or_has_a_date() {
-        let now_ms = parse_time("2026-12-18T09:30:00Z", 0).unwrap();
+        let now_ms = parse_time("2026-12-18T09:30:00Z", Wall(0)).unwrap();
         let check = |text, expected| {
-            assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, 0).unwrap()), "{text}");
+            assert_eq!(parse_time(text, now_ms), Some(parse_time(expected, Wall(0)).unwrap()), "{text}");
         };
         check("09:10", "2026-12-18 09:10:00");
         check("09:10:30", "2026-12-18 09:10:30");

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::Wall;
 use serde::Serialize;
 
 use super::node_page::{problem_paragraphs, seconds_shown};
@@ -25,7 +26,7 @@ pub(super) struct MeshStatus {
 #[derive(Debug, Serialize)]
 struct Json<'a> {
     mesh: &'a str,
-    now_ms: i64,
+    now_ms: Wall,
     nodes: &'a BTreeMap<String, Status>,
     unreachable: &'a BTreeMap<String, String>,
     overview: &'a Overview,
@@ -44,13 +45,13 @@ impl MeshStatus {
     }
 
     pub(super) fn page(&self, screen: &Screen) -> String {
-        let Overview { mesh, now_ms, problems, nodes, .. } = &self.overview;
+        let Overview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
         let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let answered = all - self.unreachable.len();
-        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now_ms));
+        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now));
         let mut page = screen.paint(Tone::Strong, &title) + "\n" + &screen.separator();
         for found in problems {
-            page += &problem_paragraphs(&found.problem, *now_ms, screen);
+            page += &problem_paragraphs(&found.problem, *now, screen);
         }
         if !problems.is_empty() {
             page += &screen.separator();

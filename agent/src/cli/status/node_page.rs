@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use forwarder::{LinkState, Rounded};
+use forwarder::{LinkState, Rounded, Wall};
 
 use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
@@ -29,16 +29,16 @@ type Table = (&'static [&'static str], Vec<Vec<Cell>>);
 
 /// Formats everything that a node knows about itself.
 pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
-    let Status { kind, name, mesh, version, revision, now_ms, .. } = status;
+    let Status { kind, name, mesh, version, revision, now_ms: now, .. } = status;
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
     let title =
-        format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now_ms));
+        format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
     let mut page = screen.paint(Tone::Strong, &OneLine(title).to_string()) + "\n" + &screen.separator();
     if status.problems.is_empty() {
         page += &screen.paragraph((Tone::Good, "OK"), "nothing is wrong");
     }
     for problem in &status.problems {
-        page += &problem_paragraphs(problem, *now_ms, screen);
+        page += &problem_paragraphs(problem, *now, screen);
     }
     page += &screen.separator();
     page += &links(status, screen);
@@ -53,14 +53,13 @@ pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
 }
 
 /// Formats a problem, and below it the remedy.
-pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now_ms: i64, screen: &Screen) -> String {
+pub(in crate::cli) fn problem_paragraphs(problem: &Problem, now: Wall, screen: &Screen) -> String {
     let label = match problem.severity {
         Severity::Critical => (Tone::Bad, "CRITICAL"),
         Severity::Warning => (Tone::Doubtful, "WARNING"),
         Severity::Info => (Tone::Faint, "INFO"),
     };
-    let since =
-        problem.since_ms.map(|since_ms| format!(" (since {})", range(since_ms, since_ms, &day(now_ms))));
+    let since = problem.since_ms.map(|since| format!(" (since {})", range(since, since, &day(now))));
     let Problem { subject, text, remedy, .. } = problem;
     let text = format!("{subject}: {text}{}", since.unwrap_or_default());
     screen.paragraph(label, &OneLine(text).to_string())
@@ -77,13 +76,13 @@ fn links(status: &Status, screen: &Screen) -> String {
     screen.table(&LINK_HEAD, &rows)
 }
 
-fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now_ms: i64) -> Vec<Cell> {
+fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now: Wall) -> Vec<Cell> {
     let tone = match link.state {
         LinkState::Up => Tone::Good,
         LinkState::Paused => Tone::Doubtful,
         _ => Tone::Bad,
     };
-    let state = Cell::text(format!("{} {}", link.state, age(now_ms, link.since_ms))).tone(tone);
+    let state = Cell::text(format!("{} {}", link.state, age(now, link.since_ms))).tone(tone);
     let rate = Cell::number(format!("{:.0}", link.confirmed_per_second.max(0.0)));
     let Some(report) = report else {
         // The metrics wait at the other end, or nowhere.
@@ -92,7 +91,7 @@ fn dialled_link(link: &LinkShown, report: Option<&LinkReport>, now_ms: i64) -> V
         let delivered = number(link.confirmed_lines);
         return vec![name, state, none(), none(), none(), rate, delivered, none(), none(), in_flight];
     };
-    backlog(report, state, link.drain_seconds, rate, now_ms)
+    backlog(report, state, link.drain_seconds, rate, now)
 }
 
 /// A backlog that others fetch, or whose link is gone from the topology.
@@ -105,15 +104,9 @@ fn other_backlog(report: &LinkReport, status: &Status) -> Vec<Cell> {
     backlog(report, state, drain_seconds, Cell::default(), status.now_ms)
 }
 
-fn backlog(
-    report: &LinkReport,
-    state: Cell,
-    drain_seconds: Option<u64>,
-    rate: Cell,
-    now_ms: i64,
-) -> Vec<Cell> {
+fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: Cell, now: Wall) -> Vec<Cell> {
     let unless_none = |lines: i64| if lines > 0 { number(count(lines)) } else { Cell::default() };
-    let oldest = report.oldest_ms.map(|oldest_ms| age(now_ms, oldest_ms).to_string());
+    let oldest = report.oldest_ms.map(|oldest| age(now, oldest).to_string());
     let drain = drain_seconds.filter(|_| oldest.is_some()).map(|seconds| seconds_shown(seconds.max(1)));
     vec![
         Cell::text(&report.name),
@@ -136,7 +129,7 @@ fn neighbours(status: &Status) -> Table {
             false => "not yet".to_owned(),
         };
         let tone = if node.silent_since_ms.is_some() { Tone::Bad } else { Tone::Plain };
-        let oldest = node.backlog_oldest_ms.map(|oldest_ms| age(status.now_ms, oldest_ms).to_string());
+        let oldest = node.backlog_oldest_ms.map(|oldest| age(status.now_ms, oldest).to_string());
         vec![
             Cell::text(&node.name),
             Cell::text(heard).tone(tone),
@@ -206,8 +199,8 @@ fn count(lines: i64) -> u64 {
     lines.max(0).unsigned_abs()
 }
 
-pub(super) fn age(now_ms: i64, since_ms: i64) -> Rounded {
-    Rounded(Duration::from_millis((now_ms - since_ms).max(0).unsigned_abs()))
+pub(super) fn age(now: Wall, since: Wall) -> Rounded {
+    Rounded(now.since(since))
 }
 
 pub(super) fn seconds_shown(seconds: u64) -> String {
@@ -231,14 +224,14 @@ mod tests {
     fn status(kind: &str) -> Status {
         let text = |text: &str| text.to_owned();
         let (mesh, name, version) = (text("acme"), text("us-east"), text("0.1.0"));
-        Status { mesh, name, kind: kind.into(), version, now_ms: NOW_MS, ..Status::default() }
+        Status { mesh, name, kind: kind.into(), version, now_ms: Wall(NOW_MS), ..Status::default() }
     }
 
     fn link(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkShown {
         LinkShown {
             name: name.to_owned(),
             state: state.into(),
-            since_ms: NOW_MS - 2 * HOUR_MS,
+            since_ms: Wall(NOW_MS - 2 * HOUR_MS),
             drain_seconds,
             ..LinkShown::default()
         }
@@ -249,7 +242,7 @@ mod tests {
             name: name.to_owned(),
             is_configured: true,
             backlog: amount(backlog),
-            oldest_ms: (backlog > 0).then_some(NOW_MS - 2 * HOUR_MS),
+            oldest_ms: (backlog > 0).then_some(Wall(NOW_MS - 2 * HOUR_MS)),
             delivered: amount(9_000_000),
             held: amount(held),
             ..LinkReport::default()
@@ -262,7 +255,7 @@ mod tests {
             severity: Severity::Critical,
             subject: "link eu".into(),
             text: "down for 2h; 3,100,000 metrics wait".to_owned(),
-            since_ms: Some(NOW_MS - 2 * HOUR_MS),
+            since_ms: Some(Wall(NOW_MS - 2 * HOUR_MS)),
             remedy: "try `nc -vz mq 61613`".to_owned(),
             tense: Tense::Present,
         };
@@ -275,7 +268,7 @@ mod tests {
         };
         let dmz = NeighbourShown {
             name: "dmz".to_owned(),
-            last_seen_ms: NOW_MS - 5000,
+            last_seen_ms: Wall(NOW_MS - 5000),
             silent_since_ms: None,
             backlog_metrics: Some(0),
             backlog_oldest_ms: None,
@@ -292,7 +285,11 @@ mod tests {
                 share: 0.42,
                 example: "web.load".to_owned(),
             }],
-            inputs: vec![InputShown { name: "stomp".to_owned(), last_ms: NOW_MS - 1000, is_quiet: false }],
+            inputs: vec![InputShown {
+                name: "stomp".to_owned(),
+                last_ms: Wall(NOW_MS - 1000),
+                is_quiet: false,
+            }],
             spool_dir: "/spool".into(),
             forecast: ForecastShown { full_seconds, holds_seconds, ..ForecastShown::default() },
             spool,

@@ -1,7 +1,9 @@
 //! Sends held batches again.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
+use forwarder::Wall;
 use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
@@ -13,14 +15,14 @@ use crate::spool::upkeep::hold::HeldLines;
 use crate::spool::{Spool, SpoolError};
 
 /// The time of a confirmation is up to this much later than the spool says.
-const CONFIRMED_LATER_MS: i64 = 1000;
+const CONFIRMED_LATER: Duration = Duration::from_secs(1);
 /// A time that lies this far in the future is from a clock that was ahead.
-const AHEAD_MS: i64 = 60_000;
+const AHEAD: Duration = Duration::from_secs(60);
 
 /// The progress of a replay.
 #[derive(Debug, Clone)]
 pub(super) struct Replay {
-    confirmed_ms: RangeInclusive<i64>,
+    confirmed: RangeInclusive<Wall>,
     pattern: Option<Pattern>,
     only_once: bool,
     until_now: bool,
@@ -31,12 +33,11 @@ pub(super) struct Replay {
 impl Replay {
     /// The replay that `action` asks for, if it is one.
     pub(super) fn of(action: &ChangeAction) -> Result<Option<Self>, PatternError> {
-        let ChangeAction::Replay { confirmed_ms, pattern, only_once, until_now } = action else {
+        let ChangeAction::Replay { confirmed_ms: confirmed, pattern, only_once, until_now } = action else {
             return Ok(None);
         };
-        let from_ms = confirmed_ms.start().saturating_sub(CONFIRMED_LATER_MS);
         Ok(Some(Self {
-            confirmed_ms: from_ms..=*confirmed_ms.end(),
+            confirmed: *confirmed.start() - CONFIRMED_LATER..=*confirmed.end(),
             pattern: pattern.as_deref().map(Pattern::parse).transpose()?,
             only_once: *only_once,
             until_now: *until_now,
@@ -52,7 +53,7 @@ impl Replay {
     ) -> Result<Vec<FoundDelivery>, rusqlite::Error> {
         let mut selected = Vec::new();
         for found in found {
-            let is_due = self.covers(found.confirmed_ms) && !(self.only_once && self.is_repeat(&found));
+            let is_due = self.covers(found.confirmed_at) && !(self.only_once && self.is_repeat(&found));
             if is_due && !self.covers_original(db, &found)? {
                 selected.push(found);
             }
@@ -60,16 +61,16 @@ impl Replay {
         Ok(selected)
     }
 
-    fn covers(&self, at_ms: Option<i64>) -> bool {
-        let future_ms = self.confirmed_ms.end().saturating_add(AHEAD_MS);
-        at_ms.is_some_and(|at| self.confirmed_ms.contains(&at) || self.until_now && at > future_ms)
+    fn covers(&self, at: Option<Wall>) -> bool {
+        let future = *self.confirmed.end() + AHEAD;
+        at.is_some_and(|at| self.confirmed.contains(&at) || self.until_now && at > future)
     }
 
     /// Whether an earlier run has sent the lines. A replayed batch counts as accepted at the time of that run.
     fn is_repeat(&self, found: &FoundDelivery) -> bool {
         found.marks.split(' ').any(|mark| match mark.strip_prefix(MATCHED) {
             Some(matched) => self.pattern.as_ref().is_some_and(|pattern| pattern.as_str() == matched),
-            None => mark == REPLAYED && self.until_now && self.covers(Some(found.accepted_ms.0)),
+            None => mark == REPLAYED && self.until_now && self.covers(Some(found.accepted_at.first)),
         })
     }
 
@@ -78,7 +79,7 @@ impl Replay {
     fn covers_original(&self, db: &Connection, found: &FoundDelivery) -> Result<bool, rusqlite::Error> {
         let original = found.marks.split(' ').find_map(|mark| mark.strip_prefix(COPY_OF)?.parse().ok());
         let Some(original) = original.filter(|_| self.reads_lines()) else { return Ok(false) };
-        Ok(self.covers(held::confirmed_ms(db, found.link, original)?))
+        Ok(self.covers(held::confirmed_at(db, found.link, original)?))
     }
 
     /// Sets the number of lines that each of `found` would send.
@@ -114,7 +115,7 @@ impl Spool {
         replay: &mut Replay,
         found: &mut Vec<FoundDelivery>,
         is_dry_run: bool,
-        now_ms: i64,
+        now: Wall,
     ) -> Result<(), SpoolError> {
         let row = found.first().map(|first| first.link);
         let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
@@ -122,7 +123,7 @@ impl Spool {
             found.clear();
             return Ok(());
         };
-        if is_dry_run { Ok(()) } else { self.send_again(link, replay, found, now_ms) }
+        if is_dry_run { Ok(()) } else { self.send_again(link, replay, found, now) }
     }
 
     fn send_again(
@@ -130,7 +131,7 @@ impl Spool {
         link: usize,
         replay: &mut Replay,
         found: &mut [FoundDelivery],
-        now_ms: i64,
+        now: Wall,
     ) -> Result<(), SpoolError> {
         // Copies need room.
         self.make_room_of_held()?;
@@ -142,7 +143,7 @@ impl Spool {
         self.transact(|transaction| {
             found.iter_mut().try_for_each(|found| {
                 let pattern = replay.pattern.as_ref();
-                let replayed = transaction.replay((link, found.batch), pattern, &mut numbers, now_ms)?;
+                let replayed = transaction.replay((link, found.batch), pattern, &mut numbers, now)?;
                 found.lines = replayed.lines;
                 waiting.extend(replayed.is_in_place.then_some(found.batch));
                 Ok(())

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use forwarder::Wall;
 use rusqlite::Connection;
 
 use crate::spool::file::SpoolFile;
@@ -13,8 +14,8 @@ use crate::spool::{Disk, OpenError, Spool, SpoolConfig, SpoolError, tables::migr
 
 impl Spool {
     /// Like [`Spool::open`], but a full disk is no error. For the spool of a consumer.
-    pub fn open_or_wait(config: SpoolConfig, now_ms: i64) -> Result<Self, OpenError> {
-        match Self::open(config.clone(), now_ms) {
+    pub fn open_or_wait(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
+        match Self::open(config.clone(), now) {
             Err(error) if error.is_disk_full() => {
                 tracing::error!(
                     dir = %config.dir.display(), %error,
@@ -45,11 +46,11 @@ impl Spool {
     }
 
     /// Creates the file if there is room by now.
-    pub(crate) fn make_file(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(crate) fn make_file(&mut self, now: Wall) -> Result<(), SpoolError> {
         if self.disk_lacks_bytes() != Some(0) {
             return Ok(());
         }
-        match Self::open(self.config.clone(), now_ms) {
+        match Self::open(self.config.clone(), now) {
             Ok(mut opened) => {
                 // The sources know the present leases.
                 for (link, present) in opened.links.iter_mut().zip(&self.links) {

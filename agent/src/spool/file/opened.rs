@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
@@ -41,11 +41,11 @@ impl OpenedSpool {
         config: &SpoolConfig,
         limits: &SpoolLimits,
         epoch: Epoch,
-        now_ms: i64,
+        now: Wall,
     ) -> Result<Self, OpenError> {
-        let mut begun = Self::enter(file.open_database(now_ms)?, config, limits, epoch);
+        let mut begun = Self::enter(file.open_database(now)?, config, limits, epoch);
         if begun.as_ref().is_err_and(sqlite::is_corrupt) {
-            begun = Self::enter(file.replace_corrupt(now_ms, last_id(now_ms))?, config, limits, epoch);
+            begun = Self::enter(file.replace_corrupt(now, last_id(now))?, config, limits, epoch);
         }
         begun.map_err(|cause| OpenError::sqlite(&file.database(), cause))
     }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::Period;
 use parking_lot::Mutex;
 
 use crate::spool::DropReason;
@@ -13,8 +14,8 @@ use crate::spool::DropReason;
 pub(in crate::spool) struct InputLoss {
     pub(in crate::spool) reason: DropReason,
     pub(in crate::spool) lines: u64,
-    /// When the first and the last of them came, in ms since the Unix epoch.
-    pub(in crate::spool) came_ms: (i64, i64),
+    /// When the first and the last of them came.
+    pub(in crate::spool) came_at: Period,
 }
 
 /// Losses that are not written yet, one for each reason.
@@ -29,7 +30,7 @@ impl PendingLosses {
         let mut losses = self.0.lock();
         let all = losses.entry(loss.reason).or_insert(InputLoss { lines: 0, ..loss });
         all.lines += loss.lines;
-        all.came_ms = (all.came_ms.0.min(loss.came_ms.0), all.came_ms.1.max(loss.came_ms.1));
+        all.came_at = all.came_at.join(loss.came_at);
     }
 
     pub(super) fn take(&self) -> Vec<InputLoss> {

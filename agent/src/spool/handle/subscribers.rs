@@ -14,7 +14,7 @@ use std::time::Duration;
 use forwarder::log_throttle::Summary;
 use forwarder::{
     Batch, Clock, Lane, Lease, LeaseKey, LeaseOwner as _, LinkObserver, LogThrottle, RestRule, Source,
-    SourceEnd,
+    SourceEnd, Wall,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
@@ -73,7 +73,7 @@ struct Shared {
 pub struct Delivery {
     key: LeaseKey,
     lines: u64,
-    accepted_ms: i64,
+    accepted_at: Wall,
     of: Subscribers,
     leased_at: Instant,
     /// Whether a subscriber took it before and did not acknowledge it.
@@ -161,14 +161,12 @@ impl Subscribers {
         let batch = lease.batch().clone();
         let key = lease.end();
         let is_redelivered = self.shared.leases.has_come_back(key);
-        let (lines, accepted_ms) = (batch.lines(), *batch.accepted_ms.start());
-        let (of, leased_at) = (self.clone(), Instant::now());
         let delivery = Delivery {
             key,
-            lines,
-            accepted_ms,
-            of,
-            leased_at,
+            lines: batch.lines(),
+            accepted_at: batch.accepted().first,
+            of: self.clone(),
+            leased_at: Instant::now(),
             is_redelivered,
             is_delivered: false,
             has_ended: false,
@@ -181,8 +179,7 @@ impl Subscribers {
 
 impl Shared {
     fn confirmed(&self, delivery: &Delivery) {
-        let age_ms = self.clock.now_ms().saturating_sub(delivery.accepted_ms);
-        let age = Duration::from_millis(u64::try_from(age_ms).unwrap_or(0));
+        let age = self.clock.now().since(delivery.accepted_at);
         self.observer.confirmed(delivery.lines, delivery.leased_at.elapsed(), age);
     }
 }
@@ -320,7 +317,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_ack_confirms_a_batch_once_it_is_committed() {
         let dir = tempfile::tempdir().unwrap();
-        let spool = Spool::open(SpoolConfig::for_test(dir.path()), 0).unwrap();
+        let spool = Spool::open(SpoolConfig::for_test(dir.path()), Wall(0)).unwrap();
         let (handle, worker) = SpoolHandle::new(spool, Arc::new(Metrics::new().unwrap()), Clock::system());
         let mut tasks = tokio::task::JoinSet::new();
         tasks.spawn(worker.run_here());

@@ -115,7 +115,7 @@ impl SpoolThread {
             self.commit(&mut Group { acks, ..Group::default() })?;
         }
         // If there is no room for the file, the log says so.
-        self.spool.put_back_if_gone(self.clock.now_ms())
+        self.spool.put_back_if_gone(self.clock.now())
     }
 
     /// Waits for a command. Does not wait while a salvage can go on.
@@ -131,7 +131,7 @@ impl SpoolThread {
 
     /// Copies the next slice from a corrupt file, if there is one. Commands and slices take turns.
     fn salvage(&mut self) -> Result<(), SpoolError> {
-        self.is_salvaging = match self.spool.salvage(self.clock.now_ms()) {
+        self.is_salvaging = match self.spool.salvage(self.clock.now()) {
             Ok(goes_on) => goes_on,
             Err(error) => self.recover(error).map(|()| true)?,
         };
@@ -190,7 +190,7 @@ impl SpoolThread {
                     done
                 }
                 Command::Tick => {
-                    let done = self.spool.look_after(self.clock.now_ms(), || !self.inbox.is_empty());
+                    let done = self.spool.look_after(self.clock.read(), || !self.inbox.is_empty());
                     self.tell_full();
                     done
                 }
@@ -280,7 +280,7 @@ impl SpoolThread {
         for sealed in appending.flat_map(Entry::all_sealed) {
             let lines = sealed.inputs[Input::Udp as usize].into();
             let reason = DropReason::SpoolFull;
-            self.pending_losses.add(InputLoss { reason, lines, came_ms: sealed.accepted_ms });
+            self.pending_losses.add(InputLoss { reason, lines, came_at: sealed.accepted_at });
         }
         if group.answer_appending(refusal) {
             self.failures.send_replace(());
@@ -316,7 +316,7 @@ impl SpoolThread {
         if excess.is_some() {
             self.spool.claim_growth()?;
         }
-        let (now_ms, held_excess) = (self.clock.now_ms(), self.spool.held_excess_bytes());
+        let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());
         let (new, duplicates) = self.spool.transact(|transaction| {
             let acknowledged = entries().flat_map(|entry| &entry.ends).filter_map(Delivery::acknowledged);
             let acknowledged = acknowledged.map(|(link, rows)| (link, rows, Verdict::Delivered));
@@ -326,14 +326,14 @@ impl SpoolThread {
             let mut confirmed = None;
             for (link, rows, verdict) in joined(acks.chain(acknowledged).collect()) {
                 if !matches!(verdict, Verdict::SetAside(_)) && confirmed.replace(link) != Some(link) {
-                    transaction.note_confirmed(link, now_ms)?;
+                    transaction.note_confirmed(link, now)?;
                 }
                 transaction.settle(link, rows, &verdict)?;
             }
             if let Some((excess, incoming)) = &excess {
                 transaction.drop_held_excess(held_excess)?;
-                transaction.drop_excess(*excess, now_ms)?;
-                transaction.drop_excess_of_links(incoming, now_ms)?;
+                transaction.drop_excess(*excess, now)?;
+                transaction.drop_excess_of_links(incoming, now)?;
             }
             let (mut new, mut duplicates) = (Vec::new(), Vec::new());
             for entry in entries() {
@@ -361,7 +361,7 @@ impl SpoolThread {
     fn lease(&mut self) -> Result<(), SpoolError> {
         for request in self.lease_requests.take(|request| self.can_lease(request)) {
             let Some(link) = request.link.number() else { continue };
-            let read = self.spool.read_ahead(link, request.lane, self.clock.now_ms());
+            let read = self.spool.read_ahead(link, request.lane, self.clock.read());
             read.or_else(|error| self.recover(error))?;
             // If nobody waits any more, the batches stay ready for the next source.
             request.reply.send(()).ok();
@@ -384,8 +384,8 @@ impl SpoolThread {
                 Ok(())
             }
             SpoolError::Corrupt(cause) => {
-                self.spool.replace_corrupt(self.clock.now_ms(), cause)?;
-                self.spool.look_for_setback(self.clock.now_ms()).or_else(|error| self.recover(error))
+                self.spool.replace_corrupt(self.clock.now(), cause)?;
+                self.spool.look_for_setback(self.clock.now()).or_else(|error| self.recover(error))
             }
             SpoolError::Fatal(_) | SpoolError::Open(_) => Err(error),
         }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Wall};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::spool::sqlite::optional_time;
 use crate::spool::tables::seen::{self, Blocks};
 use crate::spool::{Inspection, Number, OpenError};
 
@@ -21,24 +22,24 @@ pub struct NumberAccount {
     /// The times of each epoch of the records, by its public name.
     #[serde(default)]
     pub epochs: BTreeMap<String, EpochTimes>,
-    /// The origins of which the spool has forgotten whole epochs. No batch of these was accepted after this time, in ms by
+    /// The origins of which the spool has forgotten whole epochs. No batch of these was accepted after this time, by
     /// the origin's clock. The empty name stands for all origins.
     #[serde(default)]
-    pub forgotten_ms: BTreeMap<String, i64>,
+    pub forgotten_ms: BTreeMap<String, Wall>,
 }
 
-/// The times of an epoch at one node, in ms by the clock of its origin.
+/// The times of an epoch at one node, by the clock of its origin.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct EpochTimes {
     /// No batch in the records `confirmed by` was accepted earlier.
-    pub first_ms: Option<i64>,
+    pub first_ms: Option<Wall>,
     /// The node may have taken and forgotten batches of the epoch that were accepted up to this time.
-    pub forgotten_ms: Option<i64>,
+    pub forgotten_ms: Option<Wall>,
 }
 
 impl NumberAccount {
     /// The time up to which the node may have taken batches of an epoch and forgotten them with the whole epoch.
-    pub fn forgotten_until_ms(&self, epoch: &str, origin: Option<&str>) -> Option<i64> {
+    pub fn forgotten_until(&self, epoch: &str, origin: Option<&str>) -> Option<Wall> {
         match (self.epochs.get(epoch), origin) {
             (Some(times), _) => times.forgotten_ms,
             (None, Some(origin)) => {
@@ -92,10 +93,13 @@ impl Inspection {
         let mut epochs =
             read.prepare("SELECT epoch, min(first_ms), max(forgotten_ms) FROM seen GROUP BY epoch")?;
         let epochs = epochs.query_map([], |row| {
-            Ok((public(Epoch(row.get(0)?)), EpochTimes { first_ms: row.get(1)?, forgotten_ms: row.get(2)? }))
+            Ok((
+                public(Epoch(row.get(0)?)),
+                EpochTimes { first_ms: optional_time(row, 1)?, forgotten_ms: optional_time(row, 2)? },
+            ))
         })?;
         let mut forgotten = read.prepare("SELECT origin, until_ms FROM forgotten")?;
-        let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, Wall(row.get(1)?))))?;
         Ok(NumberAccount {
             epochs: epochs.collect::<Result<_, _>>()?,
             forgotten_ms: forgotten.collect::<Result<_, _>>()?,

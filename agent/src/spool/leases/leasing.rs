@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
-use forwarder::{Lane, LeaseOwner};
+use forwarder::{Lane, LeaseOwner, Reading};
 use rusqlite::params;
 
 use crate::spool::leases::recent::RecentBatches;
@@ -17,12 +17,12 @@ const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
 
 impl Spool {
     /// Reads batches ahead for the source of a lane of link number `link`. It drops those that have expired at
-    /// `now_ms`, so that no link is quicker than its `max_age`.
+    /// `now`, so that no link is quicker than its `max_age`.
     pub(in crate::spool) fn read_ahead(
         &mut self,
         link: usize,
         lane: Lane,
-        now_ms: i64,
+        now: Reading,
     ) -> Result<(), SpoolError> {
         let leases = Arc::clone(&self.links[link].leases);
         let before = leases.needed_before(lane);
@@ -37,7 +37,7 @@ impl Spool {
             let weight =
                 |it: &LeasedBatch| it.batch.raw_bytes() + it.batch.parts.len() * BATCH_OVERHEAD_BYTES;
             bytes += leased.iter().map(weight).sum::<usize>().max(BATCH_OVERHEAD_BYTES);
-            match self.drop_expired_of(link, &leased, now_ms) {
+            match self.drop_expired_of(link, &leased, now) {
                 Ok(false) => leases.keep_ready(lane, leased),
                 dropped => {
                     // The next read finds the batches that are left.
@@ -46,7 +46,7 @@ impl Spool {
                 }
             }
         }
-        self.drop_damaged(now_ms)
+        self.drop_damaged(now.wall)
     }
 
     /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,

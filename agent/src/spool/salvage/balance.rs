@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forwarder::{Period, Wall};
 use rusqlite::Connection;
 
 use super::UNKNOWN_ORIGIN;
@@ -34,13 +35,9 @@ struct Correction {
     dropped: Amount,
 }
 
-/// Balances the tallies of each link within `tx`, the transaction that ends a salvage at `at_ms`. The lost
-/// metrics were accepted roughly within the time `accepted_ms`. Returns the sum of the losses of all links.
-pub(crate) fn balance(
-    tx: &Connection,
-    at_ms: i64,
-    accepted_ms: (i64, i64),
-) -> Result<Amount, rusqlite::Error> {
+/// Balances the tallies of each link within `tx`, the transaction that ends a salvage at `at`. The lost
+/// metrics were accepted roughly within the time `accepted_at`. Returns the sum of the losses of all links.
+pub(crate) fn balance(tx: &Connection, at: Wall, accepted_at: Period) -> Result<Amount, rusqlite::Error> {
     let mut tallies = Tallies::default();
     let mut lost = Amount::default();
     let all = read(tx)?;
@@ -59,7 +56,7 @@ pub(crate) fn balance(
         tallies.add(*link, origin, Account::Dropped(DropReason::Corrupt), dropped);
         if dropped.lines > 0 {
             let (origin, reason) = (Arc::clone(origin), DropReason::Corrupt);
-            losses::add(tx, *link, &Dropped { origin, reason, amount: dropped, accepted_ms, at_ms })?;
+            losses::add(tx, *link, &Dropped { origin, reason, amount: dropped, accepted_at, at })?;
         }
         lost = lost.plus(dropped);
         let by_links = accepted_by_links.entry(origin).or_default();

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use forwarder::Epoch;
 use forwarder::crc::crc32c;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::types::Value;
 use rusqlite::{Connection, OptionalExtension, params};
 
@@ -30,7 +30,7 @@ pub(super) struct Row {
     queue: Option<i64>,
     lines: i64,
     stored_bytes: i64,
-    accepted_ms: (i64, i64),
+    accepted_at: Period,
 }
 
 /// The source of a batch's origin and epoch.
@@ -88,7 +88,7 @@ pub(super) fn read(from: &Connection, id: i64) -> Result<Option<FoundBatch>, Dam
             queue: row.get("queue")?,
             lines: row.get("lines")?,
             stored_bytes: row.get("stored_bytes")?,
-            accepted_ms: (row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
+            accepted_at: Period::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
         };
         Ok((found, row.get::<_, u32>("checksum")?))
     });
@@ -106,20 +106,20 @@ fn read_body(from: &Connection, id: i64) -> Option<Vec<u8>> {
 /// A batch that was copied into the new file.
 pub(super) struct Copied {
     pub(super) lines: u64,
-    pub(super) accepted_ms: (i64, i64),
+    pub(super) accepted_at: Period,
     pub(super) bytes: u64,
     pub(super) waits_for: Vec<i64>,
     pub(super) set_aside: Vec<(i64, String)>,
 }
 
 impl Row {
-    /// Makes the row of batch `id` from its body, if that is intact. The batch counts as accepted at `now_ms`, so that
+    /// Makes the row of batch `id` from its body, if that is intact. The batch counts as accepted at `now`, so that
     /// `max_age` drops nothing on a guess.
     pub(super) fn of_body(
         from: &Connection,
         id: i64,
         numbers: &mut NewNumbers,
-        now_ms: i64,
+        now: Wall,
     ) -> Option<FoundBatch> {
         let bytes = read_body(from, id)?;
         let Content { encoding, lines, raw_bytes, timestamps } = Content::of(&bytes)?;
@@ -129,7 +129,7 @@ impl Row {
         let names = [id, 0, 0, seq.into()];
         let body =
             [lines, raw_bytes.into(), stored_bytes, schema::encoding_to_row(encoding), crc32c(&bytes).into()];
-        let times = [now_ms, now_ms, timestamps.0, timestamps.1];
+        let times = [now.0, now.0, timestamps.0, timestamps.1];
         let columns = names.into_iter().chain(body).chain(times).map(Value::Integer);
         let row = Self {
             id,
@@ -140,7 +140,7 @@ impl Row {
             queue: None,
             lines,
             stored_bytes,
-            accepted_ms: (now_ms, now_ms),
+            accepted_at: Period::at(now),
         };
         Some(FoundBatch::Whole(row, bytes))
     }
@@ -177,7 +177,7 @@ impl Row {
         }
         Ok(Copied {
             lines: self.lines.unsigned_abs(),
-            accepted_ms: self.accepted_ms,
+            accepted_at: self.accepted_at,
             bytes: bytes.len() as u64,
             waits_for,
             set_aside,
@@ -193,7 +193,7 @@ impl Row {
         tx: &Connection,
         links: &[KnownLink<'_>],
         tallies: &mut Tallies,
-        at_ms: i64,
+        at: Wall,
     ) -> Result<i64, rusqlite::Error> {
         let (origin, epoch) = self.identity(from, epoch, tx)?;
         let sent_as = self.part_of.as_deref().and_then(|number| {
@@ -203,10 +203,10 @@ impl Row {
         let (epoch, seq) = sent_as.unwrap_or((epoch, self.seq));
         seen::note_lost(tx, epoch, seq)?;
         let deliveries = deliveries::find(from, tx, links, self.id, self.queue, None)?;
-        let (reason, amount, accepted_ms) = (DropReason::Corrupt, self.amount(), self.accepted_ms);
+        let (reason, amount, accepted_at) = (DropReason::Corrupt, self.amount(), self.accepted_at);
         for (link, ..) in &deliveries {
             tallies.transfer(*link, &origin, Account::Salvage, Account::Dropped(reason), amount);
-            let dropped = Dropped { origin: Arc::clone(&origin), reason, amount, accepted_ms, at_ms };
+            let dropped = Dropped { origin: Arc::clone(&origin), reason, amount, accepted_at, at };
             losses::add(tx, *link, &dropped)?;
         }
         Ok(self.lines * i64::try_from(deliveries.len()).unwrap_or(i64::MAX))

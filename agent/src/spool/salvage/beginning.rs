@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use forwarder::Wall;
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
@@ -40,7 +41,7 @@ pub(in crate::spool) fn begin(
     into: &mut Connection,
     name: &str,
     last: i64,
-    now_ms: i64,
+    now: Wall,
 ) -> Result<(), rusqlite::Error> {
     // A mended table no longer shows that it lacks rows.
     let has_all_rows = open(corrupt)?.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok();
@@ -66,7 +67,7 @@ pub(in crate::spool) fn begin(
     }
     // Either of the two tells how many lines a lost batch had.
     if !has_all_rows && !has_all_tallies {
-        losses::add_uncounted(&tx, now_ms)?;
+        losses::add_uncounted(&tx, now)?;
     }
     copy_table(&from, &tx, "SELECT * FROM reject ORDER BY id DESC", "reject", REJECTS_BYTES_MAX)?;
     // The salvage counts the backlog and the set-aside batches again while it copies them.

@@ -74,7 +74,7 @@ impl DeadLetters {
         for dead_letter in dead_letters {
             let line = &dead_letter.line;
             db.prepare_cached(INSERT)?.execute(params![
-                dead_letter.at_ms,
+                dead_letter.at.0,
                 dead_letter.from.input.as_str(),
                 &*dead_letter.from.peer,
                 dead_letter.reason,

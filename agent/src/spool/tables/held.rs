@@ -1,5 +1,8 @@
 //! Finds held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
 
+use std::time::Duration;
+
+use forwarder::Wall;
 use rusqlite::{Connection, OptionalExtension, Row};
 
 /// The mark of a delivery that a replay has added. It stays while the link holds the batch.
@@ -17,9 +20,9 @@ pub(crate) fn mark(tx: &Connection, link: i64, batch: i64, marks: &str) -> Resul
 }
 
 /// When the next hop confirmed a batch, if the link holds it.
-pub(crate) fn confirmed_ms(db: &Connection, link: i64, batch: i64) -> Result<Option<i64>, rusqlite::Error> {
+pub(crate) fn confirmed_at(db: &Connection, link: i64, batch: i64) -> Result<Option<Wall>, rusqlite::Error> {
     let sql = "SELECT confirmed_ms FROM delivery WHERE link = ?1 AND state = 2 AND batch = ?2";
-    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0)).optional()
+    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0).map(Wall)).optional()
 }
 
 /// The batches that a link holds, in stored bytes.
@@ -29,8 +32,10 @@ pub(crate) fn bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> 
 }
 
 /// How long the batches of a link are held, if the file knows it. The time outlives the link.
-pub(crate) fn time_ms(db: &Connection, link: i64) -> Result<Option<i64>, rusqlite::Error> {
-    db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?.query_row([link], |row| row.get(0))
+pub(crate) fn time(db: &Connection, link: i64) -> Result<Option<Duration>, rusqlite::Error> {
+    let mut read = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
+    let ms: Option<i64> = read.query_row([link], |row| row.get(0))?;
+    Ok(ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
 }
 
 /// A held batch.
@@ -38,8 +43,8 @@ pub(crate) fn time_ms(db: &Connection, link: i64) -> Result<Option<i64>, rusqlit
 pub(crate) struct HeldBatch {
     pub(crate) batch: i64,
     pub(crate) link: i64,
-    /// When the next hop confirmed it, in ms since the Unix epoch.
-    pub(crate) confirmed_ms: i64,
+    /// When the next hop confirmed it.
+    pub(crate) confirmed_at: Wall,
     /// The latest timestamp of its lines, in seconds since the Unix epoch.
     pub(crate) timestamp_max: i64,
 }
@@ -53,7 +58,12 @@ pub(crate) fn oldest(db: &Connection, links: &[i64]) -> Result<Option<HeldBatch>
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
         let held = |row: &Row<'_>| {
-            Ok(HeldBatch { batch: row.get(0)?, link, confirmed_ms: row.get(1)?, timestamp_max: row.get(2)? })
+            Ok(HeldBatch {
+                batch: row.get(0)?,
+                link,
+                confirmed_at: Wall(row.get(1)?),
+                timestamp_max: row.get(2)?,
+            })
         };
         let first = first.query_row([link], held).optional()?;
         oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);

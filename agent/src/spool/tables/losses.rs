@@ -8,7 +8,9 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use forwarder::{Period, Wall};
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +20,7 @@ use crate::spool::tables::tally::NODE;
 /// The most entries to keep. Beyond that the oldest are deleted.
 const KEPT_MAX: i64 = 1000;
 /// A drop within this time of the last one belongs to the same loss.
-const GAP_MS: i64 = 10 * 60 * 1000;
+const GAP: Duration = Duration::from_secs(10 * 60);
 
 /// Why metrics were dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -90,7 +92,7 @@ impl fmt::Display for DropReason {
     }
 }
 
-/// An entry of the list. Times are in ms since the Unix epoch. They are 0 if a damaged file no longer tells them.
+/// An entry of the list. Its times are [`Wall::EPOCH`] if a damaged file no longer tells them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// The link that lost them; empty if they were never accepted, or if it is unknown.
@@ -98,17 +100,17 @@ pub struct Loss {
     /// A [`DropReason`].
     pub reason: String,
     /// When the first of them were dropped.
-    pub began_ms: i64,
+    pub began_ms: Wall,
     /// When the last of them were dropped.
-    pub ended_ms: i64,
+    pub ended_ms: Wall,
     /// Batches.
     pub batches: i64,
     /// Metrics; 0 if a damaged file no longer tells how many.
     pub lines: i64,
     /// When the first lost metric was accepted.
-    pub accepted_first_ms: i64,
+    pub accepted_first_ms: Wall,
     /// When the last lost metric was accepted.
-    pub accepted_last_ms: i64,
+    pub accepted_last_ms: Wall,
 }
 
 /// Metrics of one origin that are dropped together.
@@ -117,41 +119,42 @@ pub(crate) struct Dropped {
     pub(crate) origin: Arc<str>,
     pub(crate) reason: DropReason,
     pub(crate) amount: Amount,
-    /// When the first and the last of them were accepted, in ms since the Unix epoch.
-    pub(crate) accepted_ms: (i64, i64),
-    /// When they are dropped, in ms since the Unix epoch.
-    pub(crate) at_ms: i64,
+    /// When the first and the last of them were accepted.
+    pub(crate) accepted_at: Period,
+    /// When they are dropped.
+    pub(crate) at: Wall,
 }
 
 /// Adds a drop of the link in row `link` to the latest loss, or begins a new loss.
 pub(crate) fn add(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let Dropped { reason, amount, accepted_ms, at_ms, .. } = dropped;
+    let Dropped { reason, amount, accepted_at, at, .. } = dropped;
     let reason = reason.as_str();
-    let (batches, lines) = (amount.batches, amount.lines);
+    let Amount { batches, lines, .. } = amount;
+    let Period { first, last } = accepted_at;
     let goes_on = tx
         .prepare_cached(
             "UPDATE loss SET began_ms = min(began_ms, ?3), ended_ms = max(ended_ms, ?3),
                  batches = batches + ?4, lines = lines + ?5,
                  accepted_first_ms = min(accepted_first_ms, ?6), accepted_last_ms = max(accepted_last_ms, ?7)
              WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 ORDER BY id DESC LIMIT 1)
-               AND ended_ms >= ?3 - ?8",
+               AND ended_ms >= ?8",
         )?
-        .execute(params![link, reason, at_ms, batches, lines, accepted_ms.0, accepted_ms.1, GAP_MS])?;
+        .execute(params![link, reason, at.0, batches, lines, first.0, last.0, (*at - GAP).0])?;
     if goes_on == 0 {
         tx.prepare_cached(
             "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
              VALUES (?1, ?2, ?3, ?3, ?4, ?5, ?6, ?7)",
         )?
-        .execute(params![link, reason, at_ms, batches, lines, accepted_ms.0, accepted_ms.1])?;
+        .execute(params![link, reason, at.0, batches, lines, first.0, last.0])?;
         tx.execute("DELETE FROM loss WHERE id <= ?1", [tx.last_insert_rowid() - KEPT_MAX])?;
     }
     Ok(())
 }
 
 /// Lists that damage may have cost metrics which nothing counts any more.
-pub(crate) fn add_uncounted(tx: &Connection, at_ms: i64) -> Result<(), rusqlite::Error> {
+pub(crate) fn add_uncounted(tx: &Connection, at: Wall) -> Result<(), rusqlite::Error> {
     let (reason, amount) = (DropReason::Corrupt, Amount::default());
-    add(tx, NODE, &Dropped { origin: Arc::default(), reason, amount, accepted_ms: (0, 0), at_ms })
+    add(tx, NODE, &Dropped { origin: Arc::default(), reason, amount, accepted_at: Period::default(), at })
 }
 
 /// Lists the drops that the tallies count and that a damaged list lacks.
@@ -168,33 +171,33 @@ pub(crate) fn restore(tx: &Connection) -> Result<(), rusqlite::Error> {
 
 /// Takes a drop off the list, because the metrics turned out to be delivered.
 pub(crate) fn take_back(tx: &Connection, link: i64, dropped: &Dropped) -> Result<(), rusqlite::Error> {
-    let Dropped { reason, amount, at_ms, .. } = dropped;
+    let Dropped { reason, amount, at, .. } = dropped;
     tx.prepare_cached(
         "UPDATE loss SET batches = batches - ?4, lines = lines - ?5
          WHERE id = (SELECT id FROM loss WHERE link = ?1 AND reason = ?2 AND ?3 BETWEEN began_ms AND ended_ms
                      ORDER BY id DESC LIMIT 1)",
     )?
-    .execute(params![link, reason.as_str(), at_ms, amount.batches, amount.lines])?;
+    .execute(params![link, reason.as_str(), at.0, amount.batches, amount.lines])?;
     tx.prepare_cached("DELETE FROM loss WHERE lines <= 0 AND link = ?1")?.execute([link])?;
     Ok(())
 }
 
-/// The losses that ended at `since_ms` or later, newest first.
-pub(crate) fn since(db: &Connection, since_ms: i64) -> Result<Vec<Loss>, rusqlite::Error> {
+/// The losses that ended at `since` or later, newest first.
+pub(crate) fn since(db: &Connection, since: Wall) -> Result<Vec<Loss>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT coalesce(name, ''), reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms
          FROM loss LEFT JOIN link ON link.id = loss.link WHERE ended_ms >= ?1 ORDER BY loss.id DESC",
     )?;
-    let losses = statement.query_map([since_ms], |row| {
+    let losses = statement.query_map([since.0], |row| {
         Ok(Loss {
             link: row.get(0)?,
             reason: row.get(1)?,
-            began_ms: row.get(2)?,
-            ended_ms: row.get(3)?,
+            began_ms: Wall(row.get(2)?),
+            ended_ms: Wall(row.get(3)?),
             batches: row.get(4)?,
             lines: row.get(5)?,
-            accepted_first_ms: row.get(6)?,
-            accepted_last_ms: row.get(7)?,
+            accepted_first_ms: Wall(row.get(6)?),
+            accepted_last_ms: Wall(row.get(7)?),
         })
     })?;
     losses.collect()

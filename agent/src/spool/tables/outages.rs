@@ -1,14 +1,15 @@
 //! The list of outages in the spool's file. Its length is bounded.
 
-use rusqlite::{Connection, params};
+use forwarder::Wall;
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 /// The most outages to keep. Beyond that the oldest are deleted.
 pub(crate) const KEPT_MAX: usize = 300;
 
-/// A time in which a link carried nothing. Times are in ms since the Unix epoch.
+/// A time in which a link carried nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outage {
+pub struct Outage<Time = Wall> {
     /// The name of the link.
     pub link: String,
     /// The last state of the link before it was up again: `down`, `stalled` or `refused`.
@@ -16,13 +17,28 @@ pub struct Outage {
     /// The last error of the link.
     pub error: Option<String>,
     /// When the link stopped carrying metrics.
-    pub began_ms: i64,
+    pub began_ms: Time,
     /// When the link was up again. `None` while the outage lasts.
-    pub ended_ms: Option<i64>,
+    pub ended_ms: Option<Time>,
     /// When the metrics had left that waited because of it.
-    pub drained_ms: Option<i64>,
+    pub drained_ms: Option<Time>,
     /// The most metrics that waited.
     pub waited_lines: i64,
+}
+
+impl<Time: Copy> Outage<Time> {
+    /// The same outage on another clock.
+    pub(crate) fn map<Other>(&self, time: impl Fn(Time) -> Other) -> Outage<Other> {
+        Outage {
+            link: self.link.clone(),
+            state: self.state.clone(),
+            error: self.error.clone(),
+            began_ms: time(self.began_ms),
+            ended_ms: self.ended_ms.map(&time),
+            drained_ms: self.drained_ms.map(&time),
+            waited_lines: self.waited_lines,
+        }
+    }
 }
 
 /// Writes new outages, and replaces those that are known. `outages` has all of their links that are not drained yet, because a step
@@ -35,17 +51,16 @@ pub(crate) fn write(tx: &Connection, outages: &[Outage]) -> Result<(), rusqlite:
         "INSERT OR REPLACE INTO outage (link, began_ms, ended_ms, drained_ms, state, error, waited)
          VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",
     )?;
-    for it in outages {
-        let (began_ms, ended_ms, drained_ms) = (it.began_ms, it.ended_ms, it.drained_ms);
-        write.execute(params![
+    for it in outages.iter().map(|it| it.map(|time| time.0)) {
+        write.execute((
             it.link,
-            began_ms,
-            ended_ms,
-            drained_ms,
+            it.began_ms,
+            it.ended_ms,
+            it.drained_ms,
             it.state,
             it.error,
-            it.waited_lines
-        ])?;
+            it.waited_lines,
+        ))?;
     }
     tx.execute(
         "DELETE FROM outage
@@ -61,7 +76,7 @@ pub(crate) fn all(db: &Connection) -> Result<Vec<Outage>, rusqlite::Error> {
         "SELECT link, began_ms, ended_ms, drained_ms, state, error, waited FROM outage ORDER BY began_ms DESC",
     )?;
     let outages = statement.query_map([], |row| {
-        Ok(Outage {
+        let outage = Outage {
             link: row.get(0)?,
             began_ms: row.get(1)?,
             ended_ms: row.get(2)?,
@@ -69,7 +84,8 @@ pub(crate) fn all(db: &Connection) -> Result<Vec<Outage>, rusqlite::Error> {
             state: row.get(4)?,
             error: row.get(5)?,
             waited_lines: row.get(6)?,
-        })
+        };
+        Ok(outage.map(Wall))
     })?;
     outages.collect()
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use forwarder::Wall;
 use forwarder::sink::prometheus::SampleFault;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -31,10 +32,10 @@ pub struct Refusal {
     pub reason: String,
     /// Their number.
     pub lines: i64,
-    /// The time of the first sample, in ms since the Unix epoch.
-    pub first_ms: i64,
+    /// The time of the first sample.
+    pub first_ms: Wall,
     /// The time of the last one.
-    pub last_ms: i64,
+    pub last_ms: Wall,
 }
 
 /// The refusals of the link in row `link`, the largest first.
@@ -42,9 +43,16 @@ pub(crate) fn read(db: &Connection, link: i64) -> Result<Vec<Refusal>, rusqlite:
     let mut sums = db.prepare_cached(SUMS)?;
     let sums = sums.query_map([link], |row| {
         let fault = row.get_ref(0)?.as_str_or_null()?.and_then(SampleFault::of_reason);
-        let [first_ms, last_ms] = [row.get(3)?, row.get(4)?].map(|seconds: i64| seconds.saturating_mul(1000));
+        let [earliest, latest] =
+            [row.get(3)?, row.get(4)?].map(|seconds: i64| Wall(seconds.saturating_mul(1000)));
         let (site, lines) = (row.get(1)?, row.get(2)?);
-        Ok(fault.map(|fault| Refusal { site, reason: fault.name().to_owned(), lines, first_ms, last_ms }))
+        Ok(fault.map(|fault| Refusal {
+            site,
+            reason: fault.name().to_owned(),
+            lines,
+            first_ms: earliest,
+            last_ms: latest,
+        }))
     })?;
     sums.filter_map(Result::transpose).take(SUMS_MAX).collect()
 }

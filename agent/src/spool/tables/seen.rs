@@ -12,12 +12,12 @@ mod bounds;
 mod contents;
 mod sources;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Period};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::spool::Number;
 pub use blocks::Blocks;
-pub(crate) use bounds::{ANY_ORIGIN, epochs_max, latest_possible_ms, note_forgotten};
+pub(crate) use bounds::{ANY_ORIGIN, epochs_max, latest_possible, note_forgotten};
 use sources::Sources;
 
 /// Epochs of an origin in which missing batches are counted: the present one, and the one
@@ -42,9 +42,6 @@ pub(crate) const FORGOTTEN: &str = "forgotten from ";
 pub(crate) const VIA: &str = "via ";
 /// Before the name of a record: the batches that came back to this node.
 pub(crate) const AGAIN: &str = "again ";
-
-/// When the first and the last line of some batches were accepted, in ms by the clock of their origin.
-pub(crate) type AcceptedMs = (i64, i64);
 
 /// The relation of a batch from another node to those that came before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,11 +72,6 @@ pub(crate) fn source_of(record: &str) -> Option<&str> {
     (name.starts_with(VIA) || !name.contains(' ')).then_some(name)
 }
 
-/// The time that covers both times.
-pub(crate) fn spanned(one: Option<AcceptedMs>, other: Option<AcceptedMs>) -> Option<AcceptedMs> {
-    one.into_iter().chain(other).reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
-}
-
 impl SeenBatches {
     /// Counts the rows in the file of a spool with this limit.
     pub(crate) fn count(db: &Connection, max_size_bytes: u64) -> Result<Self, rusqlite::Error> {
@@ -105,14 +97,14 @@ impl SeenBatches {
         records: [&str; 2],
         number: &Number,
         content: u32,
-        accepted_ms: AcceptedMs,
+        accepted_at: Period,
     ) -> Result<Arrival, rusqlite::Error> {
         let is_known = is_in(tx, records[0], number)? || is_in(tx, records[1], number)?;
         let is_same = is_known && (contents::has(tx, number, content)? || is_in(tx, UNCHECKED, number)?);
         if is_same && !was_lost(tx, number)? {
             return Ok(Arrival::Duplicate);
         }
-        self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_ms))?;
+        self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_at))?;
         let bytes = contents::add(tx, number, content, self.content_growth)?;
         self.content_growth += bytes;
         self.sources.resize(number.epoch, 0, bytes);
@@ -127,9 +119,9 @@ impl SeenBatches {
         record: &str,
         epoch: Epoch,
         seqs: &[u64],
-        accepted_ms: Option<AcceptedMs>,
+        accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
-        self.sources.meet(tx, epoch, source_of(record), accepted_ms)?;
+        self.sources.meet(tx, epoch, source_of(record), accepted_at)?;
         for seqs in seqs.chunk_by(|one, next| Blocks::of(*one) == Blocks::of(*next)) {
             let block = Blocks::of(seqs[0]);
             let (mut blocks, mut replaced_bytes) =
@@ -153,14 +145,14 @@ impl SeenBatches {
         record: &str,
         epoch: Epoch,
         blocks: &Blocks,
-        accepted_ms: AcceptedMs,
+        accepted_at: Period,
     ) -> Result<(), rusqlite::Error> {
         if blocks.is_complete() {
-            self.sources.meet(tx, epoch, source_of(record), Some(accepted_ms))?;
+            self.sources.meet(tx, epoch, source_of(record), Some(accepted_at))?;
             return self.write(tx, record, epoch, blocks, 0);
         }
         let seqs: Vec<u64> = blocks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
-        self.add(tx, record, epoch, &seqs, Some(accepted_ms))
+        self.add(tx, record, epoch, &seqs, Some(accepted_at))
     }
 
     /// Writes a row in the place of rows with `replaced_bytes`, unless its epoch is forgotten.
@@ -178,7 +170,6 @@ impl SeenBatches {
             facts.taken = self.last_growth;
         }
         let (bits, checksum) = blocks.to_row();
-        let (first_ms, last_ms) = facts.accepted_ms.unzip();
         tx.prepare_cached(
             "INSERT OR REPLACE INTO seen VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
         )?
@@ -191,9 +182,9 @@ impl SeenBatches {
             checksum,
             self.last_growth,
             facts.source,
-            first_ms,
-            last_ms,
-            facts.forgotten_ms
+            facts.accepted_at.map(|at| at.first.0),
+            facts.accepted_at.map(|at| at.last.0),
+            facts.forgotten_until.map(|until| until.0)
         ])?;
         let bytes = row_bytes(record.len() + bits.len() + facts.source.len());
         self.sources.resize(epoch, replaced_bytes, bytes);

@@ -33,7 +33,7 @@ fn counters(spool: &Spool) -> (i64, i64, i64) {
 #[tokio::test(start_paused = true)]
 async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..3).for_each(|number| set_aside(&mut spool, &format!("looped.{number} 1 1\n"), "loop"));
     set_aside(&mut spool, "damaged 1 1\n", "damaged");
     assert_eq!(counters(&spool), (0, 4, 0));
@@ -51,7 +51,7 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     answer(&mut spool, &tried[0], &Verdict::Delivered);
     answer(&mut spool, &tried[1], &Verdict::SetAside("damaged".to_owned()));
     assert_eq!(counters(&spool), (0, 3, 1));
-    spool.look_after(0, || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     assert_eq!(counters(&spool), (2, 1, 1));
     let followers = spool
         .lease(0, Lane::Backlog, 1 << 20)
@@ -68,10 +68,10 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
 #[tokio::test(start_paused = true)]
 async fn set_aside_batches_are_retried_after_a_restart_and_after_a_lost_session() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     set_aside(&mut spool, "a 1 1\n", "loop");
     drop(spool);
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     for _ in 0..2 {
         advance(MINUTE * 10).await;
         let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
@@ -85,8 +85,8 @@ async fn set_aside_batches_are_retried_after_a_restart_and_after_a_lost_session(
 #[tokio::test]
 async fn a_link_with_two_lanes_retries_set_aside_batches() {
     let dir = tempfile::tempdir().unwrap();
-    set_aside(&mut Spool::open(config(dir.path()), 0).unwrap(), "a 1 1\n", "loop");
-    let mut spool = Spool::open(lanes::with_lanes(dir.path()), 0).unwrap();
+    set_aside(&mut Spool::open(config(dir.path()), Wall(0)).unwrap(), "a 1 1\n", "loop");
+    let mut spool = Spool::open(lanes::with_lanes(dir.path()), Wall(0)).unwrap();
     spool.links[0].retries.tried("loop", tokio::time::Instant::now() - MINUTE * 10);
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
@@ -102,7 +102,7 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
 #[tokio::test(start_paused = true)]
 async fn reloads_do_not_put_off_a_retry() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     set_aside(&mut spool, "a 1 1\n", "loop");
     for _ in 0..2 {
         assert!(!spool.can_lease(0, Lane::Backlog));
@@ -118,18 +118,18 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = faults::two_links(dir.path());
     config.link_sets[0].links = vec![0];
-    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     change::append_many(&mut spool, 0..1, 1);
     set_aside(&mut spool, "a 1 1\n", "loop");
     drop(spool);
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     change::change(&mut spool, change::all_of("eu", ChangeAction::Retry));
     change::change(&mut spool, change::all_of("archive", ChangeAction::MoveTo("eu".to_owned())));
     while spool.can_lease(0, Lane::Backlog) {
         let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
         answer(&mut spool, &leased, &Verdict::Delivered);
     }
-    spool.look_after(0, || false).expect("the file is healthy");
+    spool.look_after(at(0), || false).expect("the file is healthy");
     assert_eq!(counters(&spool), (0, 0, 2));
 }
 
@@ -138,7 +138,7 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
 #[tokio::test(start_paused = true)]
 async fn a_batch_refused_again_holds_up_no_other_and_is_not_retried_each_second() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..4).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
     let refused = Verdict::SetAside("loop".to_owned());
     advance(MINUTE * 10).await;
@@ -151,7 +151,7 @@ async fn a_batch_refused_again_holds_up_no_other_and_is_not_retried_each_second(
 
     let mut sent_again = 0;
     for _ in 0..10 {
-        spool.look_after(0, || false).unwrap();
+        spool.look_after(at(0), || false).unwrap();
         while let Some(leased) = spool.lease(0, Lane::Backlog, 1).unwrap().into_iter().next() {
             answer(&mut spool, &leased, &refused);
             sent_again += 1;
@@ -163,15 +163,15 @@ async fn a_batch_refused_again_holds_up_no_other_and_is_not_retried_each_second(
 #[test]
 fn a_full_spool_drops_waiting_batches_before_set_aside_ones() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     set_aside(&mut spool, "a 1 1\n", "loop");
     for number in 0..3 {
         let sealed = CompressorPool::default().seal(raw(&noise(number)), 0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     }
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     assert_eq!(counters(&spool), (2, 1, 0));
-    spool.transact(|transaction| transaction.drop_excess(1 << 30, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1 << 30, Wall(0))).unwrap();
     assert_eq!(counters(&spool), (0, 0, 0), "set-aside batches are dropped last");
 }
 
@@ -179,9 +179,9 @@ fn a_full_spool_drops_waiting_batches_before_set_aside_ones() {
 #[test]
 fn no_more_set_aside_batches_are_dropped_than_necessary() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..100).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
-    spool.transact(|transaction| transaction.drop_set_aside(10_000, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_set_aside(10_000, Wall(0))).unwrap();
     assert_eq!(counters(&spool), (0, 43, 0));
 }
 
@@ -191,11 +191,11 @@ fn no_more_set_aside_batches_are_dropped_than_necessary() {
 fn a_spool_that_refuses_drops_no_set_aside_batches() {
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig { max_size_bytes: Some(8 << 20), ..config(dir.path()) };
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     let mut batches = 0;
     while !spool.is_full() {
         set_aside(&mut spool, &noise(batches), "loop");
-        spool.look_after(0, || false).unwrap();
+        spool.look_after(at(0), || false).unwrap();
         batches += 1;
     }
     let link = &spool.report().unwrap().links[0];
@@ -210,15 +210,15 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     let limit = 8 << 20;
     let when_full = WhenFull::DropOldest;
     let config = SpoolConfig { max_size_bytes: Some(limit), when_full, ..config(dir.path()) };
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     for number in 0..2400 {
         set_aside(&mut spool, &noise(number), "loop");
         assert!(!spool.is_full());
         if number % 50 == 0 {
-            spool.look_after(0, || false).unwrap();
+            spool.look_after(at(0), || false).unwrap();
         }
     }
-    spool.look_after(0, || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     let link = &spool.report().unwrap().links[0];
     let kept = u64::try_from(link.aside.bytes).unwrap();
     assert!((limit / 2..=limit + limit / 8).contains(&kept), "{kept}");
@@ -230,7 +230,7 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
 #[tokio::test(start_paused = true)]
 async fn a_few_batches_that_stay_refused_do_not_hold_up_the_others() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..100).for_each(|number| set_aside(&mut spool, &format!("m{number} 1 1\n"), "loop"));
     let is_healthy = |leased: &LeasedBatch| leased.first > 4;
     for retries in 1.. {
@@ -248,7 +248,7 @@ async fn a_few_batches_that_stay_refused_do_not_hold_up_the_others() {
 #[tokio::test(start_paused = true)]
 async fn only_the_lines_that_the_next_hop_did_not_take_are_set_aside() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let sealed = CompressorPool::default().seal(raw("known 1 1\nnew 2 2\nknown 3 3\n"), 0);
     spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
@@ -259,7 +259,7 @@ async fn only_the_lines_that_the_next_hop_did_not_take_are_set_aside() {
     assert!(spool.lease(0, Lane::Backlog, 1).unwrap().is_empty(), "it does not wait");
 
     drop(spool);
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     for answered in [&rest, &Verdict::Delivered] {
         advance(MINUTE * 20).await;
         let tried = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);

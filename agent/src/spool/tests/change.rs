@@ -15,7 +15,8 @@ pub(super) fn append_many(spool: &mut Spool, numbers: std::ops::Range<usize>, li
     let compressors = CompressorPool::default();
     for number in numbers {
         let at_ms = i64::try_from(number).unwrap();
-        let batch = RawBatch { accepted_ms: (at_ms, at_ms), ..raw(&format!("m{number} 1 1\n")) };
+        let batch =
+            RawBatch { accepted_at: Period::from_ms(at_ms, at_ms), ..raw(&format!("m{number} 1 1\n")) };
         let sealed = compressors.seal(batch, link_set);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
     }
@@ -34,7 +35,7 @@ fn move_all(from: &str, to: &str) -> Change {
 
 pub(super) fn change(spool: &mut Spool, change: Change) -> Vec<Touched> {
     let mut progress = spool.begin_change(change).unwrap();
-    while spool.change_slice(&mut progress, 0).unwrap() {}
+    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
     progress.into_touched().unwrap()
 }
 
@@ -60,7 +61,7 @@ pub(super) fn verify(dir: &Path) {
 #[test]
 fn moved_batches_leave_once_over_the_other_link() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..MANY, 1);
     append_many(&mut spool, MANY..MANY + 10, 0);
     let held = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
@@ -69,7 +70,7 @@ fn moved_batches_leave_once_over_the_other_link() {
 
     let planned = change(&mut spool, Change { is_dry_run: true, ..move_all("archive", "eu") });
     assert_eq!((planned.len(), planned[0].batches), (1, 460));
-    assert_eq!((planned[0].accepted_first_ms, planned[0].accepted_last_ms), (0, 459));
+    assert_eq!((planned[0].accepted_first_ms, planned[0].accepted_last_ms), (Wall(0), Wall(459)));
     assert_eq!(change(&mut spool, move_all("archive", "eu")), planned);
     let report = spool.report().unwrap();
     assert_eq!((report.links[0].backlog.batches, report.links[1].backlog.batches), (460, 0));
@@ -81,11 +82,11 @@ fn moved_batches_leave_once_over_the_other_link() {
 #[test]
 fn discarded_batches_count_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..MANY, 0);
     let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
     let mut discard = all_of("eu", ChangeAction::Discard);
-    discard.selection.accepted_before_ms = Some(400);
+    discard.selection.accepted_before_ms = Some(Wall(400));
     assert_eq!(change(&mut spool, discard)[0].batches, 400);
     let report = spool.report().unwrap();
     assert_eq!(report.links[0].dropped(DropReason::Discarded).lines, 400);
@@ -105,7 +106,7 @@ fn discarded_batches_count_as_dropped() {
 #[test]
 fn batches_retried_by_a_command_are_sent_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap().remove(0);
     let rows = spool.links[0].leases.end(key_of(leased.first)).unwrap();
@@ -122,7 +123,7 @@ fn batches_retried_by_a_command_are_sent_alone() {
 #[test]
 fn only_links_that_the_spool_knows_can_be_changed() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     let error = |from: &str, to: &str| spool.begin_change(move_all(from, to)).unwrap_err().to_string();
     assert_eq!(error("ue", "eu"), "the spool has no link `ue`; its links are eu, archive");
     assert_eq!(error("eu", "ue"), "the spool has no link `ue`; its links are eu, archive");
@@ -133,7 +134,7 @@ fn only_links_that_the_spool_knows_can_be_changed() {
 #[test]
 fn batches_are_shown_by_their_state() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     spool.links[0].leases.rest_by(RestRule::LINK);
     for number in 0..3 {
         append_many(&mut spool, number..number + 1, 0);
@@ -170,10 +171,10 @@ fn batches_are_shown_by_their_state() {
 #[tokio::test]
 async fn a_large_change_runs_in_slices_between_appends() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_many(&mut spool, 0..MANY, 1);
     with_spool_thread(spool, async |handle| {
-        let moved = handle.change(move_all("archive", "eu"), 0);
+        let moved = handle.change(move_all("archive", "eu"), Wall(0));
         let (moved, ()) = tokio::join!(moved, append(&handle, "new 1 1\n"));
         assert!(moved.unwrap()[0].batches >= 450);
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
@@ -188,7 +189,7 @@ async fn a_large_change_runs_in_slices_between_appends() {
 /// A spool in which each link has `count` batches that cannot be joined, because the other link's lie between them.
 pub(super) fn interleaved(mut config: SpoolConfig, count: usize) -> Spool {
     config.link_sets[0].links = vec![0];
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     let compressors = CompressorPool::default();
     let mut sealed =
         (0..2 * count).map(|number| compressors.seal(raw(&format!("m{number} 1 1\n")), number % 2));
@@ -209,7 +210,7 @@ async fn a_command_reaches_every_batch_that_has_not_left() {
             let resting = source.lease().await.unwrap();
             source.rest(resting);
             drop(source.lease().await.unwrap());
-            assert_eq!(handle.change(all_of("eu", action), 0).await.unwrap()[0].lines, 50);
+            assert_eq!(handle.change(all_of("eu", action), Wall(0)).await.unwrap()[0].lines, 50);
             append(&handle, "new 1 1\n").await;
             assert_eq!(lines_of(&source.lease().await.unwrap()), "new 1 1\n");
             assert!(handle.leases(0).resting().is_empty());
@@ -222,9 +223,9 @@ async fn a_command_reaches_every_batch_that_has_not_left() {
 fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = interleaved(two_links(dir.path()), 50);
-    spool.read_ahead(0, Lane::Backlog, 0).unwrap();
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
-    spool.read_ahead(0, Lane::Backlog, 0).unwrap();
+    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
+    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
     assert_eq!(take_ready(&spool), (3..100).step_by(2).collect::<Vec<_>>());
 }
 
@@ -241,7 +242,7 @@ fn small_leases_are_read_ahead_by_the_thousand() {
     for is_confirmed in [false, true] {
         let mut out = Vec::new();
         while spool.can_lease(0, Lane::Backlog) {
-            spool.read_ahead(0, Lane::Backlog, 0).unwrap();
+            spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
             let ready = take_ready(&spool);
             assert!(ready.len() <= 4096 && (ready.len() > 1000 || out.len() + ready.len() == 30_000));
             out.extend(ready);

@@ -48,7 +48,7 @@ async fn drained(spool: Spool) -> usize {
 #[tokio::test]
 async fn a_flipped_bit_costs_no_more_than_its_page() {
     let base = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(base.path()), 0).unwrap();
+    let mut spool = Spool::open(config(base.path()), Wall(0)).unwrap();
     (0..BATCHES).for_each(|number| append_now(&mut spool, &batch(number)));
     drop(spool);
     let file = fs::read(base.path().join("spool.db")).unwrap();
@@ -61,7 +61,7 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
         fs::write(&path, &file).unwrap();
         let byte = [file[bit / 8] ^ 1 << (bit % 8)];
         fs::File::options().write(true).open(&path).unwrap().write_all_at(&byte, (bit / 8) as u64).unwrap();
-        let spool = match Spool::open(config(dir.path()), 1_700_000_000_000) {
+        let spool = match Spool::open(config(dir.path()), Wall(1_700_000_000_000)) {
             Ok(spool) => spool,
             Err(error) => panic!("bit {bit}: {error}"),
         };
@@ -78,7 +78,7 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
 #[tokio::test]
 async fn a_column_with_a_damaged_name_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..BATCHES).for_each(|number| append_now(&mut spool, &batch(number)));
     drop(spool);
     let path = dir.path().join("spool.db");
@@ -86,7 +86,7 @@ async fn a_column_with_a_damaged_name_costs_nothing() {
     let name = file[..4096].windows(10).position(|text| text == b"bytes BLOB").unwrap();
     file[name] ^= 1;
     fs::write(&path, file).unwrap();
-    let spool = Spool::open(config(dir.path()), 1_700_000_000_000).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
     assert_eq!(drained(spool).await, BATCHES * LINES);
 }
 
@@ -94,7 +94,7 @@ async fn a_column_with_a_damaged_name_costs_nothing() {
 fn the_list_of_tables_fits_into_the_first_page() {
     const LEAF: u8 = 13;
     let dir = tempfile::tempdir().unwrap();
-    drop(Spool::open(config(dir.path()), 0).unwrap());
+    drop(Spool::open(config(dir.path()), Wall(0)).unwrap());
     assert_eq!(fs::read(dir.path().join("spool.db")).unwrap()[100], LEAF);
 }
 
@@ -103,7 +103,7 @@ fn the_list_of_tables_fits_into_the_first_page() {
 fn a_deleted_file_is_written_again() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("spool.db");
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     for suffix in ["", "-wal", "-shm"] {
         fs::remove_file(sqlite::with_suffix(&path, suffix)).unwrap();
@@ -113,14 +113,14 @@ fn a_deleted_file_is_written_again() {
     // The agent must not stop while the file cannot be written, because it has the only copy.
     let in_the_way = dir.path().join("spool.db.new/");
     fs::create_dir(&in_the_way).unwrap();
-    spool.look_after(7, || false).unwrap();
+    spool.look_after(at(7), || false).unwrap();
     fs::remove_dir(&in_the_way).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"another file");
-    spool.look_after(7, || false).unwrap();
+    spool.look_after(at(7), || false).unwrap();
     append_now(&mut spool, "c 1 1\n");
     drop(spool);
     assert_eq!(fs::read(dir.path().join("spool.db.replaced-7")).unwrap(), b"another file");
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let mut lines = Vec::new();
     for leased in spool.lease(0, Lane::Backlog, usize::MAX).unwrap() {
         leased.batch.append_lines(&mut lines).unwrap();
@@ -131,15 +131,15 @@ fn a_deleted_file_is_written_again() {
 #[test]
 fn a_deleted_directory_is_locked_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fs::remove_dir_all(dir.path()).unwrap();
-    spool.look_after(0, || false).unwrap();
-    assert!(matches!(Spool::open(config(dir.path()), 0), Err(OpenError::Owned { .. })));
+    spool.look_after(at(0), || false).unwrap();
+    assert!(matches!(Spool::open(config(dir.path()), Wall(0)), Err(OpenError::Owned { .. })));
 }
 
 /// A spool with two batches for both links. Neither is in memory.
 fn with_two_batches(config: SpoolConfig) -> Spool {
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
     spool.forget_recent();
@@ -164,10 +164,10 @@ fn a_damaged_batch_is_a_loss_of_each_link_that_needs_it() {
     damage_the_first(&spool);
     let faults = Inspection::open_own(dir.path()).unwrap().verify().unwrap();
     assert_eq!(faults, ["batch 1: its bytes are missing or damaged"]);
-    let ((), log) = with_log(|| spool.read_ahead(0, Lane::Backlog, 0).unwrap());
+    let ((), log) = with_log(|| spool.read_ahead(0, Lane::Backlog, at(0)).unwrap());
     assert!(log.contains("ERROR") && log.contains("damaged on disk"), "{log}");
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![2], vec![[1, 1, 0]; 2]));
-    assert_eq!(spool.losses(0).unwrap().iter().filter(|loss| loss.reason == "corrupt").count(), 2);
+    assert_eq!(spool.losses(Wall(0)).unwrap().iter().filter(|loss| loss.reason == "corrupt").count(), 2);
     drop(spool);
     verify(dir.path());
 }
@@ -176,9 +176,9 @@ fn a_damaged_batch_is_a_loss_of_each_link_that_needs_it() {
 fn a_link_that_has_read_a_batch_before_the_damage_delivers_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = with_two_batches(two_links(dir.path()));
-    spool.read_ahead(0, Lane::Backlog, 0).unwrap();
+    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
     damage_the_first(&spool);
-    spool.read_ahead(1, Lane::Backlog, 0).unwrap();
+    spool.read_ahead(1, Lane::Backlog, at(0)).unwrap();
     assert_eq!((take_ready(&spool), fates(&spool)), (vec![1], vec![[0, 2, 0], [1, 1, 0]]));
 }
 
@@ -192,8 +192,8 @@ fn a_damaged_batch_that_a_released_version_has_set_aside_is_a_loss() {
         .transact(|transaction| transaction.settle(1, 1..=2, &Verdict::SetAside("checksum".to_owned())))
         .unwrap();
     drop(spool);
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
-    spool.look_after(0, || false).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     assert_eq!(fates(&spool), [[1, 1, 0], [1, 0, 1]]);
 }
 
@@ -204,8 +204,12 @@ fn a_replay_lists_a_damaged_batch_as_a_loss() {
         let mut spool = with_two_batches(holding(two_links(dir.path())));
         deliver(&mut spool, 0, Lane::Backlog, 0);
         damage_the_first(&spool);
-        let action =
-            ChangeAction::Replay { confirmed_ms: 0..=i64::MAX, pattern, only_once: false, until_now: false };
+        let action = ChangeAction::Replay {
+            confirmed_ms: Wall(0)..=Wall::MAX,
+            pattern,
+            only_once: false,
+            until_now: false,
+        };
         let sent = change(&mut spool, Change { selection: Selection::default(), action, is_dry_run: false });
         assert_eq!((sent[0].lines, fates(&spool)), (1, vec![[1, 1, 0]; 2]));
         drop(spool);

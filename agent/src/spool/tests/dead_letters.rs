@@ -5,7 +5,7 @@ use crate::spool::seal::CompressorPool;
 
 fn dead_letter(from: &str, bytes: usize) -> NewDeadLetter {
     NewDeadLetter {
-        at_ms: 0,
+        at: Wall(0),
         from: Sender { input: Input::Graphite, peer: from.into() },
         reason: "not a line".into(),
         line: vec![b'x'; bytes],
@@ -30,7 +30,7 @@ fn small(dir: &Path) -> SpoolConfig {
 #[test]
 fn dead_letters_never_fill_the_spool() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(small(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     for _ in 0..100 {
         refuse(&mut spool, (0..100).map(|_| dead_letter("a", 4000)).collect());
     }
@@ -44,10 +44,10 @@ fn dead_letters_never_fill_the_spool() {
 #[test]
 fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     refuse(&mut spool, vec![dead_letter("a", 1 << 20), dead_letter("b", 1 << 20), dead_letter("c", 1 << 20)]);
     drop(spool);
-    let mut spool = Spool::open(small(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     assert_eq!(kept(&spool), (2, 2 << 20), "the new bound is lower");
     refuse(&mut spool, vec![dead_letter("d", 3 << 20)]);
     assert_eq!(kept(&spool), (1, 3 << 20));
@@ -56,7 +56,7 @@ fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
 #[test]
 fn a_failed_transaction_counts_no_dead_letters() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(small(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     let sealed = CompressorPool::default()
         .seal(RawBatch { dead_letters: vec![dead_letter("a", 1 << 20); 2], ..RawBatch::default() }, 0);
     for _ in 0..3 {

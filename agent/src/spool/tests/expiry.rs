@@ -14,11 +14,11 @@ async fn batches_behind_many_leased_ones_expire() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(60));
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..450, 0);
     spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
     append_many(&mut spool, 450..460, 0);
-    spool.drop_expired(2 * MINUTE_MS).unwrap();
+    spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 450);
 }
 
@@ -28,14 +28,14 @@ fn later_batches_expire_although_the_clock_jumped_before_them() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(60));
-    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
     schema::note_clock_jump(&spool.db, 5).unwrap();
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    spool.drop_expired(2 * MINUTE_MS).unwrap();
+    spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 0);
 }
 
@@ -45,16 +45,16 @@ fn left_of(batches: &[(i64, i64)]) -> i64 {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(600));
-    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     let compressors = seal::CompressorPool::default();
     let mut sealed = batches.iter().map(|(accepted, timestamp)| {
-        let accepted_ms = (accepted * MINUTE_MS, accepted * MINUTE_MS);
-        compressors.seal(RawBatch { accepted_ms, timestamps: (0, timestamp * 60), ..raw("a 1 1\n") }, 0)
+        let accepted_at = Period::at(Wall(accepted * MINUTE_MS));
+        compressors.seal(RawBatch { accepted_at, timestamps: (0, timestamp * 60), ..raw("a 1 1\n") }, 0)
     });
     spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
     drop(spool);
-    let mut spool = Spool::open(config, 100 * MINUTE_MS).unwrap();
-    (0..20).for_each(|_| spool.drop_expired(100 * MINUTE_MS).unwrap());
+    let mut spool = Spool::open(config, Wall(100 * MINUTE_MS)).unwrap();
+    (0..20).for_each(|_| spool.drop_expired(at(100 * MINUTE_MS)).unwrap());
     spool.report().unwrap().links[0].backlog.batches
 }
 
@@ -77,9 +77,9 @@ async fn an_expired_batch_does_not_leave_before_the_sweep_finds_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(60));
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
-    spool.read_ahead(0, Lane::Backlog, MINUTE_MS + 4).unwrap();
+    spool.read_ahead(0, Lane::Backlog, at(MINUTE_MS + 4)).unwrap();
     assert_eq!(take_ready(&spool), [5]);
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 4);
     assert!(spool.in_memory.dropped_while_leased.is_empty());
@@ -90,10 +90,10 @@ fn a_batch_expires_although_it_was_read_ahead() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.links[0].max_age = Some(Duration::from_secs(60));
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
-    spool.read_ahead(0, Lane::Backlog, 0).unwrap();
-    spool.drop_expired(2 * MINUTE_MS).unwrap();
+    spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+    spool.drop_expired(at(2 * MINUTE_MS)).unwrap();
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 10);
     assert!(take_ready(&spool).is_empty());
 }

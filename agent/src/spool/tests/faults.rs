@@ -7,7 +7,7 @@ use super::*;
 use crate::spool::seal::CompressorPool;
 
 fn open_error(dir: &Path) -> String {
-    match Spool::open(config(dir), 0) {
+    match Spool::open(config(dir), Wall(0)) {
         Ok(_) => panic!("the spool opened without an error"),
         Err(error) => error.to_string(),
     }
@@ -31,7 +31,7 @@ pub(super) fn append_now(spool: &mut Spool, lines: &str) {
 #[test]
 fn every_commit_is_fsynced() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let pragma = |name| {
         spool.db.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0)).unwrap()
     };
@@ -43,7 +43,7 @@ fn every_commit_is_fsynced() {
 #[test]
 fn a_second_owner_gets_an_error_that_names_the_first() {
     let dir = tempfile::tempdir().unwrap();
-    let _first = Spool::open(config(dir.path()), 0).unwrap();
+    let _first = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let error = open_error(dir.path());
     assert!(error.contains(&format!("belongs to process {}", std::process::id())), "{error}");
     assert!(error.contains("spool.dir"), "{error}");
@@ -68,7 +68,7 @@ fn a_file_of_another_program_is_left_unchanged() {
 #[test]
 fn a_file_with_a_newer_schema_is_left_unchanged() {
     let dir = tempfile::tempdir().unwrap();
-    drop(Spool::open(config(dir.path()), 0).unwrap());
+    drop(Spool::open(config(dir.path()), Wall(0)).unwrap());
     let path = dir.path().join("spool.db");
     fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(&[0, 0, 0, 99], 60).unwrap();
     let before = fs::read(&path).unwrap();
@@ -101,7 +101,7 @@ fn an_interrupted_creation_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("spool.db.new"), "half a file").unwrap();
     fs::write(dir.path().join("spool.db"), "").unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
 }
 
@@ -112,13 +112,13 @@ async fn a_corrupt_file_is_set_aside_and_salvaged() {
     // The first pages hold the roots of the tables. Damage there may cost every batch.
     for (damaged_page, lost_batches_max) in [(1, 100), (7, 100), (40, 20), (90, 20), (200, 20)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+        let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
         (0..100).for_each(|number| append_now(&mut spool, &noise(number)));
         drop(spool);
         let file = fs::OpenOptions::new().write(true).open(dir.path().join("spool.db")).unwrap();
         file.write_all_at(&[0xa5; 3 * 4096], damaged_page * 4096).unwrap();
 
-        let spool = Spool::open(config(dir.path()), 1_700_000_000_000).unwrap();
+        let spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
         let drained = with_spool_thread(spool, async |handle| {
             append(&handle, "after.the.damage 1 1\n").await;
             drain(&handle).await
@@ -140,9 +140,9 @@ pub(super) fn two_links(dir: &Path) -> SpoolConfig {
 /// Writes a spool of twenty batches. One of them was dropped at a limit, for both links. The first link has
 /// delivered five of the others and set two aside. The second link still needs all nineteen.
 fn with_a_past(dir: &Path) {
-    let mut spool = Spool::open(two_links(dir), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
     (0..20).for_each(|number| append_now(&mut spool, &noise(number)));
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     for number in 0..7 {
         let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
         let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
@@ -163,7 +163,7 @@ fn after_a_salvage_the_counters_balance() {
         let mut damaged = file.clone();
         damaged[page * 4096..][..4096].fill(0xa5);
         fs::write(dir.path().join("spool.db"), damaged).unwrap();
-        let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
         replace(&mut spool);
         let report = spool.report().unwrap();
         for link in &report.links {
@@ -190,7 +190,7 @@ fn accepted_for(spool: &Spool, link: &str) -> i64 {
 fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
     with_a_past(dir.path());
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     spool.db.execute("DELETE FROM body WHERE id = 10", []).unwrap();
     let before = spool.report().unwrap();
     replace(&mut spool);
@@ -210,7 +210,7 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
 #[test]
 fn a_salvage_skips_large_gaps_between_ids() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (1..=2).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
     spool.db.pragma_update(None, "foreign_keys", false).unwrap();
     for (table, column) in [("body", "id"), ("batch", "id"), ("delivery", "batch")] {
@@ -236,7 +236,7 @@ pub(super) fn damage_table(spool: &Spool, dir: &Path, table: &str) {
 #[test]
 fn after_a_salvage_batches_that_wait_again_are_leased_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     (1..=3).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
     let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
     let had = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
@@ -274,13 +274,13 @@ fn after_a_salvage_batches_that_wait_again_are_leased_again() {
 #[test]
 fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
     replace(&mut spool);
     assert_eq!(spool.lease(0, Lane::Backlog, usize::MAX).unwrap().len(), 0);
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     spool.transact(|transaction| transaction.settle(0, rows, &Verdict::Delivered)).unwrap();
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.delivered.lines, link.dropped(DropReason::SpoolLimit).lines), (1, 0));
@@ -306,7 +306,7 @@ async fn drain(handle: &SpoolHandle) -> String {
 #[test]
 fn the_log_may_be_cut_at_any_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..10).for_each(|number| append_now(&mut spool, &format!("m{number} 1 1\n")));
     let database = fs::read(dir.path().join("spool.db")).unwrap();
     let log = fs::read(dir.path().join("spool.db-wal")).unwrap();
@@ -316,7 +316,7 @@ fn the_log_may_be_cut_at_any_byte() {
         let copy = tempfile::tempdir().unwrap();
         fs::write(copy.path().join("spool.db"), &database).unwrap();
         fs::write(copy.path().join("spool.db-wal"), &log[..cut]).unwrap();
-        let mut spool = Spool::open(config(copy.path()), 0).unwrap();
+        let mut spool = Spool::open(config(copy.path()), Wall(0)).unwrap();
         let kept = usize::try_from(spool.report().unwrap().accepted.batches).unwrap();
         assert!(kept >= kept_before, "cut at {cut}");
         kept_before = kept;
@@ -333,7 +333,7 @@ fn the_log_may_be_cut_at_any_byte() {
 #[test]
 fn wrong_counters_are_found() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     let verify = || Inspection::open(dir.path()).unwrap().verify().unwrap();
     assert_eq!(verify(), [""; 0]);
@@ -350,7 +350,7 @@ fn a_spool_at_its_limit_refuses_until_it_is_drained() {
     let dir = tempfile::tempdir().unwrap();
     let mut small = config(dir.path());
     small.max_size_bytes = Some(4 << 20);
-    let mut spool = Spool::open(small, 0).unwrap();
+    let mut spool = Spool::open(small, Wall(0)).unwrap();
     let mut number = 0;
     while !spool.is_full() {
         append_now(&mut spool, &noise(number));
@@ -377,7 +377,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     let mut small = config(dir.path());
     small.max_size_bytes = Some(4 << 20);
     small.when_full = WhenFull::DropOldest;
-    let mut spool = Spool::open(small, 0).unwrap();
+    let mut spool = Spool::open(small, Wall(0)).unwrap();
     append_now(&mut spool, "leased.first 1 1\n");
     let leased = spool.lease(0, Lane::Backlog, 1).unwrap();
     let compressors = CompressorPool::default();
@@ -386,7 +386,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
         let excess = spool.bytes_to_drop([&sealed].into_iter());
         spool
             .transact(|transaction| {
-                transaction.drop_excess(excess, 0)?;
+                transaction.drop_excess(excess, Wall(0))?;
                 transaction.append(&sealed)
             })
             .unwrap();
@@ -411,11 +411,11 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
 #[test]
 fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     assert_eq!(
         spool.report().unwrap().links[0].dropped(DropReason::SpoolLimit).lines,
         1,
@@ -432,14 +432,14 @@ fn a_late_receipt_for_a_dropped_batch_counts_it_as_delivered() {
 #[test]
 fn a_failed_transaction_changes_nothing_in_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
     let fail = || Err::<(), _>(rusqlite::Error::QueryReturnedNoRows);
-    let failed = spool.transact(|transaction| transaction.drop_excess(1, 0).and_then(|()| fail()));
+    let failed = spool.transact(|transaction| transaction.drop_excess(1, Wall(0)).and_then(|()| fail()));
     assert!(failed.is_err());
     assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     let rows = spool.links[0].leases.end(leases::key_of(leased[0].first)).unwrap();
     let delivered = Verdict::Delivered;
     let failed =
@@ -453,11 +453,11 @@ fn a_failed_transaction_changes_nothing_in_memory() {
 #[test]
 fn a_batch_dropped_while_leased_is_forgotten_on_release() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
     let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     assert_eq!(
         spool.in_memory.dropped_while_leased.len(),
         1,
@@ -483,14 +483,14 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
         ..LinkConfig::default()
     });
     two.link_sets = vec![LinkSet { queue: 0, links: vec![0, 1] }];
-    let mut spool = Spool::open(two, 0).unwrap();
+    let mut spool = Spool::open(two, Wall(0)).unwrap();
     let compressors = CompressorPool::default();
     let append = |spool: &mut Spool, number| {
         let sealed = compressors.seal(raw(&noise(number)), 0);
         let incoming = spool.incoming_bytes([&sealed].into_iter());
         spool
             .transact(|transaction| {
-                transaction.drop_excess_of_links(&incoming, 0)?;
+                transaction.drop_excess_of_links(&incoming, Wall(0))?;
                 transaction.append(&sealed)
             })
             .unwrap();
@@ -510,7 +510,7 @@ fn a_link_at_its_own_limit_drops_only_its_own_oldest_batches() {
         max_size_bytes: Some(20_000),
         ..LinkConfig::default()
     }];
-    let mut spool = Spool::open(only, 0).unwrap();
+    let mut spool = Spool::open(only, Wall(0)).unwrap();
     super::change::change(
         &mut spool,
         super::change::all_of("eu", ChangeAction::MoveTo("archive".to_owned())),

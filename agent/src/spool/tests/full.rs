@@ -24,7 +24,7 @@ async fn try_append(handle: &SpoolHandle, lines: &str) -> Result<(), CommitError
 #[tokio::test]
 async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "kept 1 1\n");
     fill_the_disk(&spool);
     with_spool_thread(spool, async |handle| {
@@ -56,7 +56,7 @@ async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
 #[tokio::test]
 async fn after_a_failed_commit_the_spool_takes_no_later_batch_of_that_session() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fill_the_disk(&spool);
     with_spool_thread(spool, async |handle| {
         let chain = CommitChain::default();
@@ -88,20 +88,20 @@ fn fill_the_list(spool: &Spool) {
 #[tokio::test]
 async fn losses_over_udp_are_listed_once_a_full_disk_has_room() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fill_the_disk(&spool);
     fill_the_list(&spool);
     with_spool_thread(spool, async |handle| {
         let lost = async || {
-            let losses = handle.look(|spool| spool.losses(0).unwrap()).await.unwrap();
+            let losses = handle.look(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
             losses.into_iter().filter(|loss| loss.reason == "spool_full").collect::<Vec<_>>()
         };
-        handle.lose(DropReason::SpoolFull, 2, 1000);
+        handle.lose(DropReason::SpoolFull, 2, Wall(1000));
         assert_eq!(lost().await, []);
-        handle.lose(DropReason::SpoolFull, 3, 3000);
+        handle.lose(DropReason::SpoolFull, 3, Wall(3000));
         handle.look(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap().unwrap();
         let [loss] = &lost().await[..] else { panic!("one loss") };
-        assert_eq!((loss.lines, loss.accepted_first_ms, loss.accepted_last_ms), (5, 1000, 3000));
+        assert_eq!((loss.lines, loss.accepted_first_ms, loss.accepted_last_ms), (5, Wall(1000), Wall(3000)));
         let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!(report.dropped[&DropReason::SpoolFull].lines, 5);
     })
@@ -115,10 +115,10 @@ fn small(dir: &Path) -> SpoolConfig {
 #[tokio::test]
 async fn a_spool_that_starts_full_reports_it_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..1000).for_each(|number| append_now(&mut spool, &noise(number)));
     drop(spool);
-    let spool = Spool::open(small(dir.path()), 0).unwrap();
+    let spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     let (handle, _worker) = SpoolHandle::new(spool, Arc::new(Metrics::new().unwrap()), Clock::system());
     assert!(handle.full().all());
 }
@@ -128,7 +128,7 @@ async fn a_spool_that_starts_full_reports_it_at_once() {
 #[test]
 fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(small(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(small(dir.path()), Wall(0)).unwrap();
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
     snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
@@ -141,10 +141,10 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
         }
     }
     // The first call clears the mark that the spool was used. The second call finds it idle.
-    (0..2).for_each(|_| spool.look_after(0, || false).unwrap());
+    (0..2).for_each(|_| spool.look_after(at(0), || false).unwrap());
     assert!(spool.is_full(), "the log stays while a reader needs it");
     drop(snapshot);
-    spool.look_after(0, || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     assert!(!spool.is_full());
 }
 
@@ -154,7 +154,7 @@ fn a_reader_of_the_file_causes_refusals_and_no_drops() {
     const BACKLOG: i64 = 20;
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) };
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     let mut reader = Connection::open(dir.path().join("spool.db")).unwrap();
     let snapshot = reader.transaction().unwrap();
     snapshot.query_row("SELECT count(*) FROM batch", [], |_| Ok(())).unwrap();
@@ -165,7 +165,7 @@ fn a_reader_of_the_file_causes_refusals_and_no_drops() {
         let id = spool.records.next_id;
         spool
             .transact(|transaction| {
-                transaction.drop_excess(excess, 0)?;
+                transaction.drop_excess(excess, Wall(0))?;
                 transaction.append(&sealed)?;
                 if id > BACKLOG { transaction.settle(0, id..=id, &Verdict::Delivered) } else { Ok(()) }
             })
@@ -178,10 +178,10 @@ fn a_reader_of_the_file_causes_refusals_and_no_drops() {
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.backlog.batches, link.dropped_lines()), (BACKLOG, 0));
 
-    spool.look_after(0, || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     assert!(spool.is_full() && spool.disk.reader_warnings.recovered(tokio::time::Instant::now()).is_some());
     drop(snapshot);
-    spool.look_after(0, || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     assert!(!spool.is_full());
 }
 
@@ -189,7 +189,7 @@ fn a_reader_of_the_file_causes_refusals_and_no_drops() {
 fn a_stale_lock_file_is_overwritten_completely() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("spool.lock"), "12345678901234567890\n").unwrap();
-    let _spool = Spool::open(config(dir.path()), 0).unwrap();
+    let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let owner = std::fs::read_to_string(dir.path().join("spool.lock")).unwrap();
     assert_eq!(owner, format!("{}\n", std::process::id()));
 }
@@ -199,7 +199,7 @@ fn a_stale_lock_file_is_overwritten_completely() {
 async fn confirmations_cause_no_drops() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool =
-        Spool::open(SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) }, 0).unwrap();
+        Spool::open(SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) }, Wall(0)).unwrap();
     for seed in 0..1000 {
         append_now(&mut spool, &noise(seed));
     }
@@ -231,7 +231,7 @@ async fn a_full_queue_stops_no_other_queue() {
     config.links.push(LinkConfig { name: "eu:/queue/billing".to_owned(), ..LinkConfig::default() });
     config.link_sets.push(LinkSet { queue: 1, links: vec![1] });
     let queues = Vec::from_iter(config.queues.iter().map(|queue| queue.name.clone()));
-    with_spool_thread(Spool::open(config, 0).unwrap(), async |handle| {
+    with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
         assert_eq!(*handle.full().among(&queues), [false, false]);
         append(&handle, "a 1 1\n").await;
         handle.look(|_| ()).await.unwrap();
@@ -250,7 +250,7 @@ async fn a_full_queue_stops_no_other_queue() {
 #[test]
 fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(faults::two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(faults::two_links(dir.path()), Wall(0)).unwrap();
     spool.db.execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)").unwrap();
     spool.give_up_reserve();
     assert!(spool.disk.file.database_bytes() > 1_000_000);

@@ -26,7 +26,7 @@ pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) ->
             leased.batch.append_lines(&mut lines).unwrap();
             let rows = spool.links[link].leases.end(key_of(leased.first)).unwrap();
             let confirmed = spool.transact(|transaction| {
-                transaction.note_confirmed(link, at_ms)?;
+                transaction.note_confirmed(link, Wall(at_ms))?;
                 transaction.settle(link, rows, &Verdict::Delivered)
             });
             confirmed.unwrap();
@@ -38,7 +38,7 @@ pub(super) fn deliver(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) ->
 fn replay(spool: &mut Spool, confirmed_ms: (i64, i64), pattern: Option<&str>) -> Vec<Touched> {
     let (from_ms, to_ms) = confirmed_ms;
     let action = ChangeAction::Replay {
-        confirmed_ms: from_ms..=to_ms,
+        confirmed_ms: Wall(from_ms)..=Wall(to_ms),
         pattern: pattern.map(str::to_owned),
         only_once: false,
         until_now: false,
@@ -60,7 +60,7 @@ fn counts(spool: &Spool, link: usize) -> [i64; 3] {
 #[test]
 fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     for minute in 0..3 {
         append_many(&mut spool, minute * 10..minute * 10 + 10, 0);
         deliver(&mut spool, 0, Lane::Backlog, i64::try_from(minute).unwrap() * 60_000);
@@ -90,16 +90,20 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
 #[test]
 fn an_interrupted_replay_goes_on_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..450, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action =
-        ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false, until_now: false };
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(1000),
+        pattern: None,
+        only_once: false,
+        until_now: false,
+    };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
-    assert!(spool.change_slice(&mut progress, 0).unwrap());
+    assert!(spool.change_slice(&mut progress, Wall(0)).unwrap());
     drop(spool);
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     assert_eq!(counts(&spool, 0), [430, 20, 450]);
     assert_eq!(replay(&mut spool, (0, 1000), None)[0].lines, 430);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 5000).lines().count(), 450);
@@ -110,7 +114,7 @@ fn an_interrupted_replay_goes_on_after_a_restart() {
 #[test]
 fn a_replay_with_a_pattern_copies_the_matching_lines() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "web.a 1 1\ndb.a 1 1\nweb.b;dc=eu 1 1\n");
     append_now(&mut spool, "db.b 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
@@ -127,7 +131,7 @@ fn a_replay_with_a_pattern_copies_the_matching_lines() {
 #[test]
 fn a_batch_that_another_link_needs_keeps_its_number_there() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(two_links(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
@@ -146,17 +150,21 @@ fn replayed_batches_do_not_expire_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = holding(two_links(dir.path()));
     config.links[0].max_age = Some(Duration::from_secs(60));
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 1, Lane::Backlog, 0);
     append_many(&mut spool, 3..5, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    let action =
-        ChangeAction::Replay { confirmed_ms: 0..=0, pattern: None, only_once: false, until_now: false };
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(0),
+        pattern: None,
+        only_once: false,
+        until_now: false,
+    };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
-    while spool.change_slice(&mut progress, HOUR_MS).unwrap() {}
-    spool.drop_expired(HOUR_MS + 1000).unwrap();
+    while spool.change_slice(&mut progress, Wall(HOUR_MS)).unwrap() {}
+    spool.drop_expired(at(HOUR_MS + 1000)).unwrap();
     assert_eq!(counts(&spool, 0), [0, 5, 5]);
 }
 
@@ -165,13 +173,13 @@ fn replayed_batches_do_not_expire_at_once() {
 fn a_renamed_link_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = holding(config(dir.path()));
-    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
     config.links[0].name = "graphite-2".to_owned();
-    let mut spool = Spool::open(config, 0).unwrap();
-    spool.look_after(1000, || false).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    spool.look_after(at(1000), || false).unwrap();
     assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
 }
@@ -179,15 +187,15 @@ fn a_renamed_link_still_holds_its_batches() {
 #[test]
 fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
     let mut config = config(dir.path());
     config.links[0].name = "graphite-2".to_owned();
     for (now_ms, held) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
-        let mut spool = Spool::open(config.clone(), now_ms).unwrap();
-        spool.look_after(now_ms, || false).unwrap();
+        let mut spool = Spool::open(config.clone(), Wall(now_ms)).unwrap();
+        spool.look_after(at(now_ms), || false).unwrap();
         assert_eq!(counts(&spool, 0), [held, 0, 3], "at {now_ms} ms");
     }
 }
@@ -196,18 +204,18 @@ fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
 fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     let dir = tempfile::tempdir().unwrap();
     let with_both = holding(two_links(dir.path()));
-    let mut spool = Spool::open(with_both.clone(), 0).unwrap();
+    let mut spool = Spool::open(with_both.clone(), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
     let mut with_one = with_both.clone();
     with_one.links.remove(0);
     with_one.link_sets = vec![LinkSet { queue: 0, links: vec![0] }];
-    let mut spool = Spool::open(with_one, 0).unwrap();
-    spool.look_after(1000, || false).unwrap();
+    let mut spool = Spool::open(with_one, Wall(0)).unwrap();
+    spool.look_after(at(1000), || false).unwrap();
     drop(spool);
     assert!(!Inspection::open(dir.path()).unwrap().held().unwrap()[0].is_declared);
-    assert_eq!(counts(&Spool::open(with_both, 0).unwrap(), 0), [3, 0, 3]);
+    assert_eq!(counts(&Spool::open(with_both, Wall(0)).unwrap(), 0), [3, 0, 3]);
 }
 
 #[test]
@@ -215,7 +223,7 @@ fn replayed_batches_go_in_the_backlog_lane() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = holding(config(dir.path()));
     config.links[0].fresh_first = true;
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     append_many(&mut spool, 0..6, 0);
     deliver(&mut spool, 0, Lane::Fresh, 0);
     spool.links[0].leases.grow_old(3);
@@ -229,13 +237,13 @@ fn replayed_batches_go_in_the_backlog_lane() {
 fn held_batches_are_deleted_by_age_and_by_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = holding(config(dir.path()));
-    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     for at_ms in [0, 1000, 2000] {
         append_now(&mut spool, &noise(1));
         deliver(&mut spool, 0, Lane::Backlog, at_ms);
     }
     let held = |spool: &mut Spool, now_ms| {
-        spool.look_after(now_ms, || false).unwrap();
+        spool.look_after(at(now_ms), || false).unwrap();
         spool.report().unwrap().links[0].held
     };
     spool.measure();
@@ -246,12 +254,12 @@ fn held_batches_are_deleted_by_age_and_by_size() {
 
     let one = u64::try_from(two.bytes / 2).unwrap();
     config.links[0].hold = Some(Hold { time: Duration::from_secs(3600), max_size_bytes: Some(one) });
-    let mut spool = Spool::open(config.clone(), 0).unwrap();
+    let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
     assert_eq!(held(&mut spool, HOUR_MS).batches, 1);
     drop(spool);
 
     config.links[0].hold = None;
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     assert_eq!(held(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
     assert_eq!(schema::last_batch(&spool.db).unwrap(), 0);
 }
@@ -262,7 +270,7 @@ async fn held_batches_never_fill_the_spool() {
     for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
         let dir = tempfile::tempdir().unwrap();
         let small = SpoolConfig { max_size_bytes: Some(4 << 20), when_full, ..config(dir.path()) };
-        with_spool_thread(Spool::open(holding(small), 0).unwrap(), async |handle| {
+        with_spool_thread(Spool::open(holding(small), Wall(0)).unwrap(), async |handle| {
             let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
             for number in 0..1500 {
                 append(&handle, &noise(number)).await;
@@ -288,7 +296,7 @@ fn a_backlog_displaces_held_batches() {
         when_full: WhenFull::DropOldest,
         ..two_links(dir.path())
     };
-    let mut spool = Spool::open(holding(small), 0).unwrap();
+    let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
     // The second link is down, so it needs every batch that the first one holds.
     let compressors = seal::CompressorPool::default();
     for number in 0.. {
@@ -296,7 +304,7 @@ fn a_backlog_displaces_held_batches() {
         let (held, excess) = (spool.held_excess_bytes(), spool.bytes_to_drop([&sealed].into_iter()));
         let written = spool.transact(|transaction| {
             transaction.drop_held_excess(held)?;
-            transaction.drop_excess(excess, 0)?;
+            transaction.drop_excess(excess, Wall(0))?;
             transaction.append(&sealed)
         });
         written.unwrap();
@@ -315,15 +323,15 @@ fn a_backlog_displaces_held_batches() {
 #[test]
 fn a_full_disk_gets_the_room_of_held_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
     spool.measure();
-    spool.look_after_held(0).unwrap();
+    spool.look_after_held(at(0)).unwrap();
     assert_eq!(counts(&spool, 0), [5, 2, 5]);
     spool.disk.is_full = true;
-    spool.look_after_held(0).unwrap();
+    spool.look_after_held(at(0)).unwrap();
     assert_eq!(counts(&spool, 0), [0, 2, 5]);
 }
 
@@ -331,7 +339,7 @@ fn a_full_disk_gets_the_room_of_held_batches() {
 #[test]
 fn a_salvage_leaves_held_batches_behind() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(two_links(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..10, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     deliver(&mut spool, 1, Lane::Backlog, 0);
@@ -339,7 +347,7 @@ fn a_salvage_leaves_held_batches_behind() {
     deliver(&mut spool, 0, Lane::Backlog, 0);
     replace(&mut spool);
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 0, 15], [0, 5, 10]));
-    assert_eq!(spool.losses(0).unwrap(), []);
+    assert_eq!(spool.losses(Wall(0)).unwrap(), []);
     drop(spool);
     verify(dir.path());
 }
@@ -348,7 +356,7 @@ fn a_salvage_leaves_held_batches_behind() {
 #[test]
 fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(two_links(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     let action = ChangeAction::MoveTo("eu".to_owned());
@@ -365,11 +373,15 @@ fn a_move_to_a_link_that_holds_the_batches_sends_them_again() {
 fn a_full_spool_refuses_a_replay() {
     let dir = tempfile::tempdir().unwrap();
     let small = SpoolConfig { max_size_bytes: Some(4 << 20), ..config(dir.path()) };
-    let mut spool = Spool::open(holding(small), 0).unwrap();
+    let mut spool = Spool::open(holding(small), Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     deliver(&mut spool, 0, Lane::Backlog, 1000);
-    let action =
-        ChangeAction::Replay { confirmed_ms: 0..=1000, pattern: None, only_once: false, until_now: false };
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(0)..=Wall(1000),
+        pattern: None,
+        only_once: false,
+        until_now: false,
+    };
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     for number in 0.. {
@@ -379,7 +391,7 @@ fn a_full_spool_refuses_a_replay() {
             break;
         }
     }
-    while spool.change_slice(&mut progress, 0).unwrap() {}
+    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
     assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 0 })));
     assert_eq!(counts(&spool, 0)[0], 3, "they are still held");
 }
@@ -387,7 +399,7 @@ fn a_full_spool_refuses_a_replay() {
 #[test]
 fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", []).unwrap();
     drop(spool);
     std::fs::write(dir.path().join("spool.reserve"), "small").unwrap();
@@ -397,8 +409,12 @@ fn a_command_does_not_take_a_spool_for_full_that_outgrows_its_reserve() {
 /// Replays what was confirmed from `from_ms` to the end of the first hour, which is now. Returns the lines that leave.
 fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
     let pattern = Some(pattern.to_owned());
-    let action =
-        ChangeAction::Replay { confirmed_ms: from_ms..=HOUR_MS, pattern, only_once, until_now: true };
+    let action = ChangeAction::Replay {
+        confirmed_ms: Wall(from_ms)..=Wall(HOUR_MS),
+        pattern,
+        only_once,
+        until_now: true,
+    };
     change(spool, Change { selection: Selection::default(), action, is_dry_run: false });
     deliver(spool, 0, Lane::Backlog, HOUR_MS)
 }
@@ -406,7 +422,7 @@ fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: b
 #[test]
 fn a_replay_with_a_pattern_sends_each_line_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "web.a 1 1\ndb.a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
     assert_eq!(replay_until_now(&mut spool, 0, "web.*", true), "web.a 1 1\n");
@@ -419,38 +435,41 @@ fn a_replay_with_a_pattern_sends_each_line_once() {
 #[test]
 fn a_replay_finds_the_confirmations_of_a_clock_that_was_ahead() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 3 * HOUR_MS);
     assert_eq!(replay_until_now(&mut spool, 0, "a", true), "a 1 1\n");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_jump_of_the_clock_does_not_shorten_a_hold() {
+/// A clock that tells `now_ms` after it has run for `passed_seconds`.
+fn stepped(passed_seconds: i64, now_ms: i64) -> Reading {
+    Reading { wall: Wall(now_ms), stepped: Offset(now_ms - passed_seconds * 1000) }
+}
+
+#[test]
+fn a_jump_of_the_clock_does_not_shorten_a_hold() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
-    for (passed_seconds, now_ms, held) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
-        tokio::time::advance(Duration::from_secs(passed_seconds)).await;
-        spool.look_after(now_ms, || false).unwrap();
+    for (passed_seconds, now_ms, held) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3601, 6 * HOUR_MS, 0)] {
+        spool.look_after(stepped(passed_seconds, now_ms), || false).unwrap();
         assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
     }
 }
 
 /// The clock jumps before the first reload, or during it.
-#[tokio::test(start_paused = true)]
-async fn a_reload_does_not_forget_a_jump_of_the_clock() {
+#[test]
+fn a_reload_does_not_forget_a_jump_of_the_clock() {
     for before_ms in [5 * HOUR_MS, 0] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
         append_now(&mut spool, "a 1 1\n");
         deliver(&mut spool, 0, Lane::Backlog, 0);
-        [0, before_ms].into_iter().for_each(|now_ms| spool.look_after(now_ms, || false).unwrap());
+        [0, before_ms].into_iter().for_each(|now_ms| spool.look_after(stepped(0, now_ms), || false).unwrap());
         for (passed_seconds, now_ms, held) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
-            tokio::time::advance(Duration::from_secs(passed_seconds)).await;
             spool.reconfigure(holding(config(dir.path())), &[]).unwrap();
-            spool.look_after(now_ms, || false).unwrap();
+            spool.look_after(stepped(passed_seconds, now_ms), || false).unwrap();
             assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
         }
     }
@@ -461,14 +480,14 @@ async fn a_reload_does_not_forget_a_jump_of_the_clock() {
 fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
     for (timestamp_hours, now_hours, held) in [(5, 5, 1), (5, 6, 0), (9999, 5, 0)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(holding(config(dir.path())), 0).unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
         let batch = RawBatch { timestamps: (0, timestamp_hours * 3600), ..raw("a 1 1\n") };
         let sealed = seal::CompressorPool::default().seal(batch, 0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         deliver(&mut spool, 0, Lane::Backlog, 0);
         drop(spool);
-        let mut spool = Spool::open(holding(config(dir.path())), now_hours * HOUR_MS).unwrap();
-        spool.look_after(now_hours * HOUR_MS, || false).unwrap();
+        let mut spool = Spool::open(holding(config(dir.path())), Wall(now_hours * HOUR_MS)).unwrap();
+        spool.look_after(at(now_hours * HOUR_MS), || false).unwrap();
         assert_eq!(counts(&spool, 0)[0], held, "timestamp in hour {timestamp_hours}, now {now_hours}");
     }
 }
@@ -479,12 +498,12 @@ fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
     let dir = tempfile::tempdir().unwrap();
     let mut both = holding(two_links(dir.path()));
     both.links[1].hold = both.links[0].hold;
-    let mut spool = Spool::open(both, 0).unwrap();
+    let mut spool = Spool::open(both, Wall(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
     (0..2).for_each(|link| drop(deliver(&mut spool, link, Lane::Backlog, 0)));
     drop(spool);
-    drop(Spool::open(holding(config(dir.path())), 0).unwrap());
-    let mut spool = Spool::open(Inspection::open(dir.path()).unwrap().config().unwrap(), 0).unwrap();
+    drop(Spool::open(holding(config(dir.path())), Wall(0)).unwrap());
+    let mut spool = Spool::open(Inspection::open(dir.path()).unwrap().config().unwrap(), Wall(0)).unwrap();
     assert_eq!(replay(&mut spool, (0, 0), None).len(), 1);
     assert_eq!((counts(&spool, 0), counts(&spool, 1)), ([0, 3, 3], [3, 0, 3]));
 }

@@ -45,10 +45,10 @@ fn lines(spool: &mut Spool, lane: Lane) -> String {
 #[test]
 fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &line(1));
     drop(spool);
-    let mut spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     (2..=5).for_each(|number| append_now(&mut spool, &line(number)));
     spool.links[0].leases.grow_old(3);
     assert_eq!(lines(&mut spool, Lane::Fresh), line(4) + &line(5));
@@ -58,13 +58,13 @@ fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
 #[tokio::test(start_paused = true)]
 async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     for second in 0..20 {
         append_many(&mut spool, second..second + 1, 0);
         tokio::time::advance(Duration::from_secs(1)).await;
-        spool.look_after(0, || false).unwrap();
+        spool.look_after(at(0), || false).unwrap();
     }
-    assert_eq!(spool.report().unwrap().links[0].fresh_oldest_ms, Some(0), "the gauge shows the outage");
+    assert_eq!(spool.report().unwrap().links[0].fresh_oldest_ms, Some(Wall(0)), "the gauge shows the outage");
     assert_eq!(lines(&mut spool, Lane::Fresh), line(18) + &line(19));
     assert_eq!(lines(&mut spool, Lane::Backlog), (0..18).map(line).collect::<String>());
 }
@@ -73,7 +73,7 @@ async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
 #[test]
 fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &line(1));
     assert!(!spool.can_lease(0, Lane::Fresh));
     assert!(spool.can_lease(0, Lane::Backlog));
@@ -83,7 +83,7 @@ fn in_strict_order_nothing_waits_in_the_fresh_lane() {
 #[tokio::test]
 async fn in_strict_order_a_batch_that_came_back_goes_first() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(config(dir.path()), 0).unwrap(), async |handle| {
+    with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
         // Batches of this size are not joined.
         for _ in 0..5 {
             append(&handle, &line(1).repeat(7000)).await;
@@ -103,7 +103,7 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
 #[test]
 fn a_batch_stays_in_the_lane_in_which_another_node_sent_it() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, &line(1));
     let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     spool.transact(|transaction| transaction.take(&late)).unwrap();
@@ -117,7 +117,7 @@ fn a_batch_stays_in_the_lane_in_which_another_node_sent_it() {
 #[test]
 fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     let has_fresh = |spool: &Spool| spool.report().unwrap().links[0].fresh_oldest_ms.is_some();
     let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     spool.transact(|transaction| transaction.take(&late)).unwrap();
@@ -135,8 +135,8 @@ fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
 #[tokio::test]
 async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
     let dir = tempfile::tempdir().unwrap();
-    append_now(&mut Spool::open(with_lanes(dir.path()), 0).unwrap(), &line(1));
-    let spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
+    let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
         assert!(handle.has_backlog(0));
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
@@ -153,8 +153,8 @@ async fn a_backlog_that_was_read_ahead_is_still_a_backlog() {
 #[tokio::test]
 async fn the_connection_for_fresh_batches_carries_a_backlog_that_has_none() {
     let dir = tempfile::tempdir().unwrap();
-    append_now(&mut Spool::open(with_lanes(dir.path()), 0).unwrap(), &line(1));
-    let spool = Spool::open(with_lanes(dir.path()), 0).unwrap();
+    append_now(&mut Spool::open(with_lanes(dir.path()), Wall(0)).unwrap(), &line(1));
+    let spool = Spool::open(with_lanes(dir.path()), Wall(0)).unwrap();
     with_spool_thread(spool, async |handle| {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Fresh);
         assert!(timeout(Duration::from_millis(10), source.lease()).await.is_err(), "nothing is fresh");
@@ -175,7 +175,7 @@ fn a_late_batch_that_was_given_back_survives_a_move_of_others() {
     let mut config = two_links(dir.path());
     config.links[0].fresh_first = true;
     config.link_sets[0].links = vec![0];
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     spool.transact(|transaction| transaction.take(&late)).unwrap();
     let leased = lease(&mut spool, Lane::Backlog, 1).remove(0);
@@ -196,7 +196,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     let mut config = two_links(dir.path());
     config.links[1].fresh_first = true;
     config.link_sets[0].links = vec![0];
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     let late = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     spool.transact(|transaction| transaction.take(&late)).unwrap();
     assert!(!spool.links[1].leases.has_waiting(Lane::Backlog));
@@ -259,7 +259,7 @@ proptest! {
         let mut config = holding(two_links(dir.path()));
         config.links[0].fresh_first = true;
         config.link_sets[0].links = vec![0];
-        let mut spool = Spool::open(config.clone(), 0).unwrap();
+        let mut spool = Spool::open(config.clone(), Wall(0)).unwrap();
         let (mut next, mut waiting, mut held) = (0, BTreeSet::new(), BTreeSet::new());
         let (mut aside, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
         let mut out = Vec::<(i64, String)>::new();
@@ -314,7 +314,7 @@ proptest! {
                     waiting.append(&mut elsewhere);
                 }
                 Operation::Replay => {
-                    let action = ChangeAction::Replay { confirmed_ms: 0..=i64::MAX, pattern: None, only_once: false, until_now: false };
+                    let action = ChangeAction::Replay { confirmed_ms: Wall(0)..=Wall::MAX, pattern: None, only_once: false, until_now: false };
                     let selection = Selection::default();
                     change(&mut spool, Change { selection, action, is_dry_run: false });
                     waiting.append(&mut held);
@@ -337,7 +337,7 @@ proptest! {
                 }
                 Operation::Reopen => {
                     drop(spool);
-                    spool = Spool::open(config.clone(), 0).unwrap();
+                    spool = Spool::open(config.clone(), Wall(0)).unwrap();
                     for (_, lines) in out.drain(..) {
                         waiting.extend(lines.split_inclusive('\n').map(str::to_owned));
                     }
@@ -368,7 +368,7 @@ impl BySite {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.links[0].is_by_site = true;
-        Self { spool: Spool::open(config, 0).unwrap(), sent: [0; 3], _dir: dir }
+        Self { spool: Spool::open(config, Wall(0)).unwrap(), sent: [0; 3], _dir: dir }
     }
 
     fn append(&mut self, site: usize) {
@@ -389,7 +389,7 @@ impl BySite {
     fn lease(&mut self) -> Option<(forwarder::LeaseKey, (usize, u64))> {
         let leases = Arc::clone(&self.spool.links[0].leases);
         let (key, batch) = (0..300).find_map(|_| {
-            self.spool.read_ahead(0, leases.lane_to_lease(Lane::Backlog), 0).unwrap();
+            self.spool.read_ahead(0, leases.lane_to_lease(Lane::Backlog), at(0)).unwrap();
             leases.take_ready(Lane::Backlog)
         })?;
         let mut line = Vec::new();

@@ -40,7 +40,7 @@ fn fill(config: SpoolConfig) {
     let compressors = CompressorPool::default();
     let sealed: Vec<Sealed> =
         (0..config.link_sets.len()).map(|set| compressors.seal(raw("a 1 1\n"), set)).collect();
-    let mut spool = Spool::open(config, 0).unwrap();
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
     spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
 }
 
@@ -65,7 +65,7 @@ fn check(topologies: &[(&str, &str)], expected: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let (last, first) = topologies.split_last().unwrap();
     first.iter().for_each(|(queues, edge)| fill(spool_of(dir.path(), queues, edge)));
-    let spool = Spool::open(spool_of(dir.path(), last.0, last.1), 0).unwrap();
+    let spool = Spool::open(spool_of(dir.path(), last.0, last.1), Wall(0)).unwrap();
     assert_eq!(backlogs(&spool), expected, "{topologies:?}");
     drop(spool);
     assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0]);
@@ -162,7 +162,7 @@ fn only_the_backlog_of_a_store_can_move_to_a_store() {
     let topology = || {
         spool_of(dir.path(), ONE_QUEUE, "forward: [{ to: a }, { name: g, graphite: { ring: [x:1, y:1] } }]")
     };
-    let spool = Spool::open(topology(), 0).unwrap();
+    let spool = Spool::open(topology(), Wall(0)).unwrap();
     let moved = |from| spool.begin_change(change::all_of(from, ChangeAction::MoveTo("g:x:1".to_owned())));
     assert!(matches!(moved("a"), Err(ChangeError::IntoRing { .. })));
     assert!(moved("g:y:1").is_ok());
@@ -176,7 +176,7 @@ fn a_salvage_gives_each_store_its_own_metrics() {
             format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {more} }}, {{ to: a }}]");
         let mesh = mesh_of(dir.path(), ONE_QUEUE, &edge);
         let router = Backlogs::of(&mesh.view("edge"), mesh.agent("edge").unwrap()).router;
-        let mut spool = Spool::open(spool_of(dir.path(), ONE_QUEUE, &edge), 0).unwrap();
+        let mut spool = Spool::open(spool_of(dir.path(), ONE_QUEUE, &edge), Wall(0)).unwrap();
         let lines: String = (0..100).map(|number| format!("web.m{number} 1 1\n")).collect();
         for piece in router.pieces(0, lines.as_bytes()) {
             let sealed =
@@ -187,7 +187,7 @@ fn a_salvage_gives_each_store_its_own_metrics() {
         faults::damage_table(&spool, dir.path(), "delivery");
         begin_to_replace(&mut spool);
         finish_salvage(&mut spool);
-        assert_eq!((backlogs(&spool), spool.losses(0).unwrap().len()), (before, 0));
+        assert_eq!((backlogs(&spool), spool.losses(Wall(0)).unwrap().len()), (before, 0));
     }
 }
 
@@ -204,9 +204,9 @@ fn an_older_orphaned_backlog_does_not_stop_a_takeover() {
 fn a_name_that_is_taken_back_takes_the_backlog_back() {
     let dir = tempfile::tempdir().unwrap();
     let topology = |edge| spool_of(dir.path(), ONE_QUEUE, edge);
-    drop(Spool::open(topology("forward: { to: a }"), 0).unwrap());
+    drop(Spool::open(topology("forward: { to: a }"), Wall(0)).unwrap());
     fill(topology("forward: { to: b }"));
-    let spool = Spool::open(topology("forward: { to: a }"), 0).unwrap();
+    let spool = Spool::open(topology("forward: { to: a }"), Wall(0)).unwrap();
     assert_eq!(backlogs(&spool), ["a 1"]);
 }
 
@@ -216,10 +216,10 @@ fn a_new_link_takes_no_backlog_of_a_link_that_was_removed_earlier() {
     let dir = tempfile::tempdir().unwrap();
     let topology = |edge| spool_of(dir.path(), ONE_QUEUE, edge);
     fill(topology("forward: [{ to: a }, { to: b }]"));
-    let mut spool = Spool::open(topology("forward: { to: a }"), 0).unwrap();
+    let mut spool = Spool::open(topology("forward: { to: a }"), Wall(0)).unwrap();
     change::change(&mut spool, change::all_of("a", ChangeAction::Discard));
     drop(spool);
-    let spool = Spool::open(topology("forward: { to: c }"), 0).unwrap();
+    let spool = Spool::open(topology("forward: { to: c }"), Wall(0)).unwrap();
     assert_eq!(backlogs(&spool), ["b 1, move --from b --to c"]);
 }
 
@@ -230,7 +230,7 @@ fn a_backlog_with_a_link_cannot_move_to_another_queue() {
     fill(topology());
     let (from, to) = ("a:/queue/billing", ChangeAction::MoveTo("a".to_owned()));
     for config in [topology(), Inspection::open(dir.path()).unwrap().config().unwrap()] {
-        let refused = Spool::open(config, 0).unwrap().begin_change(change::all_of(from, to.clone()));
+        let refused = Spool::open(config, Wall(0)).unwrap().begin_change(change::all_of(from, to.clone()));
         let refused = refused.unwrap_err().to_string();
         assert!(
             refused.contains("has batches of /queue/billing, and `a` carries /queue/graphite"),
@@ -303,7 +303,7 @@ fn a_plan_names_the_backlogs_that_stay_behind() {
     for [before, now] in changes {
         let dir = tempfile::tempdir().unwrap();
         fill(spool_of(dir.path(), before.0, before.1));
-        let spool = Spool::open(spool_of(dir.path(), now.0, now.1), 0).unwrap();
+        let spool = Spool::open(spool_of(dir.path(), now.0, now.1), Wall(0)).unwrap();
         let stays = |backlog: &String| backlog.contains(", move --from ");
         let left = backlogs(&spool).into_iter().filter(stays);
         let left: Vec<_> = left.map(|backlog| backlog.split(' ').next().unwrap().to_owned()).collect();

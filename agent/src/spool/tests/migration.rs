@@ -92,7 +92,7 @@ fn knows_the_batch_of_web(spool: &mut Spool) -> bool {
 }
 
 fn check_opens_whole(dir: &TempDir, batches: usize) -> Spool {
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     assert!(spool.records.salvages.is_empty());
     assert_eq!(texts(&spool.db, "PRAGMA integrity_check"), ["ok"]);
     assert!(knows_the_batch_of_web(&mut spool));
@@ -107,7 +107,7 @@ fn check_opens_whole(dir: &TempDir, batches: usize) -> Spool {
 fn an_old_file_opens_whole_and_has_the_tables_of_a_new_one() {
     let tables = |db: &Connection| texts(db, "SELECT concat(name, rootpage, sql) FROM sqlite_schema");
     let new = tempfile::tempdir().unwrap();
-    let new = Spool::open(config(new.path()), 0).unwrap();
+    let new = Spool::open(config(new.path()), Wall(0)).unwrap();
     for (form, batches) in [(EARLY, 1_u16), (EARLY, 3000), (LATE, 1), (LATE, 3000)] {
         let dir = old_file(form, batches.into());
         let spool = check_opens_whole(&dir, batches.into());
@@ -220,7 +220,7 @@ fn a_damaged_old_file_is_salvaged() {
             let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
             let page: u64 = connect(&dir).query_row(sql, [table], |row| row.get(0)).unwrap();
             damage(&dir, (page - 1) * 4096);
-            let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+            let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
             assert_eq!(spool.records.salvages.len(), 1, "{table}");
             finish_salvage(&mut spool);
             assert!(drain(&mut spool) >= 20, "{table}");
@@ -239,7 +239,7 @@ fn a_damaged_list_of_tables_loses_no_batch_before_or_after_the_migration() {
                 migrate(&mut connect(&dir)).unwrap();
             }
             damage(&dir, 100);
-            let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+            let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
             finish_salvage(&mut spool);
             assert!(drain(&mut spool) >= batches.into());
         }

@@ -127,7 +127,7 @@ struct Model {
 impl Model {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let spool = Some(Spool::open(holding(two_links(dir.path())), 0).unwrap());
+        let spool = Some(Spool::open(holding(two_links(dir.path())), Wall(0)).unwrap());
         let compressors = CompressorPool::default();
         let (lines, links) = (Vec::new(), Default::default());
         Self { dir, spool, compressors, lines, numbered: 0, accepted_lines: 0, now_ms: 0, links }
@@ -159,7 +159,7 @@ impl Model {
             Operation::Reopen => self.reopen(),
             Operation::Replay => self.replay(),
             Operation::Replace => self.replace(),
-            Operation::Salvage => drop(self.spool().salvage(0).unwrap()),
+            Operation::Salvage => drop(self.spool().salvage(Wall(0)).unwrap()),
         }
         self.compare();
     }
@@ -231,7 +231,7 @@ impl Model {
     fn replay(&mut self) {
         finish_salvage(self.spool());
         let action = ChangeAction::Replay {
-            confirmed_ms: 0..=i64::MAX,
+            confirmed_ms: Wall(0)..=Wall::MAX,
             pattern: None,
             only_once: false,
             until_now: false,
@@ -272,7 +272,7 @@ impl Model {
             self.links.iter_mut().for_each(|link| link.drop_batch(number, lines));
         }
         let now_ms = self.now_ms;
-        self.spool().transact(|transaction| transaction.drop_excess(1, now_ms)).unwrap();
+        self.spool().transact(|transaction| transaction.drop_excess(1, Wall(now_ms))).unwrap();
     }
 
     fn release(&mut self, link: usize, nth: usize) {
@@ -322,13 +322,13 @@ impl Model {
             finish_salvage(self.spool());
         }
         self.spool = None;
-        self.spool = Some(Spool::open(holding(two_links(self.dir.path())), 0).unwrap());
+        self.spool = Some(Spool::open(holding(two_links(self.dir.path())), Wall(0)).unwrap());
     }
 
     /// Checks that the spool's tally balances and matches the model.
     fn compare(&mut self) {
         let report = self.spool().report().unwrap();
-        let losses = self.spool().losses(0).unwrap();
+        let losses = self.spool().losses(Wall(0)).unwrap();
         assert_eq!(report.accepted.lines, self.accepted_lines);
         if !self.spool().records.salvages.is_empty() {
             return;

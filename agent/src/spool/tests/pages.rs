@@ -21,7 +21,7 @@ fn lines_of_batches(numbers: impl Iterator<Item = usize>) -> BTreeSet<String> {
 
 /// A spool with batches of two origins. `archive` gets all of them, and `eu` those with even numbers.
 fn filled(dir: &Path) -> Spool {
-    let mut spool = Spool::open(two_links(dir), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
     let compressors = seal::CompressorPool::default();
     let append = |transaction: &mut SpoolTransaction<'_>, number: usize| {
         let sealed = compressors.seal(raw(&batch(number)), number % 2);
@@ -80,7 +80,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
         let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
         damaged[(page - 1) * 4096..][..4096].fill(0xa5);
         fs::write(dir.path().join("spool.db"), damaged).unwrap();
-        let mut spool = Spool::open(renamed(dir.path()), NOW_MS).unwrap();
+        let mut spool = Spool::open(renamed(dir.path()), Wall(NOW_MS)).unwrap();
         if spool.records.salvages.is_empty() {
             begin_to_replace(&mut spool);
         }
@@ -89,7 +89,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
         for (link, name, step) in [(0, "archive", 1), (1, "europe", 2)] {
             let (expected, got) = (lines_of_batches((0..BATCHES).step_by(step)), deliver(&mut spool, link));
             let (missing, strange) = (expected.difference(&got).count(), got.difference(&expected).count());
-            let loss = spool.losses(0).unwrap().into_iter().find(|loss| loss.link == name);
+            let loss = spool.losses(Wall(0)).unwrap().into_iter().find(|loss| loss.link == name);
             let (batches, listed) = loss.map_or((0, 0), |loss| (loss.batches, loss.lines));
             // Only the table `delivery` knows for which links a batch is.
             if batches > bodies
@@ -101,7 +101,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
                 ));
             }
         }
-        assert!(spool.losses(0).unwrap().iter().all(|loss| loss.lines > 0), "page {page}");
+        assert!(spool.losses(Wall(0)).unwrap().iter().all(|loss| loss.lines > 0), "page {page}");
         assert_eq!(spool.report().unwrap().accepted.batches, i64::try_from(BATCHES).unwrap(), "page {page}");
         assert_eq!(Inspection::open(dir.path()).unwrap().verify().unwrap(), [""; 0], "page {page}");
     }
@@ -111,25 +111,25 @@ fn each_page_costs_only_the_lines_that_it_holds() {
 #[test]
 fn a_loss_that_nothing_counts_any_more_is_listed() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     for table in ["tally", "batch", "body"] {
         damage_table(&spool, dir.path(), table);
     }
     replace(&mut spool);
-    let [loss] = &spool.losses(0).unwrap()[..] else { panic!("no loss is listed") };
+    let [loss] = &spool.losses(Wall(0)).unwrap()[..] else { panic!("no loss is listed") };
     assert_eq!((&*loss.reason, loss.lines), ("corrupt", 0));
 }
 
 #[test]
 fn a_damaged_list_of_losses_is_restored_from_the_counters() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\nb 1 1\n");
-    spool.transact(|transaction| transaction.drop_excess(1, NOW_MS)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(NOW_MS))).unwrap();
     damage_table(&spool, dir.path(), "loss");
     replace(&mut spool);
-    let [loss] = &spool.losses(0).unwrap()[..] else { panic!("no loss is listed") };
+    let [loss] = &spool.losses(Wall(0)).unwrap()[..] else { panic!("no loss is listed") };
     assert_eq!((&*loss.link, &*loss.reason, loss.lines), ("eu", "spool_limit", 2));
 }
 
@@ -137,7 +137,7 @@ fn a_damaged_list_of_losses_is_restored_from_the_counters() {
 #[tokio::test]
 async fn commits_that_a_damaged_log_takes_along_are_listed() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(config(dir.path()), 0).unwrap();
+    let spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
@@ -145,7 +145,7 @@ async fn commits_that_a_damaged_log_takes_along_are_listed() {
         fs::write(dir.path().join("spool.db-wal"), "").unwrap();
         handle.look(replace).await.unwrap();
         handle.tick().await.unwrap();
-        let losses = handle.look(|spool| spool.losses(0).unwrap()).await.unwrap();
+        let losses = handle.look(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
         assert_eq!(
             losses.iter().map(|loss| (&*loss.reason, loss.lines)).collect::<Vec<_>>(),
             [("corrupt", 0)]
@@ -169,16 +169,16 @@ fn killed(dir: &Path, damaged_at: Option<usize>) -> tempfile::TempDir {
 #[test]
 fn a_log_that_is_damaged_after_a_kill_is_listed_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     (0..20).for_each(|_| append_now(&mut spool, "a 1 1\n"));
     let last_commit = usize::try_from(spool.disk.file.wal_bytes()).unwrap();
     append_now(&mut spool, "torn 1 1\n");
     let check = |damaged_at, losses| {
         let first = killed(dir.path(), damaged_at);
-        let spool = Spool::open(config(first.path()), NOW_MS).unwrap();
+        let spool = Spool::open(config(first.path()), Wall(NOW_MS)).unwrap();
         let second = killed(first.path(), None);
-        for spool in [spool, Spool::open(config(second.path()), 2 * NOW_MS).unwrap()] {
-            assert_eq!(spool.losses(0).unwrap().len(), losses, "{damaged_at:?}");
+        for spool in [spool, Spool::open(config(second.path()), Wall(2 * NOW_MS)).unwrap()] {
+            assert_eq!(spool.losses(Wall(0)).unwrap().len(), losses, "{damaged_at:?}");
         }
     };
     check(Some(0), 1);
@@ -197,16 +197,16 @@ fn batches_with_damaged_deliveries_follow_match() {
         let mut both = two_links(dir.path());
         both.links[1].patterns = vec![topology::model::Pattern::parse("m*").unwrap()];
         both.link_sets[0].links = vec![0];
-        let mut spool = Spool::open(both.clone(), 0).unwrap();
+        let mut spool = Spool::open(both.clone(), Wall(0)).unwrap();
         append_now(&mut spool, "web.a 1 1\n");
         let sealed = seal::CompressorPool::default().seal(raw("m1 1 1\nm2 1 1\n"), 1);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         drop(spool);
-        let mut spool = Spool::open(if is_removed { config(dir.path()) } else { both }, 0).unwrap();
+        let mut spool = Spool::open(if is_removed { config(dir.path()) } else { both }, Wall(0)).unwrap();
         damage_table(&spool, dir.path(), "delivery");
         replace(&mut spool);
         let links = spool.report().unwrap().links;
         assert_eq!([links[0].backlog.lines, links[1].backlog.lines], [1, 2]);
-        assert_eq!(spool.losses(0).unwrap(), []);
+        assert_eq!(spool.losses(Wall(0)).unwrap(), []);
     }
 }

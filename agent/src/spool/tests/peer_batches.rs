@@ -9,14 +9,14 @@ pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
     PeerBatch {
         number,
         content: 0,
-        accepted_ms: (0, 0),
+        accepted_at: Period::from_ms(0, 0),
         sent_by: sent_by.into(),
         is_expected,
         lane: Lane::Fresh,
         hops: "web".to_owned(),
         kept,
         lost_lines: 0,
-        came_ms: 0,
+        came_at: Wall(0),
     }
 }
 
@@ -24,10 +24,10 @@ pub(super) fn peer_batch(sent_by: &str, is_expected: bool) -> PeerBatch {
 fn taken(peer_batches: &[PeerBatch]) -> i64 {
     let dir = tempfile::tempdir().unwrap();
     for peer_batch in peer_batches {
-        let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+        let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
         spool.transact(|transaction| transaction.take(peer_batch)).unwrap();
     }
-    Spool::open(config(dir.path()), 0).unwrap().report().unwrap().accepted.batches
+    Spool::open(config(dir.path()), Wall(0)).unwrap().report().unwrap().accepted.batches
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn leased(spool: &mut Spool, link: usize) -> String {
 #[test]
 fn a_link_that_keeps_up_leases_batches_from_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     for round in 0..3 {
         append_now(&mut spool, &format!("a 1 {round}\n"));
         append_now(&mut spool, &format!("b 2 {round}\n"));
@@ -39,7 +39,7 @@ fn a_link_that_keeps_up_leases_batches_from_memory() {
 #[test]
 fn each_link_leases_its_own_batches() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
     append_for(&mut spool, 1, "archive 1 1\n");
     append_for(&mut spool, 0, "both 1 1\n");
     append_for(&mut spool, 1, "archive 2 2\n");
@@ -52,7 +52,7 @@ fn each_link_leases_its_own_batches() {
 #[test]
 fn a_link_that_fell_behind_reads_the_file_until_it_has_caught_up() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let batch = |number| noise(number).repeat(6);
     // More than the spool keeps in memory.
     let count = 4 * 1024 * 1024 / batch(0).len() * 2;
@@ -66,20 +66,20 @@ fn a_link_that_fell_behind_reads_the_file_until_it_has_caught_up() {
 #[test]
 fn dropped_batches_are_not_leased() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     append_now(&mut spool, "b 2 2\n");
-    spool.transact(|transaction| transaction.drop_excess(1, 0)).unwrap();
+    spool.transact(|transaction| transaction.drop_excess(1, Wall(0))).unwrap();
     assert_eq!(leased(&mut spool, 0), "b 2 2\n");
 }
 
 #[test]
 fn an_idle_spool_keeps_no_batches_in_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
-    spool.look_after(0, || false).unwrap();
-    spool.look_after(0, || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
+    spool.look_after(at(0), || false).unwrap();
     spoil(&spool);
     assert_eq!(leased(&mut spool, 0), "");
     assert_eq!(spool.in_memory.damaged.len(), 1);

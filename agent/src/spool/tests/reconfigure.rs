@@ -19,7 +19,7 @@ async fn counts(handle: &SpoolHandle, link: &str) -> (i64, i64) {
 #[tokio::test]
 async fn a_running_link_keeps_its_leases_under_another_number() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(with_links(dir.path(), &["eu"]), 0).unwrap(), async |old| {
+    with_spool_thread(Spool::open(with_links(dir.path(), &["eu"]), Wall(0)).unwrap(), async |old| {
         append(&old, "a 1 1\n").await;
         let mut source = SpoolSource::new(old.clone(), 0, Lane::Backlog);
         let first = source.lease().await.unwrap();
@@ -39,7 +39,7 @@ async fn a_running_link_keeps_its_leases_under_another_number() {
 #[tokio::test]
 async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(config(dir.path()), 0).unwrap(), async |handle| {
+    with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         for lines in ["a 1 1\n", "b 2 2\n", "c 3 3\n"] {
             append(&handle, lines).await;
@@ -56,7 +56,7 @@ async fn a_running_link_finds_the_batches_after_a_reload_of_an_empty_spool() {
 #[tokio::test]
 async fn a_late_answer_of_a_removed_link_confirms_nothing_for_its_successor() {
     let dir = tempfile::tempdir().unwrap();
-    with_spool_thread(Spool::open(with_links(dir.path(), &["eu", "us"]), 0).unwrap(), async |old| {
+    with_spool_thread(Spool::open(with_links(dir.path(), &["eu", "us"]), Wall(0)).unwrap(), async |old| {
         append(&old, "a 1 1\n").await;
         let lease = SpoolSource::new(old.clone(), 0, Lane::Backlog).lease().await.unwrap();
         let new = old.reconfigure(with_links(dir.path(), &["us"]), Vec::new()).await.unwrap().unwrap();

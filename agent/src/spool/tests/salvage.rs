@@ -15,7 +15,7 @@ fn line(number: usize) -> String {
 
 /// A spool whose batches wait for two links, one line each.
 fn filled(dir: &Path) -> Spool {
-    let mut spool = Spool::open(two_links(dir), 0).unwrap();
+    let mut spool = Spool::open(two_links(dir), Wall(0)).unwrap();
     (0..BATCHES).for_each(|number| append_now(&mut spool, &line(number)));
     spool
 }
@@ -80,9 +80,9 @@ fn a_salvage_goes_on_after_a_crash_between_any_two_slices() {
             i64::try_from(BATCHES + starts).unwrap(),
             "batches that are not copied yet count"
         );
-        assert!(spool.salvage(0).unwrap());
+        assert!(spool.salvage(Wall(0)).unwrap());
         drop(spool);
-        spool = Spool::open(two_links(dir.path()), 0).unwrap();
+        spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
         append_now(&mut spool, &line(BATCHES + starts));
         starts += 1;
     }
@@ -109,7 +109,7 @@ fn a_replacement_goes_on_after_a_crash_between_any_two_of_its_steps() {
         if steps == 0 {
             fs::rename(&aside, path("spool.db")).unwrap();
         }
-        let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
         assert_eq!(spool.records.salvages.len(), usize::from(steps > 0));
         finish_salvage(&mut spool);
         check_all_waits(&mut spool, 0..BATCHES);
@@ -135,7 +135,7 @@ fn a_damaged_first_page_loses_no_batches() {
     drop(spool);
     for (dir, salvages) in [(copy, 0), (dir, 1)] {
         damage(dir.path());
-        let mut spool = Spool::open(two_links(dir.path()), 0).unwrap();
+        let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
         assert_eq!(spool.records.salvages.len(), salvages);
         finish_salvage(&mut spool);
         check_all_waits(&mut spool, 0..BATCHES);
@@ -147,14 +147,14 @@ fn a_damaged_first_page_loses_no_batches() {
 #[test]
 fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let noise = |number| faults::noise(number);
     (0..2000).for_each(|number| append_now(&mut spool, &noise(number)));
     begin_to_replace(&mut spool);
     let (mut delivered, mut waits) = (0, 0);
     spool.db.pragma_update(None, "max_page_count", 1000).unwrap();
     while !spool.records.salvages.is_empty() || spool.links[0].leases.has_waiting(Lane::Backlog) {
-        while spool.salvage(0).unwrap() {}
+        while spool.salvage(Wall(0)).unwrap() {}
         waits += usize::from(!spool.records.salvages.is_empty());
         let leased = spool.lease(0, Lane::Backlog, 1 << 30).unwrap();
         assert!(!leased.is_empty(), "no batch can be leased");
@@ -177,7 +177,7 @@ fn a_loss_is_listed_even_if_the_counters_are_lost() {
     let mut spool = filled(dir.path());
     spool.db.execute_batch("DELETE FROM body WHERE id = 10; DELETE FROM tally").unwrap();
     replace(&mut spool);
-    let lost: i64 = spool.losses(0).unwrap().iter().map(|loss| loss.lines).sum();
+    let lost: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
     assert_eq!(lost, 2, "one line for each of two links");
 }
 
@@ -186,7 +186,7 @@ fn a_loss_is_listed_even_if_the_counters_are_lost() {
 fn a_batch_lost_here_is_taken_again() {
     for peer_batch in [peer_batches::peer_batch("hub", true), peer_batches::peer_batch("new", false)] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+        let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
         spool.transact(|transaction| transaction.take(&peer_batch)).unwrap();
         spool.db.execute("DELETE FROM body", []).unwrap();
         replace(&mut spool);
@@ -201,7 +201,7 @@ fn a_batch_lost_here_is_taken_again() {
 #[test]
 fn damaged_counters_are_found_at_the_start() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     let page: u64 = spool
         .db
@@ -210,8 +210,8 @@ fn damaged_counters_are_found_at_the_start() {
     drop(spool);
     let file = fs::File::options().write(true).open(dir.path().join("spool.db")).unwrap();
     file.write_all_at(&[0xa5; 4096], (page - 1) * 4096).unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
-    while spool.salvage(0).unwrap() {}
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    while spool.salvage(Wall(0)).unwrap() {}
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 1);
 }
 
@@ -219,7 +219,7 @@ fn damaged_counters_are_found_at_the_start() {
 #[test]
 fn a_batch_lost_here_does_not_count_as_missing() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = Spool::open(config(dir.path()), 0).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     for seq in 1..=3 {
         let mut peer_batch = peer_batches::peer_batch("web", true);
         peer_batch.number.seq = seq;

@@ -12,7 +12,7 @@ fn log_of_open(dir: &Path, node: &str) -> String {
 fn a_typo_in_the_directory_is_noticed() {
     let parent = tempfile::tempdir().unwrap();
     let dir = |name: &str| parent.path().join(name);
-    let mut spool = Spool::open(config(&dir("us-east")), 0).unwrap();
+    let mut spool = Spool::open(config(&dir("us-east")), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
     // The warning appears although the other spool is still open.
     for name in ["us-eats", "us_east"] {

@@ -1,5 +1,6 @@
 //! Drops metrics on purpose. Each drop is recorded in the tallies and in the list of losses.
 
+use forwarder::{Period, Wall};
 use rusqlite::{OptionalExtension, params};
 
 use crate::spool::tables::losses::{self, DropReason, Dropped};
@@ -11,23 +12,23 @@ use crate::spool::{Amount, InputLoss, SpoolLink, tables::schema};
 
 impl SpoolTransaction<'_> {
     /// Drops the oldest batches of all links, because the spool exceeds its limit by `excess_bytes`.
-    pub fn drop_excess(&mut self, excess_bytes: u64, now_ms: i64) -> Result<(), rusqlite::Error> {
+    pub fn drop_excess(&mut self, excess_bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
         if excess_bytes > 0 {
-            self.drop_oldest(i64::try_from(excess_bytes).unwrap_or(i64::MAX), now_ms)?;
+            self.drop_oldest(i64::try_from(excess_bytes).unwrap_or(i64::MAX), now)?;
         }
         Ok(())
     }
 
     /// Drops the oldest batches of each link that exceeds its own limit. `incoming` has the bytes that come for each link now,
     /// and a link drops twice as much at most. So it keeps the batches that an operator returns or moves to it.
-    pub fn drop_excess_of_links(&mut self, incoming: &[u64], now_ms: i64) -> Result<(), rusqlite::Error> {
+    pub fn drop_excess_of_links(&mut self, incoming: &[u64], now: Wall) -> Result<(), rusqlite::Error> {
         for (number, link) in self.config.links.iter().enumerate() {
             let Some(max) = link.max_size_bytes else { continue };
             let backlog = schema::backlog_bytes(self.tx, self.links[number].row)?;
             let excess = backlog.saturating_sub(i64::try_from(max).unwrap_or(i64::MAX));
             let excess = excess.min(2 * incoming[number].cast_signed());
             if excess > 0 {
-                self.drop_oldest_of(number, excess, now_ms)?;
+                self.drop_oldest_of(number, excess, now)?;
             }
         }
         Ok(())
@@ -36,7 +37,7 @@ impl SpoolTransaction<'_> {
     /// Drops the oldest batches until `bytes` stored bytes are free. Held batches go first, which is no loss. Then go
     /// batches that wait, then leased ones. Batches that are only set aside go last, because they have room of
     /// their own.
-    fn drop_oldest(&mut self, bytes: i64, now_ms: i64) -> Result<(), rusqlite::Error> {
+    fn drop_oldest(&mut self, bytes: i64, now: Wall) -> Result<(), rusqlite::Error> {
         // Links that are no longer configured hold backlogs, too.
         let links = schema::link_rows(self.tx)?;
         let mut freed = self.drop_held(&links, |dropped, _| dropped.bytes < bytes)?.bytes;
@@ -53,7 +54,7 @@ impl SpoolTransaction<'_> {
                 let is_leased = self.links.iter().any(|link| link.leases.is_out(id));
                 if leased_too || !is_leased {
                     for &link in &links {
-                        self.drop_delivery(link, id, DropReason::SpoolLimit, now_ms)?;
+                        self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
                     }
                     freed += schema::stored_bytes(self.tx, id)?;
                     self.release_batches(id, id)?;
@@ -74,7 +75,7 @@ impl SpoolTransaction<'_> {
 
     /// Drops the oldest batches of one link until its backlog takes `bytes` less in the file. Drops leased batches
     /// only if nothing else is left. A batch stays in the file while another link needs it.
-    fn drop_oldest_of(&mut self, link: usize, bytes: i64, now_ms: i64) -> Result<(), rusqlite::Error> {
+    fn drop_oldest_of(&mut self, link: usize, bytes: i64, now: Wall) -> Result<(), rusqlite::Error> {
         let SpoolLink { row, leases, .. } = &self.links[link];
         let mut freed = 0;
         for leased_too in [false, true] {
@@ -87,7 +88,7 @@ impl SpoolTransaction<'_> {
                 if leased_too || !leases.is_out(id) {
                     freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs())
                         .cast_signed();
-                    self.drop_delivery(*row, id, DropReason::LinkLimit, now_ms)?;
+                    self.drop_delivery(*row, id, DropReason::LinkLimit, now)?;
                     self.release_batches(id, id)?;
                 }
             }
@@ -97,10 +98,10 @@ impl SpoolTransaction<'_> {
 
     /// Drops batch `id`, whose bytes are damaged, for each link that needs it. A link that has its lines in memory
     /// keeps it, because that link can still deliver them.
-    pub(in crate::spool) fn drop_damaged(&mut self, id: i64, now_ms: i64) -> Result<(), rusqlite::Error> {
+    pub(in crate::spool) fn drop_damaged(&mut self, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
         for link in schema::link_rows(self.tx)? {
             if !self.links.iter().any(|known| known.row == link && known.leases.has_lines_of(id)) {
-                self.drop_delivery(link, id, DropReason::Corrupt, now_ms)?;
+                self.drop_delivery(link, id, DropReason::Corrupt, now)?;
             }
         }
         self.release_batches(id, id)
@@ -114,14 +115,14 @@ impl SpoolTransaction<'_> {
         link: i64,
         id: i64,
         reason: DropReason,
-        at_ms: i64,
+        at: Wall,
     ) -> Result<(), rusqlite::Error> {
         for (state, account) in [(WAITING, Account::Backlog), (ASIDE, Account::Aside)] {
             let deleted =
                 self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, state, id])?;
             if deleted > 0 {
                 self.written.recent = None;
-                let dropped = self.read_dropped(id, reason, at_ms)?;
+                let dropped = self.read_dropped(id, reason, at)?;
                 let Dropped { origin, amount, .. } = &dropped;
                 self.tallies.transfer(link, origin, account, Account::Dropped(reason), *amount);
                 losses::add(self.tx, link, &dropped)?;
@@ -140,19 +141,19 @@ impl SpoolTransaction<'_> {
 
     /// Records metrics that were not taken, in the node's own tallies and in the list of losses.
     pub(in crate::spool) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
-        let &InputLoss { reason, lines, came_ms } = loss;
+        let &InputLoss { reason, lines, came_at } = loss;
         let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
         self.tallies.add(NODE, &origin, Account::Dropped(reason), amount);
         losses::add(
             self.tx,
             NODE,
-            &Dropped { origin, reason, amount, accepted_ms: came_ms, at_ms: came_ms.1 },
+            &Dropped { origin, reason, amount, accepted_at: came_at, at: came_at.last },
         )
     }
 
     /// Drops the oldest set-aside batches until `bytes` are free, counted as in `schema::file_bytes`.
-    pub fn drop_set_aside(&mut self, bytes: u64, now_ms: i64) -> Result<(), rusqlite::Error> {
+    pub fn drop_set_aside(&mut self, bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
         let links = schema::link_rows(self.tx)?;
         let mut freed = 0;
         while freed < bytes {
@@ -165,7 +166,7 @@ impl SpoolTransaction<'_> {
             }
             let Some((id, link)) = oldest else { break };
             freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs());
-            self.drop_delivery(link, id, DropReason::SetAsideLimit, now_ms)?;
+            self.drop_delivery(link, id, DropReason::SetAsideLimit, now)?;
             self.release_batches(id, id)?;
         }
         Ok(())
@@ -190,14 +191,14 @@ impl SpoolTransaction<'_> {
         Ok(())
     }
 
-    fn read_dropped(&mut self, id: i64, reason: DropReason, at_ms: i64) -> Result<Dropped, rusqlite::Error> {
+    fn read_dropped(&mut self, id: i64, reason: DropReason, at: Wall) -> Result<Dropped, rusqlite::Error> {
         let mut statement = self.tx.prepare_cached(schema::READ_BATCH)?;
-        let (identity, amount, accepted_ms, seq) = statement.query_row([id], |row| {
+        let (identity, amount, accepted_at, seq) = statement.query_row([id], |row| {
             let amount = Amount { batches: 1, lines: row.get(1)?, bytes: row.get(2)? };
-            Ok((row.get(0)?, amount, (row.get(3)?, row.get(4)?), row.get(5)?))
+            Ok((row.get(0)?, amount, Period::from_ms(row.get(3)?, row.get(4)?), row.get(5)?))
         })?;
         let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
         self.ends.add(seen::DROPPED, epoch, [seq]);
-        Ok(Dropped { origin, reason, amount, accepted_ms, at_ms })
+        Ok(Dropped { origin, reason, amount, accepted_at, at })
     }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::Connection;
 
-use crate::spool::tables::seen::{self, AcceptedMs, SeenBatches};
+use crate::spool::tables::seen::{self, SeenBatches};
 
 /// The numbers that a transaction adds to the records of [`SeenBatches`], by record and epoch.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub(super) struct BatchEnds(BTreeMap<(String, Epoch), Numbers>);
 #[derive(Debug, Default)]
 struct Numbers {
     seqs: Vec<u64>,
-    accepted_ms: Option<AcceptedMs>,
+    accepted_at: Option<Period>,
 }
 
 impl BatchEnds {
@@ -23,11 +23,12 @@ impl BatchEnds {
         self.0.entry((record.to_owned(), epoch)).or_default().seqs.extend(seqs);
     }
 
-    /// Adds numbers that a next hop has confirmed. The first of their lines was accepted at `first_ms`.
-    pub(super) fn add_confirmed(&mut self, record: String, epoch: Epoch, seqs: Vec<u64>, first_ms: i64) {
+    /// Adds numbers that a next hop has confirmed. The first of their lines was accepted at `earliest`.
+    pub(super) fn add_confirmed(&mut self, record: String, epoch: Epoch, seqs: Vec<u64>, earliest: Wall) {
         let numbers = self.0.entry((record, epoch)).or_default();
         numbers.seqs.extend(seqs);
-        numbers.accepted_ms = seen::spanned(numbers.accepted_ms, Some((first_ms, first_ms)));
+        numbers.accepted_at =
+            numbers.accepted_at.into_iter().chain([Period::at(earliest)]).reduce(Period::join);
     }
 
     /// Writes the records within the transaction `tx`.
@@ -35,9 +36,9 @@ impl BatchEnds {
         let mut all: Vec<_> = self.0.iter_mut().collect();
         // An epoch begins with the numbers that its source gave.
         all.sort_by_key(|((record, _), _)| seen::source_of(record).is_none());
-        for ((record, epoch), Numbers { seqs, accepted_ms }) in all {
+        for ((record, epoch), Numbers { seqs, accepted_at }) in all {
             seqs.sort_unstable();
-            seen.add(tx, record, *epoch, seqs, *accepted_ms)?;
+            seen.add(tx, record, *epoch, seqs, *accepted_at)?;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use forwarder::{Epoch, Lane};
+use forwarder::{Epoch, Lane, Period, Wall};
 use rusqlite::{Connection, params};
 use topology::model::Pattern;
 
@@ -48,7 +48,7 @@ impl ReplayNumbers {
 
 impl SpoolTransaction<'_> {
     /// Adds the held batch `id` to the backlog of link number `link` again, under the next of `numbers`. The
-    /// batch counts as accepted at `now_ms`, so that no `max_age` drops it at once. With a `pattern`, only the
+    /// batch counts as accepted at `now`, so that no `max_age` drops it at once. With a `pattern`, only the
     /// matching lines are copied, and the link still holds the batch. If another link has the batch too, all
     /// lines are copied. A damaged batch is lost as a whole.
     pub(in crate::spool) fn replay(
@@ -56,17 +56,17 @@ impl SpoolTransaction<'_> {
         (link, id): (usize, i64),
         pattern: Option<&Pattern>,
         numbers: &mut ReplayNumbers,
-        now_ms: i64,
+        now: Wall,
     ) -> Result<Replayed, rusqlite::Error> {
         let row = self.links[link].row;
         // The batches in memory have their old numbers.
         self.written.recent = None;
         if schema::is_damaged(self.tx, id)? {
-            self.lose_held(row, id, now_ms)?;
+            self.lose_held(row, id, now)?;
             return Ok(Replayed { lines: 0, is_in_place: false });
         }
         if pattern.is_some() || self.is_shared(row, id)? {
-            let lines = self.copy_lines((link, id), pattern, numbers, now_ms)?;
+            let lines = self.copy_lines((link, id), pattern, numbers, now)?;
             if pattern.is_none() {
                 self.end_hold(row, id)?;
             }
@@ -76,17 +76,17 @@ impl SpoolTransaction<'_> {
             return Ok(Replayed { lines: 0, is_in_place: false });
         };
         let (origin, identity, seq) = self.take_number(numbers)?;
-        self.tx.prepare_cached(RENUMBER)?.execute(params![id, identity, seq, now_ms])?;
+        self.tx.prepare_cached(RENUMBER)?.execute(params![id, identity, seq, now.0])?;
         self.accept_again(row, id, &origin, amount)?;
         Ok(Replayed { lines: amount.lines.unsigned_abs(), is_in_place: true })
     }
 
     /// Lets the link in row `link` accept its damaged held batch `id` once more, and lose it.
-    fn lose_held(&mut self, link: i64, id: i64, now_ms: i64) -> Result<(), rusqlite::Error> {
+    fn lose_held(&mut self, link: i64, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
         let Some(Counted { origin, amount, .. }) = self.end_hold(link, id)? else { return Ok(()) };
         self.accept_again(link, id, &origin, amount)?;
-        self.drop_delivery(link, id, DropReason::Corrupt, now_ms)?;
-        self.drop_damaged(id, now_ms)
+        self.drop_delivery(link, id, DropReason::Corrupt, now)?;
+        self.drop_damaged(id, now)
     }
 
     /// Adds batch `id` to the backlog of the link in row `link`, which has held it.
@@ -111,13 +111,13 @@ impl SpoolTransaction<'_> {
         (link, id): (usize, i64),
         pattern: Option<&Pattern>,
         numbers: &mut ReplayNumbers,
-        now_ms: i64,
+        now: Wall,
     ) -> Result<u64, rusqlite::Error> {
         let held = HeldLines::read(self.tx, &mut self.records.names, (self.links[link].row, id), pattern)?;
         let Some(HeldLines { number, hops, batch }) = held else { return Ok(0) };
         // Each link is in a set, and the links of a set carry the same queue.
         let link_set = self.config.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0);
-        let batch = RawBatch { accepted_ms: (now_ms, now_ms), ..batch };
+        let batch = RawBatch { accepted_at: Period::at(now), ..batch };
         let sealed = CompressorPool::default().seal(batch, link_set);
         let (origin, identity, seq) = self.take_number(numbers)?;
         let (epoch, part_of) = (numbers.epoch, number.to_string());

@@ -5,6 +5,7 @@
 
 use std::ops::RangeInclusive;
 
+use forwarder::Period;
 use rusqlite::params;
 
 use super::{Counted, RowLabel, SpoolTransaction};
@@ -32,9 +33,9 @@ impl SpoolTransaction<'_> {
         let (first, last) = (*rows.start(), *rows.end());
         let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
                    FROM batch WHERE id BETWEEN ?1 AND ?2";
-        let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, (row.get(1)?, row.get(2)?)));
-        let (lines, accepted_ms): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
-        let batch = RawBatch::of_content(left.to_vec(), accepted_ms);
+        let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, Period::from_ms(row.get(1)?, row.get(2)?)));
+        let (lines, accepted_at): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
+        let batch = RawBatch::of_content(left.to_vec(), accepted_at);
         if lines <= batch.lines {
             return self.settle(link, rows, &Verdict::SetAside(reason.to_owned()));
         }

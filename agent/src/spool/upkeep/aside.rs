@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
-use forwarder::{Lane, RestRule};
+use forwarder::{Lane, RestRule, Wall};
 use rusqlite::{OptionalExtension, params};
 use tokio::time::Instant;
 
@@ -199,7 +199,7 @@ impl Spool {
 
     /// Returns set-aside batches to the backlog if the next hop took one with the same reason. Then drops the
     /// oldest set-aside batches if they exceed their room.
-    pub(crate) fn look_after_set_aside(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(crate) fn look_after_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
         // Each batch returns once. One that is refused again stays set aside.
         if let Some(returning) = self.upkeep.returning.pop()
             && let Some(after) = self.return_to_backlog(&returning)?
@@ -208,7 +208,7 @@ impl Spool {
         }
         let excess = self.disk.limits.set_aside_excess_bytes(self.disk.usage);
         if excess > 0 {
-            self.transact(|transaction| transaction.drop_set_aside(excess, now_ms))?;
+            self.transact(|transaction| transaction.drop_set_aside(excess, now))?;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Drops batches whose bytes are damaged in a file that is otherwise sound. No retry can send them, so they are a loss.
 
+use forwarder::Wall;
 use rusqlite::params;
 
 use crate::spool::tables::schema;
@@ -27,12 +28,12 @@ impl Spool {
     }
 
     /// Drops the damaged batches that reads have found. After an error they stay noted for the next call.
-    pub(in crate::spool) fn drop_damaged(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(in crate::spool) fn drop_damaged(&mut self, now: Wall) -> Result<(), SpoolError> {
         if self.in_memory.damaged.is_empty() {
             return Ok(());
         }
         let damaged = self.in_memory.damaged.clone();
-        self.transact(|transaction| damaged.iter().try_for_each(|&id| transaction.drop_damaged(id, now_ms)))?;
+        self.transact(|transaction| damaged.iter().try_for_each(|&id| transaction.drop_damaged(id, now)))?;
         self.in_memory.damaged.clear();
         tracing::error!(
             dir = %self.config.dir.display(),

@@ -10,12 +10,13 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use forwarder::{Reading, Wall};
 use rusqlite::params;
 use tokio::time::Instant;
 
 use crate::spool::{DropReason, LeasedBatch, Spool, SpoolError, tables::schema};
 
-/// The clock has jumped if it differs from the time that has passed by more than this.
+/// A step of the clock by more than this is a jump.
 const JUMP: Duration = Duration::from_secs(60);
 /// Batches that one slice looks at. One transaction drops the expired ones. No lease has more rows.
 const SLICE: usize = forwarder::batch::BATCH_PARTS_MAX;
@@ -32,43 +33,18 @@ const FIND: &str = "
 /// The spool drops batches of a link for about this long in a second.
 const DROPS_FOR: Duration = Duration::from_millis(20);
 
-/// The timestamps that show that a batch is not from before `before_ms`, in seconds. A line from the future does not count,
+/// The timestamps that show that a batch is not from before `before`, in seconds. A line from the future does not count,
 /// because it would keep its batch for ever.
-pub(super) fn young_timestamps(before_ms: i64, now_ms: i64) -> RangeInclusive<i64> {
-    before_ms / 1000 + 1..=now_ms / 1000 + JUMP.as_secs().cast_signed()
-}
-
-/// Notices jumps of the clock. Pure: the caller passes both times.
-#[derive(Debug, Default)]
-pub(crate) struct ClockJumps {
-    /// Both times of the last call.
-    last: Option<(Instant, i64)>,
-    jumped_at: Option<Instant>,
-}
-
-impl ClockJumps {
-    /// Returns whether the clock has jumped since the last call. `now_ms` is in ms since the Unix epoch.
-    fn has_jumped(&mut self, now: Instant, now_ms: i64) -> bool {
-        let Some((last, last_ms)) = self.last.replace((now, now_ms)) else { return false };
-        let passed = i128::try_from((now - last).as_millis()).unwrap_or(i128::MAX);
-        let has_jumped =
-            (i128::from(now_ms) - i128::from(last_ms) - passed).unsigned_abs() > JUMP.as_millis();
-        self.jumped_at = has_jumped.then_some(now).or(self.jumped_at);
-        has_jumped
-    }
-
-    /// Whether the last jump is less than `time` ago.
-    pub(super) fn has_jumped_within(&self, time: Duration, now: Instant) -> bool {
-        self.jumped_at.is_some_and(|at| now - at < time)
-    }
+pub(super) fn young_timestamps(before: Wall, now: Wall) -> RangeInclusive<i64> {
+    before.seconds() + 1..=(now + JUMP).seconds()
 }
 
 /// The search for the expired batches of one link, in one second.
 struct Sweep {
     link: usize,
     /// Batches from before this time are expired.
-    before_ms: i64,
-    now_ms: i64,
+    before: Wall,
+    now: Wall,
     until: Instant,
     /// The last row that was looked at. It is 0 at the start, and again at the end of the backlog.
     after: i64,
@@ -76,13 +52,14 @@ struct Sweep {
 
 impl Spool {
     /// Drops the batches that are too old for their link. Call it about once a second.
-    pub(crate) fn drop_expired(&mut self, now_ms: i64) -> Result<(), SpoolError> {
-        self.note_clock_jump(now_ms)?;
+    pub(crate) fn drop_expired(&mut self, now: Reading) -> Result<(), SpoolError> {
+        self.note_clock_jump(now)?;
+        let now = now.wall;
         for link in 0..self.links.len() {
-            let Some(before_ms) = self.expired_before_ms(link, now_ms) else { continue };
-            self.links[link].leases.recall_older(before_ms);
+            let Some(before) = self.expired_before(link, now) else { continue };
+            self.links[link].leases.recall_older(before);
             let swept = self.upkeep.swept_for_expired.get(&link).copied().unwrap_or(0);
-            let mut sweep = Sweep { link, before_ms, now_ms, until: Instant::now() + DROPS_FOR, after: 0 };
+            let mut sweep = Sweep { link, before, now, until: Instant::now() + DROPS_FOR, after: 0 };
             self.sweep(&mut sweep, 1)?;
             if sweep.after > 0 {
                 sweep.after = sweep.after.max(swept);
@@ -98,32 +75,33 @@ impl Spool {
         &mut self,
         link: usize,
         leased: &[LeasedBatch],
-        now_ms: i64,
+        now: Reading,
     ) -> Result<bool, SpoolError> {
-        let Some(before_ms) = self.expired_before_ms(link, now_ms) else { return Ok(false) };
+        let Some(before) = self.expired_before(link, now.wall) else { return Ok(false) };
         let mut expired = Vec::new();
-        for old in leased.iter().filter(|leased| *leased.batch.accepted_ms.start() < before_ms) {
-            self.note_clock_jump(now_ms)?;
+        for old in leased.iter().filter(|leased| leased.batch.accepted().first < before) {
+            self.note_clock_jump(now)?;
             for state in [schema::WAITING, schema::ASIDE] {
-                let found = self.find_expired(link, state, old.first..=old.last, before_ms, now_ms)?;
+                let found = self.find_expired(link, state, old.first..=old.last, before, now.wall)?;
                 expired.extend(found.into_iter().filter_map(|(id, is_expired)| is_expired.then_some(id)));
             }
         }
-        self.expire(link, &expired, now_ms)?;
+        self.expire(link, &expired, now.wall)?;
         Ok(!expired.is_empty())
     }
 
-    fn note_clock_jump(&mut self, now_ms: i64) -> Result<(), SpoolError> {
-        if self.upkeep.clock_jumps.has_jumped(Instant::now(), now_ms) {
+    fn note_clock_jump(&mut self, now: Reading) -> Result<(), SpoolError> {
+        let step = now.stepped - std::mem::replace(&mut self.upkeep.stepped, now.stepped);
+        if step.abs() > JUMP {
+            self.upkeep.jumped_at = Some(now.steady());
             schema::note_clock_jump(&self.db, self.records.next_id - 1)?;
         }
         Ok(())
     }
 
     /// Batches of link number `link` from before this time are expired. `None` if the link has no `max_age`.
-    fn expired_before_ms(&self, link: usize, now_ms: i64) -> Option<i64> {
-        let max_age = self.config.links[link].max_age?;
-        Some(now_ms.saturating_sub(i64::try_from(max_age.as_millis()).unwrap_or(i64::MAX)))
+    fn expired_before(&self, link: usize, now: Wall) -> Option<Wall> {
+        Some(now - self.config.links[link].max_age?)
     }
 
     /// One slice of the `rows` that link number `link` has in `state`, and whether each is expired.
@@ -132,24 +110,24 @@ impl Spool {
         link: usize,
         state: i64,
         rows: RangeInclusive<i64>,
-        before_ms: i64,
-        now_ms: i64,
+        before: Wall,
+        now: Wall,
     ) -> Result<Vec<(i64, bool)>, rusqlite::Error> {
         let row = self.links[link].row;
-        let young = young_timestamps(before_ms, now_ms);
+        let young = young_timestamps(before, now);
         let values =
-            params![row, rows.start() - 1, before_ms, young.start(), young.end(), SLICE, state, rows.end()];
+            params![row, rows.start() - 1, before.0, young.start(), young.end(), SLICE, state, rows.end()];
         self.db.prepare_cached(FIND)?.query_map(values, |row| row.try_into())?.collect()
     }
 
-    fn expire(&mut self, link: usize, ids: &[i64], now_ms: i64) -> Result<(), SpoolError> {
+    fn expire(&mut self, link: usize, ids: &[i64], now: Wall) -> Result<(), SpoolError> {
         if ids.is_empty() {
             return Ok(());
         }
         let row = self.links[link].row;
         self.transact(|transaction| {
             ids.iter().try_for_each(|&id| {
-                transaction.drop_delivery(row, id, DropReason::Expired, now_ms)?;
+                transaction.drop_delivery(row, id, DropReason::Expired, now)?;
                 transaction.release_batches(id, id)
             })
         })
@@ -167,24 +145,32 @@ impl Spool {
 
     /// Drops the expired batches of the next slice, except those that have left. Returns whether any were expired.
     fn sweep_slice(&mut self, sweep: &mut Sweep) -> Result<bool, SpoolError> {
-        let Sweep { link, before_ms, now_ms, after, .. } = *sweep;
-        let found = self.find_expired(link, schema::WAITING, after + 1..=i64::MAX, before_ms, now_ms)?;
+        let Sweep { link, before, now, after, .. } = *sweep;
+        let found = self.find_expired(link, schema::WAITING, after + 1..=i64::MAX, before, now)?;
         sweep.after = found.get(SLICE - 1).map_or(0, |&(id, _)| id);
         let mut expired = found.iter().filter(|(_, is_expired)| *is_expired).map(|&(id, _)| id);
         let dropped: Vec<i64> = expired.clone().filter(|&id| !self.links[link].leases.is_out(id)).collect();
-        self.expire(link, &dropped, now_ms)?;
+        self.expire(link, &dropped, now)?;
         Ok(expired.next().is_some())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use forwarder::Offset;
+
     use super::*;
+    use crate::spool::SpoolConfig;
 
     #[test]
     fn only_a_jump_of_more_than_a_minute_counts() {
-        let (mut jumps, begin) = (ClockJumps::default(), Instant::now());
-        let mut has_jumped = |second, now_ms| jumps.has_jumped(begin + Duration::from_secs(second), now_ms);
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool::open(SpoolConfig::for_test(dir.path()), Wall(0)).unwrap();
+        let mut has_jumped = |second: i64, ms| {
+            let now = Reading { wall: Wall(ms), stepped: Offset(ms - 1000 - second * 1000) };
+            spool.note_clock_jump(now).unwrap();
+            spool.upkeep.jumped_at == Some(now.steady())
+        };
         assert!(!has_jumped(0, 1_000));
         assert!(!has_jumped(3600, 3_601_000));
         assert!(!has_jumped(3601, 3_661_000), "the clock was corrected a little");

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::remote_write;
+use forwarder::{Reading, Wall, remote_write};
 use rusqlite::{Connection, OptionalExtension, params};
 use tokio::time::Instant;
 use topology::model::Pattern;
@@ -23,7 +23,7 @@ const DELETES_FOR: Duration = Duration::from_millis(20);
 const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
 
 /// How long the batches of a link that is gone stay, if the file does not know its `hold`.
-const UNKNOWN_HOLD_MS: i64 = 7 * 24 * 3600 * 1000;
+const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Lines of a held batch.
 pub(crate) struct HeldLines {
@@ -64,13 +64,7 @@ impl HeldLines {
         Ok(Some(Self {
             number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq },
             hops: (!label.hops.is_empty()).then(|| label.hops.join(",")),
-            batch: RawBatch {
-                raw,
-                lines,
-                accepted_ms: (*batch.accepted_ms.start(), *batch.accepted_ms.end()),
-                timestamps,
-                ..RawBatch::default()
-            },
+            batch: RawBatch { raw, lines, accepted_at: batch.accepted(), timestamps, ..RawBatch::default() },
         }))
     }
 }
@@ -98,7 +92,7 @@ impl Spool {
 
     /// Deletes the held batches that are beyond the time or the size that their link allows, or that take room from
     /// others. Call it about once a second.
-    pub(crate) fn look_after_held(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(crate) fn look_after_held(&mut self, now: Reading) -> Result<(), SpoolError> {
         if self.disk.usage.held_bytes == 0 {
             return Ok(());
         }
@@ -110,21 +104,15 @@ impl Spool {
             let link = self.links.iter().position(|link| link.row == row);
             let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
             let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
-            let before_ms = match held::time_ms(&self.db, row)?.unwrap_or(UNKNOWN_HOLD_MS) {
-                0 => i64::MAX,
+            let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
+                Duration::ZERO => Wall::MAX,
                 // The batches from before a jump of the clock may be younger than they seem.
-                time_ms if self.has_clock_jumped_within(time_ms) => i64::MIN,
-                time_ms => now_ms.saturating_sub(time_ms),
+                time if self.upkeep.jumped_at.is_some_and(|at| now.steady().since(at) < time) => Wall::MIN,
+                time => now.wall - time,
             };
-            while Instant::now() < until && self.drop_some_held(row, before_ms, bytes_max, now_ms)? {}
+            while Instant::now() < until && self.drop_some_held(row, before, bytes_max, now.wall)? {}
         }
         Ok(())
-    }
-
-    fn has_clock_jumped_within(&self, time_ms: i64) -> bool {
-        self.upkeep
-            .clock_jumps
-            .has_jumped_within(Duration::from_millis(time_ms.unsigned_abs()), Instant::now())
     }
 
     /// Deletes held batches whose room others need, in one transaction.
@@ -135,20 +123,20 @@ impl Spool {
         }
     }
 
-    /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before_ms` or
+    /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before` or
     /// exceed `bytes_max`. Returns whether there may be more.
     fn drop_some_held(
         &mut self,
         link: i64,
-        before_ms: i64,
+        before: Wall,
         bytes_max: i64,
-        now_ms: i64,
+        now: Wall,
     ) -> Result<bool, SpoolError> {
         let excess = held::bytes(&self.db, link)?.saturating_sub(bytes_max);
         // The clock may have been corrected between two starts.
-        let young = young_timestamps(before_ms, now_ms);
+        let young = young_timestamps(before, now);
         let is_wanted = |dropped: &Amount, held: HeldBatch| {
-            let is_old = held.confirmed_ms < before_ms && !young.contains(&held.timestamp_max);
+            let is_old = held.confirmed_at < before && !young.contains(&held.timestamp_max);
             dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
         };
         // An idle spool must stay idle, so look before the transaction.

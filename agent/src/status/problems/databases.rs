@@ -1,10 +1,11 @@
 //! The problems of samples that do not reach a database: those that it refuses, and those that no line can carry.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
 
-use super::{MINUTE_MS, Problem, Severity, Subject, Tense, metrics, some_of};
+use super::{Problem, Severity, Subject, Tense, metrics, some_of};
 use crate::figures::{ShellWord, grouped};
 use crate::spool::{LinkReport, Refusal};
 use crate::status::losses::{day, range};
@@ -12,7 +13,7 @@ use crate::status::next_hop::NextHopKind;
 use crate::status::{LinkShown, Status};
 
 /// Samples that a link has left out are a problem for this long.
-const LEFT_OUT_SHOWN_MS: i64 = 10 * MINUTE_MS;
+const LEFT_OUT_SHOWN: Duration = Duration::from_secs(10 * 60);
 
 pub(super) fn databases(status: &Status) -> Vec<Problem> {
     let refused =
@@ -25,11 +26,11 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
     let mut by_reason = BTreeMap::<_, Vec<&Refusal>>::new();
     link.refused.iter().for_each(|it| by_reason.entry(&*it.reason).or_default().push(it));
     let problem = |(reason, sums): (&str, Vec<&Refusal>)| {
-        let (first_ms, last_ms) =
+        let (earliest, latest) =
             (sums.iter().map(|it| it.first_ms).min()?, sums.iter().map(|it| it.last_ms).max()?);
         let (count, sites) =
             (metrics(sums.iter().map(|it| it.lines).sum()), some_of(sums.iter().map(|it| &*it.site)));
-        let times = range(first_ms, last_ms, &day(status.now_ms));
+        let times = range(earliest, latest, &day(status.now_ms));
         let (dir, name) = (ShellWord::path(&status.spool_dir), ShellWord::of(&link.name));
         Some(Problem {
             severity: Severity::Warning,
@@ -40,7 +41,7 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
             since_ms: None,
             remedy: format!(
                 "{}. They are tried again by themselves; `packetboat spool discard --dir {dir} --link {name}` gives them up",
-                advice(SampleFault::named(reason)?, status.now_ms - first_ms)
+                advice(SampleFault::named(reason)?, status.now_ms.since(earliest))
             ),
             tense: Tense::Present,
         })
@@ -48,13 +49,13 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
     by_reason.into_iter().filter_map(problem).collect()
 }
 
-/// What lets the database take samples with this `fault`, of which the oldest has the age `age_ms`.
-fn advice(fault: SampleFault, age_ms: i64) -> String {
+/// What lets the database take samples with this `fault`, of which the oldest has the age `age`.
+fn advice(fault: SampleFault, age: Duration) -> String {
     let text = match fault {
         SampleFault::TooOld | SampleFault::OutOfOrder => {
             // The samples grow older until the operator has acted.
-            let window = match age_ms / (60 * MINUTE_MS) + 2 {
-                hours @ ..48 => format!("{}h", hours.max(2)),
+            let window = match age.as_secs() / 3600 + 2 {
+                hours @ ..48 => format!("{hours}h"),
                 hours => format!("{}d", hours / 24 + 1),
             };
             return format!(
@@ -86,7 +87,7 @@ fn advice(fault: SampleFault, age_ms: i64) -> String {
 }
 
 fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
-    link.left_out_ms.filter(|at_ms| status.now_ms - at_ms < LEFT_OUT_SHOWN_MS)?;
+    link.left_out_ms.filter(|&at| status.now_ms.since(at) < LEFT_OUT_SHOWN)?;
     let (severity, remedy) = match link.next_hops.first()?.kind {
         NextHopKind::Broker => (
             Severity::Warning,

@@ -1,23 +1,25 @@
 //! The problems of links and of their backlogs.
 
-use forwarder::LinkState;
+use std::time::Duration;
+
 use forwarder::fault::LinkFault;
+use forwarder::{LinkState, Rounded};
 
 use super::far_end::FarEnd;
-use super::{MINUTE_MS, Problem, Severity, Subject, Tense, age, foreign, metrics};
+use super::{Problem, Severity, Subject, Tense, age, foreign, metrics};
 use crate::figures::ShellWord;
 use crate::spool::LinkReport;
 use crate::status::{LinkShown, NodeKind, Status};
 
 /// A link that is down for less than this is no problem yet. It may just connect again.
-const BLIP_MS: i64 = 10 * 1000;
+const BLIP: Duration = Duration::from_secs(10);
 /// A link that carries nothing for this long is critical. Its backlog may still be catching up for as long after it
 /// came up.
-const CRITICAL_AFTER_MS: i64 = 2 * MINUTE_MS;
+const CRITICAL_AFTER: Duration = Duration::from_secs(120);
 /// A link is behind if its oldest metric waits for this long.
-const BEHIND_AFTER_MS: i64 = MINUTE_MS;
+const BEHIND_AFTER: Duration = Duration::from_secs(60);
 /// A batch that is in flight for longer than this shows that the next hop is slow.
-const SLOW_AFTER_MS: i64 = 10 * 1000;
+const SLOW_AFTER: Duration = Duration::from_secs(10);
 
 /// Stands for the error of a link that has had none.
 const NOT_DIALLED: &str = "its first dial has no answer yet";
@@ -31,11 +33,12 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
     if link.state == LinkState::Up {
         return behind(status, link);
     }
-    let lasted_ms = status.now_ms - link.since_ms;
-    if lasted_ms < BLIP_MS || link.state == LinkState::Paused {
+    let lasted = status.now_ms.since(link.since_ms);
+    if lasted < BLIP || link.state == LinkState::Paused {
         return None;
     }
-    let lasted = age(status, link.since_ms);
+    let is_critical = lasted >= CRITICAL_AFTER;
+    let lasted = Rounded(lasted);
     let error = &foreign(link.last_error.as_deref().unwrap_or(NOT_DIALLED));
     let far_end = FarEnd::of(link, &link.fault, &status.name);
     let (text, remedy) = match link.state {
@@ -50,7 +53,7 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         _ => (format!("down for {lasted}"), format!("{error}. {}", far_end.when_down())),
     };
     Some(Problem {
-        severity: if lasted_ms < CRITICAL_AFTER_MS { Severity::Warning } else { Severity::Critical },
+        severity: if is_critical { Severity::Critical } else { Severity::Warning },
         subject: Subject::Link(link.name.clone()),
         text: text + &waits(status, link),
         since_ms: Some(link.since_ms),
@@ -89,63 +92,62 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
         0 => "slow".to_owned(),
         rate => format!("slow, {} a second", metrics(rate.cast_signed())),
     });
-    let problem = |severity, text: String, since_ms, remedy| {
+    let problem = |severity, text: String, since, remedy| {
         Some(Problem {
             severity,
             subject: Subject::Link(link.name.clone()),
             text: slow.iter().cloned().chain([text]).collect::<Vec<_>>().join("; "),
-            since_ms: Some(since_ms),
+            since_ms: Some(since),
             remedy,
             tense: Tense::Present,
         })
     };
     let Some(report) = report(status, &link.name) else {
         // A clock that is behind makes metrics look late, and has a problem of its own.
-        let is_clock = status.clocks.iter().any(|clock| clock.ahead_ms < 0 && clock.differs());
+        let is_clock = status.clocks.iter().any(|clock| clock.ahead_ms.is_behind() && clock.differs());
         if let Some(seconds) = link.late_seconds.filter(|_| !is_clock) {
             let text = format!("is behind: its metrics arrive {} late", rounded_seconds(seconds));
-            let since_ms = status.now_ms.saturating_sub_unsigned(seconds.saturating_mul(1000));
-            return problem(Severity::Warning, text, since_ms, far_end.when_slow());
+            let since = status.now_ms - Duration::from_secs(seconds);
+            return problem(Severity::Warning, text, since, far_end.when_slow());
         }
-        let sent_ms = link.oldest_in_flight_ms?;
-        if status.now_ms - sent_ms < SLOW_AFTER_MS {
+        let sent_at = link.oldest_in_flight_ms?;
+        if status.now_ms.since(sent_at) < SLOW_AFTER {
             let text = format!("takes them as fast as it can{}", waits(status, link));
-            return problem(Severity::Info, text, sent_ms, far_end.when_slow()).filter(|_| slow.is_some());
+            return problem(Severity::Info, text, sent_at, far_end.when_slow()).filter(|_| slow.is_some());
         }
         let rate = link.slow_metrics_per_second.filter(|&rate| rate > 0);
         let rate =
             rate.map(|rate| format!("; {} a second leave", metrics(rate.cast_signed()))).unwrap_or_default();
-        let text = format!("slow: a batch has waited {} for its receipt{rate}", age(status, sent_ms));
-        let warning = problem(Severity::Warning, String::new(), sent_ms, far_end.when_slow())?;
+        let text = format!("slow: a batch has waited {} for its receipt{rate}", age(status, sent_at));
+        let warning = problem(Severity::Warning, String::new(), sent_at, far_end.when_slow())?;
         return Some(Problem { text, ..warning });
     };
-    let behind_after_ms = if slow.is_some() { 0 } else { BEHIND_AFTER_MS };
-    let oldest_ms = report.oldest_ms.filter(|oldest_ms| status.now_ms - oldest_ms >= behind_after_ms)?;
+    let behind_after = if slow.is_some() { Duration::ZERO } else { BEHIND_AFTER };
+    let oldest = report.oldest_ms.filter(|&oldest| status.now_ms.since(oldest) >= behind_after)?;
     let waits = metrics(report.backlog.lines);
     let resting = u64::try_from(report.backlog.batches).unwrap_or(0) <= report.resting_batches as u64;
     if resting {
         let text = format!("{waits} rest, because the next hop closed the connection when it got them");
         let remedy = "they are sent again by themselves; the log of the next hop may tell what it dislikes";
-        return problem(Severity::Warning, text, oldest_ms, remedy.to_owned());
+        return problem(Severity::Warning, text, oldest, remedy.to_owned());
     }
     let drained = status.forecast.drain_seconds.get(&link.name);
-    let is_old = status.now_ms - oldest_ms >= BEHIND_AFTER_MS;
-    if drained.is_none() && is_old && status.now_ms - link.since_ms >= CRITICAL_AFTER_MS {
-        let text =
-            format!("slower than the metrics come: {waits} wait, the oldest {}", age(status, oldest_ms));
-        return problem(Severity::Warning, text, oldest_ms, far_end.when_slow());
+    let is_old = status.now_ms.since(oldest) >= BEHIND_AFTER;
+    if drained.is_none() && is_old && status.now_ms.since(link.since_ms) >= CRITICAL_AFTER {
+        let text = format!("slower than the metrics come: {waits} wait, the oldest {}", age(status, oldest));
+        return problem(Severity::Warning, text, oldest, far_end.when_slow());
     }
     let done = drained.map(|&seconds| format!(", done in {}", rounded_seconds(seconds)));
     let text = format!("catches up: {waits} wait{}", done.unwrap_or_default());
     let order = match report.keeps_order {
-        true => format!("it keeps the order, so its metrics arrive up to {} late", age(status, oldest_ms)),
+        true => format!("it keeps the order, so its metrics arrive up to {} late", age(status, oldest)),
         false => "new metrics go first".to_owned(),
     };
-    problem(Severity::Info, text, oldest_ms, format!("nothing to do; {order}"))
+    problem(Severity::Info, text, oldest, format!("nothing to do; {order}"))
 }
 
-fn rounded_seconds(seconds: u64) -> forwarder::Rounded {
-    forwarder::Rounded(std::time::Duration::from_secs(seconds))
+fn rounded_seconds(seconds: u64) -> Rounded {
+    Rounded(Duration::from_secs(seconds))
 }
 
 /// Backlogs that no link takes care of, and batches that the next hop refused.
@@ -171,13 +173,13 @@ fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
 
 /// An old backlog that does not shrink, although subscribers fetch metrics.
 fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
-    let oldest_ms = report.oldest_ms.filter(|oldest_ms| status.now_ms - oldest_ms >= CRITICAL_AFTER_MS)?;
-    let (waits, oldest) = (metrics(report.backlog.lines), age(status, oldest_ms));
+    let oldest = report.oldest_ms.filter(|&oldest| status.now_ms.since(oldest) >= CRITICAL_AFTER)?;
+    let waits = metrics(report.backlog.lines);
     (!status.forecast.drain_seconds.contains_key(&report.name)).then(|| Problem {
         severity: Severity::Warning,
         subject: served_queue(report),
-        text: format!("its subscribers do not keep up: {waits} wait, the oldest {oldest}"),
-        since_ms: Some(oldest_ms),
+        text: format!("its subscribers do not keep up: {waits} wait, the oldest {}", age(status, oldest)),
+        since_ms: Some(oldest),
         remedy: "run `packetboat status` on the node that collects them, and look at its `max_rate`"
             .to_owned(),
         tense: Tense::Present,
@@ -186,14 +188,14 @@ fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
 
 /// A backlog that nobody fetches.
 fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
-    let since_ms = report.confirmed_ms.max(report.oldest_ms)?;
-    let oldest_ms = report.oldest_ms.filter(|_| status.now_ms - since_ms >= CRITICAL_AFTER_MS)?;
+    let since = report.confirmed_ms.max(report.oldest_ms)?;
+    let oldest = report.oldest_ms.filter(|_| status.now_ms.since(since) >= CRITICAL_AFTER)?;
     let waits = metrics(report.backlog.lines);
     Some(Problem {
         severity: if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning },
         subject: served_queue(report),
-        text: format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest_ms)),
-        since_ms: Some(since_ms),
+        text: format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest)),
+        since_ms: Some(since),
         remedy: "start the node that collects them, or give this agent a `forward` link".to_owned(),
         tense: Tense::Present,
     })

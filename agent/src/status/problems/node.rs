@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forwarder::{LinkState, Rounded};
+use forwarder::{LinkState, Offset, Rounded};
 
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics, some_of};
 use crate::clients::clocks::ClockShown;
@@ -12,7 +12,7 @@ use crate::status::Status;
 
 const DAY_SECONDS: i64 = 24 * 3600;
 /// Clocks that differ by less than this agree.
-const AGREE_MS: u64 = 60_000;
+const AGREE: Duration = Duration::from_secs(60);
 const SET_CLOCK: &str = "run `timedatectl`, and turn on NTP with `timedatectl set-ntp true`";
 
 /// Agents that send nothing. If this node collects from such an agent and cannot reach it, the link tells.
@@ -23,13 +23,13 @@ pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
     };
     let mut problems = Vec::new();
     for node in &status.neighbours {
-        let Some(since_ms) = node.silent_since_ms.filter(|_| !is_unreached(&node.name)) else { continue };
+        let Some(since) = node.silent_since_ms.filter(|_| !is_unreached(&node.name)) else { continue };
         let waited = node.backlog_metrics.map(|lines| format!("; {} waited there", metrics(lines)));
         problems.push(Problem {
             severity: Severity::Critical,
             subject: Subject::Node(node.name.clone()),
-            text: format!("has sent nothing for {}{}", age(status, since_ms), waited.unwrap_or_default()),
-            since_ms: Some(since_ms),
+            text: format!("has sent nothing for {}{}", age(status, since), waited.unwrap_or_default()),
+            since_ms: Some(since),
             remedy: format!(
                 "on its host, run `systemctl status packetboat@{}` and `packetboat status`",
                 node.name
@@ -83,18 +83,25 @@ pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
         ),
     };
     let subject = Subject::Other("topology".to_owned());
-    let since_ms = Some(stale.since_ms);
-    Some(Problem { severity: Severity::Warning, subject, text, since_ms, remedy, tense: Tense::Present })
+    let since = Some(stale.since_ms);
+    Some(Problem {
+        severity: Severity::Warning,
+        subject,
+        text,
+        since_ms: since,
+        remedy,
+        tense: Tense::Present,
+    })
 }
 
 /// Clocks that differ from this node's. If all others agree with each other, this one is wrong.
 pub(super) fn wrong_clocks(status: &Status) -> Vec<Problem> {
     let (differing, agreeing): (Vec<_>, Vec<_>) = status.clocks.iter().partition(|clock| clock.differs());
     if let ([first, _, ..], []) = (&*differing, &*agreeing)
-        && differing.iter().all(|clock| clock.ahead_ms.abs_diff(first.ahead_ms) < AGREE_MS)
+        && differing.iter().all(|clock| (clock.ahead_ms - first.ahead_ms).abs() < AGREE)
     {
         let others = some_of(differing.iter().map(|clock| &*clock.node));
-        return vec![wrong_clock(-first.ahead_ms, &foreign(&others))];
+        return vec![wrong_clock(Offset::default() - first.ahead_ms, &foreign(&others))];
     }
     let place = if agreeing.is_empty() { "One of the two is wrong: on both hosts" } else { "On its host" };
     let of_node = |clock: &ClockShown| {
@@ -105,8 +112,8 @@ pub(super) fn wrong_clocks(status: &Status) -> Vec<Problem> {
 }
 
 /// The clock of this host is so far ahead of those of `others`.
-pub(crate) fn wrong_clock(ahead_ms: i64, others: &str) -> Problem {
-    of_clock(Subject::Clock, format!("this host is {} {others}", ahead(ahead_ms)), "Here")
+pub(crate) fn wrong_clock(offset: Offset, others: &str) -> Problem {
+    of_clock(Subject::Clock, format!("this host is {} {others}", ahead(offset)), "Here")
 }
 
 fn of_clock(subject: Subject, text: String, place: &str) -> Problem {
@@ -115,8 +122,8 @@ fn of_clock(subject: Subject, text: String, place: &str) -> Problem {
 }
 
 /// A difference between two clocks, in words.
-fn ahead(ahead_ms: i64) -> String {
+fn ahead(offset: Offset) -> String {
     // The delay of a frame must not make 1h 59m of two hours.
-    let seconds = (ahead_ms.unsigned_abs() + 5000) / 10_000 * 10;
-    format!("{} {}", Rounded(Duration::from_secs(seconds)), if ahead_ms > 0 { "ahead of" } else { "behind" })
+    let seconds = (offset.abs().as_secs() + 5) / 10 * 10;
+    format!("{} {}", Rounded(Duration::from_secs(seconds)), if offset.0 > 0 { "ahead of" } else { "behind" })
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forwarder::{LinkState, Rounded};
 
-use super::{MINUTE_MS, Problem, Severity, Subject, Tense};
+use super::{Problem, Severity, Subject, Tense};
 use crate::figures::{ShellWord, size};
 use crate::spool::{DropReason, Loss};
 use crate::status::Status;
@@ -14,24 +14,24 @@ const MIB: u64 = 1024 * 1024;
 pub(super) const HOUR_SECONDS: u64 = 3600;
 
 /// How long a loss is a problem. After that, only `packetboat outages` lists it.
-const LOSS_SHOWN_MS: i64 = 24 * 60 * MINUTE_MS;
+const LOSS_SHOWN: Duration = Duration::from_secs(24 * 3600);
 /// A loss is critical if metrics were dropped within this time.
-const LOSS_CRITICAL_MS: i64 = 10 * MINUTE_MS;
+const LOSS_CRITICAL: Duration = Duration::from_secs(10 * 60);
 /// A loss goes on if metrics were dropped within this time.
-const LOSS_GOES_ON_MS: i64 = MINUTE_MS;
+const LOSS_GOES_ON: Duration = Duration::from_secs(60);
 const LOSSES_MAX: usize = 5;
 /// The smallest `max_size` that a topology allows.
 const LINK_BYTES_MIN: u64 = 16 * MIB;
 
 /// The losses of the last day.
 pub(super) fn losses(status: &Status) -> Vec<Problem> {
-    let now_ms = status.now_ms;
-    let recent: Vec<_> = status.losses.iter().filter(|it| it.ended_ms > now_ms - LOSS_SHOWN_MS).collect();
+    let now = status.now_ms;
+    let recent: Vec<_> = status.losses.iter().filter(|it| it.ended_ms > now - LOSS_SHOWN).collect();
     let problem = |loss: &&Loss| {
         let (cause, remedy) = (cause(loss), remedy(loss, &status.spool_dir));
         let severity = match () {
             () if reason(loss) == Some(DropReason::Discarded) => Severity::Info,
-            () if loss.ended_ms > now_ms - LOSS_CRITICAL_MS => Severity::Critical,
+            () if loss.ended_ms > now - LOSS_CRITICAL => Severity::Critical,
             () => Severity::Warning,
         };
         Problem {
@@ -43,11 +43,11 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
             },
             text: match loss.lines {
                 0 => format!("may have lost metrics, and cannot count them ({cause})"),
-                _ => format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now_ms))),
+                _ => format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now))),
             },
             since_ms: Some(loss.began_ms),
             remedy,
-            tense: if loss.ended_ms > now_ms - LOSS_GOES_ON_MS { Tense::Losing } else { Tense::Past },
+            tense: if loss.ended_ms > now - LOSS_GOES_ON { Tense::Losing } else { Tense::Past },
         }
     };
     let mut problems: Vec<Problem> = recent.iter().take(LOSSES_MAX).map(problem).collect();

@@ -1,28 +1,30 @@
 //! Drains and pauses. An operator has asked for them, so they are a warning only once they seem forgotten.
 
-use forwarder::LinkState;
+use std::time::Duration;
 
-use super::{MINUTE_MS, Problem, Severity, Subject, Tense, age, links, metrics};
+use forwarder::{LinkState, Wall};
+
+use super::{Problem, Severity, Subject, Tense, age, links, metrics};
 use crate::figures::ShellWord;
 use crate::status::{LinkShown, Status};
 
-const FORGOTTEN_AFTER_MS: i64 = 4 * 60 * MINUTE_MS;
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(4 * 3600);
 
 pub(super) fn all(status: &Status) -> Vec<Problem> {
     let pauses =
         status.links.iter().filter(|link| link.state == LinkState::Paused).map(|link| pause(status, link));
-    status.draining_since_ms.map(|since_ms| drain(status, since_ms)).into_iter().chain(pauses).collect()
+    status.draining_since_ms.map(|since| drain(status, since)).into_iter().chain(pauses).collect()
 }
 
-fn drain(status: &Status, since_ms: i64) -> Problem {
+fn drain(status: &Status, since: Wall) -> Problem {
     let left = match status.spool.unsent_lines() {
         0 => "nothing waits, so the host may go".to_owned(),
         lines => format!("{} still to send", metrics(lines)),
     };
-    let text = format!("has taken no new metrics for {}; {left}", age(status, since_ms));
+    let text = format!("has taken no new metrics for {}; {left}", age(status, since));
     let dir = ShellWord::path(&status.spool_dir);
     let remedy = format!("to take metrics again, run `packetboat drain --cancel --dir {dir}`");
-    problem(status, Subject::Other("drain".to_owned()), text, since_ms, remedy)
+    problem(status, Subject::Other("drain".to_owned()), text, since, remedy)
 }
 
 fn pause(status: &Status, link: &LinkShown) -> Problem {
@@ -41,8 +43,8 @@ fn pause(status: &Status, link: &LinkShown) -> Problem {
     problem
 }
 
-fn problem(status: &Status, subject: Subject, text: String, since_ms: i64, remedy: String) -> Problem {
+fn problem(status: &Status, subject: Subject, text: String, since: Wall, remedy: String) -> Problem {
     let severity =
-        if status.now_ms - since_ms < FORGOTTEN_AFTER_MS { Severity::Info } else { Severity::Warning };
-    Problem { severity, subject, text, since_ms: Some(since_ms), remedy, tense: Tense::Present }
+        if status.now_ms.since(since) < FORGOTTEN_AFTER { Severity::Info } else { Severity::Warning };
+    Problem { severity, subject, text, since_ms: Some(since), remedy, tense: Tense::Present }
 }

@@ -1,8 +1,10 @@
 //! The situations in which an operator is called at night. Each must name its cause and a remedy.
 
+use std::time::Duration;
+
 use forwarder::fault::{Fault, FaultKind};
 use forwarder::sink::store::StoreError;
-use forwarder::{SinkEnd, SourceEnd};
+use forwarder::{SinkEnd, SourceEnd, Wall};
 use topology::model::Endpoint;
 
 use super::clients::WRONG_LOGIN;
@@ -17,12 +19,13 @@ use crate::status::next_hop::{NextHop, NextHopKind};
 use crate::status::{ForecastShown, LinkShown};
 
 const NOW_MS: i64 = 1_797_490_920_000;
+const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
 /// Checks what is found, one line for each problem: severity, subject, text and remedy.
 fn check(status: Status, expected: &[&str]) {
     let problems = find(&Status {
-        now_ms: NOW_MS,
+        now_ms: Wall(NOW_MS),
         spool_dir: "/spool".into(),
         unit: "packetboat@edge".into(),
         ..status
@@ -33,7 +36,7 @@ fn check(status: Status, expected: &[&str]) {
 
 /// A node with a link to `next_hop`, for which 3,100,000 metrics wait, the oldest since the state began.
 fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -> Status {
-    let since_ms = NOW_MS - lasted_ms;
+    let since_ms = Wall(NOW_MS - lasted_ms);
     let link = LinkShown {
         name: "eu".to_owned(),
         state: state.into(),
@@ -83,7 +86,7 @@ fn graphite() -> NextHop {
 #[test]
 fn a_healthy_node_has_no_problem() {
     let mut status = with_link("up", HOUR_MS, "", broker());
-    status.spool.links[0].oldest_ms = Some(NOW_MS - 1000);
+    status.spool.links[0].oldest_ms = Some(Wall(NOW_MS - 1000));
     check(status, &[]);
 }
 
@@ -134,7 +137,7 @@ fn a_link_whose_packets_are_dropped() {
 fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
     let remedy = |state, error: &dyn Fault| {
         let status = failed(state, error, NextHop { is_behind_proxy: true, ..broker() });
-        find(&Status { now_ms: NOW_MS, name: "edge".into(), ..status }).remove(0).remedy
+        find(&Status { now_ms: Wall(NOW_MS), name: "edge".into(), ..status }).remove(0).remedy
     };
     let silent = SinkEnd::Silent(Duration::from_secs(25));
     let lost = SinkEnd::Closed(String::new());
@@ -151,7 +154,7 @@ fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
 #[test]
 fn the_words_of_an_error_choose_no_remedy() {
     let error = SinkEnd::Closed("TLS.example.net is unreachable, says a certificate".to_owned());
-    let problems = find(&Status { now_ms: NOW_MS, ..failed("down", &error, broker()) });
+    let problems = find(&Status { now_ms: Wall(NOW_MS), ..failed("down", &error, broker()) });
     assert!(problems[0].remedy.contains("Does the broker run"), "{problems:?}");
 }
 
@@ -167,7 +170,7 @@ fn the_kinds_of_another_release_can_be_read() {
 #[test]
 fn a_collecting_node_with_a_full_spool() {
     let status = failed("down", &StoreError::Full, next_hop(NextHopKind::Agent, "edge", "edge:61613"));
-    let problems = find(&Status { now_ms: NOW_MS, ..status });
+    let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
     assert!(problems[0].remedy.contains("until the spool of this node has room"), "{problems:?}");
 }
 
@@ -215,7 +218,7 @@ fn a_frozen_graphite_and_a_full_broker() {
         ("AMQ229119: Free storage space is beyond the configured <max-disk-usage>", "Make room"),
     ] {
         let status = failed("refused", &SinkEnd::Error(error.to_owned()), broker());
-        let problems = find(&Status { now_ms: NOW_MS, ..status });
+        let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
     }
 }
@@ -231,7 +234,7 @@ fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
     ] {
         let mut status = failed("down", &SourceEnd::Lost(error.to_owned()), graphite());
         status.links[0].next_hops.push(broker());
-        let problems = find(&Status { now_ms: NOW_MS, ..status });
+        let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
     }
 }
@@ -248,7 +251,7 @@ fn a_database_that_answers_is_not_said_to_be_away() {
             let database = next_hop(NextHopKind::Prometheus, "", "db:9090");
             let error = SinkEnd::Error(format!("the database answers {answer}"));
             let status = failed(state, &error, database);
-            let problems = find(&Status { now_ms: NOW_MS, ..status });
+            let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
             assert!(problems[0].remedy.contains(remedy), "{problems:?}");
         }
     }
@@ -291,7 +294,7 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
            link: on carbon, look at `top` and `iostat -x 5`",
         ],
     );
-    slow.links[0].oldest_in_flight_ms = Some(NOW_MS - 12_000);
+    slow.links[0].oldest_in_flight_ms = Some(Wall(NOW_MS - 12_000));
     check(
         slow,
         &[
@@ -349,14 +352,14 @@ fn a_full_spool_comes_before_all_but_losses() {
     let loss = Loss {
         link: "eu".to_owned(),
         reason: "spool_limit".to_owned(),
-        began_ms: NOW_MS - HOUR_MS,
-        ended_ms: NOW_MS,
+        began_ms: Wall(NOW_MS - HOUR_MS),
+        ended_ms: Wall(NOW_MS),
         batches: 1,
         lines: 367_095,
-        accepted_first_ms: NOW_MS,
-        accepted_last_ms: NOW_MS + 7 * MINUTE_MS,
+        accepted_first_ms: Wall(NOW_MS),
+        accepted_last_ms: Wall(NOW_MS + 7 * MINUTE_MS),
     };
-    let older = Loss { ended_ms: NOW_MS - HOUR_MS, ..loss.clone() };
+    let older = Loss { ended_ms: Wall(NOW_MS - HOUR_MS), ..loss.clone() };
     status.losses = vec![loss, older];
     let lost = "link eu: lost 367,095 metrics of 07:02 to 07:09 (spool full, drop_oldest) | raise the spool's \
                 `max_size`, and repair the link that is behind";
@@ -377,8 +380,8 @@ fn a_full_spool_comes_before_all_but_losses() {
 fn a_dead_agent_in_a_dmz() {
     let silent = NeighbourShown {
         name: "dmz".to_owned(),
-        last_seen_ms: NOW_MS - 10 * MINUTE_MS,
-        silent_since_ms: Some(NOW_MS - 10 * MINUTE_MS),
+        last_seen_ms: Wall(NOW_MS - 10 * MINUTE_MS),
+        silent_since_ms: Some(Wall(NOW_MS - 10 * MINUTE_MS)),
         backlog_metrics: Some(1234),
         backlog_oldest_ms: None,
     };
@@ -407,7 +410,7 @@ fn a_dead_agent_in_a_dmz() {
 fn an_input_that_fell_quiet() {
     let input = |name: &str| InputShown {
         name: name.to_owned(),
-        last_ms: NOW_MS - 12 * MINUTE_MS,
+        last_ms: Wall(NOW_MS - 12 * MINUTE_MS),
         is_quiet: name != "stomp",
     };
     check(
@@ -427,8 +430,8 @@ fn clients_that_send_garbage_or_the_old_passcode() {
         trouble,
         count: 1200,
         reason: reason.to_owned(),
-        first_ms: NOW_MS - HOUR_MS,
-        last_ms: NOW_MS,
+        first_ms: Wall(NOW_MS - HOUR_MS),
+        last_ms: Wall(NOW_MS),
     };
     let waits = "too many logins from this address have failed: try again in 3 s";
     let mut troubled_clients = vec![client("192.0.2.9", Trouble::Lines, "fields")];
@@ -472,7 +475,7 @@ fn a_certificate_that_expires_soon() {
 #[test]
 fn backlogs_that_no_link_carries() {
     let backlog = Amount { lines: 7, ..Amount::default() };
-    let oldest_ms = Some(NOW_MS - HOUR_MS);
+    let oldest_ms = Some(Wall(NOW_MS - HOUR_MS));
     let move_command = "packetboat spool move --dir /spool --from old --to eu".to_owned();
     let links = vec![
         LinkReport { backlog, oldest_ms, remedy: Some(move_command), ..report("old") },
@@ -497,7 +500,7 @@ fn subscribers_that_are_slower_than_the_metrics_come() {
     let mut status = with_link("up", HOUR_MS, "", broker());
     status.links.clear();
     let name = "subscribers:/queue/graphite".to_owned();
-    (status.spool.links[0].name, status.spool.links[0].confirmed_ms) = (name.clone(), Some(NOW_MS));
+    (status.spool.links[0].name, status.spool.links[0].confirmed_ms) = (name.clone(), Some(Wall(NOW_MS)));
     check(
         status.clone(),
         &[
@@ -513,12 +516,12 @@ fn loss(ended_ms: i64) -> Loss {
     Loss {
         link: "eu".to_owned(),
         reason: "set_aside_limit".to_owned(),
-        began_ms: NOW_MS - 5 * HOUR_MS,
-        ended_ms,
+        began_ms: Wall(NOW_MS - 5 * HOUR_MS),
+        ended_ms: Wall(ended_ms),
         batches: 1,
         lines: 7,
-        accepted_first_ms: 0,
-        accepted_last_ms: 0,
+        accepted_first_ms: Wall(0),
+        accepted_last_ms: Wall(0),
     }
 }
 
@@ -530,7 +533,7 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
         let expiry_seconds = Some(4 * 24 * 3600);
         status.certificates =
             vec![CertificateShown { file: "a.pem".into(), expiry_seconds, is_stale: false }];
-        let problems = find(&Status { now_ms: NOW_MS, ..status });
+        let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
         problems.iter().map(|it| it.text[..4].to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(order(MINUTE_MS, NOW_MS - HOUR_MS), ["down", "expi", "lost"]);
@@ -541,10 +544,13 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
 #[test]
 fn the_newer_of_two_outages_comes_first() {
     let mut status = with_link("down", HOUR_MS, "closed", broker());
-    let newer =
-        LinkShown { name: "us".to_owned(), since_ms: NOW_MS - 5 * MINUTE_MS, ..status.links[0].clone() };
+    let newer = LinkShown {
+        name: "us".to_owned(),
+        since_ms: Wall(NOW_MS - 5 * MINUTE_MS),
+        ..status.links[0].clone()
+    };
     status.links.push(newer);
-    assert_eq!(find(&Status { now_ms: NOW_MS, ..status })[0].subject.to_string(), "link us");
+    assert_eq!(find(&Status { now_ms: Wall(NOW_MS), ..status })[0].subject.to_string(), "link us");
 }
 
 #[test]
@@ -553,7 +559,7 @@ fn commands_quote_a_directory_with_a_blank() {
     (status.spool.links[0].oldest_ms, status.spool.links[0].aside.lines) = (None, 3);
     (status.spool.limit_bytes, status.spool.disk_room_bytes) = (1 << 30, Some(1 << 20));
     status.losses = vec![loss(NOW_MS)];
-    let problems = find(&Status { now_ms: NOW_MS, spool_dir: "/my spool".into(), ..status });
+    let problems = find(&Status { now_ms: Wall(NOW_MS), spool_dir: "/my spool".into(), ..status });
     assert_eq!(problems.len(), 3);
     assert!(problems.iter().all(|it| it.remedy.contains(" '/my spool'")), "{problems:?}");
 }

@@ -2,34 +2,35 @@
 //! differ. The survey has the answers of both ends.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
-use forwarder::LinkState;
+use forwarder::{LinkState, Wall};
 
 use crate::status::problems::{self, Problem, Severity, Subject};
 use crate::survey::digest::Digest;
 use crate::survey::seen::{Seen, SeenNode};
 
 /// A clock that is further than this from the others is wrong. A survey takes less.
-const CLOCKS_APART_MS: u64 = 120_000;
+const CLOCKS_APART: Duration = Duration::from_secs(120);
 
 /// The facts of a survey that explain the problems of single nodes.
 pub(super) struct Blame<'s> {
     seen: &'s Seen<'s>,
     /// The median of all clocks, that of the survey included.
-    median_ms: i64,
+    median: Wall,
     /// The agents whose collector has paused its link.
     uncollected: HashSet<&'s str>,
 }
 
 impl<'s> Blame<'s> {
-    pub(super) fn of(seen: &'s Seen<'s>, now_ms: i64) -> Self {
+    pub(super) fn of(seen: &'s Seen<'s>, now: Wall) -> Self {
         let digests = || seen.nodes.values().filter_map(|node| node.answer.as_ref().ok());
-        let mut clocks: Vec<_> = digests().map(|digest| digest.now_ms).chain([now_ms]).collect();
+        let mut clocks: Vec<_> = digests().map(|digest| digest.clock).chain([now]).collect();
         clocks.sort_unstable();
-        let median_ms = now_ms.clamp(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+        let median = now.clamp(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
         let links = digests().flat_map(|digest| &digest.figures.links);
         let paused = links.filter(|link| link.fetches && link.state == LinkState::Paused);
-        Self { seen, median_ms, uncollected: paused.map(|link| &*link.node).collect() }
+        Self { seen, median, uncollected: paused.map(|link| &*link.node).collect() }
     }
 
     /// The problems that belong to the node `name`, worst first.
@@ -37,14 +38,14 @@ impl<'s> Blame<'s> {
         let mut own: Vec<_> =
             digest.problems.iter().filter(|it| !self.is_explained(name, it)).cloned().collect();
         if self.has_wrong_clock(digest) && !own.iter().any(|problem| problem.subject == Subject::Clock) {
-            own.push(problems::wrong_clock(digest.now_ms.saturating_sub(self.median_ms), "the mesh"));
+            own.push(problems::wrong_clock(digest.clock.ahead_of(self.median), "the mesh"));
             own.sort_by_key(Problem::rank);
         }
         own
     }
 
     fn has_wrong_clock(&self, digest: &Digest) -> bool {
-        digest.now_ms.abs_diff(self.median_ms) > CLOCKS_APART_MS
+        digest.clock.ahead_of(self.median).abs() > CLOCKS_APART
     }
 
     /// Whether the state of another node explains this problem of the node `name`.

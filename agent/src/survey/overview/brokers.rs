@@ -144,7 +144,7 @@ fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
         |((from, queue), (drains, state)): ((&str, &str), (Vec<_>, _))| of_queue(from, queue, &drains, state);
     let mut found: Vec<_> = queues.into_iter().filter_map(judge).collect();
     for MeshProblem { problem, nodes, .. } in &mut found {
-        problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.lost_since_ms).max();
+        problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.lost_since).max();
     }
     found
 }

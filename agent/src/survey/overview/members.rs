@@ -1,17 +1,18 @@
 //! Judges the agents and the consumers.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
-use forwarder::LinkState;
+use forwarder::{LinkState, Wall};
 use topology::model::Member;
 
 use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named, rounded};
-use crate::clients::neighbours::SILENT_AFTER_MS;
+use crate::clients::neighbours::SILENT_AFTER;
 use crate::figures::grouped;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity, Subject, foreign};
-use crate::survey::digest::{Digest, seconds};
+use crate::survey::digest::Digest;
 use crate::survey::fetch::{Cause, NoAnswer};
 use crate::survey::seen::{Heard, Seen, SeenNode};
 
@@ -19,8 +20,8 @@ use crate::survey::seen::{Heard, Seen, SeenNode};
 const CRITICAL_AFTER_SECONDS: u64 = 120;
 
 /// All members in the order of the roster, and their problems.
-pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshProblem>) {
-    let (mut nodes, mut problems, blame) = (Vec::new(), Vec::new(), Blame::of(seen, now_ms));
+pub(super) fn judge(seen: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProblem>) {
+    let (mut nodes, mut problems, blame) = (Vec::new(), Vec::new(), Blame::of(seen, now));
     for member in &seen.roster.members {
         let mut shown = NodeShown {
             region: member.region.clone(),
@@ -34,7 +35,7 @@ pub(super) fn judge(seen: &Seen<'_>, now_ms: i64) -> (Vec<NodeShown>, Vec<MeshPr
         let node = &seen.nodes[&*member.name];
         match &node.answer {
             Ok(digest) => problems.extend(answered(&mut shown, digest, &blame)),
-            Err(why) => problems.extend(unanswered(&mut shown, member, node, why, now_ms)),
+            Err(why) => problems.extend(unanswered(&mut shown, member, node, why, now)),
         }
         nodes.push(shown);
     }
@@ -66,30 +67,30 @@ fn unanswered(
     member: &Member,
     node: &SeenNode,
     why: &NoAnswer,
-    now_ms: i64,
+    now: Wall,
 ) -> Option<MeshProblem> {
     let heard = node.heard.as_ref();
     shown.figures.waiting_metrics = heard.and_then(|heard| heard.waiting_metrics);
     shown.figures.oldest_seconds = heard.and_then(|heard| heard.oldest_seconds);
-    let lost_seconds = node.lost_since_ms.map(|since_ms| seconds(now_ms, since_ms));
+    let lost_seconds = node.lost_since.map(|since| now.since(since).as_secs());
     let lasting = match lost_seconds {
         Some(CRITICAL_AFTER_SECONDS..) => Severity::Critical,
         _ => Severity::Warning,
     };
     // News from before the loss does not show that it lives.
     let is_alive = |heard: &Heard| {
-        let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER_MS.unsigned_abs() / 1000);
+        let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER.as_secs());
         heard.waiting_metrics.is_some() && heard.ago_seconds < limit
     };
     let check = status_command(member);
     let error = foreign(&why.text);
-    let mut since_ms = node.lost_since_ms;
+    let mut since = node.lost_since;
     let (severity, state, text, remedy) = match (why.cause, heard) {
         (Cause::Refused, _) => {
             (Severity::Critical, "dead", "it refuses the connection".to_owned(), when_dead(member))
         }
         (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
-            since_ms = Some(now_ms.saturating_sub_unsigned(ago_seconds.saturating_mul(1000)));
+            since = Some(now - Duration::from_secs(*ago_seconds));
             let text = format!("{by} has heard nothing from it for {}", rounded(*ago_seconds));
             (Severity::Critical, "silent", text, format!("{check} and `packetboat status`"))
         }
@@ -123,7 +124,7 @@ fn unanswered(
     shown.is(severity.into(), state, text.clone());
     let subject = format!("{} {} {}", shown.kind, member.name, verdict(state)[0]);
     let mut found = MeshProblem::new(Reach::Node, severity, &member.name, [subject, text, remedy]);
-    found.problem.since_ms = since_ms;
+    found.problem.since_ms = since;
     Some(found)
 }
 

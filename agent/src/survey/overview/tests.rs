@@ -1,5 +1,6 @@
 //! Tests of the judgement, with answers that the tests make up.
 
+use forwarder::Wall;
 use serde_json::{Value, json};
 use topology::Topology;
 use topology::model::Roster;
@@ -67,7 +68,7 @@ fn queue(messages: u64, consumers: u64) -> BrokerState {
 
 /// The problems, then the nodes that are not simply ok.
 fn judged(seen: Seen<'_>) -> Vec<String> {
-    let Overview { problems, nodes, .. } = Overview::of("m", seen, NOW_MS);
+    let Overview { problems, nodes, .. } = Overview::of("m", seen, Wall(NOW_MS));
     let problems = problems.iter().map(|it| format!("{}: {}", it.problem.subject, it.problem.text));
     let nodes =
         nodes.iter().filter(|node| node.state != "ok").map(|node| format!("{} {}", node.name, node.state));
@@ -186,15 +187,15 @@ fn a_node_that_has_answered_before_is_missed_for_a_day() {
     let roster = roster();
     let level_after = |minutes| {
         let history = SurveyHistory::default();
-        history.compare(&mut seen(&roster), 0);
+        history.compare(&mut seen(&roster), Wall(0));
         let survey = |cause, now_ms| {
             let mut seen = seen(&roster);
             fails(&mut seen, "dmz", cause);
             history.compare(&mut seen, now_ms);
             Overview::of("m", seen, now_ms).nodes.iter().find(|node| node.name == "dmz").unwrap().level
         };
-        survey(Cause::Unreached, 0);
-        [Cause::Unreached, Cause::Skipped].map(|cause| survey(cause, minutes * MINUTE_MS))
+        survey(Cause::Unreached, Wall(0));
+        [Cause::Unreached, Cause::Skipped].map(|cause| survey(cause, Wall(minutes * MINUTE_MS)))
     };
     let expected = [Level::Warning, Level::Critical, Level::Unknown].map(|level| [level; 2]);
     assert_eq!([1, 2, 24 * 60].map(level_after), expected);

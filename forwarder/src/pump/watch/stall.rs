@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::clock::Steady;
+
 /// A link works again once the next hop has answered before this many ticks, and the backlog has not grown.
 const ANSWERED_TICKS: u32 = 3;
 /// A session that gets answers for this long is slow, not stalled.
@@ -27,8 +29,7 @@ pub(super) struct StallDetector {
 
 #[derive(Debug)]
 struct Stall {
-    /// On the steady clock.
-    since_ms: i64,
+    since: Steady,
     /// Whether the next hop has answered during the stall.
     trickles: bool,
     /// Whether it has answered since the last tick.
@@ -45,9 +46,9 @@ struct Trial {
 }
 
 impl StallDetector {
-    /// Since when the link is stalled, on the steady clock.
-    pub(super) fn stalled_since_ms(&self) -> Option<i64> {
-        self.stall.as_ref().map(|stall| stall.since_ms)
+    /// Since when the link is stalled.
+    pub(super) fn stalled_since(&self) -> Option<Steady> {
+        self.stall.as_ref().map(|stall| stall.since)
     }
 
     /// Whether some batches pass, although the link is stalled.
@@ -55,9 +56,9 @@ impl StallDetector {
         self.stall.as_ref().is_some_and(|stall| stall.trickles)
     }
 
-    /// The next hop has been silent since `since_ms`. An earlier stall goes on.
-    pub(super) fn fell_silent(&mut self, since_ms: i64) {
-        let stall = self.stall.get_or_insert(Stall::since(since_ms));
+    /// The next hop has been silent since `since`. An earlier stall goes on.
+    pub(super) fn fell_silent(&mut self, since: Steady) {
+        let stall = self.stall.get_or_insert(Stall::new(since));
         (stall.has_answered, stall.trial) = (false, None);
     }
 
@@ -68,15 +69,15 @@ impl StallDetector {
         }
     }
 
-    /// A session has failed at `now_ms`.
-    pub(super) fn session_failed(&mut self, now_ms: i64) {
+    /// A session has failed at `now`.
+    pub(super) fn session_failed(&mut self, now: Steady) {
         let is_short = (1..self.late_lines).contains(&self.left_lines);
         self.short_sessions = if is_short { self.short_sessions + 1 } else { 0 };
         self.left_lines = self.late_lines;
         if self.stall.is_some() {
-            self.fell_silent(now_ms);
+            self.fell_silent(now);
         } else if self.short_sessions >= SHORT_SESSIONS {
-            self.stall = Some(Stall { trickles: true, ..Stall::since(now_ms) });
+            self.stall = Some(Stall { trickles: true, ..Stall::new(now) });
         }
     }
 
@@ -92,8 +93,8 @@ impl StallDetector {
 }
 
 impl Stall {
-    fn since(since_ms: i64) -> Self {
-        Self { since_ms, trickles: false, has_answered: false, trial: None }
+    fn new(since: Steady) -> Self {
+        Self { since, trickles: false, has_answered: false, trial: None }
     }
 
     fn is_over(&mut self, late_lines: u64, is_idle: bool, now: Instant) -> bool {
@@ -116,7 +117,7 @@ mod tests {
     /// A link that has been silent since the time 7.
     fn stalled() -> StallDetector {
         let mut detector = StallDetector::default();
-        detector.fell_silent(7);
+        detector.fell_silent(Steady(7));
         detector
     }
 
@@ -145,9 +146,9 @@ mod tests {
                 // Each lane has a connection of its own.
                 let answers = |second| second == 0 || second == 20;
                 assert_eq!(session(&mut detector, 60, answers, |second| backlog(60 * minute + second)), None);
-                detector.session_failed(99);
+                detector.session_failed(Steady(99));
             }
-            assert_eq!((detector.stalled_since_ms(), detector.trickles()), (Some(7), true));
+            assert_eq!((detector.stalled_since(), detector.trickles()), (Some(Steady(7)), true));
         }
     }
 
@@ -178,11 +179,11 @@ mod tests {
             let mut detector = StallDetector::default();
             for (now_ms, &late_lines) in (0..).zip(backlogs) {
                 detector.tick(late_lines, false, Instant::now());
-                detector.session_failed(now_ms);
+                detector.session_failed(Steady(now_ms));
             }
-            detector.stalled_since_ms()
+            detector.stalled_since()
         };
-        assert_eq!(after(&[10, 20, 30, 40]), Some(2));
+        assert_eq!(after(&[10, 20, 30, 40]), Some(Steady(2)));
         assert_eq!(after(&[40, 30, 20, 10]), None);
         assert_eq!(after(&[10, 20, 0, 30, 40]), None);
     }

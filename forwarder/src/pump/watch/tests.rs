@@ -33,24 +33,24 @@ impl LinkObserver for CallRecorder {
 struct Rig {
     watch: LinkWatch,
     recorder: Arc<CallRecorder>,
-    now_ms: Arc<AtomicI64>,
+    now: Arc<AtomicI64>,
 }
 
 fn rig() -> Rig {
     let (recorder, now_ms) = (Arc::new(CallRecorder::default()), Arc::new(AtomicI64::new(1000)));
     let watch = LinkWatch::new("eu", Clock::manual(now_ms.clone()), recorder.clone());
-    Rig { watch, recorder, now_ms }
+    Rig { watch, recorder, now: now_ms }
 }
 
 impl Rig {
     fn at(&self, now_ms: i64) -> &LinkWatch {
-        self.now_ms.store(now_ms, std::sync::atomic::Ordering::Relaxed);
+        self.now.store(now_ms, std::sync::atomic::Ordering::Relaxed);
         &self.watch
     }
 
     fn state(&self) -> (LinkState, i64) {
         let status = self.watch.status();
-        (status.state, status.since_ms)
+        (status.state, status.since.0)
     }
 }
 
@@ -83,7 +83,7 @@ fn the_watch_shows_whether_a_link_is_up_and_since_when() {
     rig.at(7000).stopped();
     assert_eq!(rig.recorder.heard(), ["up false"]);
     let status = rig.watch.status();
-    assert_eq!((status.reconnects, status.since_ms), (1, 6000));
+    assert_eq!((status.reconnects, status.since.0), (1, 6000));
     assert_eq!(status.last_error.as_deref(), Some("connection lost: end of stream"));
 }
 
@@ -167,11 +167,11 @@ async fn a_link_stays_stalled_while_each_session_passes_one_batch() {
 #[test]
 fn a_link_that_was_down_before_a_restart_is_down_since_then() {
     let Rig { watch, .. } = rig();
-    let watch = watch.confirmed_before(Some(100));
+    let watch = watch.confirmed_before(Some(Wall(100)));
     watch.failed(&lost(), false);
-    assert_eq!((watch.status().state, watch.status().since_ms), (LinkState::Down, 100));
+    assert_eq!((watch.status().state, watch.status().since.0), (LinkState::Down, 100));
     watch.stands(false);
-    assert_eq!((watch.status().state, watch.status().since_ms), (LinkState::Up, 1000));
+    assert_eq!((watch.status().state, watch.status().since.0), (LinkState::Up, 1000));
 }
 
 #[test]
@@ -226,13 +226,13 @@ fn a_step_of_the_clock_does_not_change_the_age_of_a_state() {
     let watch = LinkWatch::new("eu", clock, Arc::new(CallRecorder::default()));
     for wall_ms in [920_000, 50_000, 7_000_000] {
         *times.lock() = (wall_ms, 920_000);
-        assert_eq!(wall_ms - watch.status().since_ms, 20_000);
+        assert_eq!(wall_ms - watch.status().since.0, 20_000);
     }
 }
 
 #[test]
 fn a_link_is_not_down_since_a_time_in_the_future() {
-    assert_eq!(rig().watch.confirmed_before(Some(9000)).status().since_ms, 1000);
+    assert_eq!(rig().watch.confirmed_before(Some(Wall(9000))).status().since.0, 1000);
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,9 +241,9 @@ async fn a_stall_goes_on_after_a_reload() {
     rig.watch.stands(false);
     send_and_wait(&rig, 1, 30).await;
     rig.watch.flight().remove(&LeaseKey(1));
-    let since_ms = rig.watch.status().stalled_since_ms.unwrap();
+    let since_ms = rig.watch.status().since.0;
     rig.at(5000).stopped();
-    assert_eq!(rig.watch.status().stalled_since_ms, Some(since_ms));
+    assert_eq!(rig.watch.data().detector.stalled_since(), Some(Steady(since_ms)));
     rig.at(6000).stands(false);
     assert_eq!(rig.state(), (LinkState::Stalled, since_ms));
 }

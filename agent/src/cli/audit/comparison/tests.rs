@@ -121,8 +121,10 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
             .unwrap()
             .epochs
             .insert("us".to_owned(), EpochTimes { first_ms, forgotten_ms: None });
-        let mut eu =
-            NumberAccount { forgotten_ms: [(origin.to_owned(), 50)].into(), ..NumberAccount::default() };
+        let mut eu = NumberAccount {
+            forgotten_ms: [(origin.to_owned(), Wall(50))].into(),
+            ..NumberAccount::default()
+        };
         eu.epochs.extend(is_known.then(|| ("us".to_owned(), EpochTimes::default())));
         accounts.insert("eu".to_owned(), eu);
         let found = found(&accounts);
@@ -134,11 +136,13 @@ fn only_an_epoch_from_before_the_forgotten_time_is_too_old() {
         !found.contains("UNEXPLAINED")
     };
     assert!(
-        is_too_old(Some(50), "us", false) && is_too_old(Some(50), "", false) && is_too_old(None, "us", false)
+        is_too_old(Some(Wall(50)), "us", false)
+            && is_too_old(Some(Wall(50)), "", false)
+            && is_too_old(None, "us", false)
     );
-    assert!(!is_too_old(Some(51), "us", false), "the next hop was restored from an older copy");
-    assert!(!is_too_old(Some(50), "other", false));
-    assert!(!is_too_old(Some(50), "us", true), "the next hop knew the epoch before it forgot any");
+    assert!(!is_too_old(Some(Wall(51)), "us", false), "the next hop was restored from an older copy");
+    assert!(!is_too_old(Some(Wall(50)), "other", false));
+    assert!(!is_too_old(Some(Wall(50)), "us", true), "the next hop knew the epoch before it forgot any");
 }
 
 #[test]

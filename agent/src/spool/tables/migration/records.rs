@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params, params_from_iter};
 
@@ -35,15 +35,15 @@ pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqli
             sources.entry(source).or_default().push((epoch, of_epoch));
         }
     }
-    let (epochs_max, until_ms) = (seen::epochs_max(sources.len()), seen::latest_possible_ms(&new)?);
+    let (epochs_max, until) = (seen::epochs_max(sources.len()), seen::latest_possible(&new)?);
     if has_forgotten {
-        seen::note_forgotten(&new, seen::ANY_ORIGIN, until_ms)?;
+        seen::note_forgotten(&new, seen::ANY_ORIGIN, until)?;
     }
     for (source, mut epochs) in sources {
         epochs.sort_unstable_by_key(|(_, of_epoch)| of_epoch.grown);
         let too_many = epochs.len().saturating_sub(epochs_max);
         if too_many > 0 {
-            seen::note_forgotten(&new, source, until_ms)?;
+            seen::note_forgotten(&new, source, until)?;
         }
         for (epoch, of_epoch) in epochs.into_iter().skip(too_many) {
             for record in &of_epoch.records {
@@ -54,7 +54,13 @@ pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqli
                 let names: Vec<&str> = [&**record].into_iter().chain(copies).collect();
                 for blocks in rows(old, form, record, *epoch)? {
                     for name in &names {
-                        seen.add_blocks(&new, name, *epoch, &blocks, (0, until_ms))?;
+                        seen.add_blocks(
+                            &new,
+                            name,
+                            *epoch,
+                            &blocks,
+                            Period { first: Wall::EPOCH, last: until },
+                        )?;
                     }
                 }
             }

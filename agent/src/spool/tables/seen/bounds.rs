@@ -10,11 +10,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, params};
 
 use super::sources::Source;
 use super::{Blocks, FORGOTTEN, SeenBatches, UNCHECKED, VIA, contents, find, row_bytes};
+use crate::spool::sqlite::optional_time;
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
@@ -231,7 +232,7 @@ impl SeenBatches {
             tx.prepare_cached(sql)?.execute([epoch.0])?;
         }
         let Some(facts) = self.sources.remove(epoch) else { return Ok(()) };
-        facts.accepted_ms.map_or(Ok(()), |(_, last_ms)| note_forgotten(tx, &facts.source, last_ms))
+        facts.accepted_at.map_or(Ok(()), |at| note_forgotten(tx, &facts.source, at.last))
     }
 
     /// The sources that belong to none of `nodes`.
@@ -245,9 +246,9 @@ impl SeenBatches {
         for epoch in self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default() {
             self.forget_epoch(tx, epoch)?;
         }
-        if let Some(until_ms) = forgotten_ms(tx, name)? {
+        if let Some(until) = forgotten_until(tx, name)? {
             tx.execute("DELETE FROM forgotten WHERE origin = ?1", [name])?;
-            note_forgotten(tx, ANY_ORIGIN, until_ms)?;
+            note_forgotten(tx, ANY_ORIGIN, until)?;
         }
         Ok(())
     }
@@ -261,7 +262,7 @@ impl SeenBatches {
         for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
             seen.write(tx, FORGOTTEN, epoch, &Blocks::complete(0, last), 0)?;
         }
-        note_forgotten(tx, ANY_ORIGIN, latest_possible_ms(tx)?)
+        note_forgotten(tx, ANY_ORIGIN, latest_possible(tx)?)
     }
 
     /// Deletes the rows that a damaged file has given impossible values. Returns whether there were any.
@@ -272,23 +273,23 @@ impl SeenBatches {
     }
 }
 
-/// Notes that the spool has forgotten batches of `source` that were accepted up to `until_ms`.
-pub(crate) fn note_forgotten(tx: &Connection, source: &str, until_ms: i64) -> Result<(), rusqlite::Error> {
+/// Notes that the spool has forgotten batches of `source` that were accepted up to `until`.
+pub(crate) fn note_forgotten(tx: &Connection, source: &str, until: Wall) -> Result<(), rusqlite::Error> {
     let origin = if source.starts_with(VIA) { ANY_ORIGIN } else { source };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
-    tx.prepare_cached(sql)?.execute(params![origin, until_ms]).map(drop)
+    tx.prepare_cached(sql)?.execute(params![origin, until.0]).map(drop)
 }
 
 /// The time up to which the spool may have forgotten batches of `source`.
-pub(super) fn forgotten_ms(db: &Connection, source: &str) -> Result<Option<i64>, rusqlite::Error> {
+pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
     if source.starts_with(VIA) {
-        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| row.get(0));
+        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
     }
     let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
-    latest.query_row([source, ANY_ORIGIN], |row| row.get(0))
+    latest.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
 }
 
 /// Stands for the unknown time of a batch that came up to now. The clock of its origin may be an hour ahead.
-pub(crate) fn latest_possible_ms(db: &Connection) -> Result<i64, rusqlite::Error> {
-    db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0))
+pub(crate) fn latest_possible(db: &Connection) -> Result<Wall, rusqlite::Error> {
+    db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0).map(Wall))
 }

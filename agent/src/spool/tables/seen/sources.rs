@@ -8,11 +8,12 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::Connection;
 
+use super::VIA;
 use super::bounds::{self, StoredRow};
-use super::{AcceptedMs, VIA};
+use crate::spool::sqlite::{optional_period, optional_time};
 
 /// All sources that have records.
 #[derive(Debug, Default)]
@@ -38,8 +39,9 @@ pub(super) struct Source {
 #[derive(Debug)]
 pub(super) struct EpochFacts {
     pub(super) source: Arc<str>,
-    pub(super) accepted_ms: Option<AcceptedMs>,
-    pub(super) forgotten_ms: Option<i64>,
+    /// By the clock of the origin.
+    pub(super) accepted_at: Option<Period>,
+    pub(super) forgotten_until: Option<Wall>,
     /// `seen.grown` of the last batch that was taken from the source.
     pub(super) taken: i64,
     pub(super) bytes: u64,
@@ -65,8 +67,8 @@ impl Sources {
         let source: Arc<str> = row.get(0)?;
         let (numbers, contents) = (StoredRow::numbers(db, &[epoch])?, StoredRow::contents(db, &[epoch])?);
         let facts = EpochFacts {
-            accepted_ms: row.get::<_, Option<i64>>(1)?.zip(row.get(2)?),
-            forgotten_ms: row.get(3)?,
+            accepted_at: optional_period(row, 1)?,
+            forgotten_until: optional_time(row, 3)?,
             taken: numbers.iter().find(|row| row.record == *source).map_or(0, |row| row.grown),
             bytes: numbers.iter().chain(&contents).map(|row| row.bytes).sum(),
             source,
@@ -81,7 +83,7 @@ impl Sources {
         db: &Connection,
         epoch: Epoch,
         source: Option<&str>,
-        accepted_ms: Option<AcceptedMs>,
+        accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
         if !self.epochs.contains_key(&epoch) {
             // The transaction that forgot the epoch may have failed.
@@ -89,8 +91,8 @@ impl Sources {
         }
         match (self.epochs.get(&epoch), source) {
             (None, Some(source)) => {
-                let (forgotten_ms, source) = (bounds::forgotten_ms(db, source)?, source.into());
-                self.insert(epoch, EpochFacts { source, accepted_ms, forgotten_ms, taken: 0, bytes: 0 });
+                let (forgotten_until, source) = (bounds::forgotten_until(db, source)?, source.into());
+                self.insert(epoch, EpochFacts { source, accepted_at, forgotten_until, taken: 0, bytes: 0 });
             }
             // The topology knows the origin by now.
             (Some(facts), Some(source)) if facts.source.starts_with(VIA) && !source.starts_with(VIA) => {
@@ -101,7 +103,7 @@ impl Sources {
             _ => {}
         }
         if let Some(facts) = self.epochs.get_mut(&epoch) {
-            facts.accepted_ms = super::spanned(facts.accepted_ms, accepted_ms);
+            facts.accepted_at = facts.accepted_at.into_iter().chain(accepted_at).reduce(Period::join);
         }
         Ok(())
     }

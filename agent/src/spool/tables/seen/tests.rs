@@ -29,8 +29,10 @@ impl Record {
     }
 
     fn arrive(&mut self, record: &str, epoch: u8, seq: u64, content: u32) -> Arrival {
-        let arrival =
-            self.seen.enter(&self.db, [record, "via c"], &number(epoch, seq), content, (1, 2)).unwrap();
+        let arrival = self
+            .seen
+            .enter(&self.db, [record, "via c"], &number(epoch, seq), content, Period::from_ms(1, 2))
+            .unwrap();
         self.seen.trim(&self.db).unwrap();
         arrival
     }

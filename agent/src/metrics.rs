@@ -4,26 +4,26 @@
 //! These metrics change when events happen. `status/gauges.rs` has those that are set when somebody reads the page.
 
 mod links;
-mod process;
 mod usage;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use forwarder::LinkObserver;
 use forwarder::remote_write::LeftOut;
-use forwarder::{LinkObserver, LinkStatus};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prometheus::core::{Collector, GenericCounterVec, GenericGaugeVec};
-use prometheus::{Encoder, Histogram, HistogramOpts, HistogramVec, Opts, Registry, TextEncoder};
+use prometheus::{Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, Opts, TextEncoder};
 use serde::{Deserialize, Serialize};
 
 use self::links::LinkMetrics;
+use self::usage::ProcessUsage;
 use crate::line::{Input, Reason};
 
 /// Why the metrics cannot be made or shown.
 pub use prometheus::Error as MetricsError;
-pub(crate) use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec};
+pub(crate) use prometheus::{Gauge, IntCounter, IntCounterVec};
 
 /// The content type of [`Metrics::text`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
@@ -40,23 +40,14 @@ const AGE_BUCKETS: [f64; 15] = [
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    node_info: GaugeVec,
     poll_up: GaugeVec,
     accepted: IntCounterVec,
     rejected: IntCounterVec,
     duplicates: IntCounterVec,
     commit_seconds: Histogram,
     links: LinkMetrics,
-    certificates: CertificateMetrics,
-}
-
-/// The metrics of TLS certificates, by `file`.
-#[derive(Debug)]
-struct CertificateMetrics {
-    expiry_seconds: GaugeVec,
-    stale: GaugeVec,
-    /// The same for `/status.json`.
-    shown: Mutex<BTreeMap<String, CertificateShown>>,
+    /// By file.
+    certificates: Mutex<BTreeMap<String, CertificateShown>>,
 }
 
 /// A certificate that the node uses, in `/status.json`.
@@ -69,10 +60,11 @@ pub(crate) struct CertificateShown {
     pub(crate) is_stale: bool,
 }
 
-/// Makes metrics and registers them.
-pub(crate) struct Registrar<'a>(&'a Registry);
+/// Makes metrics, and keeps them for a page.
+#[derive(Debug, Default)]
+pub(crate) struct Registry(prometheus::Registry);
 
-impl Registrar<'_> {
+impl Registry {
     fn register<C: Collector + Clone + 'static>(
         &self,
         metric: Result<C, MetricsError>,
@@ -103,6 +95,24 @@ impl Registrar<'_> {
         self.register(GenericGaugeVec::new(Opts::new(name, help), labels))
     }
 
+    /// Adds a gauge that has this value.
+    pub(crate) fn show(&self, name: &str, help: &str, value: f64) -> Result<(), MetricsError> {
+        self.gauge(name, help).map(|gauge| gauge.set(value))
+    }
+
+    /// Adds a gauge that has one series for each value of `label`.
+    pub(crate) fn show_each<'a>(
+        &self,
+        name: &str,
+        help: &str,
+        label: &str,
+        series: impl Iterator<Item = (&'a str, f64)>,
+    ) -> Result<(), MetricsError> {
+        let gauges = self.gauges(name, help, &[label])?;
+        series.for_each(|(of, value)| gauges.with_label_values(&[of]).set(value));
+        Ok(())
+    }
+
     fn histograms(&self, name: &str, help: &str, buckets: &[f64]) -> Result<HistogramVec, MetricsError> {
         self.register(HistogramVec::new(HistogramOpts::new(name, help).buckets(buckets.to_vec()), &["to"]))
     }
@@ -111,19 +121,16 @@ impl Registrar<'_> {
 impl Metrics {
     /// Creates all metrics in a new registry.
     pub fn new() -> Result<Self, MetricsError> {
-        let registry = Registry::new();
-        let make = Registrar(&registry);
+        let make = Registry::default();
         let commit = HistogramOpts::new(
             "packetboat_commit_seconds",
             "Time of one spool transaction, to the end of its fsync.",
         );
-        process::register(&make)?;
+        make.0.register(Box::new(ProcessUsage::new()?))?;
+        let help = "Always 1. The labels name the version and the source revision.";
+        let build = make.gauges("packetboat_build_info", help, &["version", "revision"])?;
+        build.with_label_values(&[env!("CARGO_PKG_VERSION"), env!("PACKETBOAT_REVISION")]).set(1.0);
         Ok(Self {
-            node_info: make.gauges(
-                "packetboat_node_info",
-                "Always 1. The labels name this node, its mesh, and its kind: agent or consumer.",
-                &["mesh", "node", "kind"],
-            )?,
             poll_up: make.gauges(
                 "packetboat_poll_up",
                 "1 if the last poll of a munin-node or an exporter brought its metrics, else 0.",
@@ -146,20 +153,14 @@ impl Metrics {
             )?,
             commit_seconds: make.register(Histogram::with_opts(commit.buckets(SECONDS_BUCKETS.to_vec())))?,
             links: LinkMetrics::new(&make)?,
-            certificates: CertificateMetrics::new(&make)?,
-            registry,
+            certificates: Mutex::default(),
+            registry: make,
         })
     }
 
     /// Adds metrics to the same page.
-    pub(crate) fn registrar(&self) -> Registrar<'_> {
-        Registrar(&self.registry)
-    }
-
-    /// Says on the page which node this is.
-    pub(crate) fn name_node(&self, mesh: &str, node: &str, kind: &str) {
-        self.node_info.reset();
-        self.node_info.with_label_values(&[mesh, node, kind]).set(1.0);
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.registry
     }
 
     /// Counts committed lines, by input.
@@ -187,9 +188,7 @@ impl Metrics {
 
     /// Removes the series of all certificates, because the node has others now.
     pub(crate) fn forget_certificates(&self) {
-        self.certificates.shown().clear();
-        self.certificates.expiry_seconds.reset();
-        self.certificates.stale.reset();
+        self.certificates.lock().clear();
     }
 
     /// The committed lines of each input since the start.
@@ -233,55 +232,44 @@ impl Metrics {
         self.links.left_out.add(left_out);
     }
 
-    /// Sets the gauges of the link `to`.
-    pub fn show_link(&self, to: &str, status: &LinkStatus) {
-        self.links.show(to, status);
-    }
-
     /// Sets the gauges of the certificate in `file`. `expiry_seconds` is the time until it expires, if it was
     /// ever read. `stale` means that the file's present content is not in use.
     pub fn certificate(&self, file: &Path, expiry_seconds: Option<i64>, stale: bool) {
-        let CertificateMetrics { expiry_seconds: expiry, stale: is_stale, .. } = &self.certificates;
         let file = file.display().to_string();
-        let shown = CertificateShown { file: file.clone(), expiry_seconds, is_stale: stale };
-        self.certificates.shown().insert(file.clone(), shown);
-        let file = &[file.as_str()];
-        if let Some(seconds) = expiry_seconds {
-            expiry.with_label_values(file).set(seconds as f64);
-        }
-        is_stale.with_label_values(file).set(f64::from(stale));
+        self.certificates
+            .lock()
+            .insert(file.clone(), CertificateShown { file, expiry_seconds, is_stale: stale });
     }
 
     /// The certificates that the gauges show.
     pub(crate) fn certificates(&self) -> Vec<CertificateShown> {
-        self.certificates.shown().values().cloned().collect()
+        self.certificates.lock().values().cloned().collect()
     }
 
     /// Everything in Prometheus' text format.
     pub fn text(&self) -> Result<Vec<u8>, MetricsError> {
+        self.text_with(&Registry::default())
+    }
+
+    /// The same, together with the metrics that were made for this `page`.
+    pub(crate) fn text_with(&self, page: &Registry) -> Result<Vec<u8>, MetricsError> {
+        let certificates = self.certificates();
+        page.show_each(
+            "packetboat_certificate_expiry_seconds",
+            "Time until the certificate in use expires; negative once it has.",
+            "file",
+            certificates.iter().filter_map(|it| Some((&*it.file, it.expiry_seconds? as f64))),
+        )?;
+        page.show_each(
+            "packetboat_certificate_stale",
+            "1 if the file has changed and cannot be used, because certificate, key and chain do not fit.",
+            "file",
+            certificates.iter().map(|it| (&*it.file, f64::from(it.is_stale))),
+        )?;
+        let mut families = [self.registry.0.gather(), page.0.gather()].concat();
+        families.sort_by(|one, other| one.name().cmp(other.name()));
         let mut text = Vec::new();
-        TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
+        TextEncoder::new().encode(&families, &mut text)?;
         Ok(text)
-    }
-}
-
-impl CertificateMetrics {
-    fn new(make: &Registrar<'_>) -> Result<Self, MetricsError> {
-        let gauges = |name, help| make.gauges(name, help, &["file"]);
-        Ok(Self {
-            expiry_seconds: gauges(
-                "packetboat_certificate_expiry_seconds",
-                "Time until the certificate in use expires; negative once it has.",
-            )?,
-            stale: gauges(
-                "packetboat_certificate_stale",
-                "1 if the file has changed and cannot be used, because certificate, key and chain do not fit.",
-            )?,
-            shown: Mutex::default(),
-        })
-    }
-
-    fn shown(&self) -> MutexGuard<'_, BTreeMap<String, CertificateShown>> {
-        self.shown.lock()
     }
 }

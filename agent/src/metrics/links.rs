@@ -3,22 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::LinkObserver;
 use forwarder::remote_write::LeftOut;
-use forwarder::{LinkObserver, LinkState, LinkStatus};
 use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec};
 
-use super::{AGE_BUCKETS, MetricsError, Registrar, SECONDS_BUCKETS};
+use super::{AGE_BUCKETS, MetricsError, Registry, SECONDS_BUCKETS};
 
 #[derive(Debug)]
 pub(super) struct LinkMetrics {
     forwarded: IntCounterVec,
     delivered: IntCounterVec,
     up: GaugeVec,
-    stalled: GaugeVec,
-    slow: GaugeVec,
-    paused: GaugeVec,
-    in_flight_batches: GaugeVec,
-    oldest_in_flight_seconds: GaugeVec,
     reconnects: IntCounterVec,
     confirm_seconds: HistogramVec,
     delivery_age_seconds: HistogramVec,
@@ -30,7 +25,7 @@ pub(super) struct LinkMetrics {
 pub(super) struct LeftOutCounters([IntCounter; 4]);
 
 impl LeftOutCounters {
-    fn new(make: &Registrar<'_>) -> Result<Self, MetricsError> {
+    fn new(make: &Registry) -> Result<Self, MetricsError> {
         let counters = make.counters(
             "packetboat_remote_write_left_out_total",
             "Parts of remote write requests that a next hop did not get because it takes only lines, by kind: histogram, \
@@ -50,7 +45,7 @@ impl LeftOutCounters {
 }
 
 impl LinkMetrics {
-    pub(super) fn new(make: &Registrar<'_>) -> Result<Self, MetricsError> {
+    pub(super) fn new(make: &Registry) -> Result<Self, MetricsError> {
         let to = &["to"];
         Ok(Self {
             forwarded: make.counters(
@@ -65,17 +60,9 @@ impl LinkMetrics {
             )?,
             up: make.gauges(
                 "packetboat_link_up",
-                "Whether the link works: 0 while it is down, refused, stalled or paused.", to)?,
-            stalled: make.gauges(
-                "packetboat_link_stalled",
-                "Whether the next hop takes batches and has confirmed none for 30 s, or each session leaves a larger backlog; \
-                 stays 1 until the link moves as much as comes in.", to)?,
-            slow: make.gauges("packetboat_link_slow", "Whether the link waits for a next hop that takes less than 50,000 metrics a second.", to)?,
-            paused: make.gauges("packetboat_link_paused", "Whether an operator has paused the link.", to)?,
-            in_flight_batches: make.gauges("packetboat_in_flight_batches", "Batches sent and not confirmed yet.", to)?,
-            oldest_in_flight_seconds: make.gauges(
-                "packetboat_oldest_in_flight_seconds",
-                "Time since the oldest batch in flight was sent; 0 without one.", to)?,
+                "Whether the link works: 0 while it is down, refused, stalled or paused.",
+                to,
+            )?,
             reconnects: make.counters(
                 "packetboat_link_reconnects_total",
                 "How often the link reconnected after it was lost.",
@@ -116,24 +103,10 @@ impl LinkMetrics {
         for counters in [&self.forwarded, &self.delivered, &self.reconnects] {
             drop(counters.remove_label_values(to));
         }
-        let in_flight = [&self.in_flight_batches, &self.oldest_in_flight_seconds];
-        for gauges in [&self.up, &self.stalled, &self.slow, &self.paused].into_iter().chain(in_flight) {
-            drop(gauges.remove_label_values(to));
-        }
+        drop(self.up.remove_label_values(to));
         for histograms in [&self.confirm_seconds, &self.delivery_age_seconds] {
             drop(histograms.remove_label_values(to));
         }
-    }
-
-    /// Sets the gauges of the link `to`.
-    pub(super) fn show(&self, to: &str, status: &LinkStatus) {
-        let to = &[to];
-        let oldest = status.oldest_in_flight.unwrap_or_default();
-        self.stalled.with_label_values(to).set(f64::from(status.state == LinkState::Stalled));
-        self.slow.with_label_values(to).set(f64::from(status.slow_rate.is_some()));
-        self.paused.with_label_values(to).set(f64::from(status.state == LinkState::Paused));
-        self.in_flight_batches.with_label_values(to).set(status.in_flight_batches as f64);
-        self.oldest_in_flight_seconds.with_label_values(to).set(oldest.as_secs_f64());
     }
 }
 

@@ -20,7 +20,7 @@ use crate::spool::{
     Inspection, NumberAccount, OpenError, Report, Spool, SpoolClosed, SpoolError, SpoolHandle,
 };
 use crate::status::forecast::Forecast;
-use crate::status::gauges::Gauges;
+use crate::status::gauges::{Lasting, Moment};
 use crate::status::history::History;
 use crate::status::inputs::Inputs;
 use crate::status::losses::LossWarnings;
@@ -48,7 +48,7 @@ struct Inner {
     spool: SpoolHandle,
     clients: Clients,
     neighbours: Neighbours,
-    gauges: Gauges,
+    lasting: Lasting,
     watched: Mutex<Arc<Watched>>,
     recent: Mutex<Recent>,
     clock: Clock,
@@ -140,7 +140,7 @@ impl Monitor {
     ) -> Result<Self, MetricsError> {
         let watched = Watched { node, links: Vec::new(), users: Users::everybody(), draining_since_ms: None };
         Ok(Self(Arc::new(Inner {
-            gauges: Gauges::new(intake.metrics())?,
+            lasting: Lasting::new(intake.metrics().registry())?,
             intake,
             spool,
             clients,
@@ -278,20 +278,26 @@ impl Monitor {
         let mut report = self.0.spool.read(|spool| spool.report()).await??;
         let forecast = self.recent().forecast.clone();
         let now = self.correct(&mut report);
-        let Watched { node, links, .. } = &*self.watched();
-        self.0.intake.metrics().name_node(&node.mesh, &node.name, &node.kind.to_string());
-        self.0.gauges.clear();
-        self.0.gauges.show_spool(&report, &forecast, now.wall);
+        let Watched { node, links, users, .. } = &*self.watched();
         let mut neighbours = self.0.neighbours.shown(now);
         neighbours.retain(|node| !self.is_paused(&node.name));
-        self.0.gauges.show_neighbours(&neighbours, now.wall);
-        self.0.gauges.show_clocks(&self.0.neighbours.clocks().shown(now), now.wall);
-        self.0.gauges.show_clients(&self.0.clients, self.watched().users.locked_out().len());
-        self.0.gauges.show_rules(&self.0.intake.rules().shown());
-        self.0.gauges.show_node(self.is_draining(), self.recent().stale_topology.is_some());
-        let watches = links.iter().map(|link| &link.watch);
-        watches.for_each(|watch| self.0.intake.metrics().show_link(watch.name(), &watch.status()));
-        Ok(self.0.intake.metrics().text()?.into())
+        let is_topology_stale = self.recent().stale_topology.is_some();
+        let moment = Moment {
+            now: now.wall,
+            names: [&node.mesh, &node.name, &node.kind.to_string()],
+            spool: &report,
+            forecast: &forecast,
+            links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
+            neighbours,
+            clocks: self.0.neighbours.clocks().shown(now),
+            clients: &self.0.clients,
+            rules: self.0.intake.rules().shown(),
+            locked_out_users: users.locked_out().len(),
+            is_draining: self.is_draining(),
+            is_topology_stale,
+        };
+        self.0.lasting.update(&moment);
+        Ok(self.0.intake.metrics().text_with(&moment.page()?)?.into())
     }
 
     /// Everything that the node knows about itself, with its problems.

@@ -423,38 +423,6 @@ impl Spool {
     pub fn outages(&self) -> Result<Vec<Outage>, SpoolError> {
         Ok(outages::all(&self.db)?)
     }
-
-    /// A summary of the spool's contents.
-    pub fn report(&self) -> Result<Report, SpoolError> {
-        let (usage, file_bytes) = (self.usage()?, self.disk.file.database_bytes());
-        let mut report =
-            report::report(&self.db, &self.config, &self.disk.limits, usage, file_bytes, self.is_full())?;
-        for (link, SpoolLink { row, leases, .. }) in self.config.links.iter().zip(&self.links) {
-            for known in report.links.iter_mut().filter(|known| known.name == link.name) {
-                known.keeps_order = !link.fresh_first;
-                known.resting_batches = leases.resting().len();
-                if known.aside.batches > 0 {
-                    known.refused = self.upkeep.refusals.borrow_mut().read(&self.db, *row, known.aside)?;
-                }
-                // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
-                let stuck = known.oldest_ms.max(known.confirmed_ms).unwrap_or(Wall::MAX);
-                let fresh = report::fresh_oldest(&self.db, *row, leases)?;
-                known.fresh_oldest_ms =
-                    fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
-            }
-        }
-        let (queues, full) = (self.config.queues.iter(), self.full_queues());
-        let full_queues =
-            queues.zip(&*full).filter(|(_, is_full)| **is_full).map(|(queue, _)| queue.name.clone());
-        let missing = |origin: &String| Ok((origin.clone(), self.records.seen.missing(&self.db, origin)?));
-        Ok(Report {
-            missing: self.config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
-            rejects_trimmed: self.records.dead_letters.trimmed,
-            full_queues: full_queues.collect(),
-            disk_lacks_bytes: self.disk_lacks_bytes(),
-            ..report
-        })
-    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, StoreLink};
 
 use crate::figures::grouped;
-use crate::spool::tables::schema::{self, ASIDE, HELD, Names, WAITING};
+use crate::spool::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
 use crate::spool::{DropReason, Spool, SpoolClosed, SpoolError, sqlite};
 use replay::Replay;
 
@@ -214,44 +214,45 @@ pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, C
     progress.into_touched()
 }
 
+/// Checks that the link `to` can send the batches of `from`.
+fn check_move(from: &StoredLink, to: &StoredLink) -> Result<(), ChangeError> {
+    let [(from, queue, is_declared), (to, other, _)] =
+        [from, to].map(|it| (it.name.clone(), it.queue.clone(), it.is_declared));
+    if from == to {
+        Err(ChangeError::SameLink(to))
+    } else if is_declared && queue != other {
+        // If the topology no longer has the link, its batches may move to any other link.
+        Err(ChangeError::OtherQueue { from, queue, to, other })
+    } else if StoreLink::parse(&from).is_none() && StoreLink::parse(&to).is_some() {
+        Err(ChangeError::IntoRing { from, to })
+    } else {
+        Ok(())
+    }
+}
+
 impl ChangeProgress {
     fn begin(db: &Connection, change: Change, last: i64) -> Result<Self, ChangeError> {
         let Change { selection, action, is_dry_run } = change;
-        let known = schema::link_names(db).map_err(SpoolError::from)?;
-        let target = if let ChangeAction::MoveTo(target) = &action { Some(target) } else { None };
-        for name in selection.link.iter().chain(target) {
-            if !known.contains(name) {
-                return Err(ChangeError::NoSuchLink { name: name.clone(), known });
-            }
-        }
-        if let Some(target) = target.filter(|target| selection.link.as_ref() == Some(target)) {
-            return Err(ChangeError::SameLink(target.clone()));
-        }
-        if let (Some(from), Some(to)) = (&selection.link, target) {
-            let known = |link: &str| schema::queue_of_link(db, link).map_err(SpoolError::from);
-            let ((queue, is_declared), (other, _)) = (known(from)?, known(to)?);
-            // If the topology no longer has the link, its batches may move to any other link.
-            if is_declared && queue != other {
-                return Err(ChangeError::OtherQueue { from: from.clone(), queue, to: to.clone(), other });
-            }
-            if let [None, Some(_)] = [from, to].map(|name| StoreLink::parse(name)) {
-                return Err(ChangeError::IntoRing { from: from.clone(), to: to.clone() });
-            }
+        let known = schema::links(db).map_err(SpoolError::from)?;
+        let find = |name: &String| {
+            known.iter().find(|link| link.name == *name).ok_or_else(|| ChangeError::NoSuchLink {
+                name: name.clone(),
+                known: known.iter().map(|link| link.name.clone()).collect(),
+            })
+        };
+        let only = selection.link.as_ref().map(find).transpose()?;
+        if let ChangeAction::MoveTo(target) = &action {
+            let to = find(target)?;
+            only.map_or(Ok(()), |from| check_move(from, to))?;
         }
         let replay = Replay::of(&action)?;
         let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
         let states = states.into_iter().filter(|(is_selected, _)| *is_selected);
-        let mut links = Vec::new();
-        for link in known.iter().rev().filter(|link| selection.link.as_ref().is_none_or(|only| only == *link))
-        {
-            let (_, is_declared) = schema::queue_of_link(db, link).map_err(SpoolError::from)?;
-            // A replay skips a link that is not in the topology, because nobody would send its batches.
-            links.extend((is_declared || replay.is_none()).then_some(link));
-        }
-        let lists = links
-            .into_iter()
-            .flat_map(|link| states.clone().map(|(_, state)| (link.clone(), state)))
-            .collect();
+        let links = known.iter().rev().filter(|link| only.is_none_or(|only| only.row == link.row));
+        // A replay skips a link that is not in the topology, because nobody would send its batches.
+        let links = links.filter(|link| link.is_declared || replay.is_none());
+        let lists =
+            links.flat_map(|link| states.clone().map(|(_, state)| (link.name.clone(), state))).collect();
         Ok(Self {
             action,
             replay,

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use topology::model::{Hold, Pattern, RingPlace, WhenFull};
 
+use crate::figures::ShellWord;
+
 /// The configuration of a spool. Its names come from a checked topology.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SpoolConfig {
@@ -33,11 +35,26 @@ pub struct SpoolConfig {
 }
 
 impl SpoolConfig {
+    /// The number of a set that has link number `link`. Each link is in a set, and all its sets carry the same queue.
+    pub(super) fn set_of(&self, link: usize) -> usize {
+        self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
+    }
+
     /// The name of the queue that link number `link` carries.
     pub(super) fn queue_of(&self, link: usize) -> &str {
-        // Each link is in a set.
-        let set = self.link_sets.iter().find(|set| set.links.contains(&link));
-        &self.queues[set.map_or(0, |set| set.queue)].name
+        &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
+    }
+
+    /// The command that moves the backlog of `from` to another link. The topology no longer has `from`.
+    pub(super) fn move_command(&self, from: &str, queue: &str) -> String {
+        let mut targets = (0..self.links.len()).filter(|&link| self.queue_of(link) == queue);
+        let to = match (targets.next(), targets.next()) {
+            (Some(only), None) => &self.links[only].name,
+            _ => "LINK",
+        };
+        let dir = ShellWord::path(&self.dir);
+        let [from, to] = [from, to].map(ShellWord::of);
+        format!("packetboat spool move --dir {dir} --from {from} --to {to}")
     }
 }
 

@@ -16,6 +16,7 @@ use topology::model::WhenFull;
 use crate::spool::change::{self, Change, ChangeError, Touched};
 use crate::spool::file::{self, OpenError};
 use crate::spool::report::{self, Amount, LinkReport};
+use crate::spool::tables::schema::StoredLink;
 use crate::spool::{
     LinkConfig, LinkSet, Loss, Number, Outage, QueueConfig, Spool, SpoolConfig, SpoolError, SpoolLink,
     sqlite, tables::losses, tables::migration, tables::outages, tables::schema,
@@ -220,10 +221,7 @@ impl Inspection {
         let mut queues = self.db.prepare("SELECT name FROM queue ORDER BY id")?;
         let queues: Vec<String> = queues.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
         let (mut links, mut link_sets) = (Vec::new(), Vec::new());
-        let mut rows = self.db.prepare("SELECT name, queue FROM link ORDER BY id")?;
-        let mut rows = rows.query([])?;
-        while let Some(row) = rows.next()? {
-            let (name, queue): (String, String) = (row.get(0)?, row.get(1)?);
+        for StoredLink { name, queue, .. } in schema::links(&self.db)? {
             let queue = queues.iter().position(|known| *known == queue).unwrap_or(0);
             link_sets.push(LinkSet { queue, links: vec![links.len()] });
             links.push(LinkConfig { name, ..LinkConfig::default() });
@@ -297,14 +295,8 @@ impl Inspection {
         let mut found = statement.query([])?;
         let mut faults = Vec::new();
         while let Some(row) = found.next()? {
-            let amount = |first| {
-                Ok::<_, rusqlite::Error>(Amount {
-                    batches: row.get(first)?,
-                    lines: row.get(first + 1)?,
-                    bytes: row.get(first + 2)?,
-                })
-            };
-            let (counted, tallied) = (amount(2)?, amount(5)?);
+            let counted = Amount::read(row, 2)?;
+            let tallied = Amount::read(row, 5)?;
             if counted != tallied {
                 let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
                 let account: String = row.get(1)?;
@@ -372,8 +364,10 @@ impl Inspection {
 
     fn ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
         let mut ranges = Vec::new();
-        for name in schema::link_names(&self.db)? {
-            let Some(link) = schema::link_of_name(&self.db, &name)? else { continue };
+        // The file may be damaged, so this reads no more columns than it needs.
+        let mut links = self.db.prepare("SELECT id, name FROM link ORDER BY id")?;
+        for link in links.query_map([], |row| row.try_into())? {
+            let (link, name): (i64, String) = link?;
             if filter.link.is_some_and(|only| only != name) {
                 continue;
             }

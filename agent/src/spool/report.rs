@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use forwarder::Wall;
 use forwarder::wire::Waiting;
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::figures::ShellWord;
-use crate::spool::file::limits::{SpoolLimits, Usage};
+use crate::spool::file::limits::Usage;
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::LinkLeases;
-use crate::spool::sqlite::optional_time;
 use crate::spool::tables::refusals::{self, Refusal};
-use crate::spool::tables::tally::NODE;
-use crate::spool::{DropReason, SpoolConfig, tables::schema};
+use crate::spool::tables::schema::{self, StoredLink};
+use crate::spool::tables::tally::{Account, NODE, amount};
+use crate::spool::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
 
 /// A summary of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,34 +162,53 @@ fn serialize_dropped<S: Serializer>(
     serializer.collect_map(dropped.iter().map(|(reason, amount)| (format!("dropped_{reason}"), amount)))
 }
 
-pub(super) fn report(
-    db: &Connection,
-    config: &SpoolConfig,
-    limits: &SpoolLimits,
-    usage: Usage,
-    file_bytes: u64,
-    is_full: bool,
-) -> Result<Report, rusqlite::Error> {
-    let links = links(db, Some(config))?;
-    let used_bytes = used_bytes(usage, &links);
-    Ok(Report {
-        accepted: amount(db, NODE, "accepted")?,
-        dropped: dropped(db, NODE, &DropReason::OF_NODE)?,
-        links,
-        rejects: rejects(db)?,
-        rejects_trimmed: 0,
-        missing: BTreeMap::new(),
-        file_bytes,
-        used_bytes,
-        wal_bytes: usage.wal_bytes,
-        limit_bytes: limits.max_size_bytes,
-        disk_room_bytes: disk_free_bytes(&config.dir)
-            .ok()
-            .map(|free| free + file_bytes.saturating_sub(usage.pages_bytes)),
-        disk_lacks_bytes: None,
-        is_full,
-        full_queues: Vec::new(),
-    })
+impl Spool {
+    /// A summary of the spool's contents.
+    pub fn report(&self) -> Result<Report, SpoolError> {
+        let Self { db, config, disk, records, .. } = self;
+        let usage = self.usage()?;
+        let file_bytes = disk.file.database_bytes();
+        let mut links = links(db, Some(config))?;
+        for (link, open) in config.links.iter().zip(&self.links) {
+            for report in links.iter_mut().filter(|report| report.name == link.name) {
+                report.keeps_order = !link.fresh_first;
+                self.add_running(report, open)?;
+            }
+        }
+        let missing = |origin: &String| Ok((origin.clone(), records.seen.missing(db, origin)?));
+        let full = self.full_queues();
+        let full = config.queues.iter().zip(&*full).filter(|(_, is_full)| **is_full);
+        let free_bytes = disk_free_bytes(&config.dir).ok();
+        Ok(Report {
+            accepted: amount(db, NODE, Account::Accepted)?,
+            dropped: dropped(db, NODE, &DropReason::OF_NODE)?,
+            rejects: rejects(db)?,
+            rejects_trimmed: records.dead_letters.trimmed,
+            missing: config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
+            file_bytes,
+            used_bytes: used_bytes(usage, &links),
+            wal_bytes: usage.wal_bytes,
+            limit_bytes: disk.limits.max_size_bytes,
+            disk_room_bytes: free_bytes.map(|free| free + file_bytes.saturating_sub(usage.pages_bytes)),
+            disk_lacks_bytes: self.disk_lacks_bytes(),
+            is_full: self.is_full(),
+            full_queues: full.map(|(queue, _)| queue.name.clone()).collect(),
+            links,
+        })
+    }
+
+    /// Adds what only the running agent knows of a link.
+    fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
+        report.resting_batches = link.leases.resting().len();
+        if report.aside.batches > 0 {
+            report.refused = self.upkeep.refusals.borrow_mut().read(&self.db, link.row, report.aside)?;
+        }
+        // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
+        let stuck = report.oldest_ms.max(report.confirmed_ms).unwrap_or(Wall::MAX);
+        let fresh = fresh_oldest(&self.db, link.row, &link.leases)?;
+        report.fresh_oldest_ms = fresh.map(|fresh| stuck.clamp(fresh - Duration::from_secs(60), fresh));
+        Ok(())
+    }
 }
 
 /// The pages in use without the records. The estimate of these may be too high, but it must not hide batches.
@@ -213,16 +232,21 @@ pub(super) fn links(
     config: Option<&SpoolConfig>,
 ) -> Result<Vec<LinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
-    let mut rows = db.prepare_cached("SELECT id, name, queue, confirmed_ms FROM link ORDER BY id")?;
-    let rows = rows.query_map([], |row| {
-        Ok((row.get(0)?, row.get(1)?, row.get::<_, String>(2)?, optional_time(row, 3)?))
-    })?;
-    for link in rows {
-        let (row, name, queue, confirmed_at) = link?;
-        let mut report = LinkReport { confirmed_ms: confirmed_at, ..link_report(db, row, name)? };
+    for StoredLink { row, name, queue, confirmed_at, .. } in schema::links(db)? {
+        let mut report = LinkReport {
+            name,
+            backlog: backlog(db, row)?,
+            oldest_ms: accepted_at(db, schema::next_waiting(db, row, 0)?)?,
+            delivered: amount(db, row, Account::Delivered)?,
+            confirmed_ms: confirmed_at,
+            aside: amount(db, row, Account::Aside)?,
+            held: amount(db, row, Account::Held)?,
+            dropped: dropped(db, row, &DropReason::OF_LINKS)?,
+            ..LinkReport::default()
+        };
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
-            report.remedy = (report.orphaned_lines() > 0).then(|| move_command(config, &report.name, &queue));
+            report.remedy = (report.orphaned_lines() > 0).then(|| config.move_command(&report.name, &queue));
         } else {
             report.refused = refusals::read(db, row)?;
         }
@@ -231,43 +255,8 @@ pub(super) fn links(
     Ok(links)
 }
 
-/// The command that moves the backlog of `from` to another link. The topology no longer has `from`.
-pub(super) fn move_command(config: &SpoolConfig, from: &str, queue: &str) -> String {
-    let mut targets = (0..config.links.len()).filter(|&link| config.queue_of(link) == queue);
-    let to = match (targets.next(), targets.next()) {
-        (Some(only), None) => &config.links[only].name,
-        _ => "LINK",
-    };
-    let (dir, from, to) = (ShellWord::path(&config.dir), ShellWord::of(from), ShellWord::of(to));
-    format!("packetboat spool move --dir {dir} --from {from} --to {to}")
-}
-
-fn link_report(db: &Connection, row: i64, name: String) -> Result<LinkReport, rusqlite::Error> {
-    let oldest = accepted_at(db, schema::next_waiting(db, row, 0)?)?;
-    Ok(LinkReport {
-        name,
-        is_configured: false,
-        remedy: None,
-        keeps_order: false,
-        backlog: backlog(db, row)?,
-        oldest_ms: oldest,
-        fresh_oldest_ms: None,
-        delivered: amount(db, row, "delivered")?,
-        confirmed_ms: None,
-        resting_batches: 0,
-        aside: amount(db, row, "aside")?,
-        refused: Vec::new(),
-        held: amount(db, row, "held")?,
-        dropped: dropped(db, row, &DropReason::OF_LINKS)?,
-    })
-}
-
 /// When the oldest line was accepted that waits in the fresh lane of link `row`.
-pub(super) fn fresh_oldest(
-    db: &Connection,
-    row: i64,
-    leases: &LinkLeases,
-) -> Result<Option<Wall>, rusqlite::Error> {
+fn fresh_oldest(db: &Connection, row: i64, leases: &LinkLeases) -> Result<Option<Wall>, rusqlite::Error> {
     let (border, late) = leases.border();
     let mut oldest = schema::next_waiting(db, row, border)?;
     for (first, last) in late {
@@ -290,12 +279,13 @@ fn dropped(
     link: i64,
     reasons: &[DropReason],
 ) -> Result<BTreeMap<DropReason, Amount>, rusqlite::Error> {
-    reasons.iter().map(|&reason| Ok((reason, amount(db, link, reason.account())?))).collect()
+    reasons.iter().map(|&reason| Ok((reason, amount(db, link, Account::Dropped(reason))?))).collect()
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.
 fn backlog(db: &Connection, link: i64) -> Result<Amount, rusqlite::Error> {
-    let (copied, left) = (amount(db, link, "backlog")?, amount(db, link, "salvage")?);
+    let copied = amount(db, link, Account::Backlog)?;
+    let left = amount(db, link, Account::Salvage)?;
     // If a batch had a damaged count of lines, the tallies still show lines after it has left.
     let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
     // Damaged tallies may have counted too little, so that the account `salvage` is negative.
@@ -303,16 +293,5 @@ fn backlog(db: &Connection, link: i64) -> Result<Amount, rusqlite::Error> {
         batches: copied.batches + left.batches.max(0),
         lines: copied_lines + left.lines.max(0),
         bytes: copied.bytes + left.bytes.max(0),
-    })
-}
-
-/// An account of a link, summed over all origins.
-fn amount(db: &Connection, link: i64, reason: &str) -> Result<Amount, rusqlite::Error> {
-    db.prepare_cached(
-        "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0)
-         FROM tally WHERE link = ?1 AND reason = ?2",
-    )?
-    .query_row(params![link, reason], |row| {
-        Ok(Amount { batches: row.get(0)?, lines: row.get(1)?, bytes: row.get(2)? })
     })
 }

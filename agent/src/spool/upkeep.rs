@@ -21,7 +21,7 @@ use crate::spool::leases::freshness::Freshness;
 use crate::spool::salvage::{SLICE_BYTES, Salvaged};
 use crate::spool::sqlite::BUSY_TIMEOUT;
 use crate::spool::tables::refusals::KnownRefusals;
-use crate::spool::tables::{schema, tally::Account};
+use crate::spool::tables::{schema, tally, tally::Account};
 use crate::spool::upkeep::aside::ReturningBatches;
 use crate::spool::{Spool, SpoolError, SpoolTransaction};
 
@@ -291,7 +291,7 @@ impl Spool {
         }
         for link in &self.links {
             let Some(held) = link.leases.held_rows() else { continue };
-            if schema::backlog_batches(&self.db, link.row)? > held {
+            if tally::amount(&self.db, link.row, Account::Backlog)?.batches > held.cast_signed() {
                 return Err(schema::corrupt("some batches of the backlog cannot be found").into());
             }
         }

@@ -25,12 +25,6 @@ pub(crate) fn confirmed_at(db: &Connection, link: i64, batch: i64) -> Result<Opt
     db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0).map(Wall)).optional()
 }
 
-/// The batches that a link holds, in stored bytes.
-pub(crate) fn bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {
-    let sql = "SELECT coalesce(sum(bytes), 0) FROM tally WHERE link = ?1 AND reason = 'held'";
-    db.prepare_cached(sql)?.query_row([link], |row| row.get(0))
-}
-
 /// How long the batches of a link are held, if the file knows it. The time outlives the link.
 pub(crate) fn time(db: &Connection, link: i64) -> Result<Option<Duration>, rusqlite::Error> {
     let mut read = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;

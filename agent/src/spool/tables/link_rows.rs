@@ -14,7 +14,6 @@
 use rusqlite::{Connection, params};
 use topology::model::{Pattern, StoreLink, heirs_of_stores, takes_metrics_of};
 
-use crate::spool::report::move_command;
 use crate::spool::{LinkConfig, SpoolConfig};
 
 /// The rows of the table `link`, each with the link of the topology that it belongs to.
@@ -87,7 +86,7 @@ impl LinkRows {
                     link = row.name,
                     queue = row.queue,
                     "a backlog waits for a link that the topology no longer has; to send it over another link, run: {}",
-                    move_command(config, &row.name, &row.queue)
+                    config.move_command(&row.name, &row.queue)
                 );
             }
         }

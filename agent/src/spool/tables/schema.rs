@@ -8,14 +8,15 @@ use bytes::Bytes;
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{is_request, to_lines};
-use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part};
+use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, Wall};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
 use crate::spool::file::durable;
 use crate::spool::file::limits::PAGE_BYTES;
+use crate::spool::sqlite::optional_time;
 use crate::spool::tables::identities::IdentitySweep;
-use crate::spool::tables::tally::Account;
+use crate::spool::tables::tally::{self, Account};
 
 /// `application_id` of a spool: "PKTB".
 pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
@@ -255,11 +256,9 @@ pub(crate) fn file_bytes(db: &Connection, account: Account) -> Result<u64, rusql
 /// Bytes that the backlog of a link takes in the file, according to the tallies. It is an error if the file cannot hold that
 /// much. Otherwise a damaged tally would make a limit drop healthy batches.
 pub(crate) fn backlog_bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {
-    let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(bytes), 0) FROM tally WHERE link = ?1 AND reason = 'backlog'";
-    let (batches, bytes): (i64, i64) =
-        db.prepare_cached(sql)?.query_row([link], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let backlog = tally::amount(db, link, Account::Backlog)?;
     let (pages, _) = page_counts(db)?;
-    if let (Ok(batches), Ok(bytes)) = (u64::try_from(batches), u64::try_from(bytes))
+    if let (Ok(batches), Ok(bytes)) = (u64::try_from(backlog.batches), u64::try_from(backlog.bytes))
         && bytes <= pages * PAGE_BYTES
     {
         Ok(file_bytes_of(batches, bytes).cast_signed())
@@ -273,27 +272,35 @@ pub(crate) fn corrupt(cause: &str) -> rusqlite::Error {
     rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), Some(cause.to_owned()))
 }
 
-/// The number of batches in the backlog of a link, according to the tallies.
-pub(crate) fn backlog_batches(db: &Connection, link: i64) -> Result<u64, rusqlite::Error> {
-    let sql = "SELECT coalesce(sum(batches), 0) FROM tally WHERE link = ?1 AND reason = 'backlog'";
-    let batches: i64 = db.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
-    Ok(u64::try_from(batches).unwrap_or(0))
+/// A row of the table `link`.
+pub(crate) struct StoredLink {
+    pub(crate) row: i64,
+    pub(crate) name: String,
+    pub(crate) queue: String,
+    /// Whether the topology has it.
+    pub(crate) is_declared: bool,
+    pub(crate) confirmed_at: Option<Wall>,
 }
 
-/// The names of every link that the file knows.
-pub(crate) fn link_names(db: &Connection) -> Result<Vec<String>, rusqlite::Error> {
-    db.prepare_cached("SELECT name FROM link ORDER BY id")?.query_map([], |row| row.get(0))?.collect()
+/// Every link that the file knows, in the order in which they were first declared.
+pub(crate) fn links(db: &Connection) -> Result<Vec<StoredLink>, rusqlite::Error> {
+    let mut links =
+        db.prepare_cached("SELECT id, name, queue, declared, confirmed_ms FROM link ORDER BY id")?;
+    let link = |it: &Row<'_>| {
+        Ok(StoredLink {
+            row: it.get(0)?,
+            name: it.get(1)?,
+            queue: it.get(2)?,
+            is_declared: it.get(3)?,
+            confirmed_at: optional_time(it, 4)?,
+        })
+    };
+    links.query_map([], link)?.collect()
 }
 
 /// The row of the link with this name, if the file knows it.
 pub(crate) fn link_of_name(db: &Connection, name: &str) -> Result<Option<i64>, rusqlite::Error> {
     db.prepare_cached("SELECT id FROM link WHERE name = ?1")?.query_row([name], |row| row.get(0)).optional()
-}
-
-/// The queue that the link with this name carries, and whether the topology has that link.
-pub(crate) fn queue_of_link(db: &Connection, name: &str) -> Result<(String, bool), rusqlite::Error> {
-    db.prepare_cached("SELECT queue, declared FROM link WHERE name = ?1")?
-        .query_row([name], |row| Ok((row.get(0)?, row.get(1)?)))
 }
 
 /// The number of pages in the file, and how many of them are free.

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, Row, params};
 
 use crate::spool::{Amount, DropReason};
 
@@ -12,6 +12,11 @@ use crate::spool::{Amount, DropReason};
 pub(crate) const NODE: i64 = 0;
 
 impl Amount {
+    /// Reads batches, lines and bytes from the column `first` on.
+    pub(crate) fn read(row: &Row<'_>, first: usize) -> Result<Self, rusqlite::Error> {
+        Ok(Self { batches: row.get(first)?, lines: row.get(first + 1)?, bytes: row.get(first + 2)? })
+    }
+
     pub(crate) fn plus(self, other: Self) -> Self {
         self.each(other, |one, other| one + other)
     }
@@ -61,6 +66,13 @@ impl Account {
             Self::Dropped(reason) => reason.account(),
         }
     }
+}
+
+/// An account of a link, summed over all origins.
+pub(crate) fn amount(db: &Connection, link: i64, account: Account) -> Result<Amount, rusqlite::Error> {
+    let sql = "SELECT coalesce(sum(batches), 0), coalesce(sum(lines), 0), coalesce(sum(bytes), 0)
+               FROM tally WHERE link = ?1 AND reason = ?2";
+    db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| Amount::read(row, 0))
 }
 
 /// The changes that one transaction makes to the tallies.

@@ -13,6 +13,7 @@ use topology::model::Pattern;
 
 use crate::spool::tables::held::{self, HeldBatch};
 use crate::spool::tables::schema::{self, HELD, Names};
+use crate::spool::tables::tally::{self, Account};
 use crate::spool::transaction::DELETED_AT_ONCE;
 use crate::spool::upkeep::expiry::young_timestamps;
 use crate::spool::{Amount, Number, RawBatch, Spool, SpoolError};
@@ -132,7 +133,7 @@ impl Spool {
         bytes_max: i64,
         now: Wall,
     ) -> Result<bool, SpoolError> {
-        let excess = held::bytes(&self.db, link)?.saturating_sub(bytes_max);
+        let excess = tally::amount(&self.db, link, Account::Held)?.bytes.saturating_sub(bytes_max);
         // The clock may have been corrected between two starts.
         let young = young_timestamps(before, now);
         let is_wanted = |dropped: &Amount, held: HeldBatch| {

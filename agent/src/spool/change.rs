@@ -391,10 +391,9 @@ impl Spool {
     ) -> Result<(), SpoolError> {
         match action {
             ChangeAction::Discard => self.transact(|transaction| {
-                found.iter().try_for_each(|found| {
-                    transaction.drop_delivery(found.link, found.batch, DropReason::Discarded, now)?;
-                    transaction.release_batches(found.batch, found.batch)
-                })
+                found
+                    .iter()
+                    .try_for_each(|it| transaction.drop_batch(it.link, it.batch, DropReason::Discarded, now))
             }),
             ChangeAction::Retry => {
                 // Batches that are not set aside wait already.

@@ -2,11 +2,9 @@
 //! corrupt database by a new one.
 
 pub(super) mod durable;
-mod full;
 pub(super) mod header;
 pub(super) mod limits;
 pub(super) mod log;
-pub(super) mod no_file;
 pub(super) mod opened;
 pub(super) mod reserve;
 pub(super) mod room;

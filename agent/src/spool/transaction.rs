@@ -1,34 +1,37 @@
 //! The changes that one transaction can make to a spool. Each change of rows also changes the tallies.
+//! Each drop also enters the list of losses.
 
-mod drops;
 mod ends;
-mod holds;
-mod moves;
-mod replays;
-mod taken_in_part;
+mod held;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::file::limits::PAGE_BYTES;
 use crate::spool::leases::recent::RecentBatch;
+use crate::spool::seal::CompressorPool;
 use crate::spool::tables::dead_letters::DeadLetters;
-use crate::spool::tables::losses::Dropped;
+use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
 use crate::spool::tables::seen::{self, Arrival};
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{
-    Amount, DropReason, InputLoss, PeerBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs, Verdict,
-    tables::schema,
+    Amount, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs,
+    Verdict, tables::schema,
 };
 use ends::BatchEnds;
 
-pub(super) use holds::DELETED_AT_ONCE;
-pub(super) use replays::ReplayNumbers;
+pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
+
+/// The hops of the first batch between two rows, and its number, or the one that it had before.
+const READ_FIRST: &str = "
+    SELECT hops, coalesce(part_of, (
+        SELECT origin || ':' || lower(hex(epoch)) || ':' || batch.seq FROM identity WHERE id = batch.identity))
+    FROM batch WHERE id BETWEEN ?1 AND ?2 ORDER BY id LIMIT 1";
 
 /// One transaction. Everything done through it becomes durable together, or not at all.
 pub struct SpoolTransaction<'a> {
@@ -51,6 +54,7 @@ pub(super) enum AsideChange {
 }
 
 /// The changes of a transaction that the spool takes over into memory after the commit.
+#[derive(Default)]
 pub(super) struct Written {
     pub(super) next_id: i64,
     pub(super) next_seqs: Vec<u64>,
@@ -141,18 +145,19 @@ impl<'a> SpoolTransaction<'a> {
             next_seqs: records.next_seqs.clone(),
             dead_letters: records.dead_letters,
             last_appended: vec![0; links.len()],
-            late: Vec::new(),
-            by_site: Vec::new(),
             recent,
-            appended_bytes: 0,
-            settled: Vec::new(),
-            postponed: Vec::new(),
-            dropped: DroppedWhileLeased::new(),
-            settled_dropped: HashSet::new(),
-            asides: Vec::new(),
+            ..Written::default()
         };
-        let (tallies, ends) = (Tallies::default(), BatchEnds::default());
-        Self { tx, config, links, records, dropped_while_leased, tallies, ends, written }
+        Self {
+            tx,
+            config,
+            links,
+            records,
+            dropped_while_leased,
+            tallies: Tallies::default(),
+            ends: BatchEnds::default(),
+            written,
+        }
     }
 
     /// Writes the tallies and the records of numbers. The caller commits.
@@ -281,15 +286,7 @@ impl<'a> SpoolTransaction<'a> {
         let amount = sealed.amount();
         self.written.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {
-            let row = self.links[link].row;
-            self.tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![
-                row,
-                WAITING,
-                id,
-                None::<&str>
-            ])?;
-            self.tallies.add(row, &label.origin, Account::Accepted, amount);
-            self.tallies.add(row, &label.origin, Account::Backlog, amount);
+            self.add_to_backlog(self.links[link].row, id, &label.origin, amount, None)?;
             self.written.last_appended[link] = id;
             if self.config.links[link].is_by_site {
                 let site = label.hops.and_then(|hops| hops.split(',').next()).unwrap_or_default();
@@ -300,6 +297,21 @@ impl<'a> SpoolTransaction<'a> {
             recent.push(RecentBatch { id, link_set: sealed.link_set, batch: batch(sealed, label) });
         }
         self.written.next_id += 1;
+        Ok(())
+    }
+
+    /// Lets the link in row `link` accept batch `id`, which then waits with these `marks`.
+    fn add_to_backlog(
+        &mut self,
+        link: i64,
+        id: i64,
+        origin: &Arc<str>,
+        amount: Amount,
+        marks: Option<&str>,
+    ) -> Result<(), rusqlite::Error> {
+        self.tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![link, WAITING, id, marks])?;
+        self.tallies.add(link, origin, Account::Accepted, amount);
+        self.tallies.add(link, origin, Account::Backlog, amount);
         Ok(())
     }
 
@@ -435,11 +447,277 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Deletes the batches between two rows that no link needs or holds any more.
-    pub(super) fn release_batches(&self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
+    fn release_batches(&self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
         let last_state = if self.records.may_hold { HELD } else { ASIDE };
         self.tx.prepare_cached(schema::DELETE_UNNEEDED)?.execute([first, last, last_state])?;
         self.tx.prepare_cached(schema::DELETE_BODIES)?.execute([first, last])?;
         Ok(())
+    }
+
+    /// Settles `rows` as delivered over link number `link`, except for the lines `left`. If no more lines than these are in
+    /// the rows, the next hop took nothing, and the rows themselves are set aside.
+    ///
+    /// Otherwise the lines become a batch of their own, which is set aside. So the spool does not fill with metrics that have
+    /// arrived, and only the missing ones are sent again.
+    fn settle_in_part(
+        &mut self,
+        link: usize,
+        rows: RangeInclusive<i64>,
+        left: &[u8],
+        reason: &str,
+    ) -> Result<(), rusqlite::Error> {
+        let (first, last) = (*rows.start(), *rows.end());
+        let sql = "SELECT coalesce(sum(lines), 0), coalesce(min(accepted_first_ms), 0), coalesce(max(accepted_last_ms), 0)
+                   FROM batch WHERE id BETWEEN ?1 AND ?2";
+        let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, Period::from_ms(row.get(1)?, row.get(2)?)));
+        let (lines, accepted_at): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
+        let batch = RawBatch::of_content(left.to_vec(), accepted_at);
+        if lines <= batch.lines {
+            return self.settle(link, rows, &Verdict::SetAside(reason.to_owned()));
+        }
+        let counted = self.list_deliveries(self.links[link].row, WAITING, first, last)?;
+        let counted =
+            counted.into_iter().chain(self.list_deliveries(self.links[link].row, ASIDE, first, last)?).next();
+        let first_of: (Option<String>, String) = self
+            .tx
+            .prepare_cached(READ_FIRST)?
+            .query_row(params![first, last], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        self.settle(link, rows, &Verdict::Delivered)?;
+
+        if let Some(Counted { origin, .. }) = counted {
+            // The link accepts the rest anew, as a batch of its own.
+            let rest = Amount { lines: -i64::from(batch.lines), ..Amount::default() };
+            self.tallies.add(self.links[link].row, &origin, Account::Accepted, rest);
+            self.tallies.add(self.links[link].row, &origin, Account::Delivered, rest);
+        }
+        // The batches in memory would include the new one, which does not wait.
+        self.written.recent = None;
+        let sealed = CompressorPool::default().seal(batch, self.config.set_of(link));
+        let id = self.written.next_id;
+        let label = self.next_label(sealed.link_set)?;
+        let (hops, part_of, lane) = (first_of.0.as_deref(), Some(&*first_of.1), Lane::Backlog);
+        self.append_for(&[link], &sealed, RowLabel { hops, part_of, lane, ..label })?;
+        self.written.by_site.retain(|&(_, row, _)| row != id);
+        self.settle_state(link, WAITING, &(id..=id), Some(reason))?;
+        Ok(())
+    }
+
+    /// Moves batch `id`, which is in `state`, from the link in row `from` to the backlog of the link in row
+    /// `to`. The tallies change as if the new link had accepted it. If the new link has the batch already,
+    /// its state there does not change. A batch that has left over the old link may arrive over both.
+    pub(super) fn move_delivery(
+        &mut self,
+        from: i64,
+        to: i64,
+        state: i64,
+        id: i64,
+    ) -> Result<(), rusqlite::Error> {
+        self.written.recent = None;
+        let Some(Counted { origin, amount, .. }) = self.list_deliveries(from, state, id, id)?.pop() else {
+            return Ok(());
+        };
+        self.recall(from, id);
+        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![from, state, id])?;
+        let account = if state == WAITING { Account::Backlog } else { Account::Aside };
+        for account in [Account::Accepted, account] {
+            self.tallies.add(from, &origin, account, Amount::default().minus(amount));
+        }
+        let known =
+            "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
+        if !self.tx.prepare_cached(known)?.query_row([to, id], |row| row.get::<_, bool>(0))? {
+            self.end_hold(to, id)?;
+            self.add_to_backlog(to, id, &origin, amount, None)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the oldest batches of each link that exceeds its own limit. `incoming` has the bytes that come for each link now,
+    /// and a link drops twice as much at most. So it keeps the batches that an operator returns or moves to it.
+    pub fn drop_excess_of_links(&mut self, incoming: &[u64], now: Wall) -> Result<(), rusqlite::Error> {
+        for (number, link) in self.config.links.iter().enumerate() {
+            let Some(max) = link.max_size_bytes else { continue };
+            let backlog = schema::backlog_bytes(self.tx, self.links[number].row)?;
+            let excess = backlog.saturating_sub(i64::try_from(max).unwrap_or(i64::MAX));
+            let excess = excess.min(2 * incoming[number].cast_signed());
+            if excess > 0 {
+                self.drop_oldest_of(number, excess, now)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the oldest batches of all links until `excess_bytes` stored bytes are free. Held batches go first, which is no
+    /// loss. Then go batches that wait, then leased ones. Batches that are only set aside go last, because they have room of
+    /// their own.
+    pub fn drop_excess(&mut self, excess_bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
+        let bytes @ 1.. = i64::try_from(excess_bytes).unwrap_or(i64::MAX) else { return Ok(()) };
+        // Links that are no longer configured hold backlogs, too.
+        let links = schema::link_rows(self.tx)?;
+        let mut freed = self.drop_held(&links, |dropped, _| dropped.bytes < bytes)?.bytes;
+        for (leased_too, aside_too) in [(false, false), (true, false), (true, true)] {
+            let mut after = 0;
+            while freed < bytes {
+                let next = if aside_too {
+                    schema::next_batch(self.tx, after)?
+                } else {
+                    self.next_waiting_of_any(&links, after)?
+                };
+                let Some(id) = next else { break };
+                after = id;
+                let is_leased = self.links.iter().any(|link| link.leases.is_out(id));
+                if leased_too || !is_leased {
+                    for &link in &links {
+                        self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
+                    }
+                    freed += schema::stored_bytes(self.tx, id)?;
+                    self.release_batches(id, id)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The first batch after `after` that waits for one of `links`.
+    fn next_waiting_of_any(&self, links: &[i64], after: i64) -> Result<Option<i64>, rusqlite::Error> {
+        let mut next: Option<i64> = None;
+        for &link in links {
+            next = next.into_iter().chain(schema::next_waiting(self.tx, link, after)?).min();
+        }
+        Ok(next)
+    }
+
+    /// Drops the oldest batches of one link until its backlog takes `bytes` less in the file. Drops leased batches
+    /// only if nothing else is left. A batch stays in the file while another link needs it.
+    fn drop_oldest_of(&mut self, link: usize, bytes: i64, now: Wall) -> Result<(), rusqlite::Error> {
+        let SpoolLink { row, leases, .. } = &self.links[link];
+        let mut freed = 0;
+        for leased_too in [false, true] {
+            let mut after = 0;
+            while freed < bytes {
+                let Some(id) = schema::next_waiting(self.tx, *row, after)? else {
+                    break;
+                };
+                after = id;
+                if leased_too || !leases.is_out(id) {
+                    freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs())
+                        .cast_signed();
+                    self.drop_batch(*row, id, DropReason::LinkLimit, now)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops batch `id`, whose bytes are damaged, for each link that needs it. A link that has its lines in memory
+    /// keeps it, because that link can still deliver them.
+    pub(super) fn drop_damaged(&mut self, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
+        for link in schema::link_rows(self.tx)? {
+            if !self.links.iter().any(|known| known.row == link && known.leases.has_lines_of(id)) {
+                self.drop_delivery(link, id, DropReason::Corrupt, now)?;
+            }
+        }
+        self.release_batches(id, id)
+    }
+
+    /// Drops batch `id` for the link in row `link`, whether it waits or is set aside. Every drop of accepted
+    /// metrics goes through here, so that the tallies and the list of losses are complete. The caller then
+    /// calls [`Self::release_batches`].
+    fn drop_delivery(
+        &mut self,
+        link: i64,
+        id: i64,
+        reason: DropReason,
+        at: Wall,
+    ) -> Result<(), rusqlite::Error> {
+        for (state, account) in [(WAITING, Account::Backlog), (ASIDE, Account::Aside)] {
+            let deleted =
+                self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, state, id])?;
+            if deleted > 0 {
+                self.written.recent = None;
+                let dropped = self.read_dropped(id, reason, at)?;
+                let Dropped { origin, amount, .. } = &dropped;
+                self.tallies.transfer(link, origin, account, Account::Dropped(reason), *amount);
+                losses::add(self.tx, link, &dropped)?;
+                if !self.recall(link, id) {
+                    self.written.dropped.insert((link, id), dropped);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops batch `id` for the link in row `link`, and deletes it unless another link needs it.
+    pub(super) fn drop_batch(
+        &mut self,
+        link: i64,
+        id: i64,
+        reason: DropReason,
+        at: Wall,
+    ) -> Result<(), rusqlite::Error> {
+        self.drop_delivery(link, id, reason, at)?;
+        self.release_batches(id, id)
+    }
+
+    /// Keeps batch `id` from leaving over the link in row `link`, even if it is in memory. Returns false if it has left already.
+    fn recall(&self, link: i64, id: i64) -> bool {
+        self.links.iter().find(|known| known.row == link).is_none_or(|known| known.leases.recall(id))
+    }
+
+    /// Records metrics that were not taken, in the node's own tallies and in the list of losses.
+    pub(super) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
+        let &InputLoss { reason, lines, came_at } = loss;
+        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
+        let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
+        self.tallies.add(NODE, &origin, Account::Dropped(reason), amount);
+        losses::add(
+            self.tx,
+            NODE,
+            &Dropped { origin, reason, amount, accepted_at: came_at, at: came_at.last },
+        )
+    }
+
+    /// Drops the oldest set-aside batches until `bytes` are free, counted as in `schema::file_bytes`.
+    pub fn drop_set_aside(&mut self, bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
+        let links = schema::link_rows(self.tx)?;
+        let mut freed = 0;
+        while freed < bytes {
+            let mut oldest = None;
+            for &link in &links {
+                let mut first = self.tx.prepare_cached(schema::FIND_SET_ASIDE)?;
+                let first =
+                    first.query_row(params![link, None::<&str>, 0, 1], |row| row.get(0)).optional()?;
+                oldest = oldest.into_iter().chain(first.map(|id: i64| (id, link))).min();
+            }
+            let Some((id, link)) = oldest else { break };
+            freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs());
+            self.drop_batch(link, id, DropReason::SetAsideLimit, now)?;
+        }
+        Ok(())
+    }
+
+    /// Notes the answer of the next hop to a batch that may have been dropped while it was leased. If the next hop has the
+    /// batch, it is not lost.
+    fn settle_dropped(&mut self, link: i64, id: i64, is_delivered: bool) -> Result<(), rusqlite::Error> {
+        let key = (link, id);
+        let dropped = self.written.dropped.get(&key).or_else(|| self.dropped_while_leased.get(&key));
+        let Some(dropped) = dropped else { return Ok(()) };
+        if self.written.settled_dropped.insert(key) && is_delivered {
+            let Dropped { origin, reason, amount, .. } = dropped;
+            self.tallies.transfer(link, origin, Account::Dropped(*reason), Account::Delivered, *amount);
+            losses::take_back(self.tx, link, dropped)?;
+        }
+        Ok(())
+    }
+
+    fn read_dropped(&mut self, id: i64, reason: DropReason, at: Wall) -> Result<Dropped, rusqlite::Error> {
+        let mut statement = self.tx.prepare_cached(schema::READ_BATCH)?;
+        let (identity, amount, accepted_at, seq) = statement.query_row([id], |row| {
+            let amount = Amount { batches: 1, lines: row.get(1)?, bytes: row.get(2)? };
+            Ok((row.get(0)?, amount, Period::from_ms(row.get(3)?, row.get(4)?), row.get(5)?))
+        })?;
+        let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
+        self.ends.add(seen::DROPPED, epoch, [seq]);
+        Ok(Dropped { origin, reason, amount, accepted_at, at })
     }
 }
 

@@ -1,9 +1,10 @@
 //! Looks after the spool's file. It measures the disk usage, and returns space that the spool does not need.
+//!
+//! Held batches lie in the spool's own room. They go first when that room is needed, so they never make the spool
+//! full. Deleting them is no loss.
 
 pub(super) mod aside;
-mod damage;
 pub(super) mod expiry;
-pub(super) mod hold;
 pub(super) mod records;
 
 use std::cell::RefCell;
@@ -11,7 +12,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::{Offset, Reading, Steady, Wall};
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::{Connection, TransactionBehavior, params};
 use tokio::time::Instant;
 
 use crate::spool::file::durable::checkpoint;
@@ -20,10 +21,13 @@ use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::freshness::Freshness;
 use crate::spool::salvage::{SLICE_BYTES, Salvaged};
 use crate::spool::sqlite::BUSY_TIMEOUT;
+use crate::spool::tables::held::{self, HeldBatch};
 use crate::spool::tables::refusals::KnownRefusals;
 use crate::spool::tables::{schema, tally, tally::Account};
+use crate::spool::transaction::DELETED_AT_ONCE;
 use crate::spool::upkeep::aside::ReturningBatches;
-use crate::spool::{Spool, SpoolError, SpoolTransaction};
+use crate::spool::upkeep::expiry::young_timestamps;
+use crate::spool::{Amount, Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
 pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
@@ -40,6 +44,15 @@ const SHRINK_SLICE: Duration = Duration::from_millis(5);
 const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
 /// In a full spool, a link beyond its own limit makes room as if this much came for it each second.
 const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
+/// The reason with which released versions set a damaged batch aside.
+const RELEASED_REASON: &str = "checksum";
+/// The spool deletes held batches for no longer than this in a second.
+const DELETES_FOR: Duration = Duration::from_millis(20);
+/// On a full disk, producers wait for the room anyway.
+const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
+
+/// How long the batches of a link that is gone stay, if the file does not know its `hold`.
+const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Notes for the next [`Spool::look_after`].
 #[derive(Default)]
@@ -366,5 +379,107 @@ impl Spool {
         drop(vacuum);
         tx.commit()?;
         Ok(true)
+    }
+
+    /// Notes the damaged batches that a released version has set aside. It looks once after each start.
+    fn find_damaged_set_aside(&mut self) -> Result<(), SpoolError> {
+        if self.upkeep.has_checked_set_aside {
+            return Ok(());
+        }
+        // Links that are no longer configured may have some, too.
+        for link in schema::link_rows(&self.db)? {
+            let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
+            for id in find.query_map(params![link, RELEASED_REASON, 0, i64::MAX], |row| row.get(0))? {
+                let id = id?;
+                self.in_memory.damaged.extend(schema::is_damaged(&self.db, id)?.then_some(id));
+            }
+        }
+        self.upkeep.has_checked_set_aside = true;
+        Ok(())
+    }
+
+    /// Drops the damaged batches that reads have found. No retry can send them, so they are a loss. After an error they
+    /// stay noted for the next call.
+    pub(super) fn drop_damaged(&mut self, now: Wall) -> Result<(), SpoolError> {
+        if self.in_memory.damaged.is_empty() {
+            return Ok(());
+        }
+        let damaged = self.in_memory.damaged.clone();
+        self.transact(|transaction| damaged.iter().try_for_each(|&id| transaction.drop_damaged(id, now)))?;
+        self.in_memory.damaged.clear();
+        tracing::error!(
+            dir = %self.config.dir.display(),
+            batches = damaged.len(),
+            "batches are damaged on disk, and their metrics are lost; check the disk"
+        );
+        Ok(())
+    }
+
+    /// Bytes of held batches that have to make room for others.
+    pub(crate) fn held_excess_bytes(&self) -> u64 {
+        match self.config.is_from_file {
+            // Only the agent knows the limit.
+            true => 0,
+            false if self.disk.is_full => self.disk.usage.held_bytes,
+            false => self.disk.limits.held_excess_bytes(self.disk.usage),
+        }
+    }
+
+    /// Deletes the held batches that are beyond the time or the size that their link allows, or that take room from
+    /// others. Call it about once a second.
+    pub(crate) fn look_after_held(&mut self, now: Reading) -> Result<(), SpoolError> {
+        if self.disk.usage.held_bytes == 0 {
+            return Ok(());
+        }
+        let until = Instant::now() + if self.disk.is_full { DELETES_FOR_FULL_DISK } else { DELETES_FOR };
+        while self.held_excess_bytes() > 0 && Instant::now() < until {
+            self.make_room_of_held()?;
+        }
+        for row in schema::link_rows(&self.db)? {
+            let link = self.links.iter().position(|link| link.row == row);
+            let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
+            let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
+            let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
+                Duration::ZERO => Wall::MAX,
+                // The batches from before a jump of the clock may be younger than they seem.
+                time if self.upkeep.jumped_at.is_some_and(|at| now.steady().since(at) < time) => Wall::MIN,
+                time => now.wall - time,
+            };
+            while Instant::now() < until && self.drop_some_held(row, before, bytes_max, now.wall)? {}
+        }
+        Ok(())
+    }
+
+    /// Deletes held batches whose room others need, in one transaction.
+    pub(crate) fn make_room_of_held(&mut self) -> Result<(), SpoolError> {
+        match self.held_excess_bytes() {
+            0 => Ok(()),
+            excess => self.transact(|transaction| transaction.drop_held_excess(excess)),
+        }
+    }
+
+    /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before` or
+    /// exceed `bytes_max`. Returns whether there may be more.
+    fn drop_some_held(
+        &mut self,
+        link: i64,
+        before: Wall,
+        bytes_max: i64,
+        now: Wall,
+    ) -> Result<bool, SpoolError> {
+        let excess = tally::amount(&self.db, link, Account::Held)?.bytes.saturating_sub(bytes_max);
+        // The clock may have been corrected between two starts.
+        let young = young_timestamps(before, now);
+        let is_wanted = |dropped: &Amount, held: HeldBatch| {
+            let is_old = held.confirmed_at < before && !young.contains(&held.timestamp_max);
+            dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
+        };
+        // An idle spool must stay idle, so look before the transaction.
+        match held::oldest(&self.db, &[link])? {
+            Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
+            _ => return Ok(false),
+        }
+        let dropped = self.transact(|transaction| transaction.drop_held(&[link], is_wanted))?;
+        Ok(dropped.batches == DELETED_AT_ONCE)
     }
 }

@@ -8,10 +8,9 @@ use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::{ChangeAction, FoundDelivery};
-use crate::spool::tables::held::{self, COPY_OF, MATCHED, REPLAYED};
+use crate::spool::tables::held::{self, COPY_OF, HeldLines, MATCHED, REPLAYED};
 use crate::spool::tables::schema::Names;
 use crate::spool::transaction::ReplayNumbers;
-use crate::spool::upkeep::hold::HeldLines;
 use crate::spool::{Spool, SpoolError};
 
 /// The time of a confirmation is up to this much later than the spool says.
@@ -123,16 +122,9 @@ impl Spool {
             found.clear();
             return Ok(());
         };
-        if is_dry_run { Ok(()) } else { self.send_again(link, replay, found, now) }
-    }
-
-    fn send_again(
-        &mut self,
-        link: usize,
-        replay: &mut Replay,
-        found: &mut [FoundDelivery],
-        now: Wall,
-    ) -> Result<(), SpoolError> {
+        if is_dry_run {
+            return Ok(());
+        }
         // Copies need room.
         self.make_room_of_held()?;
         let mut numbers = match replay.numbers {

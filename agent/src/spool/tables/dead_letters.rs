@@ -25,7 +25,7 @@ const COUNT: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject
 
 /// The number and bytes of the dead letters, and the limit. Each transaction works on a copy. The copy
 /// replaces the original after the commit.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeadLetters {
     rows: i64,
     bytes: i64,

@@ -1,9 +1,14 @@
-//! Finds held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
+//! Finds and reads held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
 
 use std::time::Duration;
 
-use forwarder::Wall;
-use rusqlite::{Connection, OptionalExtension, Row};
+use forwarder::batch::count_metrics;
+use forwarder::{Wall, remote_write};
+use rusqlite::{Connection, OptionalExtension, Row, params};
+use topology::model::Pattern;
+
+use crate::spool::tables::schema::{self, HELD, Names};
+use crate::spool::{Number, RawBatch};
 
 /// The mark of a delivery that a replay has added. It stays while the link holds the batch.
 pub(crate) const REPLAYED: &str = "replayed";
@@ -63,4 +68,58 @@ pub(crate) fn oldest(db: &Connection, links: &[i64]) -> Result<Option<HeldBatch>
         oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);
     }
     Ok(oldest)
+}
+
+/// Lines of a held batch.
+pub(crate) struct HeldLines {
+    /// The number of the batch.
+    pub(crate) number: Number,
+    /// The names of the nodes that it passed, joined by commas.
+    pub(crate) hops: Option<String>,
+    pub(crate) batch: RawBatch,
+}
+
+impl HeldLines {
+    /// Reads the lines that `pattern` matches in a batch that a link holds, by the rows of both. Returns `None` if
+    /// there are none, or if the bytes are damaged.
+    pub(crate) fn read(
+        db: &Connection,
+        names: &mut Names,
+        (link, id): (i64, i64),
+        pattern: Option<&Pattern>,
+    ) -> Result<Option<Self>, rusqlite::Error> {
+        let mut held = db.prepare_cached(schema::LEASE)?;
+        let held = held.query_row(params![link, HELD, id, id], |row| schema::read_batch(row, names, db));
+        let Some(batch) = held.optional()?.and_then(|(_, batch)| batch) else { return Ok(None) };
+        let mut raw = Vec::new();
+        let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])
+        else {
+            return Ok(None);
+        };
+        if let Some(pattern) = pattern {
+            raw = matching(&raw, pattern);
+        }
+        let lines = count_metrics(&raw);
+        if lines == 0 {
+            return Ok(None);
+        }
+        let timestamps = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
+        let timestamps =
+            db.prepare_cached(timestamps)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        Ok(Some(Self {
+            number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq },
+            hops: (!label.hops.is_empty()).then(|| label.hops.join(",")),
+            batch: RawBatch { raw, lines, accepted_at: batch.accepted(), timestamps, ..RawBatch::default() },
+        }))
+    }
+}
+
+/// The lines whose metric name matches.
+fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
+    if remote_write::is_request(lines) {
+        return remote_write::select_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
+    }
+    let name = |line: &[u8]| line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
+    let lines = lines.split_inclusive(|&byte| byte == b'\n');
+    lines.filter(|line| pattern.matches(&line[..name(line)])).flatten().copied().collect()
 }

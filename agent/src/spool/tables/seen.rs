@@ -17,12 +17,15 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::spool::Number;
 pub use blocks::Blocks;
-pub(crate) use bounds::{ANY_ORIGIN, epochs_max, latest_possible, note_forgotten};
+pub(crate) use bounds::{epochs_max, latest_possible, note_forgotten};
 use sources::Sources;
 
 /// Epochs of an origin in which missing batches are counted: the present one, and the one
 /// whose backlog came before it.
 const EPOCHS_MISSED: usize = 2;
+
+/// Stands for all origins in the table `forgotten`.
+pub(crate) const ANY_ORIGIN: &str = "";
 
 /// The record of the batches that were dropped. No node has a name with a space.
 pub(crate) const DROPPED: &str = "dropped here";

@@ -126,10 +126,7 @@ impl Spool {
         }
         let row = self.links[link].row;
         self.transact(|transaction| {
-            ids.iter().try_for_each(|&id| {
-                transaction.drop_delivery(row, id, DropReason::Expired, now)?;
-                transaction.release_batches(id, id)
-            })
+            ids.iter().try_for_each(|&id| transaction.drop_batch(row, id, DropReason::Expired, now))
         })
     }
 

@@ -6,16 +6,14 @@
 //! All records forget an old epoch at once, so they never disagree about it. One time for each origin is all that remains:
 //! no forgotten batch was accepted later. That time travels with the batches, so `packetboat audit` compares no two clocks.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, params};
 
-use super::sources::Source;
-use super::{Blocks, FORGOTTEN, SeenBatches, UNCHECKED, VIA, contents, find, row_bytes};
-use crate::spool::sqlite::optional_time;
+use super::sources::{Source, StoredRow, forgotten_until};
+use super::{ANY_ORIGIN, Blocks, FORGOTTEN, SeenBatches, UNCHECKED, VIA, find};
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
@@ -30,9 +28,6 @@ const EPOCHS_IN_ALL: usize = 4096;
 const ROWS_IN_ALL: usize = 32 * 1024;
 /// The latest epochs of a source may forget single rows. Earlier ones are forgotten whole.
 const EPOCHS_LIVE: usize = 2;
-
-/// Stands for all origins in the table `forgotten`.
-pub(crate) const ANY_ORIGIN: &str = "";
 
 /// The room of the records in a spool with this limit.
 pub(super) fn room_bytes(max_size_bytes: u64) -> u64 {
@@ -52,55 +47,6 @@ struct Share {
     bytes: u64,
     /// Contents stay until the contents of all sources have grown by this much.
     recent_bytes: u64,
-}
-
-/// The key, the age and the size of a row of `seen` or `content`.
-pub(super) struct StoredRow {
-    epoch: Epoch,
-    /// Empty for a row of `content`.
-    pub(super) record: String,
-    first: u64,
-    last: u64,
-    pub(super) grown: i64,
-    pub(super) bytes: u64,
-}
-
-impl StoredRow {
-    /// The rows that `seen` has of these epochs, newest first.
-    pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
-        let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
-                   FROM seen WHERE epoch = ?1";
-        Self::read(db, sql, epochs, row_bytes)
-    }
-
-    /// The rows that `content` has of these epochs, newest first.
-    pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
-        let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
-        Self::read(db, sql, epochs, contents::row_bytes)
-    }
-
-    fn read(
-        db: &Connection,
-        sql: &str,
-        epochs: &[Epoch],
-        size: fn(usize) -> u64,
-    ) -> Result<Vec<Self>, rusqlite::Error> {
-        let (mut statement, mut all) = (db.prepare_cached(sql)?, Vec::new());
-        for &epoch in epochs {
-            let mut rows = statement.query([epoch.0])?;
-            while let Some(row) = rows.next()? {
-                let (record, first, last, grown) = (row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?);
-                all.push(Self { epoch, record, first, last, grown, bytes: size(row.get(4)?) });
-            }
-        }
-        all.sort_unstable_by_key(|row| Reverse(row.grown));
-        Ok(all)
-    }
-
-    /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
-    fn is_note(&self) -> bool {
-        self.record.starts_with(FORGOTTEN) && self.first == 0
-    }
 }
 
 impl SeenBatches {
@@ -278,15 +224,6 @@ pub(crate) fn note_forgotten(tx: &Connection, source: &str, until: Wall) -> Resu
     let origin = if source.starts_with(VIA) { ANY_ORIGIN } else { source };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
     tx.prepare_cached(sql)?.execute(params![origin, until.0]).map(drop)
-}
-
-/// The time up to which the spool may have forgotten batches of `source`.
-pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
-    if source.starts_with(VIA) {
-        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
-    }
-    let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
-    latest.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
 }
 
 /// Stands for the unknown time of a batch that came up to now. The clock of its origin may be an hour ahead.

@@ -11,8 +11,7 @@ use std::sync::Arc;
 use forwarder::{Epoch, Period, Wall};
 use rusqlite::Connection;
 
-use super::VIA;
-use super::bounds::{self, StoredRow};
+use super::{ANY_ORIGIN, FORGOTTEN, VIA, contents, row_bytes};
 use crate::spool::sqlite::{optional_period, optional_time};
 
 /// All sources that have records.
@@ -45,6 +44,64 @@ pub(super) struct EpochFacts {
     /// `seen.grown` of the last batch that was taken from the source.
     pub(super) taken: i64,
     pub(super) bytes: u64,
+}
+
+/// The key, the age and the size of a row of `seen` or `content`.
+pub(super) struct StoredRow {
+    pub(super) epoch: Epoch,
+    /// Empty for a row of `content`.
+    pub(super) record: String,
+    pub(super) first: u64,
+    pub(super) last: u64,
+    pub(super) grown: i64,
+    pub(super) bytes: u64,
+}
+
+impl StoredRow {
+    /// The rows that `seen` has of these epochs, newest first.
+    pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+        let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
+                   FROM seen WHERE epoch = ?1";
+        Self::read(db, sql, epochs, row_bytes)
+    }
+
+    /// The rows that `content` has of these epochs, newest first.
+    pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+        let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
+        Self::read(db, sql, epochs, contents::row_bytes)
+    }
+
+    fn read(
+        db: &Connection,
+        sql: &str,
+        epochs: &[Epoch],
+        size: fn(usize) -> u64,
+    ) -> Result<Vec<Self>, rusqlite::Error> {
+        let (mut statement, mut all) = (db.prepare_cached(sql)?, Vec::new());
+        for &epoch in epochs {
+            let mut rows = statement.query([epoch.0])?;
+            while let Some(row) = rows.next()? {
+                let (record, first, last, grown) = (row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?);
+                all.push(Self { epoch, record, first, last, grown, bytes: size(row.get(4)?) });
+            }
+        }
+        all.sort_unstable_by_key(|row| Reverse(row.grown));
+        Ok(all)
+    }
+
+    /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
+    pub(super) fn is_note(&self) -> bool {
+        self.record.starts_with(FORGOTTEN) && self.first == 0
+    }
+}
+
+/// The time up to which the spool may have forgotten batches of `source`.
+pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
+    if source.starts_with(VIA) {
+        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
+    }
+    let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
+    latest.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
 }
 
 impl Sources {
@@ -91,7 +148,8 @@ impl Sources {
         }
         match (self.epochs.get(&epoch), source) {
             (None, Some(source)) => {
-                let (forgotten_until, source) = (bounds::forgotten_until(db, source)?, source.into());
+                let forgotten_until = forgotten_until(db, source)?;
+                let source = source.into();
                 self.insert(epoch, EpochFacts { source, accepted_at, forgotten_until, taken: 0, bytes: 0 });
             }
             // The topology knows the origin by now.

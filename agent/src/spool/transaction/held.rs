@@ -1,5 +1,6 @@
-//! Sends held batches again. A replay gives each batch a new number, because the next hop remembers the old one
-//! and would ignore it.
+//! Sends held batches again, or deletes them. The next hop has them, so deleting them is no loss.
+//!
+//! A replay gives each batch a new number, because the next hop remembers the old one and would ignore it.
 
 use std::sync::Arc;
 
@@ -9,13 +10,14 @@ use topology::model::Pattern;
 
 use super::{Counted, RowLabel, SpoolTransaction};
 use crate::spool::seal::CompressorPool;
-use crate::spool::tables::held::{self, COPY_OF, MATCHED, REPLAYED};
-use crate::spool::tables::schema::{self, Names, OriginEpoch, WAITING};
+use crate::spool::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED};
+use crate::spool::tables::schema::{self, HELD, Names, OriginEpoch};
 use crate::spool::tables::seen;
 use crate::spool::tables::tally::Account;
-use crate::spool::upkeep::hold::HeldLines;
 use crate::spool::{Amount, DropReason, RawBatch};
 
+/// Held batches that one transaction deletes to make room.
+pub(in crate::spool) const DELETED_AT_ONCE: i64 = 1000;
 /// Gives a batch a new number and a new time.
 const RENUMBER: &str = "
     UPDATE batch SET identity = ?2, seq = ?3, accepted_first_ms = ?4, accepted_last_ms = ?4,
@@ -77,31 +79,16 @@ impl SpoolTransaction<'_> {
         };
         let (origin, identity, seq) = self.take_number(numbers)?;
         self.tx.prepare_cached(RENUMBER)?.execute(params![id, identity, seq, now.0])?;
-        self.accept_again(row, id, &origin, amount)?;
+        self.add_to_backlog(row, id, &origin, amount, Some(REPLAYED))?;
         Ok(Replayed { lines: amount.lines.unsigned_abs(), is_in_place: true })
     }
 
     /// Lets the link in row `link` accept its damaged held batch `id` once more, and lose it.
     fn lose_held(&mut self, link: i64, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
         let Some(Counted { origin, amount, .. }) = self.end_hold(link, id)? else { return Ok(()) };
-        self.accept_again(link, id, &origin, amount)?;
+        self.add_to_backlog(link, id, &origin, amount, Some(REPLAYED))?;
         self.drop_delivery(link, id, DropReason::Corrupt, now)?;
         self.drop_damaged(id, now)
-    }
-
-    /// Adds batch `id` to the backlog of the link in row `link`, which has held it.
-    fn accept_again(
-        &mut self,
-        link: i64,
-        id: i64,
-        origin: &Arc<str>,
-        amount: Amount,
-    ) -> Result<(), rusqlite::Error> {
-        self.tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![link, WAITING, id, REPLAYED])?;
-        for account in [Account::Accepted, Account::Backlog] {
-            self.tallies.add(link, origin, account, amount);
-        }
-        Ok(())
     }
 
     /// Copies the lines of the held batch `id` that `pattern` matches into a new batch for link number `link`. Returns
@@ -115,10 +102,8 @@ impl SpoolTransaction<'_> {
     ) -> Result<u64, rusqlite::Error> {
         let held = HeldLines::read(self.tx, &mut self.records.names, (self.links[link].row, id), pattern)?;
         let Some(HeldLines { number, hops, batch }) = held else { return Ok(0) };
-        // Each link is in a set, and the links of a set carry the same queue.
-        let link_set = self.config.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0);
         let batch = RawBatch { accepted_at: Period::at(now), ..batch };
-        let sealed = CompressorPool::default().seal(batch, link_set);
+        let sealed = CompressorPool::default().seal(batch, self.config.set_of(link));
         let (origin, identity, seq) = self.take_number(numbers)?;
         let (epoch, part_of) = (numbers.epoch, number.to_string());
         let (hops, part_of, lane) = (hops.as_deref(), Some(&*part_of), Lane::Backlog);
@@ -152,5 +137,44 @@ impl SpoolTransaction<'_> {
                    WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (0, 1, 2)
                        AND delivery.batch = ?2)";
         self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))
+    }
+
+    /// Deletes the oldest held batches until `bytes` are free, but no more than 1000 of them.
+    pub fn drop_held_excess(&mut self, bytes: u64) -> Result<(), rusqlite::Error> {
+        if bytes > 0 {
+            let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+            let links = schema::link_rows(self.tx)?;
+            self.drop_held(&links, |dropped, _| dropped.bytes < bytes && dropped.batches < DELETED_AT_ONCE)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the oldest batches that `links` hold, as long as `is_wanted`. It gets what is deleted already, and
+    /// the next batch. Returns what was deleted.
+    pub(in crate::spool) fn drop_held(
+        &mut self,
+        links: &[i64],
+        is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
+    ) -> Result<Amount, rusqlite::Error> {
+        let mut dropped = Amount::default();
+        while let Some(oldest) = held::oldest(self.tx, links)?
+            && is_wanted(&dropped, oldest)
+        {
+            let held = self.end_hold(oldest.link, oldest.batch)?;
+            dropped = dropped.plus(held.map(|held| held.amount).unwrap_or_default());
+            self.release_batches(oldest.batch, oldest.batch)?;
+        }
+        Ok(dropped)
+    }
+
+    /// Ends the hold of the link in row `link` on batch `id`. Returns `None` if there is none. The caller then calls
+    /// [`Self::release_batches`], or sends the batch again.
+    pub(super) fn end_hold(&mut self, link: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
+        let held = self.list_deliveries(link, HELD, id, id)?.pop();
+        if let Some(Counted { origin, amount, .. }) = &held {
+            self.tallies.add(link, origin, Account::Held, Amount::default().minus(*amount));
+        }
+        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, HELD, id])?;
+        Ok(held)
     }
 }

@@ -3,10 +3,7 @@
 
 pub(super) mod commit;
 pub(super) mod full_queues;
-mod group;
-mod lease_requests;
-mod pending_acks;
-mod pending_losses;
+mod pending;
 pub(super) mod prefetch;
 pub(super) mod source;
 pub(super) mod subscribers;
@@ -20,10 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
 use crate::spool::handle::full_queues::FullQueues;
-use crate::spool::handle::lease_requests::{LeaseRequest, LeaseRequests};
-use crate::spool::handle::pending_acks::{ACKS_ALONE_MAX, PendingAcks};
-pub(super) use crate::spool::handle::pending_losses::InputLoss;
-use crate::spool::handle::pending_losses::PendingLosses;
+pub(super) use crate::spool::handle::pending::InputLoss;
+use crate::spool::handle::pending::{ACKS_ALONE_MAX, LeaseRequest, Pending};
 pub use crate::spool::handle::thread::SpoolThread;
 use crate::spool::leases::LinkLeases;
 use crate::spool::seal::CompressorPool;
@@ -49,9 +44,7 @@ pub struct SpoolHandle {
     full: watch::Receiver<FullQueues>,
     failures: watch::Receiver<()>,
     compressors: Arc<CompressorPool>,
-    pending_acks: Arc<PendingAcks>,
-    lease_requests: Arc<LeaseRequests>,
-    pending_losses: Arc<PendingLosses>,
+    pending: Arc<Pending>,
     links: Arc<Links>,
 }
 
@@ -179,17 +172,13 @@ impl SpoolHandle {
             full,
             failures,
             compressors: Arc::default(),
-            pending_acks: Arc::default(),
-            lease_requests: Arc::default(),
-            pending_losses: Arc::default(),
+            pending: Arc::default(),
             links: Links::of(&spool),
         };
         let worker = SpoolThread {
             spool,
             inbox,
-            pending_acks: Arc::clone(&handle.pending_acks),
-            lease_requests: Arc::clone(&handle.lease_requests),
-            pending_losses: Arc::clone(&handle.pending_losses),
+            pending: Arc::clone(&handle.pending),
             left_over: Vec::new(),
             is_salvaging: true,
             committed_at: None,
@@ -288,7 +277,7 @@ impl SpoolHandle {
     /// Counts `lines` that were lost without the knowledge of their sender. They came at `now`.
     /// The next tick writes them into the list of losses.
     pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
-        self.pending_losses.add(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
+        self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
     }
 
     /// Runs `look` on the spool between two transactions.
@@ -377,7 +366,7 @@ impl SpoolHandle {
         }
         // If the lease has ended already, there is nothing to write.
         let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
-        let waiting = self.pending_acks.add((self.leases(link), rows, verdict));
+        let waiting = self.pending.add_ack((self.leases(link), rows, verdict));
         if waiting >= ACKS_ALONE_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
             self.nudge();
         }
@@ -405,7 +394,7 @@ impl SpoolHandle {
     /// A limit may have dropped that batch meanwhile.
     pub(super) fn read_ahead(&self, link: usize, lane: Lane) -> Result<oneshot::Receiver<()>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
-        self.lease_requests.add(LeaseRequest { link: self.leases(link), lane, reply });
+        self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }

@@ -19,15 +19,12 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::group::Group;
-use super::lease_requests::{LeaseRequest, LeaseRequests};
-use super::pending_acks::{ACKS_ALONE_MAX, ACKS_WITH_LINES, Ack, PendingAcks, joined};
-use super::pending_losses::{InputLoss, PendingLosses};
+use super::pending::{ACKS_ALONE_MAX, ACKS_WITH_LINES, Ack, InputLoss, LeaseRequest, Pending, joined};
 use super::{Command, CommitGuard, Entry, FullQueues, Uncommitted};
 use crate::line::Input;
 use crate::metrics::Metrics;
 use crate::spool::{
-    CommitError, Delivery, DropReason, InsertOutcome, Spool, SpoolError, SpoolTransaction, Verdict,
+    CommitError, Delivery, DropReason, InsertOutcome, Sealed, Spool, SpoolError, SpoolTransaction, Verdict,
 };
 
 /// Commands that come within this time after a commit belong to a steady stream. The thread waits this long
@@ -39,15 +36,15 @@ const STREAM_APART: Duration = Duration::from_millis(5);
 /// batch as for ten. The number is not larger, because the batches that are on their way into a spool must
 /// fit into the margin below its limit.
 const ENOUGH_BYTES: u64 = 128 * 1024;
+/// The most commands that run after one transaction. The slots limit its appends.
+const AFTER_MAX: usize = 64;
 
 /// Owns the spool. Call [`SpoolThread::run`] on a thread of its own.
 pub struct SpoolThread {
     pub(super) spool: Spool,
     pub(super) inbox: mpsc::Receiver<Command>,
-    pub(super) pending_acks: Arc<PendingAcks>,
-    pub(super) lease_requests: Arc<LeaseRequests>,
-    pub(super) pending_losses: Arc<PendingLosses>,
-    /// Acks that were taken out of [`PendingAcks`] and are not written yet.
+    pub(super) pending: Arc<Pending>,
+    /// Acks that were taken out of [`Pending`] and are not written yet.
     pub(super) left_over: Vec<Ack>,
     /// Whether a salvage can copy more at once.
     pub(super) is_salvaging: bool,
@@ -110,7 +107,7 @@ impl SpoolThread {
     fn finish(mut self) -> Result<(), SpoolError> {
         self.write_pending_losses()?;
         let mut acks = std::mem::take(&mut self.left_over);
-        acks.extend(self.pending_acks.take());
+        acks.extend(self.pending.take_acks());
         if !acks.is_empty() {
             self.commit(&mut Group { acks, ..Group::default() })?;
         }
@@ -152,7 +149,7 @@ impl SpoolThread {
         while group.appends.len() > before
             && group.stored_bytes() < ENOUGH_BYTES
             && group.after.is_empty()
-            && !self.lease_requests.any(|request| self.can_lease(request))
+            && !self.pending.requests.lock().iter().any(|request| self.can_lease(request))
             && since.elapsed() < STREAM_APART
         {
             before = group.appends.len();
@@ -166,7 +163,7 @@ impl SpoolThread {
     }
 
     fn work(&mut self, mut group: Group) -> Result<(), SpoolError> {
-        group.acks.extend(self.pending_acks.take());
+        group.acks.extend(self.pending.take_acks());
         if self.spool.is_disk_full() {
             // The reserve is only for acks and deletes.
             self.refuse(&mut group, &CommitError::Full);
@@ -255,13 +252,13 @@ impl SpoolThread {
         }
     }
 
-    /// Writes the lost metrics of [`PendingLosses`] into the list of losses. If that fails, for example on a
+    /// Writes the lost metrics of [`Pending`] into the list of losses. If that fails, for example on a
     /// full disk, they wait for the next tick.
     fn write_pending_losses(&mut self) -> Result<(), SpoolError> {
         if self.spool.is_without_file() {
             return Ok(());
         }
-        let losses = self.pending_losses.take();
+        let losses = self.pending.take_losses();
         if losses.is_empty() {
             return Ok(());
         }
@@ -269,7 +266,7 @@ impl SpoolThread {
             losses.iter().try_for_each(|loss| transaction.lose(loss))
         };
         self.spool.transact(write).or_else(|error| {
-            losses.into_iter().for_each(|loss| self.pending_losses.add(loss));
+            losses.into_iter().for_each(|loss| self.pending.add_loss(loss));
             self.recover(error)
         })
     }
@@ -280,7 +277,7 @@ impl SpoolThread {
         for sealed in appending.flat_map(Entry::all_sealed) {
             let lines = sealed.inputs[Input::Udp as usize].into();
             let reason = DropReason::SpoolFull;
-            self.pending_losses.add(InputLoss { reason, lines, came_at: sealed.accepted_at });
+            self.pending.add_loss(InputLoss { reason, lines, came_at: sealed.accepted_at });
         }
         if group.answer_appending(refusal) {
             self.failures.send_replace(());
@@ -359,7 +356,7 @@ impl SpoolThread {
 
     /// Answers the lease requests for which a batch waits. The others stay.
     fn lease(&mut self) -> Result<(), SpoolError> {
-        for request in self.lease_requests.take(|request| self.can_lease(request)) {
+        for request in self.pending.take_requests(|request| self.can_lease(request)) {
             let Some(link) = request.link.number() else { continue };
             let read = self.spool.read_ahead(link, request.lane, self.clock.read());
             read.or_else(|error| self.recover(error))?;
@@ -396,6 +393,56 @@ impl SpoolThread {
 impl Drop for SpoolThread {
     fn drop(&mut self) {
         self.inbox.close();
-        drop(self.lease_requests.take(|_| true));
+        drop(self.pending.take_requests(|_| true));
+    }
+}
+
+/// The commands that one transaction serves, until they are answered.
+#[derive(Default)]
+struct Group {
+    appends: Vec<(Entry, CommitGuard, Uncommitted)>,
+    acks: Vec<Ack>,
+    /// Commands that run after the commit, so that they see its result.
+    after: Vec<Command>,
+}
+
+impl Group {
+    /// Whether the group takes another command.
+    fn has_room(&self) -> bool {
+        self.after.len() < AFTER_MAX
+    }
+
+    /// The stored bytes of the batches that the entries append.
+    fn stored_bytes(&self) -> u64 {
+        let entries = self.appends.iter().map(|(entry, ..)| entry);
+        entries.flat_map(Entry::all_sealed).map(Sealed::stored_bytes).sum()
+    }
+
+    fn take(&mut self, command: Command) {
+        match command {
+            Command::Append { entry, owed, uncommitted } => self.appends.push((entry, owed, uncommitted)),
+            // A nudge carries no data. Pending acks and lease requests are read once the group is complete.
+            Command::Nudge => {}
+            later => self.after.push(later),
+        }
+    }
+
+    /// Tells the senders of new batches that the commit failed, and returns whether there were any. Entries
+    /// that only delete batches stay in the group.
+    fn answer_appending(&mut self, error: &CommitError) -> bool {
+        let (appending, rest): (Vec<_>, _) =
+            std::mem::take(&mut self.appends).into_iter().partition(|(entry, ..)| entry.appends());
+        let any = !appending.is_empty();
+        self.appends = appending;
+        self.answer(&Err(error.clone()));
+        self.appends = rest;
+        any
+    }
+
+    fn answer(&mut self, word: &Result<(), CommitError>) {
+        for (entry, owed, _uncommitted) in self.appends.drain(..) {
+            entry.end_leases(word.is_ok());
+            owed.0.settle(word.clone());
+        }
     }
 }

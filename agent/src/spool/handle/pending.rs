@@ -1,0 +1,128 @@
+//! The work that waits for the spool thread beside its inbox, so that it does not wake the thread each time.
+//!
+//! - An ack is the next hop's verdict on a lease. There are never more acks than leases.
+//! - A lease request wakes the thread only if a batch waits already. Otherwise the next commit serves it. Each source has one
+//!   at most.
+//! - Senders that do not wait, as over UDP, lose metrics while there is no room. These losses have no transaction of their
+//!   own, and a full disk may have no room for one.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use forwarder::{Lane, Period};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::spool::leases::LinkLeases;
+use crate::spool::{DropReason, Verdict};
+
+/// At this number, the spool thread writes the acks together with the next lines. Nobody waits for an ack,
+/// and so many at once cost little more than one.
+pub(super) const ACKS_WITH_LINES: usize = 16;
+/// At this number, the spool thread writes the acks even if no lines come.
+pub(super) const ACKS_ALONE_MAX: usize = 128;
+
+/// An ack: the link, the rows of the lease, and the verdict. Only a transaction names the link by its number, because a
+/// reload changes that.
+pub(super) type Ack<Link = Arc<LinkLeases>> = (Link, RangeInclusive<i64>, Verdict);
+
+/// A request to read batches ahead in one lane of a link. It is answered once that is done.
+#[derive(Debug)]
+pub(super) struct LeaseRequest {
+    pub(super) link: Arc<LinkLeases>,
+    pub(super) lane: Lane,
+    pub(super) reply: oneshot::Sender<()>,
+}
+
+/// Metrics that the spool did not take for one reason, and that nobody sends again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::spool) struct InputLoss {
+    pub(in crate::spool) reason: DropReason,
+    pub(in crate::spool) lines: u64,
+    /// When the first and the last of them came.
+    pub(in crate::spool) came_at: Period,
+}
+
+/// The work that the spool thread has not taken yet.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    acks: Mutex<Vec<Ack>>,
+    pub(super) requests: Mutex<Vec<LeaseRequest>>,
+    losses: Mutex<BTreeMap<DropReason, InputLoss>>,
+}
+
+impl Pending {
+    /// Adds an ack. Returns how many there are.
+    pub(super) fn add_ack(&self, ack: Ack) -> usize {
+        let mut acks = self.acks.lock();
+        acks.push(ack);
+        acks.len()
+    }
+
+    pub(super) fn take_acks(&self) -> Vec<Ack> {
+        std::mem::take(&mut *self.acks.lock())
+    }
+
+    /// Takes out the requests that `is_due` selects. Forgets requests whose sender no longer waits.
+    pub(super) fn take_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
+        let mut requests = self.requests.lock();
+        requests.retain(|request| !request.reply.is_closed());
+        requests.extract_if(.., |request| is_due(request)).collect()
+    }
+
+    pub(super) fn add_loss(&self, loss: InputLoss) {
+        if loss.lines == 0 {
+            return;
+        }
+        let mut losses = self.losses.lock();
+        let all = losses.entry(loss.reason).or_insert(InputLoss { lines: 0, ..loss });
+        all.lines += loss.lines;
+        all.came_at = all.came_at.join(loss.came_at);
+    }
+
+    pub(super) fn take_losses(&self) -> Vec<InputLoss> {
+        std::mem::take(&mut *self.losses.lock()).into_values().collect()
+    }
+}
+
+/// Joins acks that have the same verdict and whose leases follow each other.
+pub(super) fn joined(mut acks: Vec<Ack<usize>>) -> Vec<Ack<usize>> {
+    acks.sort_unstable_by_key(|(link, rows, _)| (*link, *rows.start()));
+    acks.dedup_by(|(link, rows, verdict), (last_link, last_rows, last_verdict)| {
+        let follows = link == last_link && *rows.start() == last_rows.end() + 1 && verdict == last_verdict;
+        if follows {
+            *last_rows = *last_rows.start()..=*rows.end();
+        }
+        follows
+    });
+    acks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_verdicts_on_consecutive_leases_are_joined() {
+        let delivered = |link, rows| (link, rows, Verdict::Delivered);
+        let aside = |rows| (0, rows, Verdict::SetAside("bad".to_owned()));
+        let acks = vec![
+            delivered(0, 4..=4),
+            delivered(1, 1..=1),
+            delivered(0, 1..=3),
+            delivered(1, 3..=3),
+            aside(5..=5),
+            delivered(0, 6..=6),
+            delivered(0, 7..=8),
+        ];
+        let expected = [
+            delivered(0, 1..=4),
+            aside(5..=5),
+            delivered(0, 6..=8),
+            delivered(1, 1..=1),
+            delivered(1, 3..=3),
+        ];
+        assert_eq!(joined(acks), expected);
+    }
+}

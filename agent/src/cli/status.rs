@@ -83,7 +83,7 @@ fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure>
     if let Some(topology) = &arguments.topology {
         let mesh = mesh(topology, arguments)?;
         return Ok(match arguments.json {
-            true => mesh.json()? + "\n",
+            true => serde_json::to_string_pretty(&mesh)? + "\n",
             false => mesh.page(screen),
         });
     }
@@ -128,5 +128,5 @@ fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Fail
     reach::block_on(seen.ask(&asker, roster.members.iter().collect(), keep))?;
     let unreachable = seen.failures().map(|(name, why)| (name.to_owned(), reach::explain(why))).collect();
     let overview = Overview::of(&mesh.name, seen, Clock::system().now());
-    Ok(MeshStatus { overview, states: nodes, unreachable })
+    Ok(MeshStatus { mesh: mesh.name, now_ms: overview.now_ms, nodes, unreachable, overview })
 }

@@ -110,6 +110,16 @@ pub(crate) enum Tense {
 }
 
 impl Problem {
+    /// A problem that does its harm now, and whose beginning is not known.
+    pub(crate) fn new(severity: Severity, subject: Subject, text: String, remedy: String) -> Self {
+        Self { severity, subject, text, since_ms: None, remedy, tense: Tense::Present }
+    }
+
+    /// The same problem, which began at this time.
+    pub(crate) fn since(self, began: impl Into<Option<Wall>>) -> Self {
+        Self { since_ms: began.into(), ..self }
+    }
+
     /// The place of this problem in a list: the worst first, and among equals the newest.
     pub(crate) fn rank(&self) -> impl Ord + use<> {
         (self.severity, self.tense, Reverse(self.since_ms))

@@ -16,7 +16,7 @@ use super::digest::{Figures, PRODUCERS_MAX, Producer};
 use super::fetch::Cause;
 use super::rabbitmq::QueueState;
 use super::seen::Seen;
-use crate::status::problems::{Problem, Severity, Subject, Tense};
+use crate::status::problems::{Problem, Severity, Subject};
 use crate::status::{NodeKind, REVISION, as_word};
 
 /// A text names at most so many nodes.
@@ -145,14 +145,7 @@ impl Overview {
 
 impl MeshProblem {
     fn new(reach: Reach, severity: Severity, node: &str, [subject, text, remedy]: [String; 3]) -> Self {
-        let problem = Problem {
-            severity,
-            subject: Subject::Other(subject),
-            text,
-            since_ms: None,
-            remedy,
-            tense: Tense::Present,
-        };
+        let problem = Problem::new(severity, Subject::Other(subject), text, remedy);
         Self { problem, nodes: vec![node.to_owned()], reach }
     }
 

@@ -78,14 +78,19 @@ impl MoveArguments {
             ..Selection::default()
         };
         let outcome = format!("go to link {}", self.to);
-        Ok(change(&self.spool, selection, ChangeAction::MoveTo(self.to.clone()), &outcome, self.dry_run)?)
+        let action = ChangeAction::MoveTo(self.to.clone());
+        run(&self.spool, &Change { selection, action, is_dry_run: self.dry_run }, &outcome)
     }
 }
 
 impl RetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), Failure> {
         let selection = Selection { link: self.link.clone(), set_aside: true, ..Selection::default() };
-        Ok(change(&self.spool, selection, ChangeAction::Retry, "are sent again", self.dry_run)?)
+        run(
+            &self.spool,
+            &Change { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run },
+            "are sent again",
+        )
     }
 }
 
@@ -94,33 +99,24 @@ impl DiscardArguments {
         let accepted_before = self.older_than.map(|age| Clock::system().now() - age);
         let (waiting, link) = (self.waiting, self.link.clone());
         let selection = Selection { link, waiting, set_aside: !waiting, accepted_before_ms: accepted_before };
-        Ok(change(&self.spool, selection, ChangeAction::Discard, "are discarded", self.dry_run)?)
+        run(
+            &self.spool,
+            &Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run },
+            "are discarded",
+        )
     }
 }
 
-fn change(
-    spool: &SpoolArguments,
-    selection: Selection,
-    action: ChangeAction,
-    outcome: &str,
-    is_dry_run: bool,
-) -> Result<()> {
-    if !change_any(spool, selection, action, outcome, is_dry_run)? {
+fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Failure> {
+    if !change_any(spool, change, outcome)? {
         writeln!(io::stdout(), "there is nothing to change")?;
     }
     Ok(())
 }
 
-/// Prints which batches `action` affects, then runs it unless this is a dry run. Returns false if it affects none.
-pub(super) fn change_any(
-    spool: &SpoolArguments,
-    selection: Selection,
-    action: ChangeAction,
-    outcome: &str,
-    is_dry_run: bool,
-) -> Result<bool> {
-    let mut change = Change { selection, action, is_dry_run: true };
-    let planned = ask(&spool.dir, &change)?;
+/// Prints which batches `change` affects, then runs it unless this is a dry run. Returns false if it affects none.
+pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<bool> {
+    let planned = ask(&spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
     let mut out = io::stdout().lock();
     if planned.is_empty() {
         return Ok(false);
@@ -129,9 +125,8 @@ pub(super) fn change_any(
         writeln!(out, "{} {outcome}", describe(touched))?;
     }
     out.flush()?;
-    if !is_dry_run {
-        change.is_dry_run = false;
-        let lines = ask(&spool.dir, &change)?.iter().map(|touched| touched.lines).sum();
+    if !change.is_dry_run {
+        let lines = ask(&spool.dir, change)?.iter().map(|touched| touched.lines).sum();
         writeln!(out, "done: {} metrics", grouped(lines))?;
     }
     Ok(true)

@@ -56,36 +56,28 @@ impl ReplayArguments {
                 anyhow::anyhow!("`--from` is {from} UTC, and `--to` is {to}: write the date too").into()
             );
         }
-        let pattern = self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned());
-        let only_once = !self.again;
-        let replay = |only_once| ChangeAction::Replay {
-            confirmed_ms: from..=to,
-            pattern: pattern.clone(),
-            only_once,
-            until_now: to >= now,
+        let replay = |only_once, is_dry_run| Change {
+            selection: Selection { link: self.link.clone(), ..Selection::default() },
+            action: ChangeAction::Replay {
+                confirmed_ms: from..=to,
+                pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
+                only_once,
+                until_now: to >= now,
+            },
+            is_dry_run,
         };
-        let left_out = match only_once {
-            true => self.lines_of(replay(false))?.saturating_sub(self.lines_of(replay(true))?),
-            false => 0,
+        let lines = |only_once| -> Result<u64> {
+            Ok(ask(&self.spool.dir, &replay(only_once, true))?.iter().map(|touched| touched.lines).sum())
         };
-        let is_sent =
-            change_any(&self.spool, self.selection(), replay(only_once), "are sent again", self.dry_run)?;
+        let left_out = if self.again { 0 } else { lines(false)?.saturating_sub(lines(true)?) };
+        let is_sent = change_any(&self.spool, &replay(!self.again, self.dry_run), "are sent again")?;
         if left_out > 0 {
-            explain_left_out(left_out)?;
+            let why = "an earlier replay has sent them; to send them once more, add --again";
+            writeln!(io::stdout(), "{} metrics are left out, because {why}", grouped(left_out))?;
         } else if !is_sent {
             self.explain_nothing()?;
         }
         Ok(())
-    }
-
-    fn selection(&self) -> Selection {
-        Selection { link: self.link.clone(), ..Selection::default() }
-    }
-
-    /// The number of metrics that a replay would send.
-    fn lines_of(&self, action: ChangeAction) -> Result<u64> {
-        let change = Change { selection: self.selection(), action, is_dry_run: true };
-        Ok(ask(&self.spool.dir, &change)?.iter().map(|touched| touched.lines).sum())
     }
 
     /// Fails with the reason why there is nothing to send again.
@@ -119,11 +111,6 @@ impl ReplayArguments {
         });
         bail!("there is nothing of that time to send again; {}", held.collect::<Vec<_>>().join(", "));
     }
-}
-
-fn explain_left_out(lines: u64) -> Result<()> {
-    let why = "an earlier replay has sent them; to send them once more, add --again";
-    Ok(writeln!(io::stdout(), "{} metrics are left out, because {why}", grouped(lines))?)
 }
 
 /// Parses a time.

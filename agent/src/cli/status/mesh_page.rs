@@ -12,38 +12,19 @@ use crate::status::losses::minute;
 use crate::status::{NodeKind, Status};
 use crate::survey::overview::{Level, NodeShown, Overview};
 
-/// The state of a mesh.
-#[derive(Debug)]
+/// The state of a mesh, as `--json` prints it.
+#[derive(Debug, Serialize)]
 pub(super) struct MeshStatus {
-    pub(super) overview: Overview,
+    pub(super) mesh: String,
+    pub(super) now_ms: Wall,
     /// The nodes that answered. Only `--json` needs them.
-    pub(super) states: BTreeMap<String, Status>,
+    pub(super) nodes: BTreeMap<String, Status>,
     /// Why the others did not answer.
     pub(super) unreachable: BTreeMap<String, String>,
-}
-
-/// The same, as `--json` prints it.
-#[derive(Debug, Serialize)]
-struct Json<'a> {
-    mesh: &'a str,
-    now_ms: Wall,
-    nodes: &'a BTreeMap<String, Status>,
-    unreachable: &'a BTreeMap<String, String>,
-    overview: &'a Overview,
+    pub(super) overview: Overview,
 }
 
 impl MeshStatus {
-    pub(super) fn json(&self) -> serde_json::Result<String> {
-        let Self { overview, states: nodes, unreachable } = self;
-        serde_json::to_string_pretty(&Json {
-            mesh: &overview.mesh,
-            now_ms: overview.now_ms,
-            nodes,
-            unreachable,
-            overview,
-        })
-    }
-
     pub(super) fn page(&self, screen: &Screen) -> String {
         let Overview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
         let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Problem, Severity, Subject, Tense, age, foreign, some_of};
+use super::{Problem, Severity, Subject, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::figures::{ShellWord, grouped};
 use crate::line::Input;
@@ -57,14 +57,8 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
             Trouble::Samples => Subject::Link(named),
             Trouble::Lines | Trouble::Sessions => Subject::Client(named),
         };
-        Problem {
-            severity: Severity::Warning,
-            subject,
-            text,
-            since_ms: clients.iter().map(|client| client.first_ms).min(),
-            remedy,
-            tense: Tense::Present,
-        }
+        let began = clients.iter().map(|client| client.first_ms).min();
+        Problem::new(Severity::Warning, subject, text, remedy).since(began)
     };
     faults.into_iter().map(problem).collect()
 }
@@ -73,14 +67,11 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
 pub(super) fn locked_out_users(status: &Status) -> Option<Problem> {
     let first = status.locked_out_users.first()?;
     let is_tried = status.troubled_clients.iter().any(|client| fault(&client.reason) == WRONG_LOGIN);
-    Some(Problem {
-        severity: if is_tried { Severity::Critical } else { Severity::Warning },
-        subject: Subject::Other(format!("user {}", locked_out(status))),
-        text: "cannot log in, because the agent cannot use its passcode_hash_file".to_owned(),
-        since_ms: None,
-        remedy: format!("{} {}; no restart is needed", first.file, first.fault),
-        tense: Tense::Present,
-    })
+    let severity = if is_tried { Severity::Critical } else { Severity::Warning };
+    let subject = Subject::Other(format!("user {}", locked_out(status)));
+    let text = "cannot log in, because the agent cannot use its passcode_hash_file".to_owned();
+    let remedy = format!("{} {}; no restart is needed", first.file, first.fault);
+    Some(Problem::new(severity, subject, text, remedy))
 }
 
 fn locked_out(status: &Status) -> String {
@@ -112,14 +103,9 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
             // The links and the neighbours tell more.
             _ => return None,
         };
-        Some(Problem {
-            severity: Severity::Warning,
-            subject: Subject::Other(format!("input {}", input.name)),
-            text: format!("no metrics for {}", age(status, input.last_ms)),
-            since_ms: Some(input.last_ms),
-            remedy,
-            tense: Tense::Present,
-        })
+        let subject = Subject::Other(format!("input {}", input.name));
+        let text = format!("no metrics for {}", age(status, input.last_ms));
+        Some(Problem::new(Severity::Warning, subject, text, remedy).since(input.last_ms))
     };
     quiet.filter_map(problem).collect()
 }

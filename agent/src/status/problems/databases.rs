@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
 
-use super::{Problem, Severity, Subject, Tense, metrics, some_of};
+use super::{Problem, Severity, Subject, metrics, some_of};
 use crate::figures::{ShellWord, grouped};
 use crate::spool::{LinkReport, Refusal};
 use crate::status::losses::{day, range};
@@ -32,19 +32,15 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
             (metrics(sums.iter().map(|it| it.lines).sum()), some_of(sums.iter().map(|it| &*it.site)));
         let times = range(earliest, latest, &day(status.now_ms));
         let (dir, name) = (ShellWord::path(&status.spool_dir), ShellWord::of(&link.name));
-        Some(Problem {
-            severity: Severity::Warning,
-            subject: Subject::Link(link.name.clone()),
-            text: format!(
-                "its database refuses {count} of {sites} for {times} UTC, reason {reason}; they are set aside"
-            ),
-            since_ms: None,
-            remedy: format!(
-                "{}. They are tried again by themselves; `packetboat spool discard --dir {dir} --link {name}` gives them up",
-                advice(SampleFault::named(reason)?, status.now_ms.since(earliest))
-            ),
-            tense: Tense::Present,
-        })
+        let subject = Subject::Link(link.name.clone());
+        let text = format!(
+            "its database refuses {count} of {sites} for {times} UTC, reason {reason}; they are set aside"
+        );
+        let remedy = format!(
+            "{}. They are tried again by themselves; `packetboat spool discard --dir {dir} --link {name}` gives them up",
+            advice(SampleFault::named(reason)?, status.now_ms.since(earliest))
+        );
+        Some(Problem::new(Severity::Warning, subject, text, remedy))
     };
     by_reason.into_iter().filter_map(problem).collect()
 }
@@ -99,14 +95,9 @@ fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
         _ => (Severity::Info, "Graphite cannot store them; let the sender scrape classic histograms"),
     };
     let count = grouped(link.left_out_metrics);
-    Some(Problem {
-        severity,
-        subject: Subject::Link(link.name.clone()),
-        text: format!(
-            "carries only lines, and has left out {count} native histograms or samples with very long labels"
-        ),
-        since_ms: None,
-        remedy: remedy.to_owned(),
-        tense: Tense::Present,
-    })
+    let subject = Subject::Link(link.name.clone());
+    let text = format!(
+        "carries only lines, and has left out {count} native histograms or samples with very long labels"
+    );
+    Some(Problem::new(severity, subject, text, remedy.to_owned()))
 }

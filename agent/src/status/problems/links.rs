@@ -52,14 +52,10 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         }
         _ => (format!("down for {lasted}"), format!("{error}. {}", far_end.when_down())),
     };
-    Some(Problem {
-        severity: if is_critical { Severity::Critical } else { Severity::Warning },
-        subject: Subject::Link(link.name.clone()),
-        text: text + &waits(status, link),
-        since_ms: Some(link.since_ms),
-        remedy,
-        tense: Tense::Present,
-    })
+    let severity = if is_critical { Severity::Critical } else { Severity::Warning };
+    let subject = Subject::Link(link.name.clone());
+    let text = text + &waits(status, link);
+    Some(Problem::new(severity, subject, text, remedy).since(link.since_ms))
 }
 
 /// The end of a problem's text, with the metrics that wait for `link`.
@@ -93,14 +89,9 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
         rate => format!("slow, {} a second", metrics(rate.cast_signed())),
     });
     let problem = |severity, text: String, since, remedy| {
-        Some(Problem {
-            severity,
-            subject: Subject::Link(link.name.clone()),
-            text: slow.iter().cloned().chain([text]).collect::<Vec<_>>().join("; "),
-            since_ms: Some(since),
-            remedy,
-            tense: Tense::Present,
-        })
+        let subject = Subject::Link(link.name.clone());
+        let text = slow.iter().cloned().chain([text]).collect::<Vec<_>>().join("; ");
+        Some(Problem::new(severity, subject, text, remedy).since(since))
     };
     let Some(report) = report(status, &link.name) else {
         // A clock that is behind makes metrics look late, and has a problem of its own.
@@ -191,14 +182,10 @@ fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
     let since = report.confirmed_ms.max(report.oldest_ms)?;
     let oldest = report.oldest_ms.filter(|_| status.now_ms.since(since) >= CRITICAL_AFTER)?;
     let waits = metrics(report.backlog.lines);
-    Some(Problem {
-        severity: if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning },
-        subject: served_queue(report),
-        text: format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest)),
-        since_ms: Some(since),
-        remedy: "start the node that collects them, or give this agent a `forward` link".to_owned(),
-        tense: Tense::Present,
-    })
+    let severity = if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning };
+    let text = format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest));
+    let remedy = "start the node that collects them, or give this agent a `forward` link".to_owned();
+    Some(Problem::new(severity, served_queue(report), text, remedy).since(since))
 }
 
 /// The queue whose subscribers fetch the backlog of `report`.
@@ -207,14 +194,10 @@ fn served_queue(report: &LinkReport) -> Subject {
 }
 
 fn orphaned(report: &LinkReport) -> Option<Problem> {
-    Some(Problem {
-        severity: Severity::Warning,
-        subject: Subject::Link(report.name.clone()),
-        text: format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines())),
-        since_ms: report.oldest_ms,
-        remedy: format!("to send them over another link, run `{}`", report.remedy.as_ref()?),
-        tense: Tense::Present,
-    })
+    let subject = Subject::Link(report.name.clone());
+    let text = format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines()));
+    let remedy = format!("to send them over another link, run `{}`", report.remedy.as_ref()?);
+    Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))
 }
 
 fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {

@@ -25,17 +25,11 @@ pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
     for node in &status.neighbours {
         let Some(since) = node.silent_since_ms.filter(|_| !is_unreached(&node.name)) else { continue };
         let waited = node.backlog_metrics.map(|lines| format!("; {} waited there", metrics(lines)));
-        problems.push(Problem {
-            severity: Severity::Critical,
-            subject: Subject::Node(node.name.clone()),
-            text: format!("has sent nothing for {}{}", age(status, since), waited.unwrap_or_default()),
-            since_ms: Some(since),
-            remedy: format!(
-                "on its host, run `systemctl status packetboat@{}` and `packetboat status`",
-                node.name
-            ),
-            tense: Tense::Present,
-        });
+        let subject = Subject::Node(node.name.clone());
+        let text = format!("has sent nothing for {}{}", age(status, since), waited.unwrap_or_default());
+        let remedy =
+            format!("on its host, run `systemctl status packetboat@{}` and `packetboat status`", node.name);
+        problems.push(Problem::new(Severity::Critical, subject, text, remedy).since(since));
     }
     problems
 }
@@ -83,15 +77,7 @@ pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
         ),
     };
     let subject = Subject::Other("topology".to_owned());
-    let since = Some(stale.since_ms);
-    Some(Problem {
-        severity: Severity::Warning,
-        subject,
-        text,
-        since_ms: since,
-        remedy,
-        tense: Tense::Present,
-    })
+    Some(Problem::new(Severity::Warning, subject, text, remedy).since(stale.since_ms))
 }
 
 /// Clocks that differ from this node's. If all others agree with each other, this one is wrong.
@@ -118,7 +104,7 @@ pub(crate) fn wrong_clock(offset: Offset, others: &str) -> Problem {
 
 fn of_clock(subject: Subject, text: String, place: &str) -> Problem {
     let remedy = format!("metrics from a host with a wrong clock get wrong times. {place}, {SET_CLOCK}");
-    Problem { severity: Severity::Warning, subject, text, since_ms: None, remedy, tense: Tense::Present }
+    Problem::new(Severity::Warning, subject, text, remedy)
 }
 
 /// A difference between two clocks, in words.

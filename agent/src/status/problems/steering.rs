@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forwarder::{LinkState, Wall};
 
-use super::{Problem, Severity, Subject, Tense, age, links, metrics};
+use super::{Problem, Severity, Subject, age, links, metrics};
 use crate::figures::ShellWord;
 use crate::status::{LinkShown, Status};
 
@@ -46,5 +46,5 @@ fn pause(status: &Status, link: &LinkShown) -> Problem {
 fn problem(status: &Status, subject: Subject, text: String, since: Wall, remedy: String) -> Problem {
     let severity =
         if status.now_ms.since(since) < FORGOTTEN_AFTER { Severity::Info } else { Severity::Warning };
-    Problem { severity, subject, text, since_ms: Some(since), remedy, tense: Tense::Present }
+    Problem::new(severity, subject, text, remedy).since(since)
 }

@@ -53,6 +53,7 @@ use crate::line::{self, Checked};
 use crate::line::{Input, Sender};
 
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
+pub(crate) use config::BacklogName;
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use file::OpenError;
 use file::SpoolFile;
@@ -91,8 +92,8 @@ pub use tables::refusals::Refusal;
 use tables::schema::Names;
 pub(crate) use tables::schema::file_bytes_of;
 pub use tables::seen::Blocks;
+pub(crate) use tables::seen::Record;
 use tables::seen::SeenBatches;
-pub(crate) use tables::seen::{CONFIRMED, DROPPED, FORGOTTEN, LOST, NUMBERED, RENUMBERED};
 use tables::{losses, outages};
 use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};

@@ -1,5 +1,6 @@
 //! The configuration of a spool: its directory, its names and its limits.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -74,6 +75,30 @@ pub struct LinkSet {
     pub queue: usize,
     /// Indices into [`SpoolConfig::links`].
     pub links: Vec<usize>,
+}
+
+/// The name of a backlog, as the spool stores it and as the pages show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BacklogName<'a> {
+    /// The backlog of a link that the node dials. The name ends with `:QUEUE`, unless that is the default queue.
+    Link(&'a str),
+    /// The backlog for the subscribers of this queue. No link may be called `subscribers`.
+    Subscribers(&'a str),
+}
+
+impl<'a> BacklogName<'a> {
+    pub(crate) fn of(name: &'a str) -> Self {
+        name.strip_prefix("subscribers:").map_or(Self::Link(name), Self::Subscribers)
+    }
+}
+
+impl fmt::Display for BacklogName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Link(name) => f.write_str(name),
+            Self::Subscribers(queue) => write!(f, "subscribers:{queue}"),
+        }
+    }
 }
 
 /// A link as the spool knows it.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use forwarder::{Epoch, Lane, Period, Wall};
 
 use crate::spool::Sealed;
-use crate::spool::tables::seen::{AGAIN, VIA};
+use crate::spool::tables::seen::Record;
 
 /// The number that a batch got from its origin. Only a machine that returns to a snapshot with its memory gives
 /// a number twice.
@@ -81,9 +81,11 @@ impl PeerBatch {
     /// new route is not a duplicate, so it has records of its own.
     pub(super) fn records(&self, node: &str) -> (String, String) {
         let comes_back = self.hops.split(',').any(|hop| hop == node);
-        let again = if comes_back { AGAIN } else { "" };
-        let of_origin = format!("{again}{}", self.number.origin);
-        let of_bringer = format!("{again}{VIA}{}", self.sent_by);
+        let [of_origin, of_bringer] =
+            [Record::Origin(&self.number.origin), Record::Via(&self.sent_by)].map(|record| {
+                let name = record.to_string();
+                if comes_back { Record::Again(&name).to_string() } else { name }
+            });
         if self.is_expected { (of_origin, of_bringer) } else { (of_bringer, of_origin) }
     }
 }

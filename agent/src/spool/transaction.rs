@@ -17,7 +17,7 @@ use crate::spool::seal::CompressorPool;
 use crate::spool::tables::dead_letters::DeadLetters;
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
-use crate::spool::tables::seen::{self, Arrival};
+use crate::spool::tables::seen::{Arrival, Record};
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{
     Amount, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs,
@@ -167,7 +167,7 @@ impl<'a> SpoolTransaction<'a> {
         for (series, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
             if first < next {
                 let OriginEpoch { origin, epoch } = names.identity(self.tx, names.own[series])?;
-                self.ends.add(&format!("{}{origin}", seen::NUMBERED), epoch, first..next);
+                self.ends.add(Record::Numbered(&origin), epoch, first..next);
             }
         }
         self.ends.write(self.tx, &mut self.records.seen)?;
@@ -204,7 +204,7 @@ impl<'a> SpoolTransaction<'a> {
                 self.append_batch(sealed, label)?;
             }
             _ => {
-                self.ends.add(seen::RENUMBERED, number.epoch, [number.seq]);
+                self.ends.add(Record::Renumbered, number.epoch, [number.seq]);
                 let part_of = number.to_string();
                 for sealed in peer_batch.sealed() {
                     self.append_own(sealed, hops, Some(&part_of), peer_batch.lane)?;
@@ -373,8 +373,7 @@ impl<'a> SpoolTransaction<'a> {
                 self.tallies.add(row, &origin, Account::Held, amount);
             }
             if refusal.is_none() {
-                let record = format!("{}{}", seen::CONFIRMED, self.config.links[link].leads_to);
-                self.ends.add_confirmed(record, epoch, seqs, earliest);
+                self.ends.add_confirmed(&self.config.links[link].leads_to, epoch, seqs, earliest);
             }
         }
         match refusal {
@@ -716,7 +715,7 @@ impl<'a> SpoolTransaction<'a> {
             Ok((row.get(0)?, amount, Period::from_ms(row.get(3)?, row.get(4)?), row.get(5)?))
         })?;
         let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-        self.ends.add(seen::DROPPED, epoch, [seq]);
+        self.ends.add(Record::Dropped, epoch, [seq]);
         Ok(Dropped { origin, reason, amount, accepted_at, at })
     }
 }

@@ -7,6 +7,7 @@ mod members;
 mod tests;
 
 use std::collections::HashMap;
+use std::fmt;
 use std::time::Duration;
 
 use forwarder::{Rounded, Wall};
@@ -73,8 +74,8 @@ pub(crate) struct NodeShown {
     pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
     pub(crate) level: Level,
-    /// Its state in a word, such as `dead` or `heard`.
-    pub(crate) state: &'static str,
+    #[serde(with = "as_word")]
+    pub(crate) state: NodeState,
     /// Whether it has told its state itself.
     pub(crate) answers: bool,
     /// Its worst problem, or how its state is known. Empty if there is nothing to say.
@@ -97,6 +98,27 @@ pub(crate) enum Level {
     /// It cannot be seen from here. That is no alarm.
     Unknown,
     Ok,
+}
+
+/// The state of a node in a word.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum NodeState {
+    /// Its level tells all.
+    Rated(Level),
+    Draining,
+    Paused,
+    /// It cannot be asked, and other nodes reach it.
+    Heard,
+    /// Its host refuses the connection.
+    Dead,
+    /// A neighbour has heard nothing from it.
+    Silent,
+    /// It takes the connection, and does not answer.
+    Hangs,
+    /// Its address answers with something else.
+    NoStatus,
+    /// It has answered an earlier survey.
+    Lost,
 }
 
 impl Overview {
@@ -164,7 +186,7 @@ impl NodeShown {
             kind,
             region: None,
             level: Level::Unknown,
-            state: "unknown",
+            state: NodeState::Rated(Level::Unknown),
             answers: false,
             what: String::new(),
             sends_to: Vec::new(),
@@ -174,8 +196,10 @@ impl NodeShown {
         }
     }
 
-    fn is(&mut self, level: Level, state: &'static str, what: String) {
-        (self.level, self.state, self.what) = (level, state, what);
+    fn is(&mut self, level: Level, state: NodeState, what: String) {
+        self.level = level;
+        self.state = state;
+        self.what = what;
     }
 }
 
@@ -189,14 +213,22 @@ impl From<Severity> for Level {
     }
 }
 
-impl Level {
-    fn word(self) -> &'static str {
-        match self {
-            Self::Critical => "critical",
-            Self::Warning => "warning",
-            Self::Unknown => "unknown",
-            Self::Ok => "ok",
-        }
+impl fmt::Display for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Rated(Level::Critical) => "critical",
+            Self::Rated(Level::Warning) => "warning",
+            Self::Rated(Level::Unknown) => "unknown",
+            Self::Rated(Level::Ok) => "ok",
+            Self::Draining => "draining",
+            Self::Paused => "paused",
+            Self::Heard => "heard",
+            Self::Dead => "dead",
+            Self::Silent => "silent",
+            Self::Hangs => "hangs",
+            Self::NoStatus => "no status",
+            Self::Lost => "lost",
+        })
     }
 }
 

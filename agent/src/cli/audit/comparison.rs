@@ -9,7 +9,7 @@ use topology::model::{Agent, Mesh, Paths};
 
 use super::number_set::NumberSet;
 use crate::figures::grouped;
-use crate::spool::{CONFIRMED, DROPPED, EpochNumbers, FORGOTTEN, LOST, NUMBERED, NumberAccount, RENUMBERED};
+use crate::spool::{EpochNumbers, NumberAccount, Record};
 
 /// The accounts of the agents that could be reached, by name.
 pub(super) type Accounts = BTreeMap<String, NumberAccount>;
@@ -81,9 +81,12 @@ impl<'a> Comparison<'a> {
                 continue;
             };
             findings.push(of_agent(&agent.name, account));
-            let confirmed = account.records.keys().filter_map(|record| record.strip_prefix(CONFIRMED));
             let mut ways = self.next_hops(agent);
-            ways.extend(confirmed.map(str::to_owned));
+            for name in account.records.keys() {
+                if let Record::Confirmed(to) = Record::of(name) {
+                    ways.insert(to.to_owned());
+                }
+            }
             findings.extend(ways.iter().map(|to| self.of_link(&agent.name, to, account)));
         }
         findings
@@ -101,7 +104,7 @@ impl<'a> Comparison<'a> {
 
     /// Compares what the next hops `to` have confirmed with what they took.
     fn of_link(&self, agent: &str, to: &str, account: &NumberAccount) -> Finding {
-        let confirmed = NumberSet::of(account.records.get(&format!("{CONFIRMED}{to}")));
+        let confirmed = NumberSet::of(account.records.get(&Record::Confirmed(to).to_string()));
         let mut finding = Finding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
@@ -212,7 +215,9 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let kept = NumberSet::of([&account.kept]);
     // A batch may wait longer than the records remember its epoch.
     let came = taken.and(&numbered).and(&kept);
-    let dropped = NumberSet::of([DROPPED, LOST].into_iter().filter_map(|record| account.records.get(record)));
+    let dropped = NumberSet::of(
+        [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
+    );
     let missing = came.without(&kept).without(&left);
     let (why, forgotten) = match account.is_salvaging {
         true => ("not provable until its damaged file is copied", missing.clone()),
@@ -234,8 +239,7 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
 pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>) -> BTreeMap<String, String> {
     let mut origins = BTreeMap::new();
     for (record, numbers) in accounts.into_iter().flat_map(|account| &account.records) {
-        let name = record.strip_prefix(NUMBERED).or(record.strip_prefix("again ")).unwrap_or(record);
-        if !name.contains(' ') {
+        if let Some(Record::Origin(name)) = Record::source_of(record).map(Record::of) {
             origins.extend(numbers.keys().map(|epoch| (epoch.clone(), name.to_owned())));
         }
     }
@@ -243,14 +247,11 @@ pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>)
 }
 
 fn kind(record: &str) -> Option<Kind> {
-    if record.starts_with(FORGOTTEN) {
-        None
-    } else if record.starts_with(NUMBERED) {
-        Some(Kind::Numbered)
-    } else if record.starts_with(CONFIRMED) || [DROPPED, RENUMBERED, LOST].contains(&record) {
-        Some(Kind::Left)
-    } else {
-        Some(Kind::Taken)
+    match Record::of(record) {
+        Record::Forgotten(_) => None,
+        Record::Numbered(_) => Some(Kind::Numbered),
+        Record::Confirmed(_) | Record::Dropped | Record::Renumbered | Record::Lost => Some(Kind::Left),
+        _ => Some(Kind::Taken),
     }
 }
 
@@ -260,9 +261,7 @@ fn records(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &Epoch
 
 /// The numbers up to which records of this kind have forgotten some. After damage that is all records.
 fn forgotten(account: &NumberAccount, wanted: Kind) -> impl Iterator<Item = &EpochNumbers> {
-    let is_wanted = move |record: &str| {
-        record.strip_prefix(FORGOTTEN).is_some_and(|record| record.is_empty() || kind(record) == Some(wanted))
-    };
+    let is_wanted = move |record: &str| matches!(Record::of(record), Record::Forgotten(of) if of.is_empty() || kind(of) == Some(wanted));
     account.records.iter().filter(move |(record, _)| is_wanted(record)).map(|(_, numbers)| numbers)
 }
 

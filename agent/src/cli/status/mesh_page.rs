@@ -44,8 +44,8 @@ impl MeshStatus {
 
 fn row(node: &NodeShown) -> Vec<Cell> {
     let state = match node.level {
-        Level::Critical => Cell::text(node.state.to_uppercase()).tone(Tone::Bad),
-        Level::Warning => Cell::text(node.state.to_uppercase()).tone(Tone::Doubtful),
+        Level::Critical => Cell::text(node.state.to_string().to_uppercase()).tone(Tone::Bad),
+        Level::Warning => Cell::text(node.state.to_string().to_uppercase()).tone(Tone::Doubtful),
         Level::Unknown => Cell::text(node.state).tone(Tone::Faint),
         Level::Ok => Cell::text(node.state).tone(Tone::Good),
     };

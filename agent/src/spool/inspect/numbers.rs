@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::spool::sqlite::optional_time;
-use crate::spool::tables::seen::{self, Blocks};
+use crate::spool::tables::seen::{self, Blocks, Record};
 use crate::spool::{Inspection, Number, OpenError};
 
 /// Which batches a node took in, and what became of each.
@@ -85,7 +85,7 @@ impl Inspection {
         let sql = "SELECT EXISTS (SELECT 1 FROM salvage)";
         let is_salvaging = read.query_row(sql, [], |row| row.get(0))?;
         let lost = collect(read.prepare("SELECT epoch, seq FROM lost")?.query([])?)?;
-        records.insert(seen::LOST.to_owned(), by_epoch(lost, |epoch| Some(Epoch(epoch))));
+        records.insert(Record::Lost.to_string(), by_epoch(lost, |epoch| Some(Epoch(epoch))));
         let mut identities = read.prepare("SELECT id, epoch FROM identity")?;
         let identities = identities.query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?;
         let identities: HashMap<i64, Epoch> = identities.collect::<Result<_, _>>()?;

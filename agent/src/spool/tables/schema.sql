@@ -101,7 +101,7 @@ CREATE TABLE outage (
 -- Records of batch numbers. A record that is the name of a node has the batches of that origin that were taken from other
 -- nodes, so that no batch is taken twice. It is `via NODE` if, according to the topology, batches of that origin
 -- do not come through the node that sent the batch. Batches that passed this node before have the records
--- `again ORIGIN` and `again via NODE`. The other records tell what became of the batches: see `tables/seen.rs`.
+-- `again ORIGIN` and `again via NODE`. The other records tell what became of the batches: see `tables/seen/record.rs`.
 -- A row has the numbers of one block, or all numbers of several blocks.
 -- The last four columns tell of the whole epoch. Its newest row has their present values.
 CREATE TABLE seen (

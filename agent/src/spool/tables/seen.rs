@@ -10,6 +10,7 @@
 mod blocks;
 mod bounds;
 mod contents;
+mod record;
 mod sources;
 
 use forwarder::{Epoch, Period};
@@ -18,6 +19,7 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use crate::spool::Number;
 pub use blocks::Blocks;
 pub(crate) use bounds::{epochs_max, latest_possible, note_forgotten};
+pub(crate) use record::Record;
 use sources::Sources;
 
 /// Epochs of an origin in which missing batches are counted: the present one, and the one
@@ -26,25 +28,6 @@ const EPOCHS_MISSED: usize = 2;
 
 /// Stands for all origins in the table `forgotten`.
 pub(crate) const ANY_ORIGIN: &str = "";
-
-/// The record of the batches that were dropped. No node has a name with a space.
-pub(crate) const DROPPED: &str = "dropped here";
-/// The name for the batches in the table `lost`, where all records are shown.
-pub(crate) const LOST: &str = "lost here";
-/// The record of the batches that went on under other numbers.
-pub(crate) const RENUMBERED: &str = "renumbered here";
-/// The record of the batches that a spool of version 1 took. Their content is unknown, so their number alone counts.
-pub(crate) const UNCHECKED: &str = "content unknown";
-/// Before the name of a node: the record of the numbers that it gave.
-pub(crate) const NUMBERED: &str = "numbered by ";
-/// Before the names of nodes: the record of the batches that one of them has confirmed.
-pub(crate) const CONFIRMED: &str = "confirmed by ";
-/// Before the name of a record: the numbers up to which it has forgotten some.
-pub(crate) const FORGOTTEN: &str = "forgotten from ";
-/// Before the name of a node: the record of the batches of unexpected origins that it sent.
-pub(crate) const VIA: &str = "via ";
-/// Before the name of a record: the batches that came back to this node.
-pub(crate) const AGAIN: &str = "again ";
 
 /// The relation of a batch from another node to those that came before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,12 +50,6 @@ pub(crate) struct SeenBatches {
     last_growth: i64,
     /// `content.grown` of the row that grew last.
     content_growth: u64,
-}
-
-/// The source of the batches in `record`; `None` if the record does not tell where batches came from.
-pub(crate) fn source_of(record: &str) -> Option<&str> {
-    let name = record.strip_prefix(NUMBERED).or(record.strip_prefix(AGAIN)).unwrap_or(record);
-    (name.starts_with(VIA) || !name.contains(' ')).then_some(name)
 }
 
 impl SeenBatches {
@@ -103,7 +80,8 @@ impl SeenBatches {
         accepted_at: Period,
     ) -> Result<Arrival, rusqlite::Error> {
         let is_known = is_in(tx, records[0], number)? || is_in(tx, records[1], number)?;
-        let is_same = is_known && (contents::has(tx, number, content)? || is_in(tx, UNCHECKED, number)?);
+        let is_same = is_known
+            && (contents::has(tx, number, content)? || is_in(tx, &Record::Unchecked.to_string(), number)?);
         if is_same && !was_lost(tx, number)? {
             return Ok(Arrival::Duplicate);
         }
@@ -124,7 +102,7 @@ impl SeenBatches {
         seqs: &[u64],
         accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
-        self.sources.meet(tx, epoch, source_of(record), accepted_at)?;
+        self.sources.meet(tx, epoch, Record::source_of(record), accepted_at)?;
         for seqs in seqs.chunk_by(|one, next| Blocks::of(*one) == Blocks::of(*next)) {
             let block = Blocks::of(seqs[0]);
             let (mut blocks, mut replaced_bytes) =
@@ -151,7 +129,7 @@ impl SeenBatches {
         accepted_at: Period,
     ) -> Result<(), rusqlite::Error> {
         if blocks.is_complete() {
-            self.sources.meet(tx, epoch, source_of(record), Some(accepted_at))?;
+            self.sources.meet(tx, epoch, Record::source_of(record), Some(accepted_at))?;
             return self.write(tx, record, epoch, blocks, 0);
         }
         let seqs: Vec<u64> = blocks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
@@ -261,7 +239,7 @@ pub(crate) fn each_row(
 ) -> Result<(), rusqlite::Error> {
     let mut rows =
         db.prepare("SELECT first, last, bits, checksum, record, epoch FROM seen WHERE record <> ?1")?;
-    let mut rows = rows.query([UNCHECKED])?;
+    let mut rows = rows.query([Record::Unchecked.to_string()])?;
     while let Some(row) = rows.next()? {
         if let Some(blocks) = read_blocks(row)? {
             show(row.get(4)?, Epoch(row.get(5)?), blocks);

@@ -360,7 +360,11 @@ impl Model {
             Inspection::open(self.dir.path()).unwrap().numbers().unwrap();
         let (mut numbered, mut explained) = (BTreeSet::new(), BTreeSet::new());
         for (record, epochs) in records.into_iter().chain([("kept".to_owned(), kept)]) {
-            let of_record = if record.starts_with(NUMBERED) { &mut numbered } else { &mut explained };
+            let of_record = if matches!(Record::of(&record), Record::Numbered(_)) {
+                &mut numbered
+            } else {
+                &mut explained
+            };
             for (epoch, blocks) in epochs {
                 let seqs = blocks.iter().flat_map(Blocks::ranges).flat_map(|(first, last)| first..=last);
                 of_record.extend(seqs.map(|seq| (epoch.clone(), seq)));

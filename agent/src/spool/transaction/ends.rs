@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use forwarder::{Epoch, Period, Wall};
 use rusqlite::Connection;
 
-use crate::spool::tables::seen::{self, SeenBatches};
+use crate::spool::tables::seen::{Record, SeenBatches};
 
 /// The numbers that a transaction adds to the records of [`SeenBatches`], by record and epoch.
 #[derive(Debug, Default)]
@@ -19,13 +19,13 @@ struct Numbers {
 
 impl BatchEnds {
     /// Adds numbers of one epoch to a record.
-    pub(super) fn add(&mut self, record: &str, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
-        self.0.entry((record.to_owned(), epoch)).or_default().seqs.extend(seqs);
+    pub(super) fn add(&mut self, record: Record<'_>, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
+        self.0.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
     }
 
-    /// Adds numbers that a next hop has confirmed. The first of their lines was accepted at `earliest`.
-    pub(super) fn add_confirmed(&mut self, record: String, epoch: Epoch, seqs: Vec<u64>, earliest: Wall) {
-        let numbers = self.0.entry((record, epoch)).or_default();
+    /// Adds numbers that one of `nodes` has confirmed. The first of their lines was accepted at `earliest`.
+    pub(super) fn add_confirmed(&mut self, nodes: &str, epoch: Epoch, seqs: Vec<u64>, earliest: Wall) {
+        let numbers = self.0.entry((Record::Confirmed(nodes).to_string(), epoch)).or_default();
         numbers.seqs.extend(seqs);
         numbers.accepted_at =
             numbers.accepted_at.into_iter().chain([Period::at(earliest)]).reduce(Period::join);
@@ -35,7 +35,7 @@ impl BatchEnds {
     pub(super) fn write(&mut self, tx: &Connection, seen: &mut SeenBatches) -> Result<(), rusqlite::Error> {
         let mut all: Vec<_> = self.0.iter_mut().collect();
         // An epoch begins with the numbers that its source gave.
-        all.sort_by_key(|((record, _), _)| seen::source_of(record).is_none());
+        all.sort_by_key(|((record, _), _)| Record::source_of(record).is_none());
         for ((record, epoch), Numbers { seqs, accepted_at }) in all {
             seqs.sort_unstable();
             seen.add(tx, record, *epoch, seqs, *accepted_at)?;

@@ -12,7 +12,7 @@ use super::{Counted, RowLabel, SpoolTransaction};
 use crate::spool::seal::CompressorPool;
 use crate::spool::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, REPLAYED};
 use crate::spool::tables::schema::{self, HELD, Names, OriginEpoch};
-use crate::spool::tables::seen;
+use crate::spool::tables::seen::Record;
 use crate::spool::tables::tally::Account;
 use crate::spool::{Amount, DropReason, RawBatch};
 
@@ -127,7 +127,7 @@ impl SpoolTransaction<'_> {
         let identity = Names::row_of(self.tx, &origin, numbers.epoch)?;
         let seq = numbers.next_seq;
         numbers.next_seq += 1;
-        self.ends.add(&format!("{}{origin}", seen::NUMBERED), numbers.epoch, [seq]);
+        self.ends.add(Record::Numbered(&origin), numbers.epoch, [seq]);
         Ok((origin, identity, seq))
     }
 

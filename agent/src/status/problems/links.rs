@@ -8,7 +8,7 @@ use forwarder::{LinkState, Rounded};
 use super::far_end::FarEnd;
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics};
 use crate::figures::ShellWord;
-use crate::spool::LinkReport;
+use crate::spool::{BacklogName, LinkReport};
 use crate::status::{LinkShown, NodeKind, Status};
 
 /// A link that is down for less than this is no problem yet. It may just connect again.
@@ -190,7 +190,8 @@ fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
 
 /// The queue whose subscribers fetch the backlog of `report`.
 fn served_queue(report: &LinkReport) -> Subject {
-    Subject::Queue(report.name.trim_start_matches("subscribers:").to_owned())
+    let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::of(&report.name);
+    Subject::Queue(name.to_owned())
 }
 
 fn orphaned(report: &LinkReport) -> Option<Problem> {

@@ -6,7 +6,7 @@ use forwarder::LinkState;
 use topology::model::{ListedBroker, Member};
 
 use super::members::{host, unit};
-use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named};
+use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named};
 use crate::figures::grouped;
 use crate::status::NodeKind;
 use crate::status::problems::{Severity, foreign};
@@ -46,7 +46,7 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut 
             found.iter().filter(|it| it.nodes.contains(&broker.name)).min_by_key(|it| it.problem.severity);
         if let Some(own) = own.filter(|own| Level::from(own.problem.severity) <= shown.level) {
             let level = Level::from(own.problem.severity);
-            shown.is(level, level.word(), own.problem.text.clone());
+            shown.is(level, NodeState::Rated(level), own.problem.text.clone());
         }
         brokers.push(shown);
     }
@@ -71,9 +71,11 @@ fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
                 "no agent gets metrics through: link {} of {} is {}",
                 link.name, node.name, link.state
             );
-            shown.is(node.level, node.level.word(), what);
+            shown.is(node.level, NodeState::Rated(node.level), what);
         }
-        _ if up > 0 => shown.is(Level::Ok, "heard", format!("{up} of {} links to it are up", links.len())),
+        _ if up > 0 => {
+            shown.is(Level::Ok, NodeState::Heard, format!("{up} of {} links to it are up", links.len()))
+        }
         _ => shown.what = "no node that answers has a link to it that is up".to_owned(),
     }
     shown
@@ -104,7 +106,7 @@ fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'
     };
     (shown.answers, shown.queues) = (true, state.queues.clone());
     if shown.level >= Level::Unknown {
-        shown.is(Level::Ok, "ok", String::new());
+        shown.is(Level::Ok, NodeState::Rated(Level::Ok), String::new());
     }
     let hosts = |names: Vec<&str>| {
         let names: Vec<_> = names.into_iter().map(|name| foreign(&cut(name, HOST_CHARS_MAX))).collect();
@@ -175,7 +177,7 @@ fn of_queue(
         let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
         is_left.then_some((Severity::Warning, no_consumer, remedy))?
     } else if drains.iter().all(|(member, node)| member.is_consumer && is_gone(node)) {
-        let is_dead = drains.iter().all(|(_, node)| node.state == "dead");
+        let is_dead = drains.iter().all(|(_, node)| node.state == NodeState::Dead);
         let who = match drains.len() {
             1 => format!("the only consumer of {from} is"),
             2 => format!("both consumers of {from} are"),

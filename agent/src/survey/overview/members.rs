@@ -7,7 +7,7 @@ use forwarder::{LinkState, Wall};
 use topology::model::Member;
 
 use super::blame::Blame;
-use super::{Level, MeshProblem, NAMED_MAX, NodeShown, Reach, named, rounded};
+use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER;
 use crate::figures::grouped;
 use crate::status::NodeKind;
@@ -50,9 +50,11 @@ fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<Me
         all => format!("(1 of {all}) {subject}: {text}"),
     });
     let state = match level {
-        Level::Ok if digest.figures.draining_since_ms.is_some() => "draining",
-        Level::Ok if digest.figures.links.iter().any(|link| link.state == LinkState::Paused) => "paused",
-        _ => level.word(),
+        Level::Ok if digest.figures.draining_since_ms.is_some() => NodeState::Draining,
+        Level::Ok if digest.figures.links.iter().any(|link| link.state == LinkState::Paused) => {
+            NodeState::Paused
+        }
+        _ => NodeState::Rated(level),
     };
     shown.is(level, state, what.unwrap_or_default());
     (shown.answers, shown.figures) = (true, digest.figures.clone());
@@ -87,34 +89,37 @@ fn unanswered(
     let mut since = node.lost_since;
     let (severity, state, text, remedy) = match (why.cause, heard) {
         (Cause::Refused, _) => {
-            (Severity::Critical, "dead", "it refuses the connection".to_owned(), when_dead(member))
+            (Severity::Critical, NodeState::Dead, "it refuses the connection".to_owned(), when_dead(member))
         }
         (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
             since = Some(now - Duration::from_secs(*ago_seconds));
             let text = format!("{by} has heard nothing from it for {}", rounded(*ago_seconds));
-            (Severity::Critical, "silent", text, format!("{check} and `packetboat status`"))
+            (Severity::Critical, NodeState::Silent, text, format!("{check} and `packetboat status`"))
         }
         (Cause::Hangs, _) => (
             lasting,
-            "hangs",
+            NodeState::Hangs,
             "it takes the connection, and does not answer".to_owned(),
             format!("{check} and `top` ({error})"),
         ),
-        (Cause::Wrong, _) => {
-            (Severity::Warning, "no status", "its address answers with something else".to_owned(), error)
-        }
+        (Cause::Wrong, _) => (
+            Severity::Warning,
+            NodeState::NoStatus,
+            "its address answers with something else".to_owned(),
+            error,
+        ),
         (_, Some(heard)) if is_alive(heard) => {
             let what = format!(
                 "not reached from here; {} heard from it {} ago",
                 heard.by,
                 rounded(heard.ago_seconds)
             );
-            shown.is(Level::Ok, "heard", what);
+            shown.is(Level::Ok, NodeState::Heard, what);
             return None;
         }
         _ if lost_seconds.is_some() => {
             let remedy = format!("Is its host up, and the network to it? {check} ({error})");
-            (lasting, "lost", "it has stopped answering".to_owned(), remedy)
+            (lasting, NodeState::Lost, "it has stopped answering".to_owned(), remedy)
         }
         _ => {
             shown.what.clone_from(&why.text);
@@ -158,10 +163,10 @@ pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<Mes
 }
 
 /// The words for one node in this state, and for several.
-fn verdict(state: &str) -> [String; 2] {
+fn verdict(state: NodeState) -> [String; 2] {
     match state {
-        "hangs" => ["hangs", "hang"].map(str::to_owned),
-        "no status" => ["gives no status", "give no status"].map(str::to_owned),
+        NodeState::Hangs => ["hangs", "hang"].map(str::to_owned),
+        NodeState::NoStatus => ["gives no status", "give no status"].map(str::to_owned),
         _ => ["is", "are"].map(|verb| format!("{verb} {state}")),
     }
 }

@@ -70,8 +70,10 @@ fn queue(messages: u64, consumers: u64) -> BrokerState {
 fn judged(seen: Seen<'_>) -> Vec<String> {
     let Overview { problems, nodes, .. } = Overview::of("m", seen, Wall(NOW_MS));
     let problems = problems.iter().map(|it| format!("{}: {}", it.problem.subject, it.problem.text));
-    let nodes =
-        nodes.iter().filter(|node| node.state != "ok").map(|node| format!("{} {}", node.name, node.state));
+    let nodes = nodes
+        .iter()
+        .filter(|node| node.state.to_string() != "ok")
+        .map(|node| format!("{} {}", node.name, node.state));
     problems.chain([nodes.collect::<Vec<_>>().join(", ")]).collect()
 }
 

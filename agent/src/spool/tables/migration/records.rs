@@ -8,7 +8,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, params, params_from_iter};
 
 use super::Form;
-use crate::spool::tables::seen::{self, Blocks, FORGOTTEN, NUMBERED, SeenBatches, UNCHECKED};
+use crate::spool::tables::seen::{self, Blocks, Record, SeenBatches};
 
 /// The old records that have numbers of one epoch.
 #[derive(Default)]
@@ -26,12 +26,14 @@ pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqli
     let mut seen = SeenBatches::count(&new, u64::MAX)?;
     let epochs = epochs(old, form)?;
     // Version 1 also forgets what it has forgotten. Its early form does not record what became of a batch.
-    let has_forgotten =
-        epochs.values().flat_map(|epoch| &epoch.records).any(|name| name.starts_with(FORGOTTEN));
+    let has_forgotten = epochs
+        .values()
+        .flat_map(|epoch| &epoch.records)
+        .any(|name| matches!(Record::of(name), Record::Forgotten(_)));
     let lacks_ends = has_forgotten || form == Form::Early1;
     let mut sources: BTreeMap<&str, Vec<(&Epoch, &OldEpoch)>> = BTreeMap::new();
     for (epoch, of_epoch) in &epochs {
-        if let Some(source) = of_epoch.records.first().and_then(|record| seen::source_of(record)) {
+        if let Some(source) = of_epoch.records.first().and_then(|record| Record::source_of(record)) {
             sources.entry(source).or_default().push((epoch, of_epoch));
         }
     }
@@ -47,11 +49,11 @@ pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqli
         }
         for (epoch, of_epoch) in epochs.into_iter().skip(too_many) {
             for record in &of_epoch.records {
-                let came = seen::source_of(record).is_some();
-                let copies =
-                    [(came && !record.starts_with(NUMBERED), UNCHECKED), (came && lacks_ends, FORGOTTEN)];
-                let copies = copies.into_iter().filter_map(|(is_due, name)| is_due.then_some(name));
-                let names: Vec<&str> = [&**record].into_iter().chain(copies).collect();
+                let came = Record::source_of(record).is_some();
+                let mut names = vec![record.to_string()];
+                let was_taken = came && !matches!(Record::of(record), Record::Numbered(_));
+                names.extend(was_taken.then(|| Record::Unchecked.to_string()));
+                names.extend((came && lacks_ends).then(|| Record::Forgotten("").to_string()));
                 for blocks in rows(old, form, record, *epoch)? {
                     for name in &names {
                         seen.add_blocks(
@@ -82,7 +84,7 @@ fn epochs(old: &Connection, form: Form) -> Result<HashMap<Epoch, OldEpoch>, rusq
         let record = names.get(&record).cloned().unwrap_or(record);
         names.insert(Arc::clone(&record));
         let epoch = epochs.entry(Epoch(row.get(1)?)).or_default();
-        if seen::source_of(&record).is_some() {
+        if Record::source_of(&record).is_some() {
             epoch.grown = epoch.grown.max(row.get(2)?);
             epoch.records.insert(0, record);
         } else {

@@ -13,7 +13,7 @@ use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, params};
 
 use super::sources::{Source, StoredRow, forgotten_until};
-use super::{ANY_ORIGIN, Blocks, FORGOTTEN, SeenBatches, UNCHECKED, VIA, find};
+use super::{ANY_ORIGIN, Blocks, Record, SeenBatches, find};
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
@@ -157,11 +157,16 @@ impl SeenBatches {
             tx.prepare_cached("DELETE FROM seen WHERE epoch = ?1 AND record = ?2 AND first = ?3")?
                 .execute(params![row.epoch.0, row.record, row.first])?;
             self.sources.resize(row.epoch, row.bytes, 0);
-            let last = reached.entry((row.record.trim_start_matches(FORGOTTEN), row.epoch)).or_default();
+            let record = match Record::of(&row.record) {
+                Record::Unchecked => continue,
+                Record::Forgotten(record) => record,
+                _ => &row.record,
+            };
+            let last = reached.entry((record, row.epoch)).or_default();
             *last = row.last.max(*last);
         }
-        for ((record, epoch), last) in reached.into_iter().filter(|((record, _), _)| *record != UNCHECKED) {
-            let note = format!("{FORGOTTEN}{record}");
+        for ((record, epoch), last) in reached {
+            let note = Record::Forgotten(record).to_string();
             let (before, bytes) =
                 find(tx, &note, epoch, 0)?.map_or((0, 0), |(note, bytes)| (note.last, bytes));
             self.write(tx, &note, epoch, &Blocks::complete(0, last.max(before)), bytes)?;
@@ -183,7 +188,9 @@ impl SeenBatches {
 
     /// The sources that belong to none of `nodes`.
     pub(crate) fn sources_besides(&self, nodes: &[String]) -> Vec<Arc<str>> {
-        let is_gone = |name: &&Arc<str>| !nodes.iter().any(|node| node == name.trim_start_matches(VIA));
+        let is_gone = |name: &&Arc<str>| {
+            !nodes.iter().any(|node| [Record::Origin(node), Record::Via(node)].contains(&Record::of(name)))
+        };
         self.sources.all().map(|(name, _)| name).filter(is_gone).cloned().collect()
     }
 
@@ -206,7 +213,7 @@ impl SeenBatches {
         let mut last = tx.prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?;
         let last = last.query_map([], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
         for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
-            seen.write(tx, FORGOTTEN, epoch, &Blocks::complete(0, last), 0)?;
+            seen.write(tx, &Record::Forgotten("").to_string(), epoch, &Blocks::complete(0, last), 0)?;
         }
         note_forgotten(tx, ANY_ORIGIN, latest_possible(tx)?)
     }
@@ -221,7 +228,7 @@ impl SeenBatches {
 
 /// Notes that the spool has forgotten batches of `source` that were accepted up to `until`.
 pub(crate) fn note_forgotten(tx: &Connection, source: &str, until: Wall) -> Result<(), rusqlite::Error> {
-    let origin = if source.starts_with(VIA) { ANY_ORIGIN } else { source };
+    let origin = if Record::of(source).is_via() { ANY_ORIGIN } else { source };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
     tx.prepare_cached(sql)?.execute(params![origin, until.0]).map(drop)
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use forwarder::{Epoch, Period, Wall};
 use rusqlite::Connection;
 
-use super::{ANY_ORIGIN, FORGOTTEN, VIA, contents, row_bytes};
+use super::{ANY_ORIGIN, Record, contents, row_bytes};
 use crate::spool::sqlite::{optional_period, optional_time};
 
 /// All sources that have records.
@@ -91,13 +91,13 @@ impl StoredRow {
 
     /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
     pub(super) fn is_note(&self) -> bool {
-        self.record.starts_with(FORGOTTEN) && self.first == 0
+        matches!(Record::of(&self.record), Record::Forgotten(_)) && self.first == 0
     }
 }
 
 /// The time up to which the spool may have forgotten batches of `source`.
 pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
-    if source.starts_with(VIA) {
+    if Record::of(source).is_via() {
         return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
     }
     let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
@@ -153,7 +153,9 @@ impl Sources {
                 self.insert(epoch, EpochFacts { source, accepted_at, forgotten_until, taken: 0, bytes: 0 });
             }
             // The topology knows the origin by now.
-            (Some(facts), Some(source)) if facts.source.starts_with(VIA) && !source.starts_with(VIA) => {
+            (Some(facts), Some(source))
+                if Record::of(&facts.source).is_via() && !Record::of(source).is_via() =>
+            {
                 if let Some(facts) = self.remove(epoch) {
                     self.insert(epoch, EpochFacts { source: source.into(), ..facts });
                 }

@@ -140,8 +140,12 @@ fn a_busy_source_is_bounded_and_displaces_no_other() {
     assert!(!record.enter("b", 2, 1));
     assert!(!record.enter("a", 1, 29 * 29_999));
     assert!(record.enter("a", 1, 0), "a duplicate may pass");
-    assert_eq!(record.rows(&format!("{FORGOTTEN}a")), 1, "the record knows what it has forgotten");
-    assert_eq!(record.rows(&format!("{FORGOTTEN}b")), 0);
+    assert_eq!(
+        record.rows(&super::Record::Forgotten("a").to_string()),
+        1,
+        "the record knows what it has forgotten"
+    );
+    assert_eq!(record.rows(&super::Record::Forgotten("b").to_string()), 0);
 }
 
 #[test]

@@ -287,7 +287,7 @@ impl Spool {
         let disk_free = disk_free_bytes(&config.dir)
             .map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
         // Space that the spool already takes counts as free. Otherwise each start would find a lower limit.
-        let free_to_us = disk_free + file.held_bytes();
+        let free_to_us = disk_free + file.disk_bytes();
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
         let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
@@ -456,7 +456,7 @@ impl Spool {
         // A disk that is full for a while must not lower a default limit, or `drop_oldest` would drop for it.
         let default = self.config.max_size_bytes.is_none().then_some(self.disk.limits.max_size_bytes);
         let max_size_bytes = config.max_size_bytes.or(default);
-        let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.held_bytes();
+        let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
         SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())
     }
 

@@ -271,7 +271,7 @@ impl ForecastShown {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds: whole(forecast.full_seconds())
                 .filter(|seconds| is_filling && *seconds < FILLS_WITHIN_SECONDS),
-            holds_seconds: whole(forecast.holds_seconds()),
+            holds_seconds: whole(forecast.lasts_seconds()),
             drain_seconds: spool.links.iter().filter_map(|link| drain(&link.name)).collect(),
         }
     }

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_were_held_up_show_no_wrong_clock() {
+    fn frames_that_were_delayed_show_no_wrong_clock() {
         let clocks = Clocks::default();
         clocks.heard("us", at(0).wall, at(0));
         clocks.heard("us", at(1).wall, at(9));

@@ -19,7 +19,7 @@ use replay::Replay;
 /// Batches that one slice changes.
 const CHANGED_AT_ONCE: usize = 200;
 /// Batches that one slice of a dry run looks at.
-const LOOKED_AT_ONCE: usize = 2000;
+const SCANNED_AT_ONCE: usize = 2000;
 /// Batches whose lines one slice reads.
 const READ_AT_ONCE: usize = 50;
 /// Batches that one slice copies. The spool may exceed its limit by so much.
@@ -272,7 +272,7 @@ impl ChangeProgress {
         let Some(row) = schema::link_of_name(db, link)? else { return Ok(Slice::default()) };
         let at_once = match self.is_dry_run {
             true if self.replay.as_ref().is_some_and(Replay::reads_lines) => READ_AT_ONCE,
-            true => LOOKED_AT_ONCE,
+            true => SCANNED_AT_ONCE,
             false if self.replay.is_some() => COPIED_AT_ONCE,
             false => CHANGED_AT_ONCE,
         };

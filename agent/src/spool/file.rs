@@ -307,7 +307,7 @@ impl SpoolFile {
     }
 
     /// Disk space that the spool takes, including the reserve.
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(super) fn disk_bytes(&self) -> u64 {
         let reserve = fs::metadata(self.reserve()).map_or(0, |file| file.len());
         self.database_bytes() + self.wal_bytes() + reserve
     }

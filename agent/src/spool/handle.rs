@@ -112,7 +112,7 @@ impl Entry {
     }
 }
 
-/// The right to append one batch without waiting. A sealed batch holds the lines of many senders, so a
+/// The right to append one batch without waiting. A sealed batch has the lines of many senders, so a
 /// cancelled task must not drop it half-way.
 #[derive(Debug)]
 pub struct Slot {
@@ -123,7 +123,7 @@ pub struct Slot {
 
 /// Counts one batch that is not committed yet.
 #[derive(Debug)]
-struct Uncommitted(#[expect(dead_code, reason = "held until the batch is committed")] OwnedSemaphorePermit);
+struct Uncommitted(#[expect(dead_code, reason = "kept until the batch is committed")] OwnedSemaphorePermit);
 
 /// Makes sure that the senders of a commit get a result. If it is dropped without one, it tells them that the
 /// spool is closed, so that nobody waits for ever.
@@ -143,7 +143,7 @@ impl Drop for CommitGuard {
 pub struct SpoolClosed;
 
 /// Work on the spool between two transactions. Its error is treated like that of a transaction.
-type Look = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
+type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
 enum Command {
     Append {
@@ -153,8 +153,8 @@ enum Command {
     },
     /// Wakes the thread, because there are acks to write or a lease request can be answered.
     Nudge,
-    Look(Look),
-    /// Time to look after the file.
+    Work(Work),
+    /// Time for the upkeep of the file.
     Tick,
     /// Take no further commands.
     Close,
@@ -201,7 +201,7 @@ impl SpoolHandle {
         let links = self.attempt(move |spool| spool.reconfigure(config, &running).map(|()| Links::of(spool)));
         let Some(links) = links.await? else { return Ok(None) };
         // The thread tells the new queues before it answers the next command.
-        self.look(|_| ()).await?;
+        self.inspect(|_| ()).await?;
         Ok(Some(Self { links, ..self.clone() }))
     }
 
@@ -280,12 +280,12 @@ impl SpoolHandle {
         self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
     }
 
-    /// Runs `look` on the spool between two transactions.
-    pub async fn look<T: Send + 'static>(
+    /// Runs `work` on the spool between two transactions.
+    pub async fn inspect<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&mut Spool) -> T + Send + 'static,
+        work: impl FnOnce(&mut Spool) -> T + Send + 'static,
     ) -> Result<T, SpoolClosed> {
-        self.attempt(|spool| Ok(look(spool))).await?.ok_or(SpoolClosed)
+        self.attempt(|spool| Ok(work(spool))).await?.ok_or(SpoolClosed)
     }
 
     /// Reads from the spool between two transactions. If the file turns out to be corrupt, the spool thread
@@ -315,7 +315,7 @@ impl SpoolHandle {
     ) -> Result<Option<T>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
         let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
-        self.send(Command::Look(work)).await?;
+        self.send(Command::Work(work)).await?;
         Ok(answer.await.ok())
     }
 
@@ -327,7 +327,7 @@ impl SpoolHandle {
     /// Makes a change for an operator, slice by slice. Between two slices, producers and links have their
     /// turn. If the future is dropped, the change ends after the present slice.
     pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
-        let (begun, epoch) = self.look(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
+        let (begun, epoch) = self.inspect(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
         let mut progress = begun?;
         let mut is_retried = false;
         loop {
@@ -348,7 +348,7 @@ impl SpoolHandle {
         }
     }
 
-    /// Lets the spool look after its file. Call it about once a second.
+    /// Lets the spool do the upkeep of its file. Call it about once a second.
     pub async fn tick(&self) -> Result<(), SpoolClosed> {
         self.send(Command::Tick).await
     }

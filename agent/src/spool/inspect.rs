@@ -53,7 +53,7 @@ pub struct DeadLetter {
     pub hint: Option<&'static str>,
 }
 
-/// A batch that a spool holds.
+/// A batch that a spool keeps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBatch {
     /// Its number.

@@ -594,7 +594,7 @@ impl LinkLeases {
     }
 
     /// The number of rows that are read ahead, leased, given back or resting. `None` if others wait, too.
-    pub(super) fn held_rows(&self) -> Option<u64> {
+    pub(super) fn known_rows(&self) -> Option<u64> {
         let table = self.table.lock();
         let is_through = |lane| table.cursor(lane) >= table.end_of(lane, self.last_committed());
         let are_through = table.late.is_empty() && is_through(Lane::Backlog) && is_through(self.newest_lane);

@@ -139,7 +139,7 @@ impl Report {
 }
 
 impl LinkReport {
-    /// Metrics that the spool still holds for this link although the topology no longer has it.
+    /// Metrics that the spool still keeps for this link although the topology no longer has it.
     pub fn orphaned_lines(&self) -> i64 {
         if self.is_configured { 0 } else { self.backlog.lines + self.aside.lines }
     }

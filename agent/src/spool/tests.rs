@@ -180,13 +180,13 @@ async fn a_verdict_does_not_wait_for_room_in_the_queue() {
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         let lease = source.lease().await.unwrap();
         let (open, gate) = std::sync::mpsc::sync_channel::<()>(1);
-        let mut looking = Box::pin(handle.look(move |_| gate.recv().unwrap()));
-        assert!((&mut looking).now_or_never().is_none());
+        let mut inspecting = Box::pin(handle.inspect(move |_| gate.recv().unwrap()));
+        assert!((&mut inspecting).now_or_never().is_none());
         while unconstrained(handle.tick()).now_or_never().is_some() {}
         source.set_aside(lease, "cut off").now_or_never().unwrap().unwrap();
         open.send(()).unwrap();
-        looking.await.unwrap();
-        let aside = handle.look(|spool| spool.report().unwrap().links[0].aside.lines).await.unwrap();
+        inspecting.await.unwrap();
+        let aside = handle.inspect(|spool| spool.report().unwrap().links[0].aside.lines).await.unwrap();
         assert_eq!(aside, 1);
     })
     .await;
@@ -207,7 +207,7 @@ fn a_drained_file_shrinks() {
     let rest = first.last + 1..=4000;
     spool.transact(|transaction| transaction.settle(0, rest, &Verdict::Delivered)).unwrap();
     for _ in 0..2 {
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
     }
     let (pages, free) = schema::page_counts(&spool.db).unwrap();
     assert!(
@@ -230,11 +230,11 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
     spool.db.execute("DELETE FROM body", []).unwrap();
     let pages = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0;
     let before = pages(&spool);
-    spool.look_after(at(0), || true).unwrap();
+    spool.tick(at(0), || true).unwrap();
     assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
     while pages(&spool) > upkeep::FREE_PAGES_KEPT {
         let before = pages(&spool);
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
         assert!(pages(&spool) < before);
     }
 }
@@ -250,7 +250,7 @@ fn the_file_of_a_busy_spool_shrinks_too() {
     while pages > upkeep::REWRITE_FILE_PAGES_MAX {
         let sealed = compressors.seal(raw(&faults::noise(1)), 0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-        spool.look_after(at(0), || true).unwrap();
+        spool.tick(at(0), || true).unwrap();
         let left = schema::page_counts(&spool.db).unwrap().0;
         assert!(left < pages, "{left} of {pages}");
         pages = left;
@@ -270,7 +270,7 @@ async fn verdicts_share_a_commit_and_are_written_before_any_read() {
         count.unwrap().parse::<usize>().unwrap()
     };
     let delivered =
-        async || handle.look(|spool| spool.report().unwrap().links[0].delivered.lines).await.unwrap();
+        async || handle.inspect(|spool| spool.report().unwrap().links[0].delivered.lines).await.unwrap();
 
     let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
     let mut leases = Vec::new();

@@ -550,7 +550,7 @@ impl<'a> SpoolTransaction<'a> {
     /// their own.
     pub fn drop_excess(&mut self, excess_bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
         let bytes @ 1.. = i64::try_from(excess_bytes).unwrap_or(i64::MAX) else { return Ok(()) };
-        // Links that are no longer configured hold backlogs, too.
+        // Links that are no longer configured have backlogs, too.
         let links = schema::link_rows(self.tx)?;
         let mut freed = self.drop_held(&links, |dropped, _| dropped.bytes < bytes)?.bytes;
         for (leased_too, aside_too) in [(false, false), (true, false), (true, true)] {

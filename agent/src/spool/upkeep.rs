@@ -1,4 +1,4 @@
-//! Looks after the spool's file. It measures the disk usage, and returns space that the spool does not need.
+//! The upkeep of the spool's file. It measures the disk usage, and returns space that the spool does not need.
 //!
 //! Held batches lie in the spool's own room. They go first when that room is needed, so they never make the spool
 //! full. Deleting them is no loss.
@@ -54,7 +54,7 @@ const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
 /// How long the batches of a link that is gone stay, if the file does not know its `hold`.
 const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Notes for the next [`Spool::look_after`].
+/// Notes for the next [`Spool::tick`].
 #[derive(Default)]
 pub(super) struct Upkeep {
     pub(super) freshness: Freshness,
@@ -241,29 +241,25 @@ impl Spool {
         Ok(())
     }
 
-    /// Looks after the file. Call it about once a second. It takes the reserve again once there is room, and
+    /// Does the upkeep of the file. Call it about once a second. It takes the reserve again once there is room, and
     /// empties a write-ahead log that fills the spool. It returns free pages to the disk, and most of them
     /// after an idle second, together with an overlong log. `is_wanted` tells whether other work waits.
-    pub(crate) fn look_after(
-        &mut self,
-        reading: Reading,
-        is_wanted: impl Fn() -> bool,
-    ) -> Result<(), SpoolError> {
+    pub(crate) fn tick(&mut self, reading: Reading, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
         let now = reading.wall;
         if self.is_without_file() {
             return self.make_file(now);
         }
-        self.look_for_room()?;
+        self.regain_room()?;
         self.move_borders();
         self.put_back_if_gone(now)?;
         self.find_damaged_set_aside()?;
         self.drop_damaged(now)?;
         self.find_hidden_batches()?;
-        self.look_for_setback(now)?;
-        self.look_after_set_aside(now)?;
+        self.detect_setback(now)?;
+        self.tick_set_aside(now)?;
         self.drop_expired(reading)?;
-        self.look_after_held(reading)?;
-        self.look_after_records()?;
+        self.trim_held(reading)?;
+        self.trim_records()?;
         self.make_room_for_idle_links(now)?;
         let is_idle = !std::mem::take(&mut self.upkeep.was_used);
         if is_idle {
@@ -303,8 +299,8 @@ impl Spool {
             return Ok(());
         }
         for link in &self.links {
-            let Some(held) = link.leases.held_rows() else { continue };
-            if tally::amount(&self.db, link.row, Account::Backlog)?.batches > held.cast_signed() {
+            let Some(known) = link.leases.known_rows() else { continue };
+            if tally::amount(&self.db, link.row, Account::Backlog)?.batches > known.cast_signed() {
                 return Err(schema::corrupt("some batches of the backlog cannot be found").into());
             }
         }
@@ -427,7 +423,7 @@ impl Spool {
 
     /// Deletes the held batches that are beyond the time or the size that their link allows, or that take room from
     /// others. Call it about once a second.
-    pub(crate) fn look_after_held(&mut self, now: Reading) -> Result<(), SpoolError> {
+    pub(crate) fn trim_held(&mut self, now: Reading) -> Result<(), SpoolError> {
         if self.disk.usage.held_bytes == 0 {
             return Ok(());
         }

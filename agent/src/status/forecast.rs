@@ -115,7 +115,7 @@ impl Forecast {
 
     /// Seconds for which an empty spool could keep everything that comes, at the average rate of the last day.
     /// Infinite if nothing comes.
-    pub(crate) fn holds_seconds(&self) -> f64 {
+    pub(crate) fn lasts_seconds(&self) -> f64 {
         match self.accepted_bytes.per_second() {
             0.0 => f64::INFINITY,
             rate => (self.used_bytes.amount + self.room_bytes) / rate,
@@ -209,13 +209,13 @@ mod tests {
     #[test]
     fn the_spool_lasts_as_long_as_the_average_rate_of_the_day_allows() {
         let mut forecast = Forecast::default();
-        assert_eq!(forecast.holds_seconds(), f64::INFINITY);
+        assert_eq!(forecast.lasts_seconds(), f64::INFINITY);
         for second in 0..=600 {
             // All comes in the first minute.
             let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
             forecast.take(&Report { accepted, ..report(0, 0) }, [], Steady(second * 1000));
         }
-        assert!(is_about(forecast.holds_seconds(), 10_000.0), "{}", forecast.holds_seconds());
+        assert!(is_about(forecast.lasts_seconds(), 10_000.0), "{}", forecast.lasts_seconds());
     }
 
     #[test]

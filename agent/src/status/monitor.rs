@@ -52,7 +52,7 @@ struct Inner {
     watched: Mutex<Arc<Watched>>,
     recent: Mutex<Recent>,
     clock: Clock,
-    /// Held by the thread that reads the records, also if its client has left.
+    /// Locked by the thread that reads the records, also if its client has left.
     reading_numbers: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -344,7 +344,7 @@ impl Monitor {
     /// Which batch numbers are where, as JSON. Reads the file beside the spool thread, because that takes a second for a million batches.
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
         let (node, dir) =
-            (self.watched().node.clone(), self.0.spool.look(|spool| spool.dir().to_owned()).await?);
+            (self.watched().node.clone(), self.0.spool.inspect(|spool| spool.dir().to_owned()).await?);
         let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,

@@ -38,17 +38,17 @@ pub(crate) struct Usage {
 
 impl SpoolLimits {
     /// Computes the limits. Without a declared size the limit is 4 GiB, but at most half of the free disk
-    /// space. It is never less than the `held_bytes` that the spool takes already. So a restart on a disk
+    /// space. It is never less than the `taken_bytes` that the spool takes already. So a restart on a disk
     /// that others have filled drops nothing.
     pub(crate) fn new(
         max_size_bytes: Option<u64>,
         when_full: WhenFull,
         disk_free_bytes: u64,
-        held_bytes: u64,
+        taken_bytes: u64,
     ) -> Self {
         let max_size_bytes = max_size_bytes.unwrap_or_else(|| {
             let usual = SPOOL_BYTES_DEFAULT.min(disk_free_bytes / 2);
-            usual.max(held_bytes + MARGIN_BYTES.min(held_bytes / 6) + 2 * log_bytes(held_bytes))
+            usual.max(taken_bytes + MARGIN_BYTES.min(taken_bytes / 6) + 2 * log_bytes(taken_bytes))
         });
         Self {
             max_size_bytes,

@@ -50,18 +50,18 @@ impl Reserve {
 
     /// Gives the file its whole size, or else the least one, if the disk has room for twice as much.
     pub(crate) fn grow(&mut self) {
-        let held = self.held_bytes();
-        let room = held + disk_free_bytes(&self.path).unwrap_or(0);
-        let least = held.max(LEAST_BYTES.min(self.bytes));
+        let present = self.allocated_bytes();
+        let room = present + disk_free_bytes(&self.path).unwrap_or(0);
+        let least = present.max(LEAST_BYTES.min(self.bytes));
         let Some(bytes) = [self.bytes, least].into_iter().find(|bytes| room >= 2 * bytes) else { return };
-        if bytes != held {
+        if bytes != present {
             drop(self.allocate(bytes, if self.is_quota { 2 * bytes } else { bytes }));
         }
     }
 
     /// Deletes the file because the disk is full, so that the spool can use the room.
     pub(crate) fn release(&mut self) -> io::Result<()> {
-        self.left_bytes = self.held_bytes().min(self.bytes.saturating_sub(2 * SPARE_BYTES));
+        self.left_bytes = self.allocated_bytes().min(self.bytes.saturating_sub(2 * SPARE_BYTES));
         self.is_quota = disk_free_bytes(&self.path).is_ok_and(|free| free >= self.bytes * 2);
         self.delete()
     }
@@ -92,7 +92,7 @@ impl Reserve {
         if lacks_inodes(&self.path) { Ok(()) } else { self.allocate(bytes, bytes) }
     }
 
-    fn held_bytes(&self) -> u64 {
+    fn allocated_bytes(&self) -> u64 {
         fs::metadata(&self.path)
             .ok()
             .filter(|file| is_allocated(file) || file.len() == self.given_bytes)
@@ -101,13 +101,13 @@ impl Reserve {
 
     /// Gives the file `bytes` if there is room for `attempted`. After an error it has its old size.
     fn allocate(&mut self, bytes: u64, attempted: u64) -> io::Result<()> {
-        let held = self.held_bytes();
+        let present = self.allocated_bytes();
         let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
         let allocated = match fallocate(&file, FallocateFlags::empty(), 0, attempted) {
             Ok(()) | Err(Errno::OPNOTSUPP) => file.set_len(bytes).and_then(|()| occupy(&file)),
             Err(errno) => Err(errno.into()),
         };
-        allocated.and_then(|()| file.sync_all()).inspect_err(|_| drop(file.set_len(held)))?;
+        allocated.and_then(|()| file.sync_all()).inspect_err(|_| drop(file.set_len(present)))?;
         self.given_bytes = bytes;
         Ok(())
     }
@@ -165,7 +165,7 @@ mod tests {
         assert!(found.len() == BYTES && is_allocated(&found));
 
         empty_promise(&path, BYTES);
-        assert_eq!(Reserve::take(path.clone(), BYTES).held_bytes(), BYTES);
+        assert_eq!(Reserve::take(path.clone(), BYTES).allocated_bytes(), BYTES);
         assert!(
             is_allocated(&fs::metadata(&path).unwrap()),
             "an existing file without allocated space is not enough"

@@ -40,7 +40,7 @@ impl Disk {
 
 impl Spool {
     /// Gives up the reserve because the disk is full, so that confirm, delete and checkpoint succeed. The
-    /// spool takes nothing more until [`Spool::look_for_room`] finds room.
+    /// spool takes nothing more until [`Spool::regain_room`] finds room.
     pub(crate) fn give_up_reserve(&mut self) {
         if !std::mem::replace(&mut self.disk.is_full, true) {
             log_full_disk(self.disk.reserve.release(), &self.config);
@@ -79,7 +79,7 @@ impl Spool {
     }
 
     /// Uses the room that the disk has by now: first for metrics, then for the whole reserve and a higher default limit.
-    pub(crate) fn look_for_room(&mut self) -> Result<(), SpoolError> {
+    pub(crate) fn regain_room(&mut self) -> Result<(), SpoolError> {
         if self.disk.is_full {
             // Only a checkpoint cuts returned pages off the file, and without new batches no commit brings one.
             drop(checkpoint(&self.db, "PASSIVE"));
@@ -106,7 +106,7 @@ impl Spool {
     fn raise_default_limit(&mut self, free: u64) -> Result<(), SpoolError> {
         let (config, disk) = (&self.config, &mut self.disk);
         let limits =
-            SpoolLimits::new(config.max_size_bytes, config.when_full, free + disk.file.held_bytes(), 0);
+            SpoolLimits::new(config.max_size_bytes, config.when_full, free + disk.file.disk_bytes(), 0);
         // The limit does not follow small changes, so that its gauge stands still.
         if limits.max_size_bytes.saturating_sub(disk.limits.max_size_bytes) > disk.limits.max_size_bytes / 4 {
             schema::set_up(&mut self.db, limits.log_bytes())?;

@@ -181,13 +181,13 @@ impl SpoolThread {
         }
         for command in group.after {
             let done = match command {
-                Command::Look(look) => {
-                    let done = look(&mut self.spool);
+                Command::Work(work) => {
+                    let done = work(&mut self.spool);
                     self.tell_full();
                     done
                 }
                 Command::Tick => {
-                    let done = self.spool.look_after(self.clock.read(), || !self.inbox.is_empty());
+                    let done = self.spool.tick(self.clock.read(), || !self.inbox.is_empty());
                     self.tell_full();
                     done
                 }
@@ -210,15 +210,14 @@ impl SpoolThread {
 
     /// Whether the acks of `group` must be written now.
     fn are_acks_due(&self, group: &Group) -> bool {
-        let is_looked_at =
-            group.after.iter().any(|command| matches!(command, Command::Look(_) | Command::Tick));
+        let is_read = group.after.iter().any(|command| matches!(command, Command::Work(_) | Command::Tick));
         let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
         // If room is scarce, delivered batches are deleted first.
         let wants_room = self.spool.drops_oldest() || self.full.borrow().any();
         let is_urgent = |(link, ..): &Ack| {
             link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
         };
-        is_looked_at || wants_room || group.acks.len() >= enough || group.acks.iter().any(is_urgent)
+        is_read || wants_room || group.acks.len() >= enough || group.acks.iter().any(is_urgent)
     }
 
     /// Writes a group and answers its callers. If that fails and the thread can recover, it refuses the new
@@ -382,7 +381,7 @@ impl SpoolThread {
             }
             SpoolError::Corrupt(cause) => {
                 self.spool.replace_corrupt(self.clock.now(), cause)?;
-                self.spool.look_for_setback(self.clock.now()).or_else(|error| self.recover(error))
+                self.spool.detect_setback(self.clock.now()).or_else(|error| self.recover(error))
             }
             SpoolError::Fatal(_) | SpoolError::Open(_) => Err(error),
         }

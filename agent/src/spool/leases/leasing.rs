@@ -67,11 +67,11 @@ impl Spool {
         }
         let span = self.links[link].leases.next_span(lane);
         // The table forgets a lease that was given back, so all of its rows must go.
-        let mut portion = LeaseReply::new(if span.is_given_back() { usize::MAX } else { bytes_max });
-        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut portion) {
-            self.read_waiting(link, &span, &mut portion)?;
+        let mut reply = LeaseReply::new(if span.is_given_back() { usize::MAX } else { bytes_max });
+        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut reply) {
+            self.read_waiting(link, &span, &mut reply)?;
         }
-        let mut leased = portion.into_leased();
+        let mut leased = reply.into_leased();
         let sent_in = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
         let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
         labels.for_each(|label| label.lane = sent_in);
@@ -101,7 +101,7 @@ impl Spool {
         self.in_memory.recent = RecentBatches::default();
     }
 
-    fn read_waiting(&mut self, link: usize, span: &Span, portion: &mut LeaseReply) -> Result<(), SpoolError> {
+    fn read_waiting(&mut self, link: usize, span: &Span, reply: &mut LeaseReply) -> Result<(), SpoolError> {
         let mut statement = self.db.prepare_cached(schema::LEASE)?;
         let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
         let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
@@ -114,7 +114,7 @@ impl Spool {
                 self.in_memory.damaged.insert(id);
                 continue;
             };
-            if !portion.add(id, batch) {
+            if !reply.add(id, batch) {
                 break;
             }
         }

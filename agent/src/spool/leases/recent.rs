@@ -66,14 +66,14 @@ impl RecentBatches {
         }
     }
 
-    /// Adds to `portion` the batches in `span` that wait for link number `link`. Returns false if some of
+    /// Adds to `reply` the batches in `span` that wait for link number `link`. Returns false if some of
     /// them may no longer be in memory.
     pub(crate) fn lease(
         &self,
         link: usize,
         link_sets: &[LinkSet],
         span: &Span,
-        portion: &mut LeaseReply,
+        reply: &mut LeaseReply,
     ) -> bool {
         let from = *span.rows.start();
         if !span.is_open_ended() || from < self.first {
@@ -86,7 +86,7 @@ impl RecentBatches {
         };
         let skipped = self.batches.partition_point(|recent| recent.id < from);
         let mut waiting = self.batches.range(skipped..).filter(is_waiting);
-        while waiting.next().is_some_and(|recent| portion.add(recent.id, recent.batch.clone())) {}
+        while waiting.next().is_some_and(|recent| reply.add(recent.id, recent.batch.clone())) {}
         true
     }
 

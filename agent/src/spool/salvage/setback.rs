@@ -13,7 +13,7 @@ impl Spool {
     pub(in crate::spool) fn note_damaged_log(&mut self, now: Wall) {
         self.upkeep.was_log_damaged = true;
         // After an error, the next tick tries again.
-        if self.look_for_setback(now).is_ok() {
+        if self.detect_setback(now).is_ok() {
             // The next start must not find the same damage.
             drop(checkpoint(&self.db, "TRUNCATE"));
         }
@@ -21,7 +21,7 @@ impl Spool {
 
     /// Lists a loss if the file has accepted fewer lines than this process has seen. Its size is unknown, because the
     /// links may have delivered these lines.
-    pub(in crate::spool) fn look_for_setback(&mut self, now: Wall) -> Result<(), SpoolError> {
+    pub(in crate::spool) fn detect_setback(&mut self, now: Wall) -> Result<(), SpoolError> {
         let sql = "SELECT coalesce(sum(lines), 0), coalesce(max(reason = 'salvage'), 0) FROM tally
                    WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
         let (lines, are_tallies_damaged): (i64, bool) =

@@ -51,7 +51,7 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     answer(&mut spool, &tried[0], &Verdict::Delivered);
     answer(&mut spool, &tried[1], &Verdict::SetAside("damaged".to_owned()));
     assert_eq!(counters(&spool), (0, 3, 1));
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert_eq!(counters(&spool), (2, 1, 1));
     let followers = spool
         .lease(0, Lane::Backlog, 1 << 20)
@@ -129,7 +129,7 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
         let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
         answer(&mut spool, &leased, &Verdict::Delivered);
     }
-    spool.look_after(at(0), || false).expect("the file is healthy");
+    spool.tick(at(0), || false).expect("the file is healthy");
     assert_eq!(counters(&spool), (0, 0, 2));
 }
 
@@ -151,7 +151,7 @@ async fn a_batch_refused_again_holds_up_no_other_and_is_not_retried_each_second(
 
     let mut sent_again = 0;
     for _ in 0..10 {
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
         while let Some(leased) = spool.lease(0, Lane::Backlog, 1).unwrap().into_iter().next() {
             answer(&mut spool, &leased, &refused);
             sent_again += 1;
@@ -195,7 +195,7 @@ fn a_spool_that_refuses_drops_no_set_aside_batches() {
     let mut batches = 0;
     while !spool.is_full() {
         set_aside(&mut spool, &noise(batches), "loop");
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
         batches += 1;
     }
     let link = &spool.report().unwrap().links[0];
@@ -215,10 +215,10 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
         set_aside(&mut spool, &noise(number), "loop");
         assert!(!spool.is_full());
         if number % 50 == 0 {
-            spool.look_after(at(0), || false).unwrap();
+            spool.tick(at(0), || false).unwrap();
         }
     }
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     let link = &spool.report().unwrap().links[0];
     let kept = u64::try_from(link.aside.bytes).unwrap();
     assert!((limit / 2..=limit + limit / 8).contains(&kept), "{kept}");

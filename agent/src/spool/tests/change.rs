@@ -257,5 +257,5 @@ fn small_leases_are_read_ahead_by_the_thousand() {
             keys.for_each(|key| leases.release(key));
         }
     }
-    assert_eq!(spool.links[0].leases.held_rows(), Some(0));
+    assert_eq!(spool.links[0].leases.known_rows(), Some(0));
 }

@@ -24,7 +24,7 @@ async fn drained(spool: Spool) -> usize {
     with_spool_thread(spool, async |handle| {
         let mut lines = BTreeSet::new();
         for _ in 0..5 {
-            while handle.look(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+            while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
             loop {
                 let leased = handle.read(lease).await.unwrap().unwrap();
                 if leased.is_empty() {
@@ -113,10 +113,10 @@ fn a_deleted_file_is_written_again() {
     // The agent must not stop while the file cannot be written, because it has the only copy.
     let in_the_way = dir.path().join("spool.db.new/");
     fs::create_dir(&in_the_way).unwrap();
-    spool.look_after(at(7), || false).unwrap();
+    spool.tick(at(7), || false).unwrap();
     fs::remove_dir(&in_the_way).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"another file");
-    spool.look_after(at(7), || false).unwrap();
+    spool.tick(at(7), || false).unwrap();
     append_now(&mut spool, "c 1 1\n");
     drop(spool);
     assert_eq!(fs::read(dir.path().join("spool.db.replaced-7")).unwrap(), b"another file");
@@ -133,7 +133,7 @@ fn a_deleted_directory_is_locked_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     fs::remove_dir_all(dir.path()).unwrap();
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert!(matches!(Spool::open(config(dir.path()), Wall(0)), Err(OpenError::Owned { .. })));
 }
 
@@ -193,7 +193,7 @@ fn a_damaged_batch_that_a_released_version_has_set_aside_is_a_loss() {
         .unwrap();
     drop(spool);
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert_eq!(fates(&spool), [[1, 1, 0], [1, 0, 1]]);
 }
 

@@ -290,7 +290,7 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_verdict_is_written
 
 /// Drains the first link to the end and returns the lines that it got.
 async fn drain(handle: &SpoolHandle) -> String {
-    while handle.look(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
+    while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
     let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
     let mut drained = String::new();
     while handle.has_waiting(0) || !drained.contains("after.the.damage") {

@@ -39,11 +39,15 @@ async fn a_full_disk_refuses_new_batches_and_the_backlog_still_drains() {
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
         assert_eq!(lines_of(&lease), "kept 1 1\n");
         handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
-        let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!((report.links[0].backlog.lines, report.links[0].delivered.lines), (0, 1));
 
         // Lets the file grow again. The disk itself was never full here.
-        handle.look(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap().unwrap();
+        handle
+            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+            .await
+            .unwrap()
+            .unwrap();
         handle.tick().await.unwrap();
         handle.room(DEFAULT_QUEUE).await;
         assert_eq!(try_append(&handle, &noise(2)).await, Ok(()));
@@ -67,7 +71,11 @@ async fn after_a_failed_commit_the_spool_takes_no_later_batch_of_that_session() 
             commit.settled().await
         };
         assert_eq!(append_in_chain(noise(1)).await, Err(CommitError::Full));
-        handle.look(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap().unwrap();
+        handle
+            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+            .await
+            .unwrap()
+            .unwrap();
         handle.tick().await.unwrap();
         handle.room(DEFAULT_QUEUE).await;
         assert_eq!(append_in_chain(noise(2)).await, Err(CommitError::Full));
@@ -93,16 +101,20 @@ async fn losses_over_udp_are_listed_once_a_full_disk_has_room() {
     fill_the_list(&spool);
     with_spool_thread(spool, async |handle| {
         let lost = async || {
-            let losses = handle.look(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
+            let losses = handle.inspect(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
             losses.into_iter().filter(|loss| loss.reason == "spool_full").collect::<Vec<_>>()
         };
         handle.lose(DropReason::SpoolFull, 2, Wall(1000));
         assert_eq!(lost().await, []);
         handle.lose(DropReason::SpoolFull, 3, Wall(3000));
-        handle.look(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20)).await.unwrap().unwrap();
+        handle
+            .inspect(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+            .await
+            .unwrap()
+            .unwrap();
         let [loss] = &lost().await[..] else { panic!("one loss") };
         assert_eq!((loss.lines, loss.accepted_first_ms, loss.accepted_last_ms), (5, Wall(1000), Wall(3000)));
-        let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert_eq!(report.dropped[&DropReason::SpoolFull].lines, 5);
     })
     .await;
@@ -141,10 +153,10 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
         }
     }
     // The first call clears the mark that the spool was used. The second call finds it idle.
-    (0..2).for_each(|_| spool.look_after(at(0), || false).unwrap());
+    (0..2).for_each(|_| spool.tick(at(0), || false).unwrap());
     assert!(spool.is_full(), "the log stays while a reader needs it");
     drop(snapshot);
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert!(!spool.is_full());
 }
 
@@ -178,10 +190,10 @@ fn a_reader_of_the_file_causes_refusals_and_no_drops() {
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.backlog.batches, link.dropped_lines()), (BACKLOG, 0));
 
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert!(spool.is_full() && spool.disk.reader_warnings.recovered(tokio::time::Instant::now()).is_some());
     drop(snapshot);
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert!(!spool.is_full());
 }
 
@@ -207,12 +219,12 @@ async fn confirmations_cause_no_drops() {
     with_spool_thread(spool, async |handle| {
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
         handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
-        let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         let link = &report.links[0];
         assert!(link.delivered.batches > 0);
         assert_eq!(link.dropped(DropReason::SpoolLimit).batches, 0);
         assert_eq!(try_append(&handle, &noise(1001)).await, Ok(()));
-        let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
+        let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
         assert!(
             report.links[0].dropped(DropReason::SpoolLimit).batches > 0,
             "the incoming batch causes drops"
@@ -234,14 +246,14 @@ async fn a_full_queue_stops_no_other_queue() {
     with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
         assert_eq!(*handle.full().among(&queues), [false, false]);
         append(&handle, "a 1 1\n").await;
-        handle.look(|_| ()).await.unwrap();
+        handle.inspect(|_| ()).await.unwrap();
         assert_eq!(*handle.full().among(&queues), [true, false]);
         assert!(!handle.full().all(), "the spool still takes batches for the other queue");
         handle.room(&queues[1]).await;
 
         let lease = SpoolSource::new(handle.clone(), 0, Lane::Backlog).lease().await.unwrap();
         handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
-        handle.look(|_| ()).await.unwrap();
+        handle.inspect(|_| ()).await.unwrap();
         handle.room(DEFAULT_QUEUE).await;
     })
     .await;
@@ -256,6 +268,6 @@ fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
     assert!(spool.disk.file.database_bytes() > 1_000_000);
     spool.db.execute_batch("DROP TABLE drained").unwrap();
     spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
-    spool.look_for_room().unwrap();
+    spool.regain_room().unwrap();
     assert!(spool.disk.file.database_bytes() < 500_000);
 }

@@ -179,7 +179,7 @@ fn a_renamed_link_still_holds_its_batches() {
     drop(spool);
     config.links[0].name = "graphite-2".to_owned();
     let mut spool = Spool::open(config, Wall(0)).unwrap();
-    spool.look_after(at(1000), || false).unwrap();
+    spool.tick(at(1000), || false).unwrap();
     assert_eq!(replay(&mut spool, (0, 0), None)[0].lines, 3);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0).lines().count(), 3);
 }
@@ -195,7 +195,7 @@ fn a_new_link_without_hold_keeps_what_it_takes_over_for_the_old_time() {
     config.links[0].name = "graphite-2".to_owned();
     for (now_ms, held) in [(1000, 3), (HOUR_MS, 3), (HOUR_MS + 1, 0)] {
         let mut spool = Spool::open(config.clone(), Wall(now_ms)).unwrap();
-        spool.look_after(at(now_ms), || false).unwrap();
+        spool.tick(at(now_ms), || false).unwrap();
         assert_eq!(counts(&spool, 0), [held, 0, 3], "at {now_ms} ms");
     }
 }
@@ -212,7 +212,7 @@ fn a_link_that_the_topology_gets_back_still_holds_its_batches() {
     with_one.links.remove(0);
     with_one.link_sets = vec![LinkSet { queue: 0, links: vec![0] }];
     let mut spool = Spool::open(with_one, Wall(0)).unwrap();
-    spool.look_after(at(1000), || false).unwrap();
+    spool.tick(at(1000), || false).unwrap();
     drop(spool);
     assert!(!Inspection::open(dir.path()).unwrap().held().unwrap()[0].is_declared);
     assert_eq!(counts(&Spool::open(with_both, Wall(0)).unwrap(), 0), [3, 0, 3]);
@@ -243,7 +243,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
         deliver(&mut spool, 0, Lane::Backlog, at_ms);
     }
     let held = |spool: &mut Spool, now_ms| {
-        spool.look_after(at(now_ms), || false).unwrap();
+        spool.tick(at(now_ms), || false).unwrap();
         spool.report().unwrap().links[0].held
     };
     spool.measure();
@@ -278,7 +278,7 @@ async fn held_batches_never_fill_the_spool() {
                 handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();
                 assert!(!handle.full().all(), "after {number} batches");
             }
-            let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
+            let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
             assert!(report.links[0].held.batches > 100, "{:?}", report.links[0].held);
             assert!(report.used_bytes < 4 << 20, "{} bytes", report.used_bytes);
             assert_eq!(report.links[0].dropped_lines(), 0);
@@ -328,10 +328,10 @@ fn a_full_disk_gets_the_room_of_held_batches() {
     deliver(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
     spool.measure();
-    spool.look_after_held(at(0)).unwrap();
+    spool.trim_held(at(0)).unwrap();
     assert_eq!(counts(&spool, 0), [5, 2, 5]);
     spool.disk.is_full = true;
-    spool.look_after_held(at(0)).unwrap();
+    spool.trim_held(at(0)).unwrap();
     assert_eq!(counts(&spool, 0), [0, 2, 5]);
 }
 
@@ -453,7 +453,7 @@ fn a_jump_of_the_clock_does_not_shorten_a_hold() {
     append_now(&mut spool, "a 1 1\n");
     deliver(&mut spool, 0, Lane::Backlog, 0);
     for (passed_seconds, now_ms, held) in [(0, 0, 1), (1, 5 * HOUR_MS, 1), (3601, 6 * HOUR_MS, 0)] {
-        spool.look_after(stepped(passed_seconds, now_ms), || false).unwrap();
+        spool.tick(stepped(passed_seconds, now_ms), || false).unwrap();
         assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
     }
 }
@@ -466,10 +466,10 @@ fn a_reload_does_not_forget_a_jump_of_the_clock() {
         let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
         append_now(&mut spool, "a 1 1\n");
         deliver(&mut spool, 0, Lane::Backlog, 0);
-        [0, before_ms].into_iter().for_each(|now_ms| spool.look_after(stepped(0, now_ms), || false).unwrap());
+        [0, before_ms].into_iter().for_each(|now_ms| spool.tick(stepped(0, now_ms), || false).unwrap());
         for (passed_seconds, now_ms, held) in [(0, 5 * HOUR_MS, 1), (3600, 6 * HOUR_MS, 0)] {
             spool.reconfigure(holding(config(dir.path())), &[]).unwrap();
-            spool.look_after(stepped(passed_seconds, now_ms), || false).unwrap();
+            spool.tick(stepped(passed_seconds, now_ms), || false).unwrap();
             assert_eq!(counts(&spool, 0)[0], held, "at {now_ms} ms");
         }
     }
@@ -487,7 +487,7 @@ fn young_metrics_stay_held_when_the_clock_is_corrected_between_two_starts() {
         deliver(&mut spool, 0, Lane::Backlog, 0);
         drop(spool);
         let mut spool = Spool::open(holding(config(dir.path())), Wall(now_hours * HOUR_MS)).unwrap();
-        spool.look_after(at(now_hours * HOUR_MS), || false).unwrap();
+        spool.tick(at(now_hours * HOUR_MS), || false).unwrap();
         assert_eq!(counts(&spool, 0)[0], held, "timestamp in hour {timestamp_hours}, now {now_hours}");
     }
 }

@@ -62,7 +62,7 @@ async fn after_a_short_outage_only_the_last_seconds_are_fresh() {
     for second in 0..20 {
         append_many(&mut spool, second..second + 1, 0);
         tokio::time::advance(Duration::from_secs(1)).await;
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
     }
     assert_eq!(spool.report().unwrap().links[0].fresh_oldest_ms, Some(Wall(0)), "the gauge shows the outage");
     assert_eq!(lines(&mut spool, Lane::Fresh), line(18) + &line(19));

@@ -141,11 +141,11 @@ async fn commits_that_a_damaged_log_takes_along_are_listed() {
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
     with_spool_thread(spool, async |handle| {
         append(&handle, "a 1 1\n").await;
-        handle.look(|_| ()).await.unwrap();
+        handle.inspect(|_| ()).await.unwrap();
         fs::write(dir.path().join("spool.db-wal"), "").unwrap();
-        handle.look(replace).await.unwrap();
+        handle.inspect(replace).await.unwrap();
         handle.tick().await.unwrap();
-        let losses = handle.look(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
+        let losses = handle.inspect(|spool| spool.losses(Wall(0)).unwrap()).await.unwrap();
         assert_eq!(
             losses.iter().map(|loss| (&*loss.reason, loss.lines)).collect::<Vec<_>>(),
             [("corrupt", 0)]

@@ -78,8 +78,8 @@ fn an_idle_spool_keeps_no_batches_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     append_now(&mut spool, "a 1 1\n");
-    spool.look_after(at(0), || false).unwrap();
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     spoil(&spool);
     assert_eq!(leased(&mut spool, 0), "");
     assert_eq!(spool.in_memory.damaged.len(), 1);

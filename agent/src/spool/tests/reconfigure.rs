@@ -11,7 +11,7 @@ fn with_links(dir: &Path, links: &[&str]) -> SpoolConfig {
 
 /// The lines that wait for `link`, and those that it has delivered.
 async fn counts(handle: &SpoolHandle, link: &str) -> (i64, i64) {
-    let report = handle.look(|spool| spool.report().unwrap()).await.unwrap();
+    let report = handle.inspect(|spool| spool.report().unwrap()).await.unwrap();
     let link = report.links.iter().find(|other| other.name == link).unwrap();
     (link.backlog.lines, link.delivered.lines)
 }

@@ -31,7 +31,7 @@ fn records_take_no_room_from_metrics() {
         Spool::open(SpoolConfig { max_size_bytes: Some(1 << 20), ..config(dir.path()) }, Wall(0)).unwrap();
     for start in 0..30 {
         take(&mut spool, (0..300).map(|edge| first_batch(&format!("edge-{edge}"), start * 300 + edge)), true);
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
         assert!(!spool.is_full(), "{:?}", spool.disk.usage);
     }
     assert!(spool.disk.usage.pages_bytes > spool.disk.limits.close_at_bytes, "{:?}", spool.disk.usage);
@@ -49,7 +49,7 @@ fn only_the_identities_of_the_backlog_stay() {
     take(&mut spool, (1000..1500).map(|start| first_batch("web", start)), true);
     // These come during the sweep and after it.
     for start in 250..260 {
-        spool.look_after(at(0), || false).unwrap();
+        spool.tick(at(0), || false).unwrap();
         take(&mut spool, [first_batch("web", start)], false);
     }
     assert_eq!(rows(&spool, "identity"), 260 + 1);
@@ -67,10 +67,10 @@ async fn a_removed_neighbour_is_forgotten_and_the_counters_stay() {
     let mut spool = Spool::open(SpoolConfig { nodes, ..config(dir.path()) }, Wall(0)).unwrap();
     take(&mut spool, [first_batch("web", 1), first_batch("gone", 2)], true);
     take(&mut spool, [first_batch("waits", 3)], false);
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     assert_eq!(rows(&spool, "content"), 3);
     tokio::time::advance(upkeep::records::REMOVED_GRACE).await;
-    spool.look_after(at(0), || false).unwrap();
+    spool.tick(at(0), || false).unwrap();
     let left = ["content", "forgotten", "seen WHERE source <> 'web'", "tally WHERE origin = 'gone'"];
     assert_eq!(left.map(|from| rows(&spool, from)), [1, 1, 0, 0]);
     let report = spool.report().unwrap();

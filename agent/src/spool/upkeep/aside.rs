@@ -199,7 +199,7 @@ impl Spool {
 
     /// Returns set-aside batches to the backlog if the next hop took one with the same reason. Then drops the
     /// oldest set-aside batches if they exceed their room.
-    pub(crate) fn look_after_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
+    pub(crate) fn tick_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
         // Each batch returns once. One that is refused again stays set aside.
         if let Some(returning) = self.upkeep.returning.pop()
             && let Some(after) = self.return_to_backlog(&returning)?

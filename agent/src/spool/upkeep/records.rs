@@ -24,7 +24,7 @@ impl Default for RemovedNodes {
 
 impl Spool {
     /// Trims the records, and deletes unused identities. A full disk has room for confirmations only.
-    pub(super) fn look_after_records(&mut self) -> Result<(), SpoolError> {
+    pub(super) fn trim_records(&mut self) -> Result<(), SpoolError> {
         if self.disk.is_full || !self.records.salvages.is_empty() {
             return Ok(());
         }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use forwarder::{Clock, LogThrottle};
+use forwarder::{Clock, LogThrottle, Wall};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Mesh;
@@ -87,7 +87,7 @@ async fn open_spool(setup: &Setup, clock: &Clock) -> Result<Spool, OpenError> {
     let open = if setup.is_agent() { Spool::open } else { Spool::open_or_wait };
     let deadline = Instant::now() + OWNED_TIME;
     loop {
-        match open(setup.spool.clone(), clock.now_ms()) {
+        match open(setup.spool.clone(), clock.now()) {
             Err(OpenError::Owned { .. }) if Instant::now() < deadline => sleep(OWNED_RETRY).await,
             opened => return opened,
         }
@@ -105,7 +105,7 @@ struct Node {
     monitor: Monitor,
     surveys: SurveyHistory,
     /// The drain that is in force.
-    draining_since_ms: Option<i64>,
+    draining_since_ms: Option<Wall>,
 }
 
 impl Node {
@@ -180,7 +180,7 @@ impl Node {
             };
             systemd::reloading();
             let outcome = self.reload(mesh, &mut listening, &stop).await?;
-            self.monitor.reloaded(reload::report(outcome, file, self.parts.clock.now_ms()));
+            self.monitor.reloaded(reload::report(outcome, file, self.parts.clock.now()));
             systemd::ready();
         }
         systemd::stopping();
@@ -217,7 +217,7 @@ impl Node {
         let Self { setup, parts, draining_since_ms, .. } = self;
         self.clients.limit(setup.limits);
         self.clients.fit(setup.files);
-        parts.neighbours.set(&setup.mesh.neighbours, parts.clock.steady_ms());
+        parts.neighbours.set(&setup.mesh.neighbours, parts.clock.steady());
         parts.orders.forget_other_links(&setup.link_names()).await;
         let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;
         let users = parts.guards.users.clone();
@@ -260,7 +260,7 @@ impl Node {
     }
 
     /// Begins or ends a drain. Once the status shows a drain, every metric that came in is in the spool.
-    async fn drain(&mut self, since_ms: Option<i64>, listening: &mut Listening) -> Result<()> {
+    async fn drain(&mut self, since_ms: Option<Wall>, listening: &mut Listening) -> Result<()> {
         let before = std::mem::replace(&mut self.draining_since_ms, since_ms);
         match (before, since_ms) {
             _ if before == since_ms => return Ok(()),

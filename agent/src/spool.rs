@@ -28,7 +28,6 @@ mod handle;
 mod inspect;
 mod leases;
 mod peer_batch;
-mod reconfigure;
 mod report;
 mod salvage;
 mod seal;
@@ -39,20 +38,22 @@ mod transaction;
 pub(super) mod upkeep;
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::batch::count_metrics;
 use forwarder::remote_write::Piece;
-use forwarder::{Epoch, LogThrottle};
+use forwarder::{Epoch, LogThrottle, Period, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::line::{self, Checked};
 use crate::line::{Input, Sender};
 
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
+pub(crate) use config::BacklogName;
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
 pub use file::OpenError;
 use file::SpoolFile;
@@ -91,8 +92,8 @@ pub use tables::refusals::Refusal;
 use tables::schema::Names;
 pub(crate) use tables::schema::file_bytes_of;
 pub use tables::seen::Blocks;
+pub(crate) use tables::seen::Record;
 use tables::seen::SeenBatches;
-pub(crate) use tables::seen::{CONFIRMED, DROPPED, FORGOTTEN, LOST, NUMBERED, RENUMBERED};
 use tables::{losses, outages};
 use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};
@@ -109,8 +110,8 @@ pub struct RawBatch {
     pub raw: Vec<u8>,
     /// Number of lines.
     pub lines: u32,
-    /// When the first and the last line were accepted, in ms since the Unix epoch.
-    pub accepted_ms: (i64, i64),
+    /// When the first and the last line were accepted.
+    pub accepted_at: Period,
     /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
     pub timestamps: (i64, i64),
     /// Lines by [`Input`], for the counters.
@@ -122,8 +123,8 @@ pub struct RawBatch {
 /// A refused line, or a whole body, on its way to the dead letters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewDeadLetter {
-    /// When it was refused, in ms since the Unix epoch.
-    pub at_ms: i64,
+    /// When it was refused.
+    pub at: Wall,
     /// The sender.
     pub from: Sender,
     /// The reason.
@@ -184,8 +185,8 @@ struct Disk {
     usage: Usage,
     /// Bytes by which the usage may have grown since that measurement.
     unmeasured_bytes: u64,
-    /// When a corrupt file was replaced last, in ms since the Unix epoch.
-    replaced_ms: Option<i64>,
+    /// When a corrupt file was replaced last.
+    replaced_at: Option<Wall>,
     /// The warnings about another process that reads the file.
     reader_warnings: LogThrottle,
     /// The errors about a deleted file that cannot be written again.
@@ -234,7 +235,7 @@ impl Disk {
             is_full,
             usage: Usage::default(),
             unmeasured_bytes: 0,
-            replaced_ms: None,
+            replaced_at: None,
             reader_warnings: LogThrottle::default(),
             copy_warnings: LogThrottle::default(),
         }
@@ -259,50 +260,51 @@ pub enum Verdict {
 
 impl RawBatch {
     /// A piece of a request. One without samples gets the time at which it was accepted.
-    pub(crate) fn of_piece(piece: Piece, accepted_ms: (i64, i64)) -> Self {
-        let timestamps = piece.timestamps().unwrap_or((accepted_ms.0 / 1000, accepted_ms.1 / 1000));
-        Self { lines: piece.metrics(), raw: piece.content, accepted_ms, timestamps, ..Self::default() }
+    pub(crate) fn of_piece(piece: Piece, accepted_at: Period) -> Self {
+        let timestamps =
+            piece.timestamps().unwrap_or((accepted_at.first.seconds(), accepted_at.last.seconds()));
+        Self { lines: piece.metrics(), raw: piece.content, accepted_at, timestamps, ..Self::default() }
     }
 
     /// Stored lines, or a piece of a request.
-    pub(crate) fn of_content(content: Vec<u8>, accepted_ms: (i64, i64)) -> Self {
+    pub(crate) fn of_content(content: Vec<u8>, accepted_at: Period) -> Self {
         if let Ok(mut piece) = Piece::read(&content) {
             piece.content = content;
-            return Self::of_piece(piece, accepted_ms);
+            return Self::of_piece(piece, accepted_at);
         }
         let mut checked = Checked::default();
         line::check_accepted(&content, 0, &mut checked);
         let (lines, timestamps) = (count_metrics(&content), checked.timestamps.unwrap_or_default());
-        Self { raw: content, lines, accepted_ms, timestamps, ..Self::default() }
+        Self { raw: content, lines, accepted_at, timestamps, ..Self::default() }
     }
 }
 
 impl Spool {
     /// Opens the spool of `config`, or creates it. The caller has checked the whole topology.
-    pub fn open(config: SpoolConfig, now_ms: i64) -> Result<Self, OpenError> {
+    pub fn open(config: SpoolConfig, now: Wall) -> Result<Self, OpenError> {
         let mut file = SpoolFile::lock(&config.dir)?;
         let epoch = draw_epoch().map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
         let disk_free = disk_free_bytes(&config.dir)
             .map_err(|cause| OpenError::Io { path: config.dir.clone(), cause })?;
         // Space that the spool already takes counts as free. Otherwise each start would find a lower limit.
-        let free_to_us = disk_free + file.held_bytes();
+        let free_to_us = disk_free + file.disk_bytes();
         let limits =
             SpoolLimits::new(config.max_size_bytes, config.when_full, free_to_us, file.database_bytes());
         let mut reserve = Reserve::take(file.reserve(), limits.reserve_bytes);
         let was_log_damaged = salvage::damaged_log::hides_commits(&file.database());
-        let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
+        let mut begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
         let is_disk_full = begun.as_ref().is_err_and(OpenError::is_disk_full);
         if is_disk_full {
             file.free_an_inode();
             let released = reserve.release();
-            begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now_ms);
+            begun = OpenedSpool::open(&mut file, &config, &limits, epoch, now);
             if begun.is_ok() {
                 log_full_disk(released, &config);
             }
         }
         let mut spool = Self::new(config, Disk::new(file, reserve, limits, is_disk_full), begun?);
         if was_log_damaged {
-            spool.note_damaged_log(now_ms);
+            spool.note_damaged_log(now);
         }
         spool.measure();
         spool.claim_log();
@@ -364,19 +366,19 @@ impl Spool {
 
     /// Continues in a new file. [`Spool::salvage`] then copies the readable batches of the corrupt file into
     /// it. Leases stay valid.
-    fn replace_corrupt(&mut self, now_ms: i64, cause: rusqlite::Error) -> Result<(), SpoolError> {
+    fn replace_corrupt(&mut self, now: Wall, cause: rusqlite::Error) -> Result<(), SpoolError> {
         // A disk that damages each new file within a minute would fill up with corrupt files.
-        if self.disk.replaced_ms.is_some_and(|last| now_ms < last + 60_000) {
+        if self.disk.replaced_at.is_some_and(|last| now < last + Duration::from_secs(60)) {
             return Err(SpoolError::Fatal(cause));
         }
-        self.disk.replaced_ms = Some(now_ms);
+        self.disk.replaced_at = Some(now);
         // SQLite must not have the file open while it is moved.
         self.db = Connection::open_in_memory()?;
         let last = self.records.next_id - 1;
-        let db = match self.disk.file.replace_corrupt(now_ms, last) {
+        let db = match self.disk.file.replace_corrupt(now, last) {
             Err(error) if error.is_disk_full() => {
                 self.give_up_reserve();
-                self.disk.file.replace_corrupt(now_ms, last)?
+                self.disk.file.replace_corrupt(now, last)?
             }
             replaced => replaced?,
         };
@@ -401,9 +403,9 @@ impl Spool {
         &self.config.dir
     }
 
-    /// The losses that ended at `since_ms` or later, newest first. `since_ms` is in ms since the Unix epoch.
-    pub fn losses(&self, since_ms: i64) -> Result<Vec<Loss>, SpoolError> {
-        Ok(losses::since(&self.db, since_ms)?)
+    /// The losses that ended at `since` or later, newest first.
+    pub fn losses(&self, since: Wall) -> Result<Vec<Loss>, SpoolError> {
+        Ok(losses::since(&self.db, since)?)
     }
 
     /// Writes outages into the list, new ones and changed ones. Returns false if the disk has no room for that.
@@ -422,35 +424,62 @@ impl Spool {
         Ok(outages::all(&self.db)?)
     }
 
-    /// A summary of the spool's contents.
-    pub fn report(&self) -> Result<Report, SpoolError> {
-        let (usage, file_bytes) = (self.usage()?, self.disk.file.database_bytes());
-        let mut report =
-            report::report(&self.db, &self.config, &self.disk.limits, usage, file_bytes, self.is_full())?;
-        for (link, SpoolLink { row, leases, .. }) in self.config.links.iter().zip(&self.links) {
-            for known in report.links.iter_mut().filter(|known| known.name == link.name) {
-                known.keeps_order = !link.fresh_first;
-                known.resting_batches = leases.resting().len();
-                if known.aside.batches > 0 {
-                    known.refused = self.upkeep.refusals.borrow_mut().read(&self.db, *row, known.aside)?;
-                }
-                // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
-                let stuck_ms = known.oldest_ms.max(known.confirmed_ms).unwrap_or(i64::MAX);
-                let fresh_ms = report::fresh_oldest_ms(&self.db, *row, leases)?;
-                known.fresh_oldest_ms = fresh_ms.map(|ms| stuck_ms.clamp(ms.saturating_sub(60_000), ms));
+    /// Applies `config`, which has the same directory, and begins a new epoch. The links named in `running` keep their leases.
+    /// All batches of the others wait again, as after a start. After an error nothing has changed.
+    ///
+    /// The file stays open, so it keeps its room on a full disk, and a deleted file keeps its backlog. The numbers of the links
+    /// change. A [`SpoolHandle`] from before stays valid, because it reaches a link through its leases, and those know the
+    /// present number.
+    fn reconfigure(&mut self, config: SpoolConfig, running: &[String]) -> Result<(), SpoolError> {
+        let epoch = draw_epoch().map_err(|cause| OpenError::io(&config.dir, cause))?;
+        let limits = self.limits_for(&config);
+        let (mut links, mut records) = OpenedSpool::record(&mut self.db, &config, &limits, epoch)?;
+        let earlier = self.replace_links(&mut links, &config, running);
+        self.in_memory.postponed.retain_mut(|(link, ..)| {
+            let number = links.iter().position(|new| new.row == earlier[*link]);
+            number.inspect(|number| *link = *number).is_some()
+        });
+        records.dead_letters.trimmed += self.records.dead_letters.trimmed;
+        // The leases that stay have passed all earlier rows, even those that are deleted now.
+        self.records = Records { next_id: records.next_id.max(self.records.next_id), ..records };
+        self.config = config;
+        self.links = links;
+        self.disk.limits = limits;
+        self.disk.reserve.resize(limits.reserve_bytes);
+        self.upkeep.forget_links();
+        self.forget_recent();
+        self.measure();
+        Ok(())
+    }
+
+    fn limits_for(&self, config: &SpoolConfig) -> SpoolLimits {
+        // A disk that is full for a while must not lower a default limit, or `drop_oldest` would drop for it.
+        let default = self.config.max_size_bytes.is_none().then_some(self.disk.limits.max_size_bytes);
+        let max_size_bytes = config.max_size_bytes.or(default);
+        let free_to_us = disk_free_bytes(&config.dir).unwrap_or(0) + self.disk.file.disk_bytes();
+        SpoolLimits::new(max_size_bytes, config.when_full, free_to_us, self.disk.file.database_bytes())
+    }
+
+    /// Moves retries and leases from the present links to the new `links`. Returns the rows of the present links.
+    fn replace_links(
+        &mut self,
+        links: &mut [SpoolLink],
+        config: &SpoolConfig,
+        running: &[String],
+    ) -> Vec<i64> {
+        let rows = self.links.iter().map(|link| link.row).collect();
+        let mut earlier: HashMap<i64, SpoolLink> =
+            std::mem::take(&mut self.links).into_iter().map(|link| (link.row, link)).collect();
+        for (number, link) in links.iter_mut().enumerate() {
+            let Some(before) = earlier.get_mut(&link.row) else { continue };
+            link.retries.keep_earlier(&before.retries);
+            if running.contains(&config.links[number].name) {
+                std::mem::swap(&mut link.leases, &mut before.leases);
+                link.leases.renumber(number);
             }
         }
-        let (queues, full) = (self.config.queues.iter(), self.full_queues());
-        let full_queues =
-            queues.zip(&*full).filter(|(_, is_full)| **is_full).map(|(queue, _)| queue.name.clone());
-        let missing = |origin: &String| Ok((origin.clone(), self.records.seen.missing(&self.db, origin)?));
-        Ok(Report {
-            missing: self.config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
-            rejects_trimmed: self.records.dead_letters.trimmed,
-            full_queues: full_queues.collect(),
-            disk_lacks_bytes: self.disk_lacks_bytes(),
-            ..report
-        })
+        earlier.values().for_each(|link| link.leases.retire());
+        rows
     }
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use zstd::bulk::Decompressor;
 
+use crate::clock::Period;
 use crate::remote_write::{self, LeftOut, Malformed, Piece};
 
 pub use crate::sizes::{BATCH_LINES_MAX, BATCH_PARTS_MAX, BATCH_RAW_BYTES_MAX, LINE_BYTES_MAX};
@@ -195,6 +196,11 @@ pub enum DecodeError {
 }
 
 impl Batch {
+    /// When the first and the last line were accepted.
+    pub fn accepted(&self) -> Period {
+        Period::from_ms(*self.accepted_ms.start(), *self.accepted_ms.end())
+    }
+
     /// Lines in all parts.
     pub fn lines(&self) -> u64 {
         self.parts.iter().map(|part| u64::from(part.lines)).sum()

@@ -23,7 +23,7 @@ pub mod window;
 pub mod wire;
 
 pub use batch::{Batch, Encoding, Epoch, Label, Lane, Lease, LeaseKey, LeaseOwner, Part, Receipt, crc};
-pub use clock::{Clock, Reading};
+pub use clock::{Clock, Offset, Period, Reading, Steady, Wall};
 pub use dial::Transport;
 pub use duration::Rounded;
 pub use log_throttle::LogThrottle;

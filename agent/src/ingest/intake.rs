@@ -13,7 +13,7 @@ use std::time::Duration;
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, MessageError, Piece};
-use forwarder::{Batch, Clock};
+use forwarder::{Batch, Clock, Period, Wall};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
@@ -156,7 +156,7 @@ impl Intake {
             dead_letter_limit: Mutex::default(),
             refused_of_nodes: RefusedLines::default(),
             troubled_clients: TroubledClients::new(clock.clone()),
-            producers: Arc::new(Producers::new(clock.steady_ms())),
+            producers: Arc::new(Producers::new(clock.steady())),
             spool,
             metrics,
             clock,
@@ -208,7 +208,7 @@ impl Intake {
 
     /// Counts lines that were dropped without their sender knowing it.
     pub fn lose(&self, reason: DropReason, lines: u32) {
-        self.0.spool.lose(reason, lines, self.0.clock.now_ms());
+        self.0.spool.lose(reason, lines, self.0.clock.now());
     }
 
     /// Takes all lines of `checked` into a queue, good and refused ones, and empties `checked`. Waits while
@@ -360,8 +360,7 @@ impl Intake {
 
     /// Compresses a piece of a request that a sender has written now.
     pub(crate) fn seal(&self, (link_set, piece): (usize, Piece)) -> Sealed {
-        let now_ms = self.0.clock.now_ms();
-        let mut batch = RawBatch::of_piece(piece, (now_ms, now_ms));
+        let mut batch = RawBatch::of_piece(piece, Period::at(self.0.clock.now()));
         batch.inputs[Input::RemoteWrite as usize] = batch.lines;
         self.0.spool.seal(batch, link_set)
     }
@@ -393,22 +392,22 @@ impl Intake {
         let mut content = Vec::new();
         // The sink has made this batch in memory.
         drop(batch.append_content(&mut content));
-        let accepted_ms = (*batch.accepted_ms.start(), *batch.accepted_ms.end());
+        let accepted_at = batch.accepted();
         let checksum = crc32c(&content);
-        let sealed = self.0.spool.seal(RawBatch::of_content(content, accepted_ms), 0);
+        let sealed = self.0.spool.seal(RawBatch::of_content(content, accepted_at), 0);
         let entry = match &batch.label {
             None => vec![sealed].into(),
             Some(label) => Entry::from(vec![PeerBatch {
                 number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: batch.parts[0].seq },
                 content: checksum,
-                accepted_ms,
+                accepted_at,
                 sent_by: upstream.into(),
                 is_expected: false,
                 lane: label.lane,
                 hops: label.hops.join(","),
                 kept: StoredAs::Renumbered(vec![sealed]),
                 lost_lines: 0,
-                came_ms: self.0.clock.now_ms(),
+                came_at: self.0.clock.now(),
             }]),
         };
         self.room(DEFAULT_QUEUE).await;
@@ -579,10 +578,10 @@ impl Intake {
         for (reason, &lines) in counted.filter(|(_, lines)| **lines > 0) {
             self.0.metrics.rejected(from.input, reason, u64::from(lines));
         }
-        let at_ms = self.0.clock.now_ms();
-        self.0.dead_letter_limit.lock().limit(from, at_ms.div_euclid(1000), checked);
+        let at = self.0.clock.now();
+        self.0.dead_letter_limit.lock().limit(from, at.seconds(), checked);
         let dead_letter = |refused: Refused| NewDeadLetter {
-            at_ms,
+            at,
             from: from.clone(),
             reason: refused.reason.as_str().into(),
             line: refused.line,
@@ -590,8 +589,8 @@ impl Intake {
         checked.refused.drain(..).map(dead_letter).collect()
     }
 
-    fn now(&self) -> (Instant, i64) {
-        (Instant::now(), self.0.clock.now_ms())
+    fn now(&self) -> (Instant, Wall) {
+        (Instant::now(), self.0.clock.now())
     }
 }
 
@@ -641,7 +640,7 @@ impl SharedBatch {
         checked: &Checked,
         from: &Sender,
         chain: Option<&CommitChain>,
-        now: (Instant, i64),
+        now: (Instant, Wall),
     ) -> Filled {
         let mut open = self.open.lock();
         let first = open.is_empty();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
+use forwarder::{Period, Wall};
 use tokio::time::Instant;
 
 use crate::line::Input;
@@ -37,14 +38,14 @@ impl OpenBatch {
     }
 
     /// Adds as many of `lines` as fit, and returns how many bytes that was. The lines were accepted
-    /// at `now` (monotonic, and ms since the Unix epoch). `timestamps` are the smallest and the
+    /// at `now` (monotonic, and on the wall clock). `timestamps` are the smallest and the
     /// largest timestamp of the lines.
     pub(super) fn fill(
         &mut self,
         lines: &[u8],
         timestamps: Option<(i64, i64)>,
         input: Input,
-        (now, now_ms): (Instant, i64),
+        (now, wall): (Instant, Wall),
     ) -> usize {
         let (bytes, count) = self.fitting(lines);
         if count == 0 {
@@ -53,10 +54,10 @@ impl OpenBatch {
         let batch = &mut self.batch;
         let (earliest, latest) = timestamps.unwrap_or((i64::MAX, i64::MIN));
         if batch.lines == 0 {
-            batch.accepted_ms = (now_ms, now_ms);
+            batch.accepted_at = Period::at(wall);
             batch.timestamps = (earliest, latest);
         }
-        batch.accepted_ms.1 = batch.accepted_ms.1.max(now_ms);
+        batch.accepted_at.last = batch.accepted_at.last.max(wall);
         batch.timestamps = (batch.timestamps.0.min(earliest), batch.timestamps.1.max(latest));
         batch.raw.extend_from_slice(&lines[..bytes]);
         batch.lines += count;

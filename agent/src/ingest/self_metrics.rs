@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Clock;
+use forwarder::{Clock, Wall};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
@@ -85,7 +85,7 @@ impl SelfMetrics {
         if is_in_the_way(&report, &totals, &self.sent) {
             return;
         }
-        let figures = figures(&report, &totals, &self.sent, self.clock.now_ms());
+        let figures = figures(&report, &totals, &self.sent, self.clock.now());
         let mut lines = String::new();
         for (name, value) in figures {
             // Writing to a String cannot fail.
@@ -116,17 +116,17 @@ fn next_minute(last: i64, now_seconds: i64) -> i64 {
 }
 
 /// The figures of one report, each with the end of its name. `sent` are the totals of the last report.
-fn figures(report: &Report, now: &Totals, sent: &Totals, now_ms: i64) -> Vec<(String, i64)> {
+fn figures(report: &Report, now: &Totals, sent: &Totals, at: Wall) -> Vec<(String, i64)> {
     // A new file replaces a corrupt one with lower totals, and a late receipt lowers the dropped ones.
     let since = |now: i64, before: i64| (now - before).max(0);
-    let age_ms = report.oldest_ms().map_or(0, |oldest_ms| (now_ms - oldest_ms).max(0));
+    let age = at.since(report.oldest().unwrap_or(at));
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut figures = vec![
         ("accepted".to_owned(), since(now.accepted, sent.accepted)),
         ("refused".to_owned(), since(now.refused, sent.refused)),
         ("dropped".to_owned(), since(now.dropped, sent.dropped)),
         ("backlog".to_owned(), report.waiting_lines()),
-        ("backlog_oldest_age_seconds".to_owned(), age_ms / 1000),
+        ("backlog_oldest_age_seconds".to_owned(), age.as_secs().cast_signed()),
         ("spool_bytes".to_owned(), bytes(report.used_bytes + report.wal_bytes)),
         ("spool_limit_bytes".to_owned(), bytes(report.limit_bytes)),
     ];
@@ -167,7 +167,7 @@ mod tests {
             name: "subscribers:/queue/graphite".to_owned(),
             is_configured: true,
             backlog: amount(7),
-            oldest_ms: Some(20_500),
+            oldest_ms: Some(Wall(20_500)),
             delivered: amount(delivered),
             dropped: [(DropReason::SpoolLimit, amount(dropped))].into(),
             ..LinkReport::default()
@@ -181,7 +181,7 @@ mod tests {
     fn a_report_has_the_counts_since_the_last_one() {
         let (before, now) = (report(100, 80, 9), report(150, 125, 8));
         let (sent, totals) = (Totals::of(&before, 4), Totals::of(&now, 6));
-        let found = figures(&now, &totals, &sent, 30_000);
+        let found = figures(&now, &totals, &sent, Wall(30_000));
         let found: Vec<_> = found.iter().map(|(name, value)| (name.as_str(), *value)).collect();
         let expected = [
             ("accepted", 50),
@@ -201,7 +201,7 @@ mod tests {
     fn a_renamed_link_does_not_report_its_lifetime_as_one_minute() {
         let mut now = report(5009, 5009, 0);
         now.links[0].name = "new".to_owned();
-        let found = figures(&now, &Totals::of(&now, 0), &Totals::of(&report(5000, 5000, 0), 0), 0);
+        let found = figures(&now, &Totals::of(&now, 0), &Totals::of(&report(5000, 5000, 0), 0), Wall(0));
         assert!(found.contains(&("links.new.delivered".to_owned(), 9)), "{found:?}");
     }
 
@@ -234,7 +234,7 @@ mod tests {
         let mut config = SpoolConfig::for_test(dir.path());
         config.queues[0].refuse_at_bytes = Some(1);
         let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
-        let spool = Spool::open(config, clock.now_ms()).unwrap();
+        let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         std::thread::spawn(|| worker.run());
         let router = Router::to_one_link();
@@ -246,14 +246,14 @@ mod tests {
             for minute in [1_700_000_040, 1_700_000_100] {
                 own.send(minute, &mut Stamps::default()).await;
                 // After this, the agent knows that the queue is full.
-                spool.look(|_| ()).await.unwrap();
+                spool.inspect(|_| ()).await.unwrap();
             }
         };
         tokio::select! {
             () = reports => {}
             () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended"),
         }
-        let leased = spool.look(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased = spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
         let mut lines = Vec::new();
         leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
         let lines = String::from_utf8(lines).unwrap();

@@ -6,7 +6,7 @@
 
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
-use forwarder::{Batch, Encoding, Label, LogThrottle, Part};
+use forwarder::{Batch, Encoding, Label, LogThrottle, Part, Wall};
 use memchr::memrchr;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -100,18 +100,18 @@ impl Transit<'_> {
             };
             let number = Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq };
             let sent_by = self.peer.name().clone();
-            let (hops, came_ms) = (hops.clone(), now_seconds * 1000);
+            let (hops, came_at) = (hops.clone(), Wall(now_seconds * 1000));
             peer_batches.push(PeerBatch {
                 number,
                 content: crc32c(own),
-                accepted_ms: self.accepted_ms(),
+                accepted_at: self.batch.accepted(),
                 sent_by,
                 is_expected,
                 lane: label.lane,
                 hops,
                 kept,
                 lost_lines,
-                came_ms,
+                came_at,
             });
         }
         peer_batches
@@ -134,9 +134,9 @@ impl Transit<'_> {
             return self.whole(part, piece.link_set, timestamps);
         }
         let seal = |(link_set, raw): (usize, &[u8])| {
-            let (lines, accepted_ms) = (count_metrics(raw), self.accepted_ms());
+            let (lines, accepted_at) = (count_metrics(raw), self.batch.accepted());
             self.seal(
-                RawBatch { raw: raw.to_vec(), lines, accepted_ms, timestamps, ..RawBatch::default() },
+                RawBatch { raw: raw.to_vec(), lines, accepted_at, timestamps, ..RawBatch::default() },
                 link_set,
             )
         };
@@ -151,8 +151,9 @@ impl Transit<'_> {
         };
         *checked = taken.refused;
         let is_whole = matches!(&pieces[..], [(_, piece)] if piece.content == content);
-        let mut batches =
-            pieces.into_iter().map(|(link_set, it)| (link_set, RawBatch::of_piece(it, self.accepted_ms())));
+        let mut batches = pieces
+            .into_iter()
+            .map(|(link_set, it)| (link_set, RawBatch::of_piece(it, self.batch.accepted())));
         match is_whole.then(|| batches.next()).flatten() {
             Some((link_set, batch)) => self.whole(part, link_set, batch.timestamps),
             None => Sorted::Changed(batches.map(|(link_set, batch)| self.seal(batch, link_set)).collect()),
@@ -160,16 +161,12 @@ impl Transit<'_> {
     }
 
     fn whole(&self, part: &Part, link_set: usize, timestamps: (i64, i64)) -> Sorted {
-        let (times, inputs) = ((self.accepted_ms(), timestamps), self.inputs(part.lines));
+        let (times, inputs) = ((self.batch.accepted(), timestamps), self.inputs(part.lines));
         Sorted::Whole(Sealed::passed(part, self.batch.encoding, link_set, times, inputs))
     }
 
     fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
         self.spool.seal(RawBatch { inputs: self.inputs(batch.lines), ..batch }, link_set)
-    }
-
-    fn accepted_ms(&self) -> (i64, i64) {
-        (*self.batch.accepted_ms.start(), *self.batch.accepted_ms.end())
     }
 
     fn inputs(&self, lines: u32) -> [u32; Input::ALL.len()] {

@@ -5,7 +5,7 @@ use topology::model::{Agent, Database, Link, MeshView, Queue, Upstream, WhenFull
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::links::series;
-use crate::spool::{LinkConfig, QueueConfig, SpoolConfig};
+use crate::spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
 
 /// One backlog. Its index in [`Backlogs::all`] is its number in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl Backlogs {
                     queue,
                     drained_by: DrainedBy::Subscribers,
                     link: LinkConfig {
-                        name: format!("subscribers:{}", declared.name),
+                        name: BacklogName::Subscribers(&declared.name).to_string(),
                         leads_to: nodes().map(|(name, _)| &**name).collect::<Vec<_>>().join(","),
                         max_size_bytes: of_queue,
                         fresh_first: nodes().any(|(_, pacing)| pacing.fresh_first),

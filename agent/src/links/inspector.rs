@@ -118,7 +118,7 @@ impl Inspect for Inspector {
     fn heard(&self, label: &Label, news: News) {
         if self.is_agent {
             self.neighbours.heard(&self.upstream, news, self.clock.read());
-        } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock_ms) {
+        } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock) {
             let clocks = self.neighbours.clocks();
             clocks.heard_through(&self.upstream, node, label.lane, clock_ms, self.clock.read());
         }
@@ -138,7 +138,7 @@ impl Inspect for Inspector {
             return BadLines { bytes: 0, saved: async { Ok(()) }.boxed() };
         }
         let dead_letter = NewDeadLetter {
-            at_ms: self.clock.now_ms(),
+            at: self.clock.now(),
             from: self.from(sender),
             reason: reason.to_owned().into(),
             line: body.to_vec(),

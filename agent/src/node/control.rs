@@ -142,7 +142,7 @@ async fn carry_out(request: &str, agent: &Controlled) -> Result<Value, String> {
     let answer = match request {
         Request::Change(change) => serde_json::to_value(make(change, agent).await?),
         Request::Resting => {
-            let resting = agent.spool.look(|spool| spool.resting_batches()).await;
+            let resting = agent.spool.inspect(|spool| spool.resting_batches()).await;
             serde_json::to_value(resting.map_err(|error| error.to_string())?)
         }
         Request::Steer(order) => serde_json::to_value(steer(&order, agent).await?),
@@ -179,13 +179,12 @@ async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, Stri
         _ => {}
     }
     tracing::info!(?order, "a command steers the agent");
-    Ok(agent.orders.take(order, agent.clock.now_ms()).await.err().map(|error| error.to_string()))
+    Ok(agent.orders.take(order, agent.clock.now()).await.err().map(|error| error.to_string()))
 }
 
 async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String> {
     let (action, is_dry_run) = (change.action.to_string(), change.is_dry_run);
-    let touched =
-        agent.spool.change(change, agent.clock.now_ms()).await.map_err(|error| error.to_string())?;
+    let touched = agent.spool.change(change, agent.clock.now()).await.map_err(|error| error.to_string())?;
     if !is_dry_run {
         let metrics: u64 = touched.iter().map(|touched| touched.lines).sum();
         tracing::info!(action, metrics, "a command changed the spool");

@@ -4,6 +4,7 @@ use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use forwarder::Wall;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use topology::{Mesh, Topology};
 
@@ -37,7 +38,7 @@ impl Reloads {
 pub(super) type Outcome = Result<Vec<&'static str>, String>;
 
 /// Logs and returns why the node does not use all of `file`.
-pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: i64) -> Option<StaleTopology> {
+pub(super) fn report(outcome: Outcome, file: PathBuf, since_ms: Wall) -> Option<StaleTopology> {
     let stale = StaleTopology { file, since_ms, ..StaleTopology::default() };
     match outcome {
         Ok(keys) if keys.is_empty() => None,

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
-use forwarder::{LinkState, LinkWatch};
+use forwarder::{LinkState, LinkWatch, Wall};
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::io::AsyncWriteExt;
@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "steering.json";
 
-/// All orders in force. Times are in ms since the Unix epoch.
+/// All orders in force.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Steering {
-    pub(super) draining_since_ms: Option<i64>,
+    pub(super) draining_since_ms: Option<Wall>,
     /// By the name of the link.
-    paused_since_ms: BTreeMap<String, i64>,
+    paused_since_ms: BTreeMap<String, Wall>,
 }
 
 /// One order of an operator.
@@ -50,7 +50,7 @@ impl Steering {
     }
 
     /// Since when the link with this name is paused.
-    pub(super) fn paused_since_ms(&self, link: &str) -> Option<i64> {
+    pub(super) fn paused_since_ms(&self, link: &str) -> Option<Wall> {
         self.paused_since_ms.iter().find(|(paused, _)| covers(paused, link)).map(|(_, since_ms)| *since_ms)
     }
 
@@ -60,7 +60,7 @@ impl Steering {
     }
 
     /// Applies `order`. An order that is in force already keeps its time.
-    fn apply(&mut self, order: &Order, now_ms: i64) {
+    fn apply(&mut self, order: &Order, now_ms: Wall) {
         match order {
             Order::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
             Order::CancelDrain => self.draining_since_ms = None,
@@ -133,7 +133,7 @@ impl Orders {
 
     /// Takes an order. An error means that the file does not keep it. It is in force all the same, because a full disk
     /// must not prevent a drain.
-    pub(super) async fn take(&self, order: &Order, now_ms: i64) -> io::Result<()> {
+    pub(super) async fn take(&self, order: &Order, now_ms: Wall) -> io::Result<()> {
         let mut steering = self.wanted.borrow().clone();
         steering.apply(order, now_ms);
         let kept = self.keep(&steering).await;
@@ -153,7 +153,7 @@ impl Orders {
                 "the topology no longer has this paused link; a link that takes over its backlog is not paused"
             );
             // If the file keeps the pause, the next start ends it again.
-            drop(self.take(&Order::Resume(link), 0).await);
+            drop(self.take(&Order::Resume(link), Wall::EPOCH).await);
         }
     }
 
@@ -185,12 +185,13 @@ mod tests {
         let orders = Orders::read(dir.path()).await;
         let link = || "eu".to_owned();
         for (now_ms, order) in (1..).zip([Order::Drain, Order::Pause(link()), Order::Drain]) {
-            orders.take(&order, now_ms).await.unwrap();
+            orders.take(&order, Wall(now_ms)).await.unwrap();
         }
-        let expected = Steering { draining_since_ms: Some(1), paused_since_ms: [(link(), 2)].into() };
+        let expected =
+            Steering { draining_since_ms: Some(Wall(1)), paused_since_ms: [(link(), Wall(2))].into() };
         assert_eq!(*Orders::read(dir.path()).await.wanted().borrow(), expected);
         for order in [Order::CancelDrain, Order::Resume(link()), Order::CancelDrain] {
-            orders.take(&order, 9).await.unwrap();
+            orders.take(&order, Wall(9)).await.unwrap();
         }
         assert!(!dir.path().join(FILE).exists());
     }
@@ -199,7 +200,7 @@ mod tests {
     async fn an_order_is_in_force_even_if_the_disk_does_not_keep_it() {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(&dir.path().join("gone")).await;
-        assert!(orders.take(&Order::Drain, 1).await.is_err());
+        assert!(orders.take(&Order::Drain, Wall(1)).await.is_err());
         assert!(orders.wanted().borrow().is_draining());
     }
 
@@ -208,7 +209,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(dir.path()).await;
         for link in ["old", "eu", "us:/queue/b"] {
-            orders.take(&Order::Pause(link.to_owned()), 1).await.unwrap();
+            orders.take(&Order::Pause(link.to_owned()), Wall(1)).await.unwrap();
         }
         orders.forget_other_links(&["eu", "us", "older"]).await;
         let steering = Orders::read(dir.path()).await.wanted().borrow().clone();

@@ -168,7 +168,12 @@ impl Mesh {
                 let lines = u32::try_from(piece.lines.len() / super::LINE_BYTES).unwrap();
                 let raw = piece.lines.into_owned();
                 spool.seal(
-                    RawBatch { raw, lines, accepted_ms: (now_ms, now_ms), ..RawBatch::default() },
+                    RawBatch {
+                        raw,
+                        lines,
+                        accepted_at: forwarder::Period::from_ms(now_ms, now_ms),
+                        ..RawBatch::default()
+                    },
                     piece.link_set,
                 )
             }))
@@ -208,7 +213,7 @@ impl Mesh {
     async fn links(&self) -> Vec<Vec<LinkReport>> {
         let mut all = Vec::new();
         for Agent { spool, backlogs, .. } in &self.agents {
-            let links = spool.look(|spool| spool.report().unwrap().links).await.unwrap();
+            let links = spool.inspect(|spool| spool.report().unwrap().links).await.unwrap();
             all.push(links.into_iter().filter(|link| backlogs.contains(&link.name)).collect());
         }
         all
@@ -243,7 +248,7 @@ impl Agent {
     fn start(mesh: &model::Mesh, agent: &model::Agent, world: &World, clock: &Clock) -> Self {
         let (view, metrics) = (mesh.view(&agent.name), Arc::new(Metrics::new().unwrap()));
         let backlogs = Backlogs::of(&view, agent);
-        let spool = Spool::open(backlogs.spool(&view, agent), clock.now_ms()).unwrap();
+        let spool = Spool::open(backlogs.spool(&view, agent), clock.now()).unwrap();
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         spawn_local(async { thread.run_here().await.unwrap() });
         let router = backlogs.router.clone();

@@ -1,9 +1,12 @@
 //! The configuration of a spool: its directory, its names and its limits.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use topology::model::{Hold, Pattern, RingPlace, WhenFull};
+
+use crate::figures::ShellWord;
 
 /// The configuration of a spool. Its names come from a checked topology.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,11 +36,26 @@ pub struct SpoolConfig {
 }
 
 impl SpoolConfig {
+    /// The number of a set that has link number `link`. Each link is in a set, and all its sets carry the same queue.
+    pub(super) fn set_of(&self, link: usize) -> usize {
+        self.link_sets.iter().position(|set| set.links.contains(&link)).unwrap_or(0)
+    }
+
     /// The name of the queue that link number `link` carries.
     pub(super) fn queue_of(&self, link: usize) -> &str {
-        // Each link is in a set.
-        let set = self.link_sets.iter().find(|set| set.links.contains(&link));
-        &self.queues[set.map_or(0, |set| set.queue)].name
+        &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
+    }
+
+    /// The command that moves the backlog of `from` to another link. The topology no longer has `from`.
+    pub(super) fn move_command(&self, from: &str, queue: &str) -> String {
+        let mut targets = (0..self.links.len()).filter(|&link| self.queue_of(link) == queue);
+        let to = match (targets.next(), targets.next()) {
+            (Some(only), None) => &self.links[only].name,
+            _ => "LINK",
+        };
+        let dir = ShellWord::path(&self.dir);
+        let [from, to] = [from, to].map(ShellWord::of);
+        format!("packetboat spool move --dir {dir} --from {from} --to {to}")
     }
 }
 
@@ -57,6 +75,30 @@ pub struct LinkSet {
     pub queue: usize,
     /// Indices into [`SpoolConfig::links`].
     pub links: Vec<usize>,
+}
+
+/// The name of a backlog, as the spool stores it and as the pages show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BacklogName<'a> {
+    /// The backlog of a link that the node dials. The name ends with `:QUEUE`, unless that is the default queue.
+    Link(&'a str),
+    /// The backlog for the subscribers of this queue. No link may be called `subscribers`.
+    Subscribers(&'a str),
+}
+
+impl<'a> BacklogName<'a> {
+    pub(crate) fn of(name: &'a str) -> Self {
+        name.strip_prefix("subscribers:").map_or(Self::Link(name), Self::Subscribers)
+    }
+}
+
+impl fmt::Display for BacklogName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Link(name) => f.write_str(name),
+            Self::Subscribers(queue) => write!(f, "subscribers:{queue}"),
+        }
+    }
 }
 
 /// A link as the spool knows it.

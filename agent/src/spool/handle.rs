@@ -3,10 +3,7 @@
 
 pub(super) mod commit;
 pub(super) mod full_queues;
-mod group;
-mod lease_requests;
-mod pending_acks;
-mod pending_losses;
+mod pending;
 pub(super) mod prefetch;
 pub(super) mod source;
 pub(super) mod subscribers;
@@ -15,15 +12,13 @@ mod thread;
 use std::sync::Arc;
 
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
-use forwarder::{Clock, Lane, LeaseKey};
+use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::metrics::Metrics;
 use crate::spool::handle::full_queues::FullQueues;
-use crate::spool::handle::lease_requests::{LeaseRequest, LeaseRequests};
-use crate::spool::handle::pending_acks::{ACKS_ALONE_MAX, PendingAcks};
-pub(super) use crate::spool::handle::pending_losses::InputLoss;
-use crate::spool::handle::pending_losses::PendingLosses;
+pub(super) use crate::spool::handle::pending::InputLoss;
+use crate::spool::handle::pending::{ACKS_ALONE_MAX, LeaseRequest, Pending};
 pub use crate::spool::handle::thread::SpoolThread;
 use crate::spool::leases::LinkLeases;
 use crate::spool::seal::CompressorPool;
@@ -49,9 +44,7 @@ pub struct SpoolHandle {
     full: watch::Receiver<FullQueues>,
     failures: watch::Receiver<()>,
     compressors: Arc<CompressorPool>,
-    pending_acks: Arc<PendingAcks>,
-    lease_requests: Arc<LeaseRequests>,
-    pending_losses: Arc<PendingLosses>,
+    pending: Arc<Pending>,
     links: Arc<Links>,
 }
 
@@ -119,7 +112,7 @@ impl Entry {
     }
 }
 
-/// The right to append one batch without waiting. A sealed batch holds the lines of many senders, so a
+/// The right to append one batch without waiting. A sealed batch has the lines of many senders, so a
 /// cancelled task must not drop it half-way.
 #[derive(Debug)]
 pub struct Slot {
@@ -130,7 +123,7 @@ pub struct Slot {
 
 /// Counts one batch that is not committed yet.
 #[derive(Debug)]
-struct Uncommitted(#[expect(dead_code, reason = "held until the batch is committed")] OwnedSemaphorePermit);
+struct Uncommitted(#[expect(dead_code, reason = "kept until the batch is committed")] OwnedSemaphorePermit);
 
 /// Makes sure that the senders of a commit get a result. If it is dropped without one, it tells them that the
 /// spool is closed, so that nobody waits for ever.
@@ -150,7 +143,7 @@ impl Drop for CommitGuard {
 pub struct SpoolClosed;
 
 /// Work on the spool between two transactions. Its error is treated like that of a transaction.
-type Look = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
+type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
 enum Command {
     Append {
@@ -160,8 +153,8 @@ enum Command {
     },
     /// Wakes the thread, because there are acks to write or a lease request can be answered.
     Nudge,
-    Look(Look),
-    /// Time to look after the file.
+    Work(Work),
+    /// Time for the upkeep of the file.
     Tick,
     /// Take no further commands.
     Close,
@@ -179,17 +172,13 @@ impl SpoolHandle {
             full,
             failures,
             compressors: Arc::default(),
-            pending_acks: Arc::default(),
-            lease_requests: Arc::default(),
-            pending_losses: Arc::default(),
+            pending: Arc::default(),
             links: Links::of(&spool),
         };
         let worker = SpoolThread {
             spool,
             inbox,
-            pending_acks: Arc::clone(&handle.pending_acks),
-            lease_requests: Arc::clone(&handle.lease_requests),
-            pending_losses: Arc::clone(&handle.pending_losses),
+            pending: Arc::clone(&handle.pending),
             left_over: Vec::new(),
             is_salvaging: true,
             committed_at: None,
@@ -212,7 +201,7 @@ impl SpoolHandle {
         let links = self.attempt(move |spool| spool.reconfigure(config, &running).map(|()| Links::of(spool)));
         let Some(links) = links.await? else { return Ok(None) };
         // The thread tells the new queues before it answers the next command.
-        self.look(|_| ()).await?;
+        self.inspect(|_| ()).await?;
         Ok(Some(Self { links, ..self.clone() }))
     }
 
@@ -285,18 +274,18 @@ impl SpoolHandle {
         }
     }
 
-    /// Counts `lines` that were lost without the knowledge of their sender. They came at `now_ms`, in ms
-    /// since the Unix epoch. The next tick writes them into the list of losses.
-    pub fn lose(&self, reason: DropReason, lines: u32, now_ms: i64) {
-        self.pending_losses.add(InputLoss { reason, lines: u64::from(lines), came_ms: (now_ms, now_ms) });
+    /// Counts `lines` that were lost without the knowledge of their sender. They came at `now`.
+    /// The next tick writes them into the list of losses.
+    pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
+        self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
     }
 
-    /// Runs `look` on the spool between two transactions.
-    pub async fn look<T: Send + 'static>(
+    /// Runs `work` on the spool between two transactions.
+    pub async fn inspect<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&mut Spool) -> T + Send + 'static,
+        work: impl FnOnce(&mut Spool) -> T + Send + 'static,
     ) -> Result<T, SpoolClosed> {
-        self.attempt(|spool| Ok(look(spool))).await?.ok_or(SpoolClosed)
+        self.attempt(|spool| Ok(work(spool))).await?.ok_or(SpoolClosed)
     }
 
     /// Reads from the spool between two transactions. If the file turns out to be corrupt, the spool thread
@@ -326,7 +315,7 @@ impl SpoolHandle {
     ) -> Result<Option<T>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
         let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
-        self.send(Command::Look(work)).await?;
+        self.send(Command::Work(work)).await?;
         Ok(answer.await.ok())
     }
 
@@ -337,8 +326,8 @@ impl SpoolHandle {
 
     /// Makes a change for an operator, slice by slice. Between two slices, producers and links have their
     /// turn. If the future is dropped, the change ends after the present slice.
-    pub async fn change(&self, change: Change, now_ms: i64) -> Result<Vec<Touched>, ChangeError> {
-        let (begun, epoch) = self.look(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
+    pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
+        let (begun, epoch) = self.inspect(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
         let mut progress = begun?;
         let mut is_retried = false;
         loop {
@@ -348,7 +337,7 @@ impl SpoolHandle {
                 if spool.records.epoch != epoch {
                     return Ok(Err(ChangeError::Reloaded));
                 }
-                Ok(Ok((spool.change_slice(&mut next, now_ms)?, next)))
+                Ok(Ok((spool.change_slice(&mut next, now)?, next)))
             });
             match slice.await?.transpose()? {
                 Some((true, done)) => (progress, is_retried) = (done, false),
@@ -359,7 +348,7 @@ impl SpoolHandle {
         }
     }
 
-    /// Lets the spool look after its file. Call it about once a second.
+    /// Lets the spool do the upkeep of its file. Call it about once a second.
     pub async fn tick(&self) -> Result<(), SpoolClosed> {
         self.send(Command::Tick).await
     }
@@ -377,7 +366,7 @@ impl SpoolHandle {
         }
         // If the lease has ended already, there is nothing to write.
         let Some(rows) = self.links.leases[link].end(key) else { return Ok(()) };
-        let waiting = self.pending_acks.add((self.leases(link), rows, verdict));
+        let waiting = self.pending.add_ack((self.leases(link), rows, verdict));
         if waiting >= ACKS_ALONE_MAX || self.links.urgent_acks[link] || self.full.borrow().any() {
             self.nudge();
         }
@@ -405,7 +394,7 @@ impl SpoolHandle {
     /// A limit may have dropped that batch meanwhile.
     pub(super) fn read_ahead(&self, link: usize, lane: Lane) -> Result<oneshot::Receiver<()>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
-        self.lease_requests.add(LeaseRequest { link: self.leases(link), lane, reply });
+        self.pending.requests.lock().push(LeaseRequest { link: self.leases(link), lane, reply });
         if self.commands.is_closed() {
             return Err(SpoolClosed);
         }

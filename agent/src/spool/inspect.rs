@@ -7,8 +7,8 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::Epoch;
 use forwarder::crc::crc32c;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
 use topology::model::WhenFull;
@@ -16,6 +16,7 @@ use topology::model::WhenFull;
 use crate::spool::change::{self, Change, ChangeError, Touched};
 use crate::spool::file::{self, OpenError};
 use crate::spool::report::{self, Amount, LinkReport};
+use crate::spool::tables::schema::StoredLink;
 use crate::spool::{
     LinkConfig, LinkSet, Loss, Number, Outage, QueueConfig, Spool, SpoolConfig, SpoolError, SpoolLink,
     sqlite, tables::losses, tables::migration, tables::outages, tables::schema,
@@ -37,8 +38,8 @@ pub struct Inspection {
 pub struct DeadLetter {
     /// The id. Later letters have higher ids.
     pub id: i64,
-    /// When it was refused, in ms since the Unix epoch.
-    pub at_ms: i64,
+    /// When it was refused.
+    pub at_ms: Wall,
     /// The input that it came through.
     pub input: String,
     /// The peer's address, or the queue's name.
@@ -52,7 +53,7 @@ pub struct DeadLetter {
     pub hint: Option<&'static str>,
 }
 
-/// A batch that a spool holds.
+/// A batch that a spool keeps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBatch {
     /// Its number.
@@ -72,10 +73,8 @@ pub struct StoredBatch {
 pub struct HeldTime {
     /// The name of the link.
     pub link: String,
-    /// The first confirmation, in ms since the Unix epoch.
-    pub first_ms: i64,
-    /// The last confirmation, in ms since the Unix epoch.
-    pub last_ms: i64,
+    /// The first and the last confirmation.
+    pub confirmed: Period,
     /// Whether the topology has the link.
     pub is_declared: bool,
 }
@@ -139,7 +138,7 @@ fn dead_letter(row: &Row<'_>) -> Result<DeadLetter, rusqlite::Error> {
     let (reason, line): (String, _) = (row.get(4)?, row.get_ref(5)?.as_blob()?);
     Ok(DeadLetter {
         id: row.get(0)?,
-        at_ms: row.get(1)?,
+        at_ms: Wall(row.get(1)?),
         input: row.get(2)?,
         sender: row.get(3)?,
         hint: crate::line::hint(&reason, line),
@@ -189,8 +188,7 @@ impl Inspection {
         let held = |row: &Row<'_>| {
             Ok(HeldTime {
                 link: row.get(0)?,
-                first_ms: row.get(1)?,
-                last_ms: row.get(2)?,
+                confirmed: Period::from_ms(row.get(1)?, row.get(2)?),
                 is_declared: row.get(3)?,
             })
         };
@@ -205,7 +203,7 @@ impl Inspection {
 
     /// Every loss that the spool remembers, the newest first.
     pub fn losses(&self) -> Result<Vec<Loss>, OpenError> {
-        losses::since(&self.db, i64::MIN).map_err(|cause| self.failed(cause))
+        losses::since(&self.db, Wall::MIN).map_err(|cause| self.failed(cause))
     }
 
     /// Every outage that the spool remembers, the newest first.
@@ -223,10 +221,7 @@ impl Inspection {
         let mut queues = self.db.prepare("SELECT name FROM queue ORDER BY id")?;
         let queues: Vec<String> = queues.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
         let (mut links, mut link_sets) = (Vec::new(), Vec::new());
-        let mut rows = self.db.prepare("SELECT name, queue FROM link ORDER BY id")?;
-        let mut rows = rows.query([])?;
-        while let Some(row) = rows.next()? {
-            let (name, queue): (String, String) = (row.get(0)?, row.get(1)?);
+        for StoredLink { name, queue, .. } in schema::links(&self.db)? {
             let queue = queues.iter().position(|known| *known == queue).unwrap_or(0);
             link_sets.push(LinkSet { queue, links: vec![links.len()] });
             links.push(LinkConfig { name, ..LinkConfig::default() });
@@ -252,15 +247,15 @@ impl Inspection {
         })
     }
 
-    /// Calls `show` with the dead letters, oldest first, from those accepted at `since_ms` on.
+    /// Calls `show` with the dead letters, oldest first, from those accepted at `since` on.
     pub fn dead_letters(
         &self,
-        since_ms: i64,
+        since: Wall,
         mut show: impl FnMut(DeadLetter) -> std::io::Result<()>,
     ) -> Result<(), OpenError> {
         let mut after = 0;
         loop {
-            let slice = self.slice(after, since_ms).map_err(|cause| self.failed(cause))?;
+            let slice = self.slice(after, since).map_err(|cause| self.failed(cause))?;
             let Some(last) = slice.last() else { return Ok(()) };
             after = last.id;
             for letter in slice {
@@ -300,14 +295,8 @@ impl Inspection {
         let mut found = statement.query([])?;
         let mut faults = Vec::new();
         while let Some(row) = found.next()? {
-            let amount = |first| {
-                Ok::<_, rusqlite::Error>(Amount {
-                    batches: row.get(first)?,
-                    lines: row.get(first + 1)?,
-                    bytes: row.get(first + 2)?,
-                })
-            };
-            let (counted, tallied) = (amount(2)?, amount(5)?);
+            let counted = Amount::read(row, 2)?;
+            let tallied = Amount::read(row, 5)?;
             if counted != tallied {
                 let link = row.get::<_, Option<String>>(0)?.unwrap_or_else(|| "unknown".to_owned());
                 let account: String = row.get(1)?;
@@ -375,8 +364,10 @@ impl Inspection {
 
     fn ranges(&self, filter: &BatchFilter<'_>) -> Result<Vec<DeliveryRange>, rusqlite::Error> {
         let mut ranges = Vec::new();
-        for name in schema::link_names(&self.db)? {
-            let Some(link) = schema::link_of_name(&self.db, &name)? else { continue };
+        // The file may be damaged, so this reads no more columns than it needs.
+        let mut links = self.db.prepare("SELECT id, name FROM link ORDER BY id")?;
+        for link in links.query_map([], |row| row.try_into())? {
+            let (link, name): (i64, String) = link?;
             if filter.link.is_some_and(|only| only != name) {
                 continue;
             }
@@ -435,11 +426,11 @@ impl Inspection {
             .optional()
     }
 
-    fn slice(&self, after: i64, since_ms: i64) -> Result<Vec<DeadLetter>, rusqlite::Error> {
+    fn slice(&self, after: i64, since: Wall) -> Result<Vec<DeadLetter>, rusqlite::Error> {
         let sql = "SELECT id, at_ms, input, sender, reason, line FROM reject
                    WHERE id > ?1 AND at_ms >= ?2 ORDER BY id LIMIT ?3";
         let mut statement = self.db.prepare_cached(sql)?;
-        let letters = statement.query_map(params![after, since_ms, SLICE], dead_letter)?;
+        let letters = statement.query_map(params![after, since.0, SLICE], dead_letter)?;
         letters.collect()
     }
 

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use forwarder::{Epoch, Lane};
+use forwarder::{Epoch, Lane, Period, Wall};
 
 use crate::spool::Sealed;
-use crate::spool::tables::seen::{AGAIN, VIA};
+use crate::spool::tables::seen::Record;
 
 /// The number that a batch got from its origin. Only a machine that returns to a snapshot with its memory gives
 /// a number twice.
@@ -34,8 +34,8 @@ pub struct PeerBatch {
     pub number: Number,
     /// The CRC32C of its lines as they came, without compression.
     pub content: u32,
-    /// When its first and its last line were accepted, in ms since the Unix epoch.
-    pub accepted_ms: (i64, i64),
+    /// When its first and its last line were accepted.
+    pub accepted_at: Period,
     /// The node that sent it.
     pub sent_by: Arc<str>,
     /// Whether batches of its origin come through that node according to the topology.
@@ -48,8 +48,8 @@ pub struct PeerBatch {
     pub kept: StoredAs,
     /// Refused lines that were too many for the dead letters.
     pub lost_lines: u64,
-    /// When it came, in ms since the Unix epoch.
-    pub came_ms: i64,
+    /// When it came.
+    pub came_at: Wall,
 }
 
 /// How the spool stores a batch from another node.
@@ -81,9 +81,11 @@ impl PeerBatch {
     /// new route is not a duplicate, so it has records of its own.
     pub(super) fn records(&self, node: &str) -> (String, String) {
         let comes_back = self.hops.split(',').any(|hop| hop == node);
-        let again = if comes_back { AGAIN } else { "" };
-        let of_origin = format!("{again}{}", self.number.origin);
-        let of_bringer = format!("{again}{VIA}{}", self.sent_by);
+        let [of_origin, of_bringer] =
+            [Record::Origin(&self.number.origin), Record::Via(&self.sent_by)].map(|record| {
+                let name = record.to_string();
+                if comes_back { Record::Again(&name).to_string() } else { name }
+            });
         if self.is_expected { (of_origin, of_bringer) } else { (of_bringer, of_origin) }
     }
 }

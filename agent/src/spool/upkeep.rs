@@ -1,16 +1,18 @@
-//! Looks after the spool's file. It measures the disk usage, and returns space that the spool does not need.
+//! The upkeep of the spool's file. It measures the disk usage, and returns space that the spool does not need.
+//!
+//! Held batches lie in the spool's own room. They go first when that room is needed, so they never make the spool
+//! full. Deleting them is no loss.
 
 pub(super) mod aside;
-mod damage;
 pub(super) mod expiry;
-pub(super) mod hold;
 pub(super) mod records;
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use rusqlite::{Connection, TransactionBehavior};
+use forwarder::{Offset, Reading, Steady, Wall};
+use rusqlite::{Connection, TransactionBehavior, params};
 use tokio::time::Instant;
 
 use crate::spool::file::durable::checkpoint;
@@ -19,11 +21,13 @@ use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::freshness::Freshness;
 use crate::spool::salvage::{SLICE_BYTES, Salvaged};
 use crate::spool::sqlite::BUSY_TIMEOUT;
+use crate::spool::tables::held::{self, HeldBatch};
 use crate::spool::tables::refusals::KnownRefusals;
-use crate::spool::tables::{schema, tally::Account};
+use crate::spool::tables::{schema, tally, tally::Account};
+use crate::spool::transaction::DELETED_AT_ONCE;
 use crate::spool::upkeep::aside::ReturningBatches;
-use crate::spool::upkeep::expiry::ClockJumps;
-use crate::spool::{Spool, SpoolError, SpoolTransaction};
+use crate::spool::upkeep::expiry::young_timestamps;
+use crate::spool::{Amount, Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
 pub(crate) const FREE_PAGES_KEPT: u64 = 2048;
@@ -40,12 +44,23 @@ const SHRINK_SLICE: Duration = Duration::from_millis(5);
 const SHRINK_IN_A_SECOND: Duration = Duration::from_millis(100);
 /// In a full spool, a link beyond its own limit makes room as if this much came for it each second.
 const ROOM_IN_A_SECOND_BYTES: u64 = 4 * 1024 * 1024;
+/// The reason with which released versions set a damaged batch aside.
+const RELEASED_REASON: &str = "checksum";
+/// The spool deletes held batches for no longer than this in a second.
+const DELETES_FOR: Duration = Duration::from_millis(20);
+/// On a full disk, producers wait for the room anyway.
+const DELETES_FOR_FULL_DISK: Duration = Duration::from_millis(200);
 
-/// Notes for the next [`Spool::look_after`].
+/// How long the batches of a link that is gone stay, if the file does not know its `hold`.
+const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Notes for the next [`Spool::tick`].
 #[derive(Default)]
 pub(super) struct Upkeep {
     pub(super) freshness: Freshness,
-    pub(super) clock_jumps: ClockJumps,
+    /// The steps of the clock that the spool has seen, and when the last one was a jump.
+    stepped: Offset,
+    jumped_at: Option<Steady>,
     /// By link, the row after which the search for expired batches goes on.
     pub(super) swept_for_expired: HashMap<usize, i64>,
     pub(super) returning: Vec<ReturningBatches>,
@@ -94,13 +109,13 @@ impl Spool {
 
     /// Copies the next slice of a corrupt file. Returns whether more can be copied at once. Without room, the
     /// next slice waits until the links have drained the copied batches.
-    pub(crate) fn salvage(&mut self, now_ms: i64) -> Result<bool, SpoolError> {
+    pub(crate) fn salvage(&mut self, now: Wall) -> Result<bool, SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(false) };
         if salvage.open_file().is_err() || self.excess_bytes() > 0 {
             return Ok(false);
         }
         let copied = match self.has_room_to_salvage() {
-            Ok(true) => self.copy_slice(now_ms).map(|()| true),
+            Ok(true) => self.copy_slice(now).map(|()| true),
             waits => waits,
         };
         if let Err(SpoolError::Full(_)) = copied {
@@ -127,12 +142,12 @@ impl Spool {
         Ok(may_grow)
     }
 
-    fn copy_slice(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
         let rings = self.config.links.iter().map(|link| link.ring.as_ref());
         let links: Vec<_> = self.links.iter().map(|link| link.row).zip(rings).collect();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let slice = salvage.copy_slice(&tx, &links, now_ms)?;
+        let slice = salvage.copy_slice(&tx, &links, now)?;
         tx.commit()?;
         salvage.committed(&slice);
         if !slice.waiting.is_empty() {
@@ -169,7 +184,8 @@ impl Spool {
 
     fn end_salvage(&mut self, salvaged: Salvaged) {
         let salvage = self.records.salvages.remove(0);
-        let is_counted = self.losses(0).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
+        let is_counted =
+            self.losses(Wall::EPOCH).is_ok_and(|losses| losses.iter().all(|loss| loss.lines > 0));
         let is_whole = is_counted && salvaged.unreadable_batches == 0 && salvaged.lost_lines == 0;
         let advice = match (self.disk.is_full, is_whole) {
             (true, _) => "the disk is full, so the old file is deleted",
@@ -189,7 +205,7 @@ impl Spool {
 
     /// Writes the file again if somebody deleted or replaced it while the agent runs. Until then, the spool works
     /// on in the deleted file, which the disk keeps as long as it is open.
-    pub(super) fn put_back_if_gone(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    pub(super) fn put_back_if_gone(&mut self, now: Wall) -> Result<(), SpoolError> {
         let locked = self.disk.file.keep_lock();
         if !self.disk.file.is_gone() {
             return Ok(());
@@ -216,7 +232,7 @@ impl Spool {
         };
         // SQLite must not have the old file open any more.
         self.db = Connection::open_in_memory()?;
-        let db = self.disk.file.put_back(&new, now_ms)?;
+        let db = self.disk.file.put_back(&new, now)?;
         self.switch_to(db)?;
         tracing::error!(
             file = %path.display(),
@@ -225,25 +241,26 @@ impl Spool {
         Ok(())
     }
 
-    /// Looks after the file. Call it about once a second. It takes the reserve again once there is room, and
+    /// Does the upkeep of the file. Call it about once a second. It takes the reserve again once there is room, and
     /// empties a write-ahead log that fills the spool. It returns free pages to the disk, and most of them
     /// after an idle second, together with an overlong log. `is_wanted` tells whether other work waits.
-    pub(crate) fn look_after(&mut self, now_ms: i64, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
+    pub(crate) fn tick(&mut self, reading: Reading, is_wanted: impl Fn() -> bool) -> Result<(), SpoolError> {
+        let now = reading.wall;
         if self.is_without_file() {
-            return self.make_file(now_ms);
+            return self.make_file(now);
         }
-        self.look_for_room()?;
+        self.regain_room()?;
         self.move_borders();
-        self.put_back_if_gone(now_ms)?;
+        self.put_back_if_gone(now)?;
         self.find_damaged_set_aside()?;
-        self.drop_damaged(now_ms)?;
+        self.drop_damaged(now)?;
         self.find_hidden_batches()?;
-        self.look_for_setback(now_ms)?;
-        self.look_after_set_aside(now_ms)?;
-        self.drop_expired(now_ms)?;
-        self.look_after_held(now_ms)?;
-        self.look_after_records()?;
-        self.make_room_for_idle_links(now_ms)?;
+        self.detect_setback(now)?;
+        self.tick_set_aside(now)?;
+        self.drop_expired(reading)?;
+        self.trim_held(reading)?;
+        self.trim_records()?;
+        self.make_room_for_idle_links(now)?;
         let is_idle = !std::mem::take(&mut self.upkeep.was_used);
         if is_idle {
             self.forget_recent();
@@ -262,13 +279,13 @@ impl Spool {
 
     /// Applies the own limits of links while the spool refuses metrics that another link could send. Otherwise only
     /// incoming batches apply them, so a limit that is given to a dead link would never free a full spool.
-    fn make_room_for_idle_links(&mut self, now_ms: i64) -> Result<(), SpoolError> {
+    fn make_room_for_idle_links(&mut self, now: Wall) -> Result<(), SpoolError> {
         let has_limits = self.config.links.iter().any(|link| link.max_size_bytes.is_some());
         if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
         {
             let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
             let was_used = self.upkeep.was_used;
-            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now_ms))?;
+            self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now))?;
             // The spool stays idle, so that it returns free pages to a full disk.
             self.upkeep.was_used = was_used;
         }
@@ -282,8 +299,8 @@ impl Spool {
             return Ok(());
         }
         for link in &self.links {
-            let Some(held) = link.leases.held_rows() else { continue };
-            if schema::backlog_batches(&self.db, link.row)? > held {
+            let Some(known) = link.leases.known_rows() else { continue };
+            if tally::amount(&self.db, link.row, Account::Backlog)?.batches > known.cast_signed() {
                 return Err(schema::corrupt("some batches of the backlog cannot be found").into());
             }
         }
@@ -358,5 +375,107 @@ impl Spool {
         drop(vacuum);
         tx.commit()?;
         Ok(true)
+    }
+
+    /// Notes the damaged batches that a released version has set aside. It looks once after each start.
+    fn find_damaged_set_aside(&mut self) -> Result<(), SpoolError> {
+        if self.upkeep.has_checked_set_aside {
+            return Ok(());
+        }
+        // Links that are no longer configured may have some, too.
+        for link in schema::link_rows(&self.db)? {
+            let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
+            for id in find.query_map(params![link, RELEASED_REASON, 0, i64::MAX], |row| row.get(0))? {
+                let id = id?;
+                self.in_memory.damaged.extend(schema::is_damaged(&self.db, id)?.then_some(id));
+            }
+        }
+        self.upkeep.has_checked_set_aside = true;
+        Ok(())
+    }
+
+    /// Drops the damaged batches that reads have found. No retry can send them, so they are a loss. After an error they
+    /// stay noted for the next call.
+    pub(super) fn drop_damaged(&mut self, now: Wall) -> Result<(), SpoolError> {
+        if self.in_memory.damaged.is_empty() {
+            return Ok(());
+        }
+        let damaged = self.in_memory.damaged.clone();
+        self.transact(|transaction| damaged.iter().try_for_each(|&id| transaction.drop_damaged(id, now)))?;
+        self.in_memory.damaged.clear();
+        tracing::error!(
+            dir = %self.config.dir.display(),
+            batches = damaged.len(),
+            "batches are damaged on disk, and their metrics are lost; check the disk"
+        );
+        Ok(())
+    }
+
+    /// Bytes of held batches that have to make room for others.
+    pub(crate) fn held_excess_bytes(&self) -> u64 {
+        match self.config.is_from_file {
+            // Only the agent knows the limit.
+            true => 0,
+            false if self.disk.is_full => self.disk.usage.held_bytes,
+            false => self.disk.limits.held_excess_bytes(self.disk.usage),
+        }
+    }
+
+    /// Deletes the held batches that are beyond the time or the size that their link allows, or that take room from
+    /// others. Call it about once a second.
+    pub(crate) fn trim_held(&mut self, now: Reading) -> Result<(), SpoolError> {
+        if self.disk.usage.held_bytes == 0 {
+            return Ok(());
+        }
+        let until = Instant::now() + if self.disk.is_full { DELETES_FOR_FULL_DISK } else { DELETES_FOR };
+        while self.held_excess_bytes() > 0 && Instant::now() < until {
+            self.make_room_of_held()?;
+        }
+        for row in schema::link_rows(&self.db)? {
+            let link = self.links.iter().position(|link| link.row == row);
+            let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
+            let bytes_max = bytes_max.and_then(|bytes| i64::try_from(bytes).ok()).unwrap_or(i64::MAX);
+            let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
+                Duration::ZERO => Wall::MAX,
+                // The batches from before a jump of the clock may be younger than they seem.
+                time if self.upkeep.jumped_at.is_some_and(|at| now.steady().since(at) < time) => Wall::MIN,
+                time => now.wall - time,
+            };
+            while Instant::now() < until && self.drop_some_held(row, before, bytes_max, now.wall)? {}
+        }
+        Ok(())
+    }
+
+    /// Deletes held batches whose room others need, in one transaction.
+    pub(crate) fn make_room_of_held(&mut self) -> Result<(), SpoolError> {
+        match self.held_excess_bytes() {
+            0 => Ok(()),
+            excess => self.transact(|transaction| transaction.drop_held_excess(excess)),
+        }
+    }
+
+    /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before` or
+    /// exceed `bytes_max`. Returns whether there may be more.
+    fn drop_some_held(
+        &mut self,
+        link: i64,
+        before: Wall,
+        bytes_max: i64,
+        now: Wall,
+    ) -> Result<bool, SpoolError> {
+        let excess = tally::amount(&self.db, link, Account::Held)?.bytes.saturating_sub(bytes_max);
+        // The clock may have been corrected between two starts.
+        let young = young_timestamps(before, now);
+        let is_wanted = |dropped: &Amount, held: HeldBatch| {
+            let is_old = held.confirmed_at < before && !young.contains(&held.timestamp_max);
+            dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
+        };
+        // An idle spool must stay idle, so look before the transaction.
+        match held::oldest(&self.db, &[link])? {
+            Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
+            _ => return Ok(false),
+        }
+        let dropped = self.transact(|transaction| transaction.drop_held(&[link], is_wanted))?;
+        Ok(dropped.batches == DELETED_AT_ONCE)
     }
 }

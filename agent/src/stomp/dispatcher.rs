@@ -238,7 +238,7 @@ mod tests {
             config.links.push(LinkConfig { name: "busy".to_owned(), ..LinkConfig::default() });
             config.link_sets.push(LinkSet { queue: 0, links: vec![1] });
             let metrics = Arc::new(Metrics::new().unwrap());
-            let spool = Spool::open(config, 0).unwrap();
+            let spool = Spool::open(config, forwarder::Wall(0)).unwrap();
             let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
             std::thread::spawn(|| worker.run());
             Self { spool, metrics, _dir: dir }

@@ -7,16 +7,17 @@ mod members;
 mod tests;
 
 use std::collections::HashMap;
+use std::fmt;
 use std::time::Duration;
 
-use forwarder::Rounded;
+use forwarder::{Rounded, Wall};
 use serde::Serialize;
 
 use super::digest::{Figures, PRODUCERS_MAX, Producer};
 use super::fetch::Cause;
 use super::rabbitmq::QueueState;
 use super::seen::Seen;
-use crate::status::problems::{Problem, Severity, Subject, Tense};
+use crate::status::problems::{Problem, Severity, Subject};
 use crate::status::{NodeKind, REVISION, as_word};
 
 /// A text names at most so many nodes.
@@ -32,7 +33,7 @@ pub(crate) struct Overview {
     version: &'static str,
     /// Its commit.
     revision: &'static str,
-    pub(crate) now_ms: i64,
+    pub(crate) now_ms: Wall,
     /// The number of problems, also of those that are not listed.
     problem_count: usize,
     /// The problems that need an action, worst first.
@@ -73,8 +74,8 @@ pub(crate) struct NodeShown {
     pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
     pub(crate) level: Level,
-    /// Its state in a word, such as `dead` or `heard`.
-    pub(crate) state: &'static str,
+    #[serde(with = "as_word")]
+    pub(crate) state: NodeState,
     /// Whether it has told its state itself.
     pub(crate) answers: bool,
     /// Its worst problem, or how its state is known. Empty if there is nothing to say.
@@ -99,10 +100,31 @@ pub(crate) enum Level {
     Ok,
 }
 
+/// The state of a node in a word.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum NodeState {
+    /// Its level tells all.
+    Rated(Level),
+    Draining,
+    Paused,
+    /// It cannot be asked, and other nodes reach it.
+    Heard,
+    /// Its host refuses the connection.
+    Dead,
+    /// A neighbour has heard nothing from it.
+    Silent,
+    /// It takes the connection, and does not answer.
+    Hangs,
+    /// Its address answers with something else.
+    NoStatus,
+    /// It has answered an earlier survey.
+    Lost,
+}
+
 impl Overview {
-    /// Judges a survey that ended at `now_ms`.
-    pub(crate) fn of(mesh: &str, seen: Seen<'_>, now_ms: i64) -> Self {
-        let (mut nodes, mut problems) = members::judge(&seen, now_ms);
+    /// Judges a survey that ended at `now`.
+    pub(crate) fn of(mesh: &str, seen: Seen<'_>, now: Wall) -> Self {
+        let (mut nodes, mut problems) = members::judge(&seen, now);
         brokers::judge(&seen, &mut nodes, &mut problems);
         problems.extend(skipped(&seen));
         problems.sort_by_key(MeshProblem::rank);
@@ -134,7 +156,7 @@ impl Overview {
             seen_from: None,
             version: env!("CARGO_PKG_VERSION"),
             revision: REVISION,
-            now_ms,
+            now_ms: now,
             problem_count: problems.len(),
             problems,
             nodes,
@@ -145,14 +167,7 @@ impl Overview {
 
 impl MeshProblem {
     fn new(reach: Reach, severity: Severity, node: &str, [subject, text, remedy]: [String; 3]) -> Self {
-        let problem = Problem {
-            severity,
-            subject: Subject::Other(subject),
-            text,
-            since_ms: None,
-            remedy,
-            tense: Tense::Present,
-        };
+        let problem = Problem::new(severity, Subject::Other(subject), text, remedy);
         Self { problem, nodes: vec![node.to_owned()], reach }
     }
 
@@ -171,7 +186,7 @@ impl NodeShown {
             kind,
             region: None,
             level: Level::Unknown,
-            state: "unknown",
+            state: NodeState::Rated(Level::Unknown),
             answers: false,
             what: String::new(),
             sends_to: Vec::new(),
@@ -181,8 +196,10 @@ impl NodeShown {
         }
     }
 
-    fn is(&mut self, level: Level, state: &'static str, what: String) {
-        (self.level, self.state, self.what) = (level, state, what);
+    fn is(&mut self, level: Level, state: NodeState, what: String) {
+        self.level = level;
+        self.state = state;
+        self.what = what;
     }
 }
 
@@ -196,14 +213,22 @@ impl From<Severity> for Level {
     }
 }
 
-impl Level {
-    fn word(self) -> &'static str {
-        match self {
-            Self::Critical => "critical",
-            Self::Warning => "warning",
-            Self::Unknown => "unknown",
-            Self::Ok => "ok",
-        }
+impl fmt::Display for NodeState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Rated(Level::Critical) => "critical",
+            Self::Rated(Level::Warning) => "warning",
+            Self::Rated(Level::Unknown) => "unknown",
+            Self::Rated(Level::Ok) => "ok",
+            Self::Draining => "draining",
+            Self::Paused => "paused",
+            Self::Heard => "heard",
+            Self::Dead => "dead",
+            Self::Silent => "silent",
+            Self::Hangs => "hangs",
+            Self::NoStatus => "no status",
+            Self::Lost => "lost",
+        })
     }
 }
 

@@ -78,51 +78,45 @@ impl MoveArguments {
             ..Selection::default()
         };
         let outcome = format!("go to link {}", self.to);
-        Ok(change(&self.spool, selection, ChangeAction::MoveTo(self.to.clone()), &outcome, self.dry_run)?)
+        let action = ChangeAction::MoveTo(self.to.clone());
+        run(&self.spool, &Change { selection, action, is_dry_run: self.dry_run }, &outcome)
     }
 }
 
 impl RetryArguments {
     pub(in crate::cli) fn run(&self) -> Result<(), Failure> {
         let selection = Selection { link: self.link.clone(), set_aside: true, ..Selection::default() };
-        Ok(change(&self.spool, selection, ChangeAction::Retry, "are sent again", self.dry_run)?)
+        run(
+            &self.spool,
+            &Change { selection, action: ChangeAction::Retry, is_dry_run: self.dry_run },
+            "are sent again",
+        )
     }
 }
 
 impl DiscardArguments {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let accepted_before_ms = self.older_than.map(|age| {
-            Clock::system().now_ms().saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX))
-        });
+        let accepted_before = self.older_than.map(|age| Clock::system().now() - age);
         let (waiting, link) = (self.waiting, self.link.clone());
-        let selection = Selection { link, waiting, set_aside: !waiting, accepted_before_ms };
-        Ok(change(&self.spool, selection, ChangeAction::Discard, "are discarded", self.dry_run)?)
+        let selection = Selection { link, waiting, set_aside: !waiting, accepted_before_ms: accepted_before };
+        run(
+            &self.spool,
+            &Change { selection, action: ChangeAction::Discard, is_dry_run: self.dry_run },
+            "are discarded",
+        )
     }
 }
 
-fn change(
-    spool: &SpoolArguments,
-    selection: Selection,
-    action: ChangeAction,
-    outcome: &str,
-    is_dry_run: bool,
-) -> Result<()> {
-    if !change_any(spool, selection, action, outcome, is_dry_run)? {
+fn run(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<(), Failure> {
+    if !change_any(spool, change, outcome)? {
         writeln!(io::stdout(), "there is nothing to change")?;
     }
     Ok(())
 }
 
-/// Prints which batches `action` affects, then runs it unless this is a dry run. Returns false if it affects none.
-pub(super) fn change_any(
-    spool: &SpoolArguments,
-    selection: Selection,
-    action: ChangeAction,
-    outcome: &str,
-    is_dry_run: bool,
-) -> Result<bool> {
-    let mut change = Change { selection, action, is_dry_run: true };
-    let planned = ask(&spool.dir, &change)?;
+/// Prints which batches `change` affects, then runs it unless this is a dry run. Returns false if it affects none.
+pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str) -> Result<bool> {
+    let planned = ask(&spool.dir, &Change { is_dry_run: true, ..change.clone() })?;
     let mut out = io::stdout().lock();
     if planned.is_empty() {
         return Ok(false);
@@ -131,17 +125,17 @@ pub(super) fn change_any(
         writeln!(out, "{} {outcome}", describe(touched))?;
     }
     out.flush()?;
-    if !is_dry_run {
-        change.is_dry_run = false;
-        let lines = ask(&spool.dir, &change)?.iter().map(|touched| touched.lines).sum();
+    if !change.is_dry_run {
+        let lines = ask(&spool.dir, change)?.iter().map(|touched| touched.lines).sum();
         writeln!(out, "done: {} metrics", grouped(lines))?;
     }
     Ok(true)
 }
 
 fn describe(touched: &Touched) -> String {
-    let Touched { link, batches, lines, accepted_first_ms, accepted_last_ms } = touched;
-    let accepted = range(*accepted_first_ms, *accepted_last_ms, "");
+    let Touched { link, batches, lines, accepted_first_ms: accepted_first, accepted_last_ms: accepted_last } =
+        touched;
+    let accepted = range(*accepted_first, *accepted_last, "");
     let (lines, batches) = (grouped(*lines), grouped(*batches));
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }
@@ -184,7 +178,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
     }
     let config = Inspection::open(dir)?.config()?;
     let clock = Clock::system();
-    let spool = match Spool::open(config, clock.now_ms()) {
+    let spool = match Spool::open(config, clock.now()) {
         Err(OpenError::Owned { pid, .. }) => {
             bail!(
                 "process {pid} has the spool {} and does not answer yet: run the command again",
@@ -196,7 +190,7 @@ fn change_stopped(dir: &Path, change: Change) -> Result<Vec<Touched>> {
     let (spool, worker) = SpoolHandle::new(spool, Arc::new(Metrics::new()?), clock.clone());
     let ended = worker.spawn()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let changed = spool.change(change, clock.now_ms()).await;
+        let changed = spool.change(change, clock.now()).await;
         drop(spool);
         ended.await??;
         Ok(changed?)

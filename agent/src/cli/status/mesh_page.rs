@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::Wall;
 use serde::Serialize;
 
 use super::node_page::{problem_paragraphs, seconds_shown};
@@ -11,46 +12,27 @@ use crate::status::losses::minute;
 use crate::status::{NodeKind, Status};
 use crate::survey::overview::{Level, NodeShown, Overview};
 
-/// The state of a mesh.
-#[derive(Debug)]
+/// The state of a mesh, as `--json` prints it.
+#[derive(Debug, Serialize)]
 pub(super) struct MeshStatus {
-    pub(super) overview: Overview,
+    pub(super) mesh: String,
+    pub(super) now_ms: Wall,
     /// The nodes that answered. Only `--json` needs them.
-    pub(super) states: BTreeMap<String, Status>,
+    pub(super) nodes: BTreeMap<String, Status>,
     /// Why the others did not answer.
     pub(super) unreachable: BTreeMap<String, String>,
-}
-
-/// The same, as `--json` prints it.
-#[derive(Debug, Serialize)]
-struct Json<'a> {
-    mesh: &'a str,
-    now_ms: i64,
-    nodes: &'a BTreeMap<String, Status>,
-    unreachable: &'a BTreeMap<String, String>,
-    overview: &'a Overview,
+    pub(super) overview: Overview,
 }
 
 impl MeshStatus {
-    pub(super) fn json(&self) -> serde_json::Result<String> {
-        let Self { overview, states: nodes, unreachable } = self;
-        serde_json::to_string_pretty(&Json {
-            mesh: &overview.mesh,
-            now_ms: overview.now_ms,
-            nodes,
-            unreachable,
-            overview,
-        })
-    }
-
     pub(super) fn page(&self, screen: &Screen) -> String {
-        let Overview { mesh, now_ms, problems, nodes, .. } = &self.overview;
+        let Overview { mesh, now_ms: now, problems, nodes, .. } = &self.overview;
         let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let answered = all - self.unreachable.len();
-        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now_ms));
+        let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now));
         let mut page = screen.paint(Tone::Strong, &title) + "\n" + &screen.separator();
         for found in problems {
-            page += &problem_paragraphs(&found.problem, *now_ms, screen);
+            page += &problem_paragraphs(&found.problem, *now, screen);
         }
         if !problems.is_empty() {
             page += &screen.separator();
@@ -62,8 +44,8 @@ impl MeshStatus {
 
 fn row(node: &NodeShown) -> Vec<Cell> {
     let state = match node.level {
-        Level::Critical => Cell::text(node.state.to_uppercase()).tone(Tone::Bad),
-        Level::Warning => Cell::text(node.state.to_uppercase()).tone(Tone::Doubtful),
+        Level::Critical => Cell::text(node.state.to_string().to_uppercase()).tone(Tone::Bad),
+        Level::Warning => Cell::text(node.state.to_string().to_uppercase()).tone(Tone::Doubtful),
         Level::Unknown => Cell::text(node.state).tone(Tone::Faint),
         Level::Ok => Cell::text(node.state).tone(Tone::Good),
     };

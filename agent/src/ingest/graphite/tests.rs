@@ -61,7 +61,7 @@ impl Agent {
         let config = SpoolConfig { max_size_bytes, ..SpoolConfig::for_test(dir.path()) };
         let (clock, metrics, stop) =
             (Clock::system(), Arc::new(Metrics::new().unwrap()), CancellationToken::new());
-        let spool = Spool::open(config, clock.now_ms()).unwrap();
+        let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         let intake = Intake::new(
             Router::to_one_link(),
@@ -128,7 +128,7 @@ impl Agent {
                 leased.iter().for_each(|leased| leased.batch.append_content(&mut lines).unwrap());
             }
         };
-        self.read.extend(self.spool.look(read).await.unwrap());
+        self.read.extend(self.spool.inspect(read).await.unwrap());
         String::from_utf8(self.read.clone()).unwrap()
     }
 
@@ -136,7 +136,13 @@ impl Agent {
     async fn loss(&self) -> Loss {
         let listed = async {
             loop {
-                if let Some(loss) = self.spool.look(|spool| spool.losses(0).unwrap()).await.unwrap().pop() {
+                if let Some(loss) = self
+                    .spool
+                    .inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap())
+                    .await
+                    .unwrap()
+                    .pop()
+                {
                     return loss;
                 }
             }
@@ -196,7 +202,7 @@ async fn half_a_line_is_a_dead_letter() {
         assert_eq!(answer(&mut client).await, Answer::Fin);
     }
     assert_eq!(agent.until_committed(2).await, "a 1 1700000001\na 1 1700000001\n");
-    assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(2));
+    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(2));
 }
 
 #[tokio::test]
@@ -224,7 +230,7 @@ async fn bad_lines_become_dead_letters_and_do_not_end_the_connection() {
     agent.commit();
     assert_eq!(answer(&mut client).await, Answer::Fin);
     assert_eq!(agent.committed().await, "a 1 1700000001\nz 9 1700000009\n");
-    assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(5));
+    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(5));
 }
 
 #[tokio::test]
@@ -459,7 +465,7 @@ async fn datagrams_carry_several_lines_and_need_no_last_lf() {
         "{}",
         &lines[..40]
     );
-    assert_eq!(agent.spool.look(|spool| spool.report().unwrap().rejects).await, Ok(1));
+    assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(1));
 }
 
 /// Such a client would hold a connection for as long as the spool is full. A client that has only
@@ -488,7 +494,7 @@ async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     let end = timeout(LIMIT, running).await.expect("the closed connection is not noticed");
     assert!(matches!(end, Err(session::Reset::Broken(_))), "{end:?}");
     agent.spool.tick().await.unwrap();
-    let losses = agent.spool.look(|spool| spool.losses(0).unwrap()).await.unwrap();
+    let losses = agent.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap();
     assert_eq!((&*losses[0].reason, losses[0].lines), ("spool_full", 1));
 }
 
@@ -510,7 +516,7 @@ async fn unread_pickles_are_counted_when_a_full_agent_stops() {
         agent.spool.tick().await.unwrap();
     }
     agent.spool.tick().await.unwrap();
-    let losses = agent.spool.look(|spool| spool.losses(0).unwrap()).await.unwrap();
+    let losses = agent.spool.inspect(|spool| spool.losses(forwarder::Wall::MIN).unwrap()).await.unwrap();
     assert_eq!(losses.iter().map(|loss| loss.lines).sum::<i64>(), 400);
 }
 

@@ -37,7 +37,7 @@ impl Agent {
         let mut config = SpoolConfig::for_test(dir.path());
         set(&mut config);
         let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
-        let spool = Spool::open(config, clock.now_ms()).unwrap();
+        let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         let router = Router::to_one_link();
         let intake = Intake::new(router, spool.clone(), metrics, clock, COMMIT_INTERVAL);
@@ -117,8 +117,12 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
     assert!(intake.full().has(DEFAULT_QUEUE) && !intake.full().all());
     std::thread::spawn(move || worker.run());
     let reason = "its bytes are damaged".into();
-    let dead_letter =
-        NewDeadLetter { at_ms: 1, from: sender("broker"), reason, line: b"a 1 1700000001\n".to_vec() };
+    let dead_letter = NewDeadLetter {
+        at: forwarder::Wall(1),
+        from: sender("broker"),
+        reason,
+        line: b"a 1 1700000001\n".to_vec(),
+    };
     tokio::select! {
         kept = timeout(LIMIT, intake.keep(vec![dead_letter])) => assert_eq!(kept, Ok(Ok(()))),
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
@@ -174,5 +178,5 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
     };
     assert_eq!(take(chain).await, Err(CommitError::Full));
     assert_eq!(take(CommitChain::default()).await, Ok(()), "the next session begins anew");
-    assert_eq!(spool.look(|spool| spool.report().unwrap().accepted.lines).await, Ok(1000));
+    assert_eq!(spool.inspect(|spool| spool.report().unwrap().accepted.lines).await, Ok(1000));
 }

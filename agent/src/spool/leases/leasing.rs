@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
-use forwarder::{Lane, LeaseOwner};
+use forwarder::{Lane, LeaseOwner, Reading};
 use rusqlite::params;
 
 use crate::spool::leases::recent::RecentBatches;
@@ -17,12 +17,12 @@ const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
 
 impl Spool {
     /// Reads batches ahead for the source of a lane of link number `link`. It drops those that have expired at
-    /// `now_ms`, so that no link is quicker than its `max_age`.
+    /// `now`, so that no link is quicker than its `max_age`.
     pub(in crate::spool) fn read_ahead(
         &mut self,
         link: usize,
         lane: Lane,
-        now_ms: i64,
+        now: Reading,
     ) -> Result<(), SpoolError> {
         let leases = Arc::clone(&self.links[link].leases);
         let before = leases.needed_before(lane);
@@ -37,7 +37,7 @@ impl Spool {
             let weight =
                 |it: &LeasedBatch| it.batch.raw_bytes() + it.batch.parts.len() * BATCH_OVERHEAD_BYTES;
             bytes += leased.iter().map(weight).sum::<usize>().max(BATCH_OVERHEAD_BYTES);
-            match self.drop_expired_of(link, &leased, now_ms) {
+            match self.drop_expired_of(link, &leased, now) {
                 Ok(false) => leases.keep_ready(lane, leased),
                 dropped => {
                     // The next read finds the batches that are left.
@@ -46,7 +46,7 @@ impl Spool {
                 }
             }
         }
-        self.drop_damaged(now_ms)
+        self.drop_damaged(now.wall)
     }
 
     /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,
@@ -67,11 +67,11 @@ impl Spool {
         }
         let span = self.links[link].leases.next_span(lane);
         // The table forgets a lease that was given back, so all of its rows must go.
-        let mut portion = LeaseReply::new(if span.is_given_back() { usize::MAX } else { bytes_max });
-        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut portion) {
-            self.read_waiting(link, &span, &mut portion)?;
+        let mut reply = LeaseReply::new(if span.is_given_back() { usize::MAX } else { bytes_max });
+        if !self.in_memory.recent.lease(link, &self.config.link_sets, &span, &mut reply) {
+            self.read_waiting(link, &span, &mut reply)?;
         }
-        let mut leased = portion.into_leased();
+        let mut leased = reply.into_leased();
         let sent_in = if newest_lane == Lane::Fresh { lane } else { Lane::Fresh };
         let labels = leased.iter_mut().filter_map(|leased| leased.batch.label.as_mut());
         labels.for_each(|label| label.lane = sent_in);
@@ -101,7 +101,7 @@ impl Spool {
         self.in_memory.recent = RecentBatches::default();
     }
 
-    fn read_waiting(&mut self, link: usize, span: &Span, portion: &mut LeaseReply) -> Result<(), SpoolError> {
+    fn read_waiting(&mut self, link: usize, span: &Span, reply: &mut LeaseReply) -> Result<(), SpoolError> {
         let mut statement = self.db.prepare_cached(schema::LEASE)?;
         let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
         let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
@@ -114,7 +114,7 @@ impl Spool {
                 self.in_memory.damaged.insert(id);
                 continue;
             };
-            if !portion.add(id, batch) {
+            if !reply.add(id, batch) {
                 break;
             }
         }

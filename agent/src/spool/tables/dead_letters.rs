@@ -25,7 +25,7 @@ const COUNT: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM reject
 
 /// The number and bytes of the dead letters, and the limit. Each transaction works on a copy. The copy
 /// replaces the original after the commit.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeadLetters {
     rows: i64,
     bytes: i64,
@@ -74,7 +74,7 @@ impl DeadLetters {
         for dead_letter in dead_letters {
             let line = &dead_letter.line;
             db.prepare_cached(INSERT)?.execute(params![
-                dead_letter.at_ms,
+                dead_letter.at.0,
                 dead_letter.from.input.as_str(),
                 &*dead_letter.from.peer,
                 dead_letter.reason,

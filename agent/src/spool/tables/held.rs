@@ -1,6 +1,14 @@
-//! Finds held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
+//! Finds and reads held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
 
-use rusqlite::{Connection, OptionalExtension, Row};
+use std::time::Duration;
+
+use forwarder::batch::count_metrics;
+use forwarder::{Wall, remote_write};
+use rusqlite::{Connection, OptionalExtension, Row, params};
+use topology::model::Pattern;
+
+use crate::spool::tables::schema::{self, HELD, Names};
+use crate::spool::{Number, RawBatch};
 
 /// The mark of a delivery that a replay has added. It stays while the link holds the batch.
 pub(crate) const REPLAYED: &str = "replayed";
@@ -17,20 +25,16 @@ pub(crate) fn mark(tx: &Connection, link: i64, batch: i64, marks: &str) -> Resul
 }
 
 /// When the next hop confirmed a batch, if the link holds it.
-pub(crate) fn confirmed_ms(db: &Connection, link: i64, batch: i64) -> Result<Option<i64>, rusqlite::Error> {
+pub(crate) fn confirmed_at(db: &Connection, link: i64, batch: i64) -> Result<Option<Wall>, rusqlite::Error> {
     let sql = "SELECT confirmed_ms FROM delivery WHERE link = ?1 AND state = 2 AND batch = ?2";
-    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0)).optional()
-}
-
-/// The batches that a link holds, in stored bytes.
-pub(crate) fn bytes(db: &Connection, link: i64) -> Result<i64, rusqlite::Error> {
-    let sql = "SELECT coalesce(sum(bytes), 0) FROM tally WHERE link = ?1 AND reason = 'held'";
-    db.prepare_cached(sql)?.query_row([link], |row| row.get(0))
+    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0).map(Wall)).optional()
 }
 
 /// How long the batches of a link are held, if the file knows it. The time outlives the link.
-pub(crate) fn time_ms(db: &Connection, link: i64) -> Result<Option<i64>, rusqlite::Error> {
-    db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?.query_row([link], |row| row.get(0))
+pub(crate) fn time(db: &Connection, link: i64) -> Result<Option<Duration>, rusqlite::Error> {
+    let mut read = db.prepare_cached("SELECT hold_ms FROM link WHERE id = ?1")?;
+    let ms: Option<i64> = read.query_row([link], |row| row.get(0))?;
+    Ok(ms.map(|ms| Duration::from_millis(ms.unsigned_abs())))
 }
 
 /// A held batch.
@@ -38,8 +42,8 @@ pub(crate) fn time_ms(db: &Connection, link: i64) -> Result<Option<i64>, rusqlit
 pub(crate) struct HeldBatch {
     pub(crate) batch: i64,
     pub(crate) link: i64,
-    /// When the next hop confirmed it, in ms since the Unix epoch.
-    pub(crate) confirmed_ms: i64,
+    /// When the next hop confirmed it.
+    pub(crate) confirmed_at: Wall,
     /// The latest timestamp of its lines, in seconds since the Unix epoch.
     pub(crate) timestamp_max: i64,
 }
@@ -53,10 +57,69 @@ pub(crate) fn oldest(db: &Connection, links: &[i64]) -> Result<Option<HeldBatch>
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
         let held = |row: &Row<'_>| {
-            Ok(HeldBatch { batch: row.get(0)?, link, confirmed_ms: row.get(1)?, timestamp_max: row.get(2)? })
+            Ok(HeldBatch {
+                batch: row.get(0)?,
+                link,
+                confirmed_at: Wall(row.get(1)?),
+                timestamp_max: row.get(2)?,
+            })
         };
         let first = first.query_row([link], held).optional()?;
         oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);
     }
     Ok(oldest)
+}
+
+/// Lines of a held batch.
+pub(crate) struct HeldLines {
+    /// The number of the batch.
+    pub(crate) number: Number,
+    /// The names of the nodes that it passed, joined by commas.
+    pub(crate) hops: Option<String>,
+    pub(crate) batch: RawBatch,
+}
+
+impl HeldLines {
+    /// Reads the lines that `pattern` matches in a batch that a link holds, by the rows of both. Returns `None` if
+    /// there are none, or if the bytes are damaged.
+    pub(crate) fn read(
+        db: &Connection,
+        names: &mut Names,
+        (link, id): (i64, i64),
+        pattern: Option<&Pattern>,
+    ) -> Result<Option<Self>, rusqlite::Error> {
+        let mut held = db.prepare_cached(schema::LEASE)?;
+        let held = held.query_row(params![link, HELD, id, id], |row| schema::read_batch(row, names, db));
+        let Some(batch) = held.optional()?.and_then(|(_, batch)| batch) else { return Ok(None) };
+        let mut raw = Vec::new();
+        let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])
+        else {
+            return Ok(None);
+        };
+        if let Some(pattern) = pattern {
+            raw = matching(&raw, pattern);
+        }
+        let lines = count_metrics(&raw);
+        if lines == 0 {
+            return Ok(None);
+        }
+        let timestamps = "SELECT timestamp_min, timestamp_max FROM batch WHERE id = ?1";
+        let timestamps =
+            db.prepare_cached(timestamps)?.query_row([id], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        Ok(Some(Self {
+            number: Number { origin: label.origin.clone(), epoch: label.epoch, seq: part.seq },
+            hops: (!label.hops.is_empty()).then(|| label.hops.join(",")),
+            batch: RawBatch { raw, lines, accepted_at: batch.accepted(), timestamps, ..RawBatch::default() },
+        }))
+    }
+}
+
+/// The lines whose metric name matches.
+fn matching(lines: &[u8], pattern: &Pattern) -> Vec<u8> {
+    if remote_write::is_request(lines) {
+        return remote_write::select_by_name(lines, |name| pattern.matches(name)).unwrap_or_default();
+    }
+    let name = |line: &[u8]| line.iter().position(|&byte| byte == b' ').unwrap_or(line.len());
+    let lines = lines.split_inclusive(|&byte| byte == b'\n');
+    lines.filter(|line| pattern.matches(&line[..name(line)])).flatten().copied().collect()
 }

@@ -112,7 +112,7 @@ async fn with_server_that<F: Future<Output = ()>>(
 ) {
     let dir = Arc::new(tempfile::tempdir().unwrap());
     let config = SpoolConfig { max_size_bytes: Some(4 << 20), ..SpoolConfig::for_test(dir.path()) };
-    let spool = Spool::open(config, 0).unwrap();
+    let spool = Spool::open(config, forwarder::Wall(0)).unwrap();
     let metrics = Arc::new(Metrics::new().unwrap());
     let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
     let observer = metrics.link_observer("eu", "agent");
@@ -169,7 +169,7 @@ impl Rig {
     }
 
     async fn report(&self) -> Report {
-        self.spool.look(|spool| spool.report().unwrap()).await.unwrap()
+        self.spool.inspect(|spool| spool.report().unwrap()).await.unwrap()
     }
 
     /// Waits until the spool has accepted this many lines.
@@ -206,7 +206,7 @@ impl Rig {
 
     /// Empties the spool.
     async fn drain(&self) {
-        let drained = self.spool.look(|spool| {
+        let drained = self.spool.inspect(|spool| {
             while let Some(leased) =
                 spool.lease(0, forwarder::Lane::Backlog, 1 << 20).unwrap().into_iter().next()
             {

@@ -426,8 +426,8 @@ async fn a_cancelled_wait_loses_nothing() {
 async fn an_agent_learns_how_much_waits_here_and_a_broker_does_not() {
     let reports = tokio::sync::watch::Sender::default();
     let news = NewsFeed::of(&reports);
-    let waiting = Some(wire::Waiting { lines: 12, oldest_ms: 7000 });
-    reports.send_replace(wire::News { waiting, clock_ms: Some(9000) });
+    let waiting = Some(wire::Waiting { lines: 12, oldest: crate::Wall(7000) });
+    reports.send_replace(wire::News { waiting, clock: Some(crate::Wall(9000)) });
     for (is_agent, expected) in [(true, [Some("12\\c7000"), None]), (false, [None, None])] {
         let (connection, mut peer) = session(CONNECTED).await;
         let settings = StompSinkSettings { is_agent, news: news.clone(), ..settings() };

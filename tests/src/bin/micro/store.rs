@@ -116,7 +116,7 @@ fn spool() -> (Spool, TempDir) {
         when_full: WhenFull::Refuse,
         is_from_file: false,
     };
-    (Spool::open(config, 0).expect("a spool"), dir)
+    (Spool::open(config, Clock::system().now()).expect("a spool"), dir)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ::topology::model::{Agent, Mesh};
 use ::topology::plan::{Bound, Effect, Limit};
 use anyhow::Result;
+use forwarder::Wall;
 
 use crate::figures::{grouped, size};
 use crate::spool::{
@@ -38,8 +39,7 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         let touched = spool.dry_run(Change { selection, action, is_dry_run: true });
         touched.map(|touched| touched.iter().map(|it| it.lines).sum())
     };
-    let before_ms =
-        |time: Duration| now_ms.saturating_sub(i64::try_from(time.as_millis()).unwrap_or(i64::MAX));
+    let before = |time: Duration| Wall(now_ms) - time;
     Ok(Some(match limit.bound {
         Bound::Size(bytes) => {
             let (room, taken) = match limit.backlog {
@@ -58,11 +58,11 @@ pub(super) fn count(old: &Mesh, effect: Effect, limit: &Limit, now_ms: i64) -> R
         // A batch stays while one of its timestamps is young.
         Bound::Age(age) => {
             let old =
-                Selection { waiting: true, accepted_before_ms: Some(before_ms(age)), ..Selection::default() };
+                Selection { waiting: true, accepted_before_ms: Some(before(age)), ..Selection::default() };
             told("up to ", dry_run(old, ChangeAction::Discard)?, waiting, "waiting metrics")
         }
         Bound::HeldFor(time) => {
-            let confirmed_ms = 0..=before_ms(time);
+            let confirmed_ms = Wall::EPOCH..=before(time);
             let old =
                 ChangeAction::Replay { confirmed_ms, pattern: None, only_once: false, until_now: false };
             told("up to ", dry_run(Selection::default(), old)?, held, "held metrics")
@@ -168,12 +168,17 @@ mod tests {
     fn only_the_old_metrics_of_the_right_agent_are_counted() {
         let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [mut spool, other] =
-            [&dir, &other].map(|dir| Spool::open(SpoolConfig::for_test(dir.path()), 0).unwrap());
+            [&dir, &other].map(|dir| Spool::open(SpoolConfig::for_test(dir.path()), Wall(0)).unwrap());
         // Only a handle seals batches.
         let (sealer, _thread) = SpoolHandle::new(other, Arc::new(Metrics::new().unwrap()), Clock::system());
         for (lines, at_ms) in [(3, 1000), (2, 100_000)] {
             let raw = "a 1 1\n".repeat(lines as usize).into_bytes();
-            let batch = RawBatch { raw, lines, accepted_ms: (at_ms, at_ms), ..RawBatch::default() };
+            let batch = RawBatch {
+                raw,
+                lines,
+                accepted_at: forwarder::Period::at(Wall(at_ms)),
+                ..RawBatch::default()
+            };
             let sealed = sealer.seal(batch, 0);
             spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         }

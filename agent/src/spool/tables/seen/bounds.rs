@@ -6,15 +6,14 @@
 //! All records forget an old epoch at once, so they never disagree about it. One time for each origin is all that remains:
 //! no forgotten batch was accepted later. That time travels with the batches, so `packetboat audit` compares no two clocks.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, params};
 
-use super::sources::Source;
-use super::{Blocks, FORGOTTEN, SeenBatches, UNCHECKED, VIA, contents, find, row_bytes};
+use super::sources::{Source, StoredRow, forgotten_until};
+use super::{ANY_ORIGIN, Blocks, Record, SeenBatches, find};
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
@@ -29,9 +28,6 @@ const EPOCHS_IN_ALL: usize = 4096;
 const ROWS_IN_ALL: usize = 32 * 1024;
 /// The latest epochs of a source may forget single rows. Earlier ones are forgotten whole.
 const EPOCHS_LIVE: usize = 2;
-
-/// Stands for all origins in the table `forgotten`.
-pub(crate) const ANY_ORIGIN: &str = "";
 
 /// The room of the records in a spool with this limit.
 pub(super) fn room_bytes(max_size_bytes: u64) -> u64 {
@@ -51,55 +47,6 @@ struct Share {
     bytes: u64,
     /// Contents stay until the contents of all sources have grown by this much.
     recent_bytes: u64,
-}
-
-/// The key, the age and the size of a row of `seen` or `content`.
-pub(super) struct StoredRow {
-    epoch: Epoch,
-    /// Empty for a row of `content`.
-    pub(super) record: String,
-    first: u64,
-    last: u64,
-    pub(super) grown: i64,
-    pub(super) bytes: u64,
-}
-
-impl StoredRow {
-    /// The rows that `seen` has of these epochs, newest first.
-    pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
-        let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
-                   FROM seen WHERE epoch = ?1";
-        Self::read(db, sql, epochs, row_bytes)
-    }
-
-    /// The rows that `content` has of these epochs, newest first.
-    pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
-        let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
-        Self::read(db, sql, epochs, contents::row_bytes)
-    }
-
-    fn read(
-        db: &Connection,
-        sql: &str,
-        epochs: &[Epoch],
-        size: fn(usize) -> u64,
-    ) -> Result<Vec<Self>, rusqlite::Error> {
-        let (mut statement, mut all) = (db.prepare_cached(sql)?, Vec::new());
-        for &epoch in epochs {
-            let mut rows = statement.query([epoch.0])?;
-            while let Some(row) = rows.next()? {
-                let (record, first, last, grown) = (row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?);
-                all.push(Self { epoch, record, first, last, grown, bytes: size(row.get(4)?) });
-            }
-        }
-        all.sort_unstable_by_key(|row| Reverse(row.grown));
-        Ok(all)
-    }
-
-    /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
-    fn is_note(&self) -> bool {
-        self.record.starts_with(FORGOTTEN) && self.first == 0
-    }
 }
 
 impl SeenBatches {
@@ -210,11 +157,16 @@ impl SeenBatches {
             tx.prepare_cached("DELETE FROM seen WHERE epoch = ?1 AND record = ?2 AND first = ?3")?
                 .execute(params![row.epoch.0, row.record, row.first])?;
             self.sources.resize(row.epoch, row.bytes, 0);
-            let last = reached.entry((row.record.trim_start_matches(FORGOTTEN), row.epoch)).or_default();
+            let record = match Record::of(&row.record) {
+                Record::Unchecked => continue,
+                Record::Forgotten(record) => record,
+                _ => &row.record,
+            };
+            let last = reached.entry((record, row.epoch)).or_default();
             *last = row.last.max(*last);
         }
-        for ((record, epoch), last) in reached.into_iter().filter(|((record, _), _)| *record != UNCHECKED) {
-            let note = format!("{FORGOTTEN}{record}");
+        for ((record, epoch), last) in reached {
+            let note = Record::Forgotten(record).to_string();
             let (before, bytes) =
                 find(tx, &note, epoch, 0)?.map_or((0, 0), |(note, bytes)| (note.last, bytes));
             self.write(tx, &note, epoch, &Blocks::complete(0, last.max(before)), bytes)?;
@@ -231,12 +183,14 @@ impl SeenBatches {
             tx.prepare_cached(sql)?.execute([epoch.0])?;
         }
         let Some(facts) = self.sources.remove(epoch) else { return Ok(()) };
-        facts.accepted_ms.map_or(Ok(()), |(_, last_ms)| note_forgotten(tx, &facts.source, last_ms))
+        facts.accepted_at.map_or(Ok(()), |at| note_forgotten(tx, &facts.source, at.last))
     }
 
     /// The sources that belong to none of `nodes`.
     pub(crate) fn sources_besides(&self, nodes: &[String]) -> Vec<Arc<str>> {
-        let is_gone = |name: &&Arc<str>| !nodes.iter().any(|node| node == name.trim_start_matches(VIA));
+        let is_gone = |name: &&Arc<str>| {
+            !nodes.iter().any(|node| [Record::Origin(node), Record::Via(node)].contains(&Record::of(name)))
+        };
         self.sources.all().map(|(name, _)| name).filter(is_gone).cloned().collect()
     }
 
@@ -245,9 +199,9 @@ impl SeenBatches {
         for epoch in self.sources.get(name).map(|source| source.epochs.clone()).unwrap_or_default() {
             self.forget_epoch(tx, epoch)?;
         }
-        if let Some(until_ms) = forgotten_ms(tx, name)? {
+        if let Some(until) = forgotten_until(tx, name)? {
             tx.execute("DELETE FROM forgotten WHERE origin = ?1", [name])?;
-            note_forgotten(tx, ANY_ORIGIN, until_ms)?;
+            note_forgotten(tx, ANY_ORIGIN, until)?;
         }
         Ok(())
     }
@@ -259,9 +213,9 @@ impl SeenBatches {
         let mut last = tx.prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?;
         let last = last.query_map([], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
         for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
-            seen.write(tx, FORGOTTEN, epoch, &Blocks::complete(0, last), 0)?;
+            seen.write(tx, &Record::Forgotten("").to_string(), epoch, &Blocks::complete(0, last), 0)?;
         }
-        note_forgotten(tx, ANY_ORIGIN, latest_possible_ms(tx)?)
+        note_forgotten(tx, ANY_ORIGIN, latest_possible(tx)?)
     }
 
     /// Deletes the rows that a damaged file has given impossible values. Returns whether there were any.
@@ -272,23 +226,14 @@ impl SeenBatches {
     }
 }
 
-/// Notes that the spool has forgotten batches of `source` that were accepted up to `until_ms`.
-pub(crate) fn note_forgotten(tx: &Connection, source: &str, until_ms: i64) -> Result<(), rusqlite::Error> {
-    let origin = if source.starts_with(VIA) { ANY_ORIGIN } else { source };
+/// Notes that the spool has forgotten batches of `source` that were accepted up to `until`.
+pub(crate) fn note_forgotten(tx: &Connection, source: &str, until: Wall) -> Result<(), rusqlite::Error> {
+    let origin = if Record::of(source).is_via() { ANY_ORIGIN } else { source };
     let sql = "INSERT INTO forgotten VALUES (?1, ?2) ON CONFLICT DO UPDATE SET until_ms = max(until_ms, ?2)";
-    tx.prepare_cached(sql)?.execute(params![origin, until_ms]).map(drop)
-}
-
-/// The time up to which the spool may have forgotten batches of `source`.
-pub(super) fn forgotten_ms(db: &Connection, source: &str) -> Result<Option<i64>, rusqlite::Error> {
-    if source.starts_with(VIA) {
-        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| row.get(0));
-    }
-    let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
-    latest.query_row([source, ANY_ORIGIN], |row| row.get(0))
+    tx.prepare_cached(sql)?.execute(params![origin, until.0]).map(drop)
 }
 
 /// Stands for the unknown time of a batch that came up to now. The clock of its origin may be an hour ahead.
-pub(crate) fn latest_possible_ms(db: &Connection) -> Result<i64, rusqlite::Error> {
-    db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0))
+pub(crate) fn latest_possible(db: &Connection) -> Result<Wall, rusqlite::Error> {
+    db.query_row("SELECT unixepoch('now', '+1 hour') * 1000", [], |row| row.get(0).map(Wall))
 }

@@ -8,11 +8,11 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use forwarder::Epoch;
+use forwarder::{Epoch, Period, Wall};
 use rusqlite::Connection;
 
-use super::bounds::{self, StoredRow};
-use super::{AcceptedMs, VIA};
+use super::{ANY_ORIGIN, Record, contents, row_bytes};
+use crate::spool::sqlite::{optional_period, optional_time};
 
 /// All sources that have records.
 #[derive(Debug, Default)]
@@ -38,11 +38,70 @@ pub(super) struct Source {
 #[derive(Debug)]
 pub(super) struct EpochFacts {
     pub(super) source: Arc<str>,
-    pub(super) accepted_ms: Option<AcceptedMs>,
-    pub(super) forgotten_ms: Option<i64>,
+    /// By the clock of the origin.
+    pub(super) accepted_at: Option<Period>,
+    pub(super) forgotten_until: Option<Wall>,
     /// `seen.grown` of the last batch that was taken from the source.
     pub(super) taken: i64,
     pub(super) bytes: u64,
+}
+
+/// The key, the age and the size of a row of `seen` or `content`.
+pub(super) struct StoredRow {
+    pub(super) epoch: Epoch,
+    /// Empty for a row of `content`.
+    pub(super) record: String,
+    pub(super) first: u64,
+    pub(super) last: u64,
+    pub(super) grown: i64,
+    pub(super) bytes: u64,
+}
+
+impl StoredRow {
+    /// The rows that `seen` has of these epochs, newest first.
+    pub(super) fn numbers(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+        let sql = "SELECT record, first, last, grown, length(record) + length(bits) + length(source)
+                   FROM seen WHERE epoch = ?1";
+        Self::read(db, sql, epochs, row_bytes)
+    }
+
+    /// The rows that `content` has of these epochs, newest first.
+    pub(super) fn contents(db: &Connection, epochs: &[Epoch]) -> Result<Vec<Self>, rusqlite::Error> {
+        let sql = "SELECT '', chunk, chunk, grown, length(entries) FROM content WHERE epoch = ?1";
+        Self::read(db, sql, epochs, contents::row_bytes)
+    }
+
+    fn read(
+        db: &Connection,
+        sql: &str,
+        epochs: &[Epoch],
+        size: fn(usize) -> u64,
+    ) -> Result<Vec<Self>, rusqlite::Error> {
+        let (mut statement, mut all) = (db.prepare_cached(sql)?, Vec::new());
+        for &epoch in epochs {
+            let mut rows = statement.query([epoch.0])?;
+            while let Some(row) = rows.next()? {
+                let (record, first, last, grown) = (row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?);
+                all.push(Self { epoch, record, first, last, grown, bytes: size(row.get(4)?) });
+            }
+        }
+        all.sort_unstable_by_key(|row| Reverse(row.grown));
+        Ok(all)
+    }
+
+    /// Whether the row tells up to which number a record has forgotten some. It stays as long as its epoch.
+    pub(super) fn is_note(&self) -> bool {
+        matches!(Record::of(&self.record), Record::Forgotten(_)) && self.first == 0
+    }
+}
+
+/// The time up to which the spool may have forgotten batches of `source`.
+pub(super) fn forgotten_until(db: &Connection, source: &str) -> Result<Option<Wall>, rusqlite::Error> {
+    if Record::of(source).is_via() {
+        return db.query_row("SELECT max(until_ms) FROM forgotten", [], |row| optional_time(row, 0));
+    }
+    let mut latest = db.prepare_cached("SELECT max(until_ms) FROM forgotten WHERE origin IN (?1, ?2)")?;
+    latest.query_row([source, ANY_ORIGIN], |row| optional_time(row, 0))
 }
 
 impl Sources {
@@ -65,8 +124,8 @@ impl Sources {
         let source: Arc<str> = row.get(0)?;
         let (numbers, contents) = (StoredRow::numbers(db, &[epoch])?, StoredRow::contents(db, &[epoch])?);
         let facts = EpochFacts {
-            accepted_ms: row.get::<_, Option<i64>>(1)?.zip(row.get(2)?),
-            forgotten_ms: row.get(3)?,
+            accepted_at: optional_period(row, 1)?,
+            forgotten_until: optional_time(row, 3)?,
             taken: numbers.iter().find(|row| row.record == *source).map_or(0, |row| row.grown),
             bytes: numbers.iter().chain(&contents).map(|row| row.bytes).sum(),
             source,
@@ -81,7 +140,7 @@ impl Sources {
         db: &Connection,
         epoch: Epoch,
         source: Option<&str>,
-        accepted_ms: Option<AcceptedMs>,
+        accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
         if !self.epochs.contains_key(&epoch) {
             // The transaction that forgot the epoch may have failed.
@@ -89,11 +148,14 @@ impl Sources {
         }
         match (self.epochs.get(&epoch), source) {
             (None, Some(source)) => {
-                let (forgotten_ms, source) = (bounds::forgotten_ms(db, source)?, source.into());
-                self.insert(epoch, EpochFacts { source, accepted_ms, forgotten_ms, taken: 0, bytes: 0 });
+                let forgotten_until = forgotten_until(db, source)?;
+                let source = source.into();
+                self.insert(epoch, EpochFacts { source, accepted_at, forgotten_until, taken: 0, bytes: 0 });
             }
             // The topology knows the origin by now.
-            (Some(facts), Some(source)) if facts.source.starts_with(VIA) && !source.starts_with(VIA) => {
+            (Some(facts), Some(source))
+                if Record::of(&facts.source).is_via() && !Record::of(source).is_via() =>
+            {
                 if let Some(facts) = self.remove(epoch) {
                     self.insert(epoch, EpochFacts { source: source.into(), ..facts });
                 }
@@ -101,7 +163,7 @@ impl Sources {
             _ => {}
         }
         if let Some(facts) = self.epochs.get_mut(&epoch) {
-            facts.accepted_ms = super::spanned(facts.accepted_ms, accepted_ms);
+            facts.accepted_at = facts.accepted_at.into_iter().chain(accepted_at).reduce(Period::join);
         }
         Ok(())
     }

@@ -61,7 +61,8 @@ impl Rig {
 
     /// The origin and the lines of every batch that waits.
     async fn waiting(&self) -> Vec<(String, String)> {
-        let leased = self.spool.look(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased =
+            self.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
         let origin_and_lines = |leased: &crate::spool::LeasedBatch| {
             let mut lines = Vec::new();
             leased.batch.append_lines(&mut lines).unwrap();
@@ -97,7 +98,8 @@ async fn a_batch_that_is_sent_repeatedly_is_taken_once() {
         let report = rig.report().await;
         assert_eq!((report.accepted.batches, report.accepted.lines), (1, 2));
 
-        let leased = rig.spool.look(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased =
+            rig.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
         let label = leased[0].batch.label.clone().unwrap();
         assert_eq!((&*label.origin, label.epoch, leased[0].batch.parts[0].seq), ("web", Epoch([7; 16]), 9));
         assert_eq!(label.hops.iter().map(AsRef::as_ref).collect::<Vec<&str>>(), ["web", "dmz"]);
@@ -254,7 +256,8 @@ async fn forged_node_headers_of_a_producer_are_ignored() {
             producer.say(&sent(&forged, receipts)).await;
             producer.hears(&receipt(receipts)).await;
         }
-        let leased = rig.spool.look(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
+        let leased =
+            rig.spool.inspect(|spool| spool.lease(0, Lane::Backlog, 1 << 20).unwrap()).await.unwrap();
         assert!(leased.iter().all(|leased| &*leased.batch.label.as_ref().unwrap().origin == "us-east"));
         assert_eq!(rig.report().await.accepted.lines, 2, "both copies are taken");
         rig.stop();
@@ -322,17 +325,17 @@ async fn a_damaged_batch_is_refused() {
 async fn nodes_tell_each_other_how_much_waits() {
     let dmz = model::Neighbour { name: "dmz".to_owned(), reports: true };
     let neighbours = Neighbours::none();
-    neighbours.set(&[dmz], 0);
+    neighbours.set(&[dmz], forwarder::Steady(0));
     let settings = Settings { serves: true, neighbours: neighbours.clone(), ..trusting() };
     with_server(settings, async |rig: Rig| {
         let mut node = rig.node().await;
         let frame = sent(&batch("web", 9, &["web"], "a 1 1700000000\n"), "1");
         node.say(&frame.replacen("\n\n", "\npacketboat-waiting:12\\c700\n\n", 1)).await;
         node.hears(&receipt("1")).await;
-        let shown = &neighbours.shown(0)[0];
-        assert_eq!((shown.backlog_metrics, shown.backlog_oldest_ms), (Some(12), Some(700)));
+        let shown = &neighbours.shown(Clock::system().read())[0];
+        assert_eq!((shown.backlog_metrics, shown.backlog_oldest_ms), (Some(12), Some(forwarder::Wall(700))));
 
-        neighbours.report(rig.report().await.waiting(), 900);
+        neighbours.report(rig.report().await.waiting(), forwarder::Wall(900));
         node.say(&subscribers::subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
         node.hears("\npacketboat-waiting:1\\c5\n").await;
         rig.stop();

@@ -50,7 +50,7 @@ async fn no_receipt_leaves_before_its_commit() {
         let mut client = rig.connect().await;
         let (open_disk, disk_is_stuck) = sync_channel::<()>(1);
         let (begin, begun) = tokio::sync::oneshot::channel();
-        let stuck = rig.spool.look(move |_| {
+        let stuck = rig.spool.inspect(move |_| {
             begin.send(()).unwrap();
             disk_is_stuck.recv()
         });
@@ -78,7 +78,7 @@ async fn each_receipt_waits_for_its_own_commit() {
         let mut client = rig.connect().await;
         let (begin, begun) = tokio::sync::oneshot::channel();
         let (open_disk, disk_is_stuck) = sync_channel::<()>(1);
-        let stuck = rig.spool.look(move |_| {
+        let stuck = rig.spool.inspect(move |_| {
             begin.send(()).unwrap();
             disk_is_stuck.recv()
         });
@@ -259,7 +259,7 @@ async fn a_failed_commit_is_an_error_for_its_frame() {
         client.is_answered("1").await;
         client.is_answered("2").await;
         let die = |_: &mut Spool| -> () { panic!("this test ends the spool thread") };
-        rig.spool.look(die).await.unwrap_err();
+        rig.spool.inspect(die).await.unwrap_err();
         while rig.spool.tick().await.is_ok() {
             tokio::task::yield_now().await;
         }
@@ -301,7 +301,7 @@ async fn a_transaction_does_not_overtake_earlier_sends() {
                            COMMIT\ntransaction:t\nreceipt:2\n\n\0";
         client.say(&(send(1, "a 1 1700000002") + transaction)).await;
         assert_eq!(client.hears(&receipt(2)).await, receipt(1));
-        let lines = rig.spool.look(|spool| {
+        let lines = rig.spool.inspect(|spool| {
             let mut lines = Vec::new();
             for leased in spool.lease(0, forwarder::Lane::Backlog, usize::MAX).unwrap() {
                 leased.batch.append_lines(&mut lines).unwrap();

@@ -9,6 +9,7 @@
 
 mod answer;
 mod client;
+mod error;
 mod fault;
 mod job;
 mod meaning;
@@ -29,13 +30,12 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 use topology::model::PrometheusUpstream;
 
-pub use self::answer::Rejection;
 use self::client::Client;
-pub use self::client::WriteError;
+pub use self::error::{Rejection, WriteError};
 pub use self::fault::SampleFault;
 use self::job::Job;
 pub use self::memory::LinkMemory;
-use self::waiting::{Load, Waiting};
+use self::waiting::Waiting;
 use crate::batch::Lease;
 use crate::dial::Progress;
 use crate::sink::{Event, Sink, SinkEnd};
@@ -43,9 +43,9 @@ use crate::sink::{Event, Sink, SinkEnd};
 /// The most requests that are under way at a time. Each has a connection.
 pub const CONNECTIONS_MAX: usize = 16;
 /// The sink takes batches of this weight even if its window is smaller. Some of them may have to wait for others.
-const HELD_BYTES_MIN: usize = 1 << 20;
-/// The most batches that it holds. It looks at all of them for each request.
-const HELD_BATCHES_MAX: usize = 2048;
+const TAKEN_BYTES_MIN: usize = 1 << 20;
+/// The most batches that it takes. It goes through all of them for each request.
+const TAKEN_BATCHES_MAX: usize = 2048;
 /// The batches that an earlier session may have sent come within this time.
 const REPEATS_WITHIN: Duration = Duration::from_secs(5);
 
@@ -58,19 +58,16 @@ pub trait Refusals: Send + Sync {
 /// Checks whether the address leads to a database that lets this login write. Returns its `out_of_order_time_window`, if it
 /// tells that.
 pub async fn try_out(upstream: &PrometheusUpstream) -> Result<Option<Duration>, WriteError> {
-    Client::connect(upstream, LinkMemory::default()).await?.window().await
+    let mut client = Client::new(upstream, LinkMemory::default()).await?;
+    profile::learn(&mut client).await?;
+    profile::out_of_order_window(&mut client).await
 }
-
-/// A job that is under way on the connection of a client.
-type Running = BoxFuture<'static, (Client, Job, Result<(), WriteError>)>;
 
 /// A session with a database.
 pub struct PrometheusSink {
-    /// Each new client is a copy of this one.
-    first: Client,
-    idle: Vec<Client>,
+    client: Client,
     waiting: Waiting,
-    jobs: FuturesUnordered<Running>,
+    jobs: FuturesUnordered<BoxFuture<'static, (Job, Result<(), WriteError>)>>,
     events: VecDeque<Event>,
     /// The first failure. The session ends once the other jobs have their answers.
     failure: Option<SinkEnd>,
@@ -85,24 +82,31 @@ impl PrometheusSink {
         memory: LinkMemory,
         refusals: Arc<dyn Refusals>,
     ) -> Result<Self, WriteError> {
-        let client = Client::connect(upstream, memory).await?;
-        let (waiting, jobs, events, failure) = Default::default();
-        let (first, opened_at) = (client.another(), Instant::now());
-        Ok(Self { first, idle: vec![client], waiting, jobs, events, failure, refusals, opened_at })
+        let mut client = Client::new(upstream, memory).await?;
+        profile::learn(&mut client).await?;
+        job::settle_unanswered(&client).await;
+        Ok(Self {
+            client,
+            waiting: Waiting::default(),
+            jobs: FuturesUnordered::new(),
+            events: VecDeque::new(),
+            failure: None,
+            refusals,
+            opened_at: Instant::now(),
+        })
     }
 
     fn start_jobs(&mut self) {
         while self.failure.is_none() && self.jobs.len() < CONNECTIONS_MAX {
-            let loads = self.waiting.next_job(self.first.memory().request_bytes());
+            let loads = self.waiting.next_job(self.client.memory.request_bytes());
             if loads.is_empty() {
                 return;
             }
-            let mut client = self.idle.pop().unwrap_or_else(|| self.first.another());
-            client.progress = self.first.progress.clone();
-            let mut job = Job::new(loads, self.waiting.weight(), self.first.memory().clone());
+            let mut job = Job::new(loads, &self.client);
+            let in_flight = self.waiting.weight();
             self.jobs.push(Box::pin(async move {
-                let result = job.run(&mut client).await;
-                (client, job, result)
+                let result = job.run(in_flight).await;
+                (job, result)
             }));
         }
     }
@@ -110,10 +114,8 @@ impl PrometheusSink {
 
 impl Sink for PrometheusSink {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkEnd> {
-        match Load::read(lease, self.first.templates(), self.opened_at.elapsed() < REPEATS_WITHIN) {
-            Ok(load) => self.waiting.push(load),
-            Err(unread) => self.events.push_back(*unread),
-        }
+        let may_repeat = self.opened_at.elapsed() < REPEATS_WITHIN;
+        self.events.extend(self.waiting.push(lease, &self.client.upstream.labels, may_repeat));
         Ok(())
     }
 
@@ -123,7 +125,7 @@ impl Sink for PrometheusSink {
                 return Ok(event);
             }
             self.start_jobs();
-            let Some((client, mut job, result)) = self.jobs.next().await else {
+            let Some((mut job, result)) = self.jobs.next().await else {
                 match &self.failure {
                     Some(failure) => return Err(failure.clone()),
                     None => std::future::pending().await,
@@ -131,8 +133,7 @@ impl Sink for PrometheusSink {
             };
             match result {
                 Ok(()) => {
-                    self.idle.push(client);
-                    job.loads().iter().for_each(|load| self.waiting.ended(load));
+                    job.loads.iter().for_each(|load| self.waiting.ended(load));
                     self.events.extend(job.finish(&*self.refusals));
                 }
                 Err(error) => _ = self.failure.get_or_insert(error.into()),
@@ -141,11 +142,11 @@ impl Sink for PrometheusSink {
     }
 
     fn report_to(&mut self, progress: Progress) {
-        self.first.progress = progress;
+        self.client.progress = progress;
     }
 
     fn has_room(&self) -> bool {
-        let bytes_max = self.first.memory().lock().window.bytes().max(HELD_BYTES_MIN);
-        self.failure.is_none() && self.waiting.weight() < bytes_max && self.waiting.len() < HELD_BATCHES_MAX
+        let bytes_max = self.client.memory.lock().window.bytes().max(TAKEN_BYTES_MIN);
+        self.failure.is_none() && self.waiting.weight() < bytes_max && self.waiting.len() < TAKEN_BATCHES_MAX
     }
 }

@@ -1,15 +1,14 @@
 //! Reads the answers to remote write: whether the database has taken the samples, or which fault it names.
 
-use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use httpdate::parse_http_date;
 
+use super::SampleFault;
+use super::error::{Rejection, WriteError};
 use super::meaning::Meaning;
-use super::{SampleFault, WriteError};
 use crate::clock::Clock;
-use crate::duration::Rounded;
 use crate::http::{Response, StatusCode, header};
 use crate::remote_write::Version;
 
@@ -33,9 +32,9 @@ pub(super) struct Refusal {
     /// Whether it has kept the other samples.
     pub(super) keeps_good: bool,
     /// How many it has kept, if it says so.
-    pub(super) written: Option<u64>,
+    pub(super) written: Option<usize>,
     /// For how many samples it names this fault, if it writes a line for each.
-    pub(super) named: u64,
+    pub(super) named: usize,
     pub(super) text: String,
 }
 
@@ -48,38 +47,11 @@ impl Refusal {
     }
 }
 
-/// The database refuses a request and names no sample. It may take nothing now, whatever the samples are.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the database answers {status}{}{text}{}", if text.is_empty() { "" } else { ": " }, Wish(*retry_after))]
-pub struct Rejection {
-    pub(super) status: StatusCode,
-    pub(super) text: String,
-    /// It asks for this pause.
-    pub(super) retry_after: Option<Duration>,
-    written: Option<u64>,
-}
-
-impl Rejection {
-    /// Whether a Prometheus could not write to its log.
-    pub(super) fn is_of_log(&self) -> bool {
-        self.text.starts_with("write to WAL")
-    }
-}
-
-/// A pause as a part of an error.
-struct Wish(Option<Duration>);
-
-impl fmt::Display for Wish {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |pause| write!(f, "; it wants no request for {}", Rounded(pause)))
-    }
-}
-
 /// Reads the answer to a request of this `version`.
 pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answer, WriteError> {
     let status = response.status();
     let header = |name: &str| response.headers().get(name)?.to_str().ok();
-    let count = |kind| header(&format!("x-prometheus-remote-write-{kind}-written"))?.parse::<u64>().ok();
+    let count = |kind| header(&format!("x-prometheus-remote-write-{kind}-written"))?.parse::<usize>().ok();
     let written = count("samples").map(|samples| samples.saturating_add(count("histograms").unwrap_or(0)));
     // A proxy with a page for visitors has no samples.
     if status.is_success() && !header("content-type").is_some_and(|it| it.starts_with("text/html")) {
@@ -94,7 +66,7 @@ pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answe
     match Meaning::of(status, said) {
         Some((Meaning::Note, _)) => Ok(Answer::Taken),
         Some(found @ (meaning, keeps_good)) => {
-            let named = said.lines().filter(|line| Meaning::of(status, line) == Some(found)).count() as u64;
+            let named = said.lines().filter(|line| Meaning::of(status, line) == Some(found)).count();
             let keeps_good = keeps_good || written.is_some();
             Ok(Answer::Refused(Refusal { meaning, keeps_good, written, named, text }))
         }

@@ -8,12 +8,13 @@ use foldhash::{HashMap, HashSet};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use super::client::Doubt;
-use super::search::Suspects;
+use super::SampleFault;
+use super::waiting::Sample;
+use crate::remote_write::Sender;
 use crate::window::Window;
 
-/// A set with more samples or series than this is emptied. That costs only requests, or counts a refusal twice.
-const SET_MAX: usize = 1 << 19;
+/// A collection with more entries than this is emptied. That costs only requests, or counts a refusal twice.
+const ENTRIES_MAX: usize = 1 << 19;
 /// A request may have batches of this weight even if the window is smaller.
 const REQUEST_BYTES_MIN: usize = 256 * 1024;
 /// The time between two requests after the database has refused one as too many. It doubles with each such answer, and
@@ -32,8 +33,8 @@ pub(super) struct Known {
     pub(super) ahead_ms: Option<i64>,
     pub(super) takes_version_2: bool,
     pub(super) needs_plain_names: bool,
-    /// The page on which a Prometheus tells of its log, and when it is read next.
-    pub(super) log_page: Option<(String, Instant)>,
+    /// When the state of the log is polled next. `None` if the database is no Prometheus.
+    pub(super) poll_log_at: Option<Instant>,
     pub(super) window: Window,
     /// The size of the smallest request that was too large.
     too_large: Option<usize>,
@@ -46,13 +47,14 @@ pub(super) struct Known {
     pub(super) fruitless: Option<(u64, Instant)>,
     /// Since when the job that begins with a batch fails.
     pub(super) failing: HashMap<u64, Instant>,
-    pub(super) suspects: Suspects,
-    /// Samples that the database has, although their batches come again.
+    /// Series that the database has refused alone, with their faults.
+    pub(super) suspects: HashMap<u64, SampleFault>,
+    /// The fingerprints of samples that the database has, although their batches come again.
     pub(super) taken: HashSet<u64>,
     /// Requests without an answer.
-    pub(super) doubts: Vec<Doubt>,
-    /// Samples whose refusal is counted.
-    counted: HashSet<u64>,
+    pub(super) unanswered: Vec<(Sender, Vec<Sample>)>,
+    /// The fingerprints of samples whose refusal is counted.
+    pub(super) counted: HashSet<u64>,
 }
 
 impl LinkMemory {
@@ -102,7 +104,7 @@ impl LinkMemory {
         if has_answers {
             known.gap = if known.gap > GAP_MIN { known.gap / 2 } else { Duration::ZERO };
             known.failing.remove(&key);
-        } else if known.failing.len() < SET_MAX {
+        } else {
             known.failing.entry(key).or_insert_with(Instant::now);
         }
     }
@@ -114,40 +116,18 @@ impl LinkMemory {
             tracing::info!("the database takes no dotted names, so it gets `_` in place of dots");
         }
     }
-
-    pub(super) fn note_tenant(&self, tenant: u64, taken_at: Option<Instant>) {
-        let tenants = &mut self.lock().tenants;
-        if tenants.len() > SET_MAX {
-            tenants.clear();
-        }
-        tenants.insert(tenant, taken_at);
-    }
-
-    pub(super) fn refuses_tenant(&self, tenant: u64) -> bool {
-        self.lock().tenants.get(&tenant) == Some(&None)
-    }
-
-    pub(super) fn suspect(&self, series: &Suspects) {
-        let suspects = &mut self.lock().suspects;
-        if suspects.len() > SET_MAX {
-            suspects.clear();
-        }
-        suspects.extend(series);
-    }
-
-    pub(super) fn taken(&self, samples: impl IntoIterator<Item = u64>) {
-        bounded(&mut self.lock().taken).extend(samples);
-    }
-
-    /// Whether the refusal of this sample is its first.
-    pub(super) fn counts(&self, sample: u64) -> bool {
-        bounded(&mut self.lock().counted).insert(sample)
-    }
 }
 
-fn bounded(set: &mut HashSet<u64>) -> &mut HashSet<u64> {
-    if set.len() > SET_MAX {
-        set.clear();
+impl Known {
+    /// Empties the collections that have grown too large. Each job calls this before it adds its entries.
+    pub(super) fn make_room(&mut self) {
+        if self.tenants.len() + self.failing.len() + self.suspects.len() > ENTRIES_MAX {
+            (self.tenants, self.failing, self.suspects) = Default::default();
+        }
+        for fingerprints in [&mut self.taken, &mut self.counted] {
+            if fingerprints.len() > ENTRIES_MAX {
+                fingerprints.clear();
+            }
+        }
     }
-    set
 }

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::answer::Answer;
-use super::client::{Client, WriteError};
+use super::client::Client;
+use super::error::{IMPORT_PATH, WriteError};
 use super::meaning::Meaning;
 use crate::clock::Clock;
 use crate::http::Request;
-use crate::remote_write::{Sender, Version, Writer};
+use crate::remote_write::{Version, Writer};
 
 /// This is not valid in snappy. A database refuses it, after it has checked the login.
 pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
@@ -23,95 +24,93 @@ const METRICS: &str = "/metrics";
 const FAILED_WRITES: &str = "prometheus_tsdb_wal_writes_failed_total ";
 /// Such a page may take this long. Not every database has one.
 const PAGE_WITHIN: Duration = Duration::from_secs(5);
-/// A link looks at the log of a Prometheus this often. Another writer may have met the full disk.
-const LOG_LOOKS_APART: Duration = Duration::from_secs(10);
+/// A link polls the state of Prometheus' log this often. Another writer may have met the full disk.
+const POLL_EVERY: Duration = Duration::from_secs(10);
+/// It waits this long if the page is missing. A proxy that swallows the page must not cost much time.
+const POLL_MISSING_EVERY: Duration = Duration::from_secs(60);
 /// Whether each of the broken series that try a database has a dotted name. Their order is uneven, so that backends which
 /// take turns cannot look like a database that takes only the dotted ones.
 const TRIED_DOTS: [bool; 7] = [true, false, true, true, false, false, true];
 
-impl Client {
-    pub(super) async fn make_profile(&mut self) -> Result<(), WriteError> {
-        if self.takes(NO_REQUEST).await? {
-            return Err(WriteError::TakesAnything);
-        }
-        let empty = Writer::new(&Sender::default(), Version::Two, false).finish();
-        let takes_version_2 =
-            self.post(&Sender::default(), Version::Two, empty).await.is_ok_and(|it| it == Answer::Taken);
-        self.memory().lock().takes_version_2 = takes_version_2;
-        let page = self.page(self.beside(VERSION)).await?.unwrap_or_default();
-        let version = version(&page);
-        self.memory().lock().log_page = version.and(self.beside(METRICS)).map(|page| (page, Instant::now()));
-        let drops_dots = match version {
-            Some(version) => drops_dotted_names(version),
-            None => {
-                !tells_version(&page) && !self.has_plain_names() && self.takes_only_dotted_names().await?
-            }
+/// Checks that a database answers, and notes in the link's memory what it takes.
+pub(super) async fn learn(client: &mut Client) -> Result<(), WriteError> {
+    if client.upstream.url.path.contains(IMPORT_PATH) {
+        return Err(WriteError::ImportPath);
+    }
+    if takes(client, NO_REQUEST).await? {
+        return Err(WriteError::TakesAnything);
+    }
+    let empty = Writer::new(&client.sender, Version::Two, false).finish();
+    let takes_version_2 = client.post(Version::Two, empty).await.is_ok_and(|it| it == Answer::Taken);
+    client.memory.lock().takes_version_2 = takes_version_2;
+    let build = page(client, VERSION).await?.unwrap_or_default();
+    let version = version(&build);
+    client.memory.lock().poll_log_at = version.map(|_| Instant::now());
+    let drops_dots = match version {
+        Some(version) => drops_dotted_names(version),
+        None if tells_version(&build) || client.has_plain_names() => false,
+        None => takes_only_dotted_names(client).await?,
+    };
+    if drops_dots {
+        client.memory.use_plain_names();
+    }
+    poll_log(client).await
+}
+
+/// Fails if a Prometheus has a damaged log. It asks only if that is due.
+pub(super) async fn poll_log(client: &mut Client) -> Result<(), WriteError> {
+    if client.memory.lock().poll_log_at.take_if(|at| *at <= Instant::now()).is_none() {
+        return Ok(());
+    }
+    let metrics = page(client, METRICS).await?;
+    let pause = if metrics.is_some() { POLL_EVERY } else { POLL_MISSING_EVERY };
+    client.memory.lock().poll_log_at = Some(Instant::now() + pause);
+    if metrics.is_some_and(|it| has_damaged_log(&it)) { Err(WriteError::DamagedLog) } else { Ok(()) }
+}
+
+/// The `out_of_order_time_window` of a Prometheus.
+pub(super) async fn out_of_order_window(client: &mut Client) -> Result<Option<Duration>, WriteError> {
+    let is_prometheus = client.memory.lock().poll_log_at.is_some();
+    let config = if is_prometheus { page(client, CONFIG).await? } else { None };
+    Ok(config.and_then(|config| window(&config)))
+}
+
+/// Finds out whether the database drops series with dotted names, where a proxy hides its version. Only then does it take
+/// a broken series with such a name, and refuses it with another name.
+async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError> {
+    for has_dot in TRIED_DOTS {
+        let name = if has_dot { "packetboat.probe" } else { "packetboat_probe" };
+        let taken = match takes(client, Writer::broken(name, Clock::system().now_ms())).await {
+            Err(WriteError::Rejected(rejection)) if rejection.status == 500 => false,
+            taken => taken?,
         };
-        if drops_dots {
-            self.memory().use_plain_names();
+        if taken != has_dot {
+            return Ok(false);
         }
-        self.look_at_log().await
     }
+    Ok(true)
+}
 
-    /// Fails if a Prometheus has a damaged log. It asks only if that is due.
-    pub(super) async fn look_at_log(&mut self) -> Result<(), WriteError> {
-        let due = self.memory().lock().log_page.take_if(|(_, due)| *due <= Instant::now());
-        let Some((path, _)) = due else { return Ok(()) };
-        let page = self.page(Some(path.clone())).await?;
-        // A proxy that swallows the page must not cost much time.
-        let due = Instant::now() + LOG_LOOKS_APART * if page.is_some() { 1 } else { 6 };
-        self.memory().lock().log_page = Some((path, due));
-        if page.is_some_and(|page| has_damaged_log(&page)) { Err(WriteError::DamagedLog) } else { Ok(()) }
+/// Whether the database takes `body`. It is an error if it refuses it for anything but its content or its tenant.
+async fn takes(client: &mut Client, body: Bytes) -> Result<bool, WriteError> {
+    match client.post(Version::One, body).await {
+        Ok(Answer::Refused(refusal)) if refusal.meaning == Meaning::Name => client.memory.use_plain_names(),
+        Ok(answer) => return Ok(answer == Answer::Taken),
+        Err(error) if error.has_status(&[400, 415, 422]) => {}
+        Err(error) => return Err(error),
     }
+    Ok(false)
+}
 
-    /// The `out_of_order_time_window` of a Prometheus.
-    pub(super) async fn window(&mut self) -> Result<Option<Duration>, WriteError> {
-        let is_prometheus = self.memory().lock().log_page.is_some();
-        Ok(self.page(self.beside(CONFIG).filter(|_| is_prometheus)).await?.and_then(|page| window(&page)))
-    }
-
-    /// Finds out whether the database drops series with dotted names, where a proxy hides its version. Only then does it take
-    /// a broken series with such a name, and refuses it with another name.
-    async fn takes_only_dotted_names(&mut self) -> Result<bool, WriteError> {
-        for has_dot in TRIED_DOTS {
-            let name = if has_dot { "packetboat.probe" } else { "packetboat_probe" };
-            let taken = match self.takes(Writer::broken(name, Clock::system().now_ms())).await {
-                Err(WriteError::Rejected(rejection)) if rejection.status == 500 => false,
-                taken => taken?,
-            };
-            if taken != has_dot {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Whether the database takes `body`. It is an error if it refuses it for anything but its content or its tenant.
-    async fn takes(&mut self, body: Bytes) -> Result<bool, WriteError> {
-        match self.post(&Sender::default(), Version::One, body).await {
-            Ok(Answer::Refused(refusal)) if refusal.meaning == Meaning::Name => {
-                self.memory().use_plain_names()
-            }
-            Ok(answer) => return Ok(answer == Answer::Taken),
-            Err(WriteError::Rejected(rejection)) if matches!(rejection.status.as_u16(), 400 | 415 | 422) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(false)
-    }
-
-    /// A `page` beside the path for remote write, if that is the path of a Prometheus.
-    fn beside(&self, page: &str) -> Option<String> {
-        Some(format!("{}{page}", self.path().split('?').next()?.strip_suffix(WRITE)?))
-    }
-
-    /// Gets a page. `None` if the server does not show it.
-    async fn page(&mut self, path: Option<String>) -> Result<Option<Bytes>, WriteError> {
-        let Some(path) = path else { return Ok(None) };
-        match self.exchange(Request::get(path), Bytes::new(), PAGE_WITHIN).await {
-            Ok(response) => Ok(Some(response.into_body())),
-            Err(WriteError::Silent | WriteError::Http(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
+/// Gets a page beside the path for remote write. `None` if that is no path of a Prometheus, or if the server does not answer.
+async fn page(client: &mut Client, page: &str) -> Result<Option<Bytes>, WriteError> {
+    let write_path = client.upstream.url.path.split('?').next().unwrap_or_default();
+    let Some(prefix) = write_path.strip_suffix(WRITE) else { return Ok(None) };
+    let request = Request::get(format!("{prefix}{page}"));
+    match client.exchange(request, Bytes::new(), PAGE_WITHIN).await {
+        Ok(response) => Ok(Some(response.into_body())),
+        Err(WriteError::Silent | WriteError::Http(_)) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

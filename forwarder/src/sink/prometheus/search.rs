@@ -1,299 +1,338 @@
-//! Finds the samples that a database refuses, with a bounded number of requests. Pure.
+//! Sends samples, and finds those that the database refuses with a bounded number of requests.
 //!
-//! Prometheus refuses a whole request for one sample. So a refused part is cut, and its pieces are sent again. No cut lets a
-//! sample pass an older one of its series. If the search gives up on a part, all of it counts as refused, and is tried again
-//! later.
-//!
-//! Other databases keep the good samples of such a request, and would refuse these as out of order if they came again. All
-//! take the last sample of a series once more. So the search then goes on with only those.
+//! Prometheus refuses a whole request for one sample. So all samples of a refused part count as refused, and the search sends
+//! pieces of it again. No cut lets a sample pass an older one of its series. If the search gives up on a part, all of it stays
+//! refused, and is tried again later.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use foldhash::{HashMap, HashSet};
+use tokio::time::Instant;
 
 use super::SampleFault::{self, Histograms, NoTenant, OutOfOrder, TooLarge, TooOld, Unknown};
-use super::answer::Refusal;
+use super::answer::{Answer, Refusal};
+use super::client::Client;
+use super::error::WriteError;
 use super::meaning::Meaning;
-use super::waiting::hash;
-use crate::remote_write::Kind;
+use super::waiting::{Sample, hash};
+use crate::clock::Clock;
+use crate::remote_write::{self, Kind};
 
-/// The most cuts without a success, and the most of one search. One sample among 100,000 needs 17.
-const CUTS_MAX: (u32, u32) = (20, 100);
+/// The most cuts of one search, and the most without a success. One sample among 100,000 needs 17.
+const CUTS_MAX: Cuts = Cuts { all: 100, fruitless: 20 };
 /// The same for the faults that concern some series for long. Those are found once, and then remembered.
-const LASTING_CUTS_MAX: (u32, u32) = (128, 256);
+const LASTING_CUTS_MAX: Cuts = Cuts { all: 256, fruitless: 128 };
+/// After a fruitless search, the next refusals of that sender get none for this long.
+const FRUITLESS_FOR: Duration = Duration::from_secs(10);
 /// A part that is too old loses this share of its age.
 const AGE_SHARE: i64 = 8;
 /// Prometheus takes the samples of the last hour even without a window.
 const HOUR_MS: i64 = 3_600_000;
 /// A part that may repeat an earlier request is cut into so many.
 const REPEAT_CUTS: usize = 8;
+/// The statuses that say that the content of a request is at fault. A filter answers 403.
+const OF_REQUEST: &[u16] = &[400, 403, 409, 422];
 
-/// Series that the database has refused alone, with their faults.
-pub(super) type Suspects = HashMap<u64, SampleFault>;
-
-/// A sample as the search sees it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Point {
-    /// Its number in the job.
-    pub(super) id: usize,
-    pub(super) series: u64,
-    pub(super) kind: Kind,
-    pub(super) time_ms: i64,
-    /// The number of its batch, which rises.
-    pub(super) batch: usize,
-}
-
+/// What has become of a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Whole,
-    /// A half of a refused part.
-    Half,
-    /// Series that were refused alone before, for this fault.
-    Suspects(SampleFault),
-    /// It is not cut again.
-    Last,
+pub(super) enum Fate {
+    Open,
+    /// It was sent, and the answer is lost or has not come yet.
+    Unanswered,
+    Taken,
+    Refused(SampleFault),
 }
 
+/// The samples of one request, in the order of their times, with notes at the end.
+type Part<'a> = Vec<&'a Sample>;
+
+/// Counts the cuts of a search.
+#[derive(Clone, Copy, Default)]
+struct Cuts {
+    all: usize,
+    /// Those since the last success.
+    fruitless: usize,
+}
+
+/// The requests for the samples of one job.
 pub(super) struct Search {
-    /// The parts without an answer, the next one last. Each is in the order of its times, with notes at the end.
-    parts: Vec<(Vec<Point>, Role)>,
-    refused: Vec<(Point, SampleFault)>,
-    /// Refused requests of which the database has kept the good samples: their last samples, the others, and the refusal.
-    kept: Vec<(Vec<Point>, Vec<Point>, Refusal)>,
-    /// Series that are refused alone.
-    pub(super) suspects: Suspects,
-    /// Those that were found since the last success.
-    found: Vec<u64>,
-    /// Those that were so before this search, without a known fault.
-    old_suspects: HashSet<u64>,
+    pub(super) client: Client,
+    /// By the id of a sample.
+    pub(super) fates: Vec<Fate>,
+    /// The last answer with each fault.
+    pub(super) said: BTreeMap<SampleFault, String>,
+    /// Whether the database may have got the first batches in an earlier session.
     may_repeat: bool,
-    fruitless: u32,
-    cuts: u32,
+    /// Whether nearly every error counts as a refusal.
+    blames: bool,
+    /// The last error that counted as a refusal.
+    unexplained: Option<WriteError>,
+    /// Whether such an error has met a series that had none before.
+    has_new_suspects: bool,
+    cuts: Cuts,
 }
 
 impl Search {
-    /// Begins with these `points`. Those of `suspects` go last, so that the others need one request. It takes their
-    /// series out of `suspects`.
-    pub(super) fn new(mut points: Vec<Point>, suspects: &mut Suspects, may_repeat: bool) -> Self {
-        // Within one request, Prometheus drops a sample without a word if a later one or one of the same time precedes it.
-        points.sort_by_key(order);
-        let mut later = HashMap::default();
-        points.reverse();
-        // Of two values for one time the last one counts, as in Graphite.
-        points.retain(|it| it.kind == Kind::Note || later.insert(it.series, it.time_ms) != Some(it.time_ms));
-        points.reverse();
-        let own: Suspects = points.iter().filter_map(|it| suspects.remove_entry(&it.series)).collect();
-        // Prometheus before 3.7 stores the samples of a request kind by kind. So a series goes on in the next request when its
-        // kind changes.
-        let (mut parts, mut kinds) = (BTreeMap::<_, Vec<_>>::new(), HashMap::default());
-        for point in points {
-            let (kind, changes) = kinds.entry(point.series).or_insert((point.kind, 0));
-            *changes +=
-                u32::from(point.kind != Kind::Note && std::mem::replace(kind, point.kind) != point.kind);
-            parts.entry((own.get(&point.series).copied(), *changes)).or_default().push(point);
+    pub(super) fn new(client: Client, fates: Vec<Fate>, may_repeat: bool) -> Self {
+        Self {
+            client,
+            fates,
+            said: BTreeMap::new(),
+            may_repeat,
+            blames: false,
+            unexplained: None,
+            has_new_suspects: false,
+            cuts: Cuts::default(),
         }
-        let role = |fault: Option<_>| fault.map_or(Role::Whole, Role::Suspects);
-        let parts = parts.into_iter().rev().map(|((fault, _), part)| (part, role(fault))).collect();
-        let (refused, kept, found, fruitless, cuts) = Default::default();
-        let old_suspects =
-            own.iter().filter(|(_, fault)| **fault == Unknown).map(|(series, _)| *series).collect();
-        Self { parts, refused, kept, suspects: own, found, old_suspects, may_repeat, fruitless, cuts }
     }
 
-    /// The samples of the next request. `None` once all have an answer.
-    pub(super) fn next(&self) -> Option<&[Point]> {
-        self.parts.last().map(|(part, _)| &**part)
+    /// Sends requests until each of the open `samples` has an answer. With `blames`, the job has failed for long.
+    pub(super) async fn run(&mut self, samples: &[&Sample], blames: bool) -> Result<(), WriteError> {
+        let began = Instant::now();
+        let sender = self.client.sender.id;
+        let fruitless = self.client.memory.lock().fruitless.take_if(|(of, _)| *of == sender);
+        let fruitless = fruitless.filter(|(_, at)| at.elapsed() < FRUITLESS_FOR);
+        self.cuts.fruitless = if fruitless.is_some() { CUTS_MAX.fruitless } else { 0 };
+        self.blames = blames;
+        self.send_all(samples, Fate::Open).await?;
+        if self.cuts.fruitless >= CUTS_MAX.fruitless {
+            self.client.memory.lock().fruitless = fruitless.or(Some((sender, Instant::now())));
+        }
+        if self.unexplained.take().is_none() || !self.has_new_suspects && self.has_worked_since(began) {
+            return Ok(());
+        }
+        // An error without a known fault counts against samples only if it comes again, and the database takes others.
+        self.blames = true;
+        self.cuts.all = usize::MAX;
+        self.send_all(samples, Fate::Refused(Unknown)).await?;
+        let Some(error) = self.unexplained.take() else { return Ok(()) };
+        // A database whose storage fails may still take an empty request.
+        let may_be_storage = !error.has_status(OF_REQUEST) && !self.has_worked_since(began);
+        if !may_be_storage && self.client.takes_empty_request().await { Ok(()) } else { Err(error) }
     }
 
-    /// Whether the next request has only series that were refused alone before, without a known fault.
-    pub(super) fn is_suspect(&self) -> bool {
-        self.parts.last().is_some_and(|(_, role)| *role == Role::Suspects(Unknown))
+    /// Whether the database has taken samples of this tenant since then, from any job.
+    fn has_worked_since(&self, since: Instant) -> bool {
+        matches!(self.client.memory.lock().tenants.get(&self.client.tenant()), Some(Some(at)) if *at >= since)
     }
 
-    /// The database has the samples of this request, except those that `is_left` selects.
-    pub(super) fn taken_except(&mut self, is_left: impl Fn(&Point) -> bool) {
-        let Some((part, role)) = self.parts.pop() else { return };
-        let (left, taken): (Vec<_>, Vec<_>) = part.into_iter().partition(is_left);
-        if !self.suspects.is_empty() {
-            taken
-                .iter()
-                .filter(|it| it.kind != Kind::Note)
-                .for_each(|it| _ = self.suspects.remove(&it.series));
-        }
-        self.fruitless = 0;
-        self.push(left, role);
-        // Only a success shows that they are the exception.
-        std::mem::take(&mut self.found).into_iter().for_each(|series| self.put_last(series));
+    /// Sends the `samples` that have this `fate`.
+    async fn send_all(&mut self, samples: &[&Sample], fate: Fate) -> Result<(), WriteError> {
+        let part = samples.iter().copied().filter(|it| self.fates[it.id] == fate).collect();
+        let parts = self.suspects_last(part).into_iter().flat_map(by_changes_of_kind).collect();
+        self.send(parts).await
     }
 
-    /// The database refuses this request.
-    pub(super) fn refused(&mut self, refusal: &Refusal, now_ms: i64) {
-        let Some((mut part, role)) = self.parts.pop() else { return };
-        let (fault, is_all) = (refusal.meaning.fault(), refusal.meaning == Meaning::AllTooOld);
-        if refusal.written == Some(samples(&part)) {
-            // It dislikes only exemplars or metadata.
-            return;
+    /// Sends one part after the other, each with all the pieces that its refusal leads to.
+    async fn send(&mut self, parts: Vec<Part<'_>>) -> Result<(), WriteError> {
+        for part in parts.into_iter().filter(|part| !part.is_empty()) {
+            // Only a success shows that the suspects of this search are the exception.
+            let pieces = if self.cuts.fruitless == 0 { self.suspects_last(part) } else { vec![part] };
+            for part in pieces {
+                let had_plain_names = self.client.has_plain_names();
+                match self.ask(&part).await? {
+                    Answer::Taken => self.taken(&part),
+                    Answer::Refused(refusal) if refusal.meaning == Meaning::Name && !had_plain_names => {
+                        self.client.memory.use_plain_names();
+                        let (plain, others): (Part<'_>, _) =
+                            part.iter().partition(|it| remote_write::has_plain_names(&it.entry));
+                        self.taken(&plain);
+                        Box::pin(self.send(vec![others])).await?;
+                    }
+                    Answer::Refused(refusal) => Box::pin(self.refused(part, refusal)).await?,
+                }
+            }
         }
-        let is_known = role == Role::Suspects(fault) && fault.is_of_series();
-        if is_known || refusal.written == Some(0) || role == Role::Last || fault == NoTenant {
-            return self.refuse(part, fault);
+        Ok(())
+    }
+
+    /// Sends one request. An error counts as a refusal if a sample may be its cause.
+    async fn ask(&mut self, part: &[&Sample]) -> Result<Answer, WriteError> {
+        // This stays if the session ends meanwhile.
+        self.mark(part, Fate::Unanswered);
+        self.client.has_lost_answer = false;
+        let answer = self.client.write(part).await;
+        if !self.client.has_lost_answer {
+            self.mark(part, Fate::Open);
+        } else if matches!(answer, Ok(Answer::Refused(_))) && self.client.was_taken(part).await? {
+            return Ok(Answer::Taken);
         }
-        let missing = refusal.written.and_then(|written| samples(&part).checked_sub(written));
-        if is_all && missing == Some(refusal.named) {
-            part.truncate(usize::try_from(refusal.named).unwrap_or(usize::MAX));
-            return self.refuse(part, fault);
-        } else if missing > Some(CUTS_MAX.1.into()) {
-            // The database has the others, and no search would find so many.
-            return self.refuse(part, fault);
+        let Err(error) = answer else { return answer };
+        let is_suspect = self.are_suspects(part, Unknown);
+        let is_blamed = error.has_status(OF_REQUEST)
+            || error.has_status(&[500])
+            || (self.blames || is_suspect) && error.may_be_of_request();
+        let is_first = !is_suspect && !self.has_new_suspects;
+        if !is_blamed || is_first && !self.client.takes_empty_request().await {
+            return Err(error);
         }
-        let old_until_ms = old_until_ms(part[0].time_ms, now_ms);
-        let (first, rest): (Vec<_>, Vec<_>) = match fault {
-            TooOld => part.iter().partition(|it| it.kind != Kind::Note && it.time_ms <= old_until_ms),
-            Histograms => part.iter().partition(|it| !matches!(it.kind, Kind::Float | Kind::Note)),
-            TooLarge => (part[..part.len() / 2].into(), part[part.len() / 2..].into()),
-            _ => Default::default(),
-        };
-        if !first.is_empty() && (is_all || fault == Histograms) {
-            self.push(rest, role);
-            // Prometheus 2 says so of an old histogram even if it has a window for floats.
-            let has_both = is_all && first.iter().any(|it| it.kind != Kind::Float);
-            let (floats, others) = first.into_iter().partition(|it| has_both && it.kind == Kind::Float);
-            self.push(floats, role);
-            self.refuse(others, fault);
-        } else if !first.is_empty() && !rest.is_empty() {
-            self.push(rest, role);
-            self.push(first, role);
-        } else if refusal.keeps_good {
-            self.keep_last_samples(part, role, refusal);
-        } else if (fault, role) == (OutOfOrder, Role::Whole)
-            && self.may_repeat
-            && part.iter().any(|it| it.batch != part[0].batch)
+        self.has_new_suspects |= !is_suspect;
+        self.blames |= is_suspect;
+        Ok(Answer::Refused(Refusal::unexplained(self.unexplained.insert(error))))
+    }
+
+    fn taken(&mut self, part: &[&Sample]) {
+        self.mark(part, Fate::Taken);
+        self.cuts.fruitless = 0;
+        let mut known = self.client.memory.lock();
+        known.tenants.insert(self.client.tenant(), Some(Instant::now()));
+        for sample in part.iter().filter(|it| it.kind != Kind::Note) {
+            known.suspects.remove(&sample.series);
+        }
+    }
+
+    /// Notes the refusal of a `part`, and sends the pieces again that the database may take.
+    async fn refused(&mut self, part: Part<'_>, refusal: Refusal) -> Result<(), WriteError> {
+        let fault = refusal.meaning.fault();
+        self.mark(&part, Fate::Refused(fault));
+        self.said.insert(fault, refusal.text.clone());
+        let missing = refusal.written.and_then(|written| count(&part).checked_sub(written));
+        let are_oldest = refusal.meaning == Meaning::AllTooOld && missing == Some(refusal.named);
+        if let Some(missing) = missing.filter(|missing| *missing == 0 || are_oldest) {
+            // It dislikes only exemplars or metadata, or only the oldest samples.
+            self.mark(&part[missing..], Fate::Taken);
+            return Ok(());
+        }
+        let is_known = fault == NoTenant || fault.is_of_series() && self.are_suspects(&part, fault);
+        // No search would find more samples than it has cuts.
+        if is_known || refusal.written == Some(0) || missing > Some(CUTS_MAX.all) {
+            return Ok(());
+        }
+        if fault == TooLarge {
+            self.client.memory.too_large(part.iter().map(|it| it.entry.len()).sum());
+        }
+        if let Some(pieces) = cut_by_meaning(&part, refusal.meaning) {
+            return self.send(pieces).await;
+        }
+        if refusal.keeps_good
+            && let last = last_of_each_series(&part)
+            && last.len() < part.len()
         {
-            self.cut_by_batch(&part);
-        } else {
-            self.halve(part, fault);
+            return self.find_kept(part, last, &refusal).await;
         }
+        let pieces = self.halves(part, fault, self.may_repeat && !refusal.keeps_good);
+        self.send(pieces).await
     }
 
-    fn keep_last_samples(&mut self, part: Vec<Point>, role: Role, refusal: &Refusal) {
-        let mut seen = HashSet::default();
-        let is_last = |it: &Point| it.kind == Kind::Note || seen.insert(it.series);
-        let (mut last, earlier): (Vec<_>, Vec<_>) = part.into_iter().rev().partition(is_last);
-        last.reverse();
-        if earlier.is_empty() {
-            return self.halve(last, refusal.meaning.fault());
+    /// Finds the series of a `part` that the database has kept. It would refuse their samples now, except the `last` ones.
+    async fn find_kept(
+        &mut self,
+        mut part: Part<'_>,
+        last: Part<'_>,
+        refusal: &Refusal,
+    ) -> Result<(), WriteError> {
+        self.send(vec![last.clone()]).await?;
+        let bad = last.iter().filter(|it| self.fates[it.id] != Fate::Taken);
+        let bad: HashSet<u64> = bad.map(|it| it.series).collect();
+        part.retain(|it| !bad.contains(&it.series));
+        // Otherwise earlier samples of any series may be the refused ones.
+        if refusal.meaning.fault().is_of_series() || refusal.written == Some(count(&part)) {
+            self.mark(&part, Fate::Taken);
         }
-        self.push(last.clone(), role);
-        self.kept.push((last, earlier, refusal.clone()));
+        Ok(())
     }
 
-    /// The database may have the first batches already. The later ones must not count as refused with them.
-    fn cut_by_batch(&mut self, part: &[Point]) {
-        let batches = part.iter().map(|it| it.batch);
-        let (first, last) = (batches.clone().min().unwrap_or(0), batches.max().unwrap_or(0));
-        for cut in (0..REPEAT_CUTS).rev() {
-            let is_in = |it: &Point| (it.batch - first) * REPEAT_CUTS / (last - first + 1) == cut;
-            self.push(part.iter().copied().filter(is_in).collect(), Role::Whole);
+    /// Cuts a part between its series, or between the samples of its only one. Returns no pieces if the search gives up.
+    fn halves<'a>(&mut self, part: Part<'a>, fault: SampleFault, may_repeat: bool) -> Vec<Part<'a>> {
+        let has_batches = part.iter().any(|it| it.batch != part[0].batch);
+        if fault == OutOfOrder && may_repeat && has_batches && !self.are_suspects(&part, fault) {
+            // The database may have the first batches already. The later ones must not count as refused with them.
+            return cut(part, REPEAT_CUTS, |it| it.batch);
         }
-    }
-
-    /// Cuts a part between its series, or between the samples of its only one.
-    fn halve(&mut self, mut part: Vec<Point>, fault: SampleFault) {
-        // Each job cuts in another way. So a series that is taken again does not hide among refused ones for ever.
-        let salt = hash(part[part.len() - 1].time_ms) | 1;
-        let mut places = Vec::from_iter(part.iter().map(|it| it.series.wrapping_mul(salt)));
-        places.sort_unstable();
-        places.dedup();
-        if places.len() == 1 && self.suspects.insert(part[0].series, fault).is_none() {
-            self.found.push(part[0].series);
+        let is_one_series = part.iter().all(|it| it.series == part[0].series);
+        if is_one_series {
+            self.client.memory.lock().suspects.insert(part[0].series, fault);
         }
         let is_lasting = fault.is_of_series() || fault == Unknown;
-        let (fruitless_max, cuts_max) = if is_lasting { LASTING_CUTS_MAX } else { CUTS_MAX };
-        if part.len() == 1 || places.len() == 1 && is_lasting || self.cuts >= cuts_max {
-            return self.refuse(part, fault);
-        } else if self.fruitless >= fruitless_max {
-            while let Some((half, _)) = self.parts.pop_if(|(_, role)| *role == Role::Half) {
-                part.extend(half);
-            }
-            return self.refuse(part, fault);
+        let max = if is_lasting { LASTING_CUTS_MAX } else { CUTS_MAX };
+        let is_found = is_one_series && (is_lasting || part.len() == 1);
+        if is_found || self.cuts.all >= max.all || self.cuts.fruitless >= max.fruitless {
+            return Vec::new();
         }
-        self.cuts += 1;
-        self.fruitless += 1;
-        let second = match places[..] {
-            [_] => part.split_off(part.len() / 2),
-            _ => part.extract_if(.., |it| it.series.wrapping_mul(salt) >= places[places.len() / 2]).collect(),
-        };
-        self.push(second, Role::Half);
-        self.push(part, Role::Half);
-    }
-
-    /// Takes the later samples of a refused `series` out of the other parts.
-    fn put_last(&mut self, series: u64) {
-        let Some(&fault) = self.suspects.get(&series) else { return };
-        let others =
-            self.parts.iter_mut().flat_map(|(part, _)| part.extract_if(.., |it| it.series == series));
-        let mut later = Vec::from_iter(others);
-        later.sort_by_key(order);
-        self.parts.insert(0, (later, Role::Suspects(fault)));
-        self.parts.retain(|(part, _)| !part.is_empty());
-    }
-
-    fn push(&mut self, part: Vec<Point>, role: Role) {
-        self.parts.extend(Some((part, role)).filter(|(part, _)| !part.is_empty()));
-    }
-
-    fn refuse(&mut self, part: Vec<Point>, fault: SampleFault) {
-        self.refused.extend(part.into_iter().map(|point| (point, fault)));
-    }
-
-    /// Whether it has found nearly all samples out of order or too old, and the database has taken nothing since.
-    pub(super) fn is_fruitless(&self) -> bool {
-        self.fruitless >= CUTS_MAX.0
-    }
-
-    /// Begins as a search has ended that [was fruitless](Self::is_fruitless). It makes no such cut before a success.
-    pub(super) fn go_on_fruitless(&mut self) {
-        self.fruitless = CUTS_MAX.0;
-    }
-
-    /// Refuses all samples that the database does not have.
-    pub(super) fn refuse_all(&mut self, fault: SampleFault) {
-        self.doubt_unknown();
-        std::mem::take(&mut self.parts).into_iter().for_each(|(part, _)| self.refuse(part, fault));
-    }
-
-    /// Whether all refusals without a known fault concern series that had such a one before.
-    pub(super) fn has_only_old_suspects(&self) -> bool {
-        self.refused.iter().all(|(it, fault)| *fault != Unknown || self.old_suspects.contains(&it.series))
-    }
-
-    /// Sends the samples once more whose refusal had no known fault, because the database may have failed for a moment.
-    pub(super) fn doubt_unknown(&mut self) {
-        let mut part: Vec<_> =
-            self.refused.extract_if(.., |(_, fault)| *fault == Unknown).map(|it| it.0).collect();
-        part.sort_by_key(order);
-        self.push(part, Role::Last);
-    }
-
-    /// The samples that the database may lack: those without an answer, and the refused ones with their faults.
-    pub(super) fn missing(&self) -> Vec<(usize, Option<SampleFault>)> {
-        let open = self.parts.iter().flat_map(|(part, _)| part).map(|it| (it.id, None));
-        let mut missing =
-            Vec::from_iter(open.chain(self.refused.iter().map(|(it, fault)| (it.id, Some(*fault)))));
-        for (last, earlier, refusal) in &self.kept {
-            let ids: HashSet<usize> = missing.iter().map(|(id, _)| *id).collect();
-            let bad: HashSet<u64> =
-                last.iter().filter(|it| ids.contains(&it.id)).map(|it| it.series).collect();
-            let good = samples(last.iter().chain(earlier).filter(|it| !bad.contains(&it.series)));
-            let fault = refusal.meaning.fault();
-            // Otherwise earlier samples of any series may be the refused ones.
-            let is_explained =
-                self.parts.is_empty() && (fault.is_of_series() || refusal.written == Some(good));
-            let lacking = earlier.iter().filter(|it| !is_explained || bad.contains(&it.series));
-            missing.extend(lacking.map(|it| (it.id, Some(fault))));
+        self.cuts.all += 1;
+        self.cuts.fruitless += 1;
+        if is_one_series {
+            return cut(part, 2, |it| (it.order(), it.id));
         }
-        missing
+        // Each job cuts in another way. So a series that is taken again does not hide among refused ones for ever.
+        let salt = hash(part[part.len() - 1].time_ms) | 1;
+        cut(part, 2, |it| it.series.wrapping_mul(salt))
     }
+
+    /// Takes the series that were refused alone before out of a part, fault by fault. So the others need one request.
+    fn suspects_last<'a>(&self, part: Part<'a>) -> Vec<Part<'a>> {
+        let suspects = &self.client.memory.lock().suspects;
+        cut(part, usize::MAX, |it| suspects.get(&it.series))
+    }
+
+    fn are_suspects(&self, part: &[&Sample], fault: SampleFault) -> bool {
+        let suspects = &self.client.memory.lock().suspects;
+        part.iter().all(|it| suspects.get(&it.series) == Some(&fault))
+    }
+
+    fn mark(&mut self, part: &[&Sample], fate: Fate) {
+        part.iter().for_each(|it| self.fates[it.id] = fate);
+    }
+}
+
+/// Takes the samples apart that a refusal of this `meaning` is likely to concern. Returns the pieces that are worth
+/// another request, or `None` if the meaning tells no samples apart.
+fn cut_by_meaning<'a>(part: &[&'a Sample], meaning: Meaning) -> Option<Vec<Part<'a>>> {
+    let old_until_ms = old_until_ms(part[0].time_ms, Clock::system().now_ms());
+    let (mut likely, rest): (Part<'_>, Part<'_>) = match meaning.fault() {
+        TooOld => part.iter().partition(|it| it.kind != Kind::Note && it.time_ms <= old_until_ms),
+        Histograms => part.iter().partition(|it| !matches!(it.kind, Kind::Float | Kind::Note)),
+        TooLarge => (part[..part.len() / 2].into(), part[part.len() / 2..].into()),
+        _ => return None,
+    };
+    let is_certain = matches!(meaning, Meaning::AllTooOld | Meaning::Sample(Histograms));
+    if likely.is_empty() || rest.is_empty() && !is_certain {
+        return None;
+    }
+    if is_certain {
+        // They stay refused. But Prometheus 2 calls a histogram too old even if it has a window for floats.
+        let has_histograms = likely.iter().any(|it| it.kind != Kind::Float);
+        likely.retain(|it| has_histograms && it.kind == Kind::Float);
+    }
+    Some(vec![likely, rest])
+}
+
+/// The last sample of each series, and the notes.
+fn last_of_each_series<'a>(part: &[&'a Sample]) -> Part<'a> {
+    let samples = part.iter().filter(|it| it.kind != Kind::Note);
+    let last: HashMap<u64, usize> = samples.map(|it| (it.series, it.id)).collect();
+    part.iter().copied().filter(|it| it.kind == Kind::Note || last[&it.series] == it.id).collect()
+}
+
+/// Cuts a part into at most so many `pieces`, in the order of their keys. Samples with equal keys stay together.
+fn cut<K: Ord>(part: Part<'_>, pieces: usize, key: impl Fn(&Sample) -> K) -> Vec<Part<'_>> {
+    let mut keys = Vec::from_iter(part.iter().map(|it| key(it)));
+    keys.sort_unstable();
+    keys.dedup();
+    let pieces = pieces.min(keys.len());
+    let mut cut = vec![Vec::new(); pieces];
+    for sample in part {
+        let (Ok(rank) | Err(rank)) = keys.binary_search(&key(sample));
+        cut[rank * pieces / keys.len()].push(sample);
+    }
+    cut
+}
+
+/// Prometheus before 3.7 stores the samples of a request kind by kind. So a series goes on in the next request when its kind
+/// changes.
+pub(super) fn by_changes_of_kind(part: Part<'_>) -> impl Iterator<Item = Part<'_>> {
+    let mut parts = BTreeMap::<u32, Part<'_>>::new();
+    let mut series = HashMap::default();
+    for sample in part {
+        let (kind, changes) = series.entry(sample.series).or_insert((sample.kind, 0));
+        if sample.kind != Kind::Note && sample.kind != *kind {
+            *kind = sample.kind;
+            *changes += 1;
+        }
+        parts.entry(*changes).or_default().push(sample);
+    }
+    parts.into_values()
 }
 
 /// Guesses up to which time samples are too old, if the one at `oldest_ms` is. Requests cannot find the exact limit. Once the
@@ -304,12 +343,9 @@ fn old_until_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     if age_ms >= HOUR_MS { until_ms.min(now_ms - HOUR_MS) } else { until_ms }
 }
 
-fn order(point: &Point) -> (bool, i64) {
-    (point.kind == Kind::Note, point.time_ms)
-}
-
-fn samples<'a>(points: impl IntoIterator<Item = &'a Point>) -> u64 {
-    points.into_iter().filter(|it| it.kind != Kind::Note).count() as u64
+/// The samples of a part without its notes, as a database counts them.
+fn count(part: &[&Sample]) -> usize {
+    part.iter().filter(|it| it.kind != Kind::Note).count()
 }
 
 #[cfg(test)]

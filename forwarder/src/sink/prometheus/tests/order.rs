@@ -193,9 +193,9 @@ fn only_batches_of_one_sender_share_a_request_and_each_waits_only_for_its_series
         lease.leave(
             crate::remote_write::from_lines(&Sender { id, ..Sender::default() }, lines.as_bytes()).unwrap(),
         );
-        waiting.push(Load::read(lease, &[], false).ok().unwrap());
+        assert!(waiting.push(lease, &[], false).is_none());
     }
-    let keys = |job: &[Load]| Vec::from_iter(job.iter().map(|load| load.lease.key().0));
+    let keys = |job: &[waiting::Load]| Vec::from_iter(job.iter().map(|load| load.lease.key().0));
     let [first, second, none] = [(); 3].map(|()| waiting.next_job(usize::MAX));
     assert_eq!([keys(&first), keys(&second), keys(&none)], [vec![0, 2], vec![1, 4], vec![]]);
     first.iter().for_each(|load| waiting.ended(load));
@@ -229,22 +229,18 @@ async fn a_sender_whose_samples_are_all_refused_gets_one_search() {
 fn a_series_that_changes_its_kind_goes_on_in_the_next_request() {
     use crate::remote_write::Kind::{Float, FloatHistogram, Histogram};
     let kinds = [(1, Histogram), (2, Float), (1, Histogram), (1, Float), (2, Float), (1, FloatHistogram)];
-    let point = |(id, (series, kind))| search::Point {
+    let sample = |(id, (series, kind))| waiting::Sample {
         id,
         series,
         kind,
         time_ms: i64::try_from(id).unwrap(),
-        batch: 0,
+        batch: (0, 0),
+        entry: bytes::Bytes::new(),
     };
-    let mut search = search::Search::new(
-        kinds.into_iter().enumerate().map(point).collect(),
-        &mut search::Suspects::default(),
-        false,
-    );
-    for expected in [&[0, 1, 2, 4][..], &[3], &[5]] {
-        assert_eq!(Vec::from_iter(search.next().unwrap().iter().map(|it| it.id)), expected);
-        search.taken_except(|_| false);
-    }
+    let samples = Vec::from_iter(kinds.into_iter().enumerate().map(sample));
+    let requests = search::by_changes_of_kind(Vec::from_iter(&samples));
+    let ids = Vec::from_iter(requests.map(|part| Vec::from_iter(part.iter().map(|it| it.id))));
+    assert_eq!(ids, [&[0, 1, 2, 4][..], &[3], &[5]]);
 }
 
 #[tokio::test]

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::batch::{Lease, LeaseKey, Receipt};
 use crate::dial::Progress;
+use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
 pub use blame::Blame;
@@ -52,6 +53,16 @@ pub enum End {
     /// The sink failed, or the pump gave it up because it refuses every batch.
     #[error(transparent)]
     Sink(#[from] SinkEnd),
+}
+
+impl Fault for End {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Stopped => LinkFault::default(),
+            Self::Source(end) => end.fault(),
+            Self::Sink(end) => end.fault(),
+        }
+    }
 }
 
 /// Carries batches from `source` to `sink` until one of them ends or `stop` is cancelled.
@@ -225,8 +236,8 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         self.flight.remove(&lease.key());
         if !self.blame.refused_by_name(lease.key()) {
             self.source.rest(lease);
-            let end = SinkEnd::Error(format!("the next hop refuses every batch; last reason: {reason}"));
-            return Err(End::Sink(end));
+            let text = format!("the next hop refuses every batch; last reason: {reason}");
+            return Err(SinkEnd::Error(text, FaultKind::Other).into());
         }
         self.source.set_aside(lease, reason).await.map_err(End::Source)?;
         self.watch.set_aside(reason);

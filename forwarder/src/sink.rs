@@ -14,7 +14,6 @@ use crate::batch::{Lease, Receipt};
 use crate::dial::Progress;
 use crate::duration::Rounded;
 use crate::fault::{Fault, FaultKind, LinkFault};
-use crate::stomp::refusal;
 
 pub mod prometheus;
 pub mod stomp;
@@ -53,9 +52,9 @@ pub enum SinkEnd {
     /// No receipt within the deadline, or no heart-beat.
     #[error("silent for {}", Rounded(*.0))]
     Silent(Duration),
-    /// The upstream answered ERROR.
+    /// The upstream answered with an error: its text, and the cause that it names.
     #[error("the upstream says: {0}")]
-    Error(String),
+    Error(String, FaultKind),
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
@@ -68,31 +67,11 @@ impl Fault for SinkEnd {
     fn fault(&self) -> LinkFault {
         match self {
             Self::Silent(_) => FaultKind::Silent.into(),
-            Self::Error(text) => {
-                database_answer(text).or_else(|| refusal::cause(text)).unwrap_or_default().into()
-            }
+            Self::Error(_, kind) => (*kind).into(),
             Self::Closed(_) => LinkFault::default(),
             Self::Unavailable(_, fault) => fault.clone(),
         }
     }
-}
-
-impl Fault for prometheus::WriteError {
-    fn fault(&self) -> LinkFault {
-        match self {
-            Self::Passcode(_) => FaultKind::Credentials.into(),
-            Self::Http(error) => error.fault(),
-            Self::Rejected(answer) => database_answer(&answer.to_string()).unwrap_or_default().into(),
-            Self::ImportPath => FaultKind::WrongPath.into(),
-            _ => LinkFault::default(),
-        }
-    }
-}
-
-/// The status in the answer of a database. The sink for remote write ends with the text of that answer only.
-fn database_answer(text: &str) -> Option<FaultKind> {
-    let (_, status) = text.split_once("the database answers ")?;
-    status.get(..3)?.parse().ok().map(FaultKind::Database)
 }
 
 /// Takes batches and reports what became of them.
@@ -123,7 +102,7 @@ pub trait Sink: Send {
     /// only with an [`Event`], so a caller that waits for events notices it.
     fn has_room(&self) -> bool;
 
-    /// Returns the leases that the sink still held when it ended, in the order in which they were sent, if one
+    /// Returns the leases that the sink still had when it ended, in the order in which they were sent, if one
     /// of them may be the cause.
     fn take_unconfirmed(&mut self) -> Vec<Lease> {
         Vec::new()

@@ -9,6 +9,7 @@ use std::future::Future;
 use tokio::time::Instant;
 
 use crate::batch::{Lease, Receipt};
+use crate::fault::{Fault, FaultKind, LinkFault};
 pub use resting::{RestRule, Resting};
 
 /// Why a source leases no more batches.
@@ -21,6 +22,19 @@ pub enum SourceEnd {
     /// The source failed. The caller may open a new one later.
     #[error("the source was lost: {0}")]
     Lost(String),
+    /// Like [`Self::Lost`], because the upstream answered with an error: its text, and the cause that it names.
+    #[error("the source was lost: {0}")]
+    Error(String, FaultKind),
+}
+
+impl Fault for SourceEnd {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Closed => LinkFault::default(),
+            Self::Lost(_) => LinkFault { is_of_source: true, ..LinkFault::default() },
+            Self::Error(_, kind) => LinkFault { is_of_source: true, ..(*kind).into() },
+        }
+    }
 }
 
 /// Leases batches, oldest first, and ends their leases.

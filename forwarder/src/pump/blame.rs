@@ -139,11 +139,12 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
+    use crate::fault::FaultKind;
 
     const SILENT: SinkEnd = SinkEnd::Silent(std::time::Duration::from_secs(60));
 
     fn error() -> SinkEnd {
-        SinkEnd::Error("no".into())
+        SinkEnd::Error("no".into(), FaultKind::Other)
     }
 
     fn closed() -> SinkEnd {

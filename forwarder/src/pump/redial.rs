@@ -4,7 +4,6 @@
 //! is dialled. [`drain`] runs a consumer. It opens the pool to Graphite first, and subscribes once the pool is connected.
 //! The subscription then outlives the pool, because some brokers drop a message that came back too often.
 
-use std::fmt::Display;
 use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
@@ -12,11 +11,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::fault::{Fault, LinkFault};
+use crate::fault::Fault;
 use crate::pump::{Blame, End, LinkWatch, Retry, pump};
 use crate::sink::{Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
-use crate::stomp::refusal;
 
 /// How long the driver of a dropped source may take to send the last confirmations. The driver has a shorter
 /// limit of its own. This one is for a driver that hangs.
@@ -48,23 +46,6 @@ pub trait Connect: Send {
     /// closes that session in order. By default this never completes. May be dropped halfway.
     fn better(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
-    }
-}
-
-impl Fault for SourceEnd {
-    fn fault(&self) -> LinkFault {
-        let Self::Lost(text) = self else { return LinkFault::default() };
-        LinkFault { is_of_source: true, ..refusal::cause(text).unwrap_or_default().into() }
-    }
-}
-
-impl Fault for End {
-    fn fault(&self) -> LinkFault {
-        match self {
-            Self::Stopped => LinkFault::default(),
-            Self::Source(end) => end.fault(),
-            Self::Sink(end) => end.fault(),
-        }
     }
 }
 
@@ -171,7 +152,7 @@ pub async fn drain<O, C, S, F>(
     O: Connect<Session: Sink>,
     C: Connect<Session = (S, F)>,
     S: Source,
-    F: Future<Output: Display> + Send,
+    F: Future<Output: Into<SourceEnd>> + Send,
 {
     let mut sinks = Sinks {
         redial: Redial::new(open_sink, sink_retry),
@@ -298,13 +279,13 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
 /// Runs the driver of a subscription beside `pumping`, which drops the subscription at its end.
 async fn consume(
     pumping: impl Future<Output = End>,
-    driver: impl Future<Output: Display> + Send,
+    driver: impl Future<Output: Into<SourceEnd>> + Send,
     watch: &LinkWatch,
 ) -> End {
     let mut driver = pin!(driver);
     let end = tokio::select! {
         end = pumping => end,
-        lost = &mut driver => return End::Source(SourceEnd::Lost(lost.to_string())),
+        lost = &mut driver => return End::Source(lost.into()),
     };
     if timeout(CLOSE_TIMEOUT, driver).await.is_err() {
         tracing::debug!(link = watch.name(), "the driver did not end");

@@ -34,7 +34,7 @@ fn acts() -> impl Strategy<Value = Vec<Act>> {
         1 => any.prop_map(Act::Refuse),
         1 => any.prop_map(Act::Suspect),
         2 => any.prop_map(Act::Lose),
-        1 => Just(Act::End(SinkEnd::Error("no".into()))),
+        1 => Just(Act::End(SinkEnd::Error("no".into(), FaultKind::Other))),
         1 => Just(Act::End(SinkEnd::Closed("end of stream".into()))),
         1 => Just(Act::End(SinkEnd::Silent(Duration::from_secs(60)))),
         2 => (0_u64..5000).prop_map(|ms| Act::Pause(Duration::from_millis(ms))),
@@ -167,7 +167,7 @@ impl Judge for Poison {
         let end = match (self.poison.contains(next), self.closes) {
             (false, _) => return Some(Act::Confirm(0)),
             (true, true) => SinkEnd::Closed("end of stream".into()),
-            (true, false) => SinkEnd::Error("malformed".into()),
+            (true, false) => SinkEnd::Error("malformed".into(), FaultKind::Other),
         };
         Some(Act::End(end))
     }
@@ -299,7 +299,11 @@ impl Judge for Widest {
             self.poison = None;
         }
         let is_poison = self.poison == Some(next);
-        Some(if is_poison { Act::End(SinkEnd::Error("malformed".into())) } else { Act::Confirm(0) })
+        Some(if is_poison {
+            Act::End(SinkEnd::Error("malformed".into(), FaultKind::Other))
+        } else {
+            Act::Confirm(0)
+        })
     }
 }
 

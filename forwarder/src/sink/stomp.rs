@@ -15,6 +15,7 @@ use topology::model;
 
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Lane, Lease, Receipt};
 use crate::dial::Progress;
+use crate::fault::Fault as _;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connected, Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::window::Answer;
@@ -114,9 +115,10 @@ pub struct StompSink<S> {
 
 impl From<StompEnd> for SinkEnd {
     fn from(end: StompEnd) -> Self {
+        let kind = end.fault().kind;
         match end {
             StompEnd::Silent(duration) => Self::Silent(duration),
-            StompEnd::Error(text) | StompEnd::Refused { text, .. } => Self::Error(text),
+            StompEnd::Error(text) | StompEnd::Refused { text, .. } => Self::Error(text, kind),
             StompEnd::Closed(cause) => Self::Closed(cause),
             malformed @ StompEnd::Malformed(_) => Self::Closed(malformed.to_string()),
         }

@@ -235,11 +235,9 @@ impl<I: Inspect> Subscription<I> {
 
     /// Why there are no more batches: the driver has ended, or nobody runs it.
     fn ended(&self) -> SourceEnd {
-        if self.has_given_back() {
-            return SourceEnd::Closed;
-        }
-        let reason = self.end.get().map(ToString::to_string);
-        SourceEnd::Lost(reason.unwrap_or_else(|| "nobody runs its driver".to_owned()))
+        self.end
+            .get()
+            .map_or_else(|| SourceEnd::Lost("nobody runs its driver".to_owned()), |end| end.clone().into())
     }
 
     /// Whether the session has ended by itself and in order. The messages are back at the upstream.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::batch::{Lease, LeaseKey, Receipt};
+use crate::fault::FaultKind;
 use crate::pump::LinkState;
 use crate::pump::model::{Act, Judge, Model, Session, Upstream, watch};
 
@@ -195,7 +196,7 @@ impl Source for Subscription {
 #[derive(Clone)]
 struct Subscribe(Broker, Instant);
 
-type ConnectionDriver = Pin<Box<dyn Future<Output = &'static str> + Send>>;
+type ConnectionDriver = Pin<Box<dyn Future<Output = SourceEnd> + Send>>;
 
 impl Connect for Subscribe {
     type Session = (Subscription, ConnectionDriver);
@@ -215,7 +216,7 @@ impl Connect for Subscribe {
 }
 
 /// Sends a heart-beat every ten seconds, until the subscription is dropped or its time is over.
-async fn carry(broker: Broker, begin: Instant, dropped: Arc<Notify>) -> &'static str {
+async fn carry(broker: Broker, begin: Instant, dropped: Arc<Notify>) -> SourceEnd {
     let life = broker.lives.lock().pop_front();
     let life_over = sleep(life.unwrap_or(LIMIT * 2));
     let beating = async {
@@ -224,7 +225,7 @@ async fn carry(broker: Broker, begin: Instant, dropped: Arc<Notify>) -> &'static
             broker.beats.fetch_add(1, Ordering::Relaxed);
         }
     };
-    tokio::select! {
+    let reason = tokio::select! {
         () = dropped.notified() => {
             sleep(Duration::from_secs(1)).await;
             note(&broker.log, begin, "closed");
@@ -235,7 +236,8 @@ async fn carry(broker: Broker, begin: Instant, dropped: Arc<Notify>) -> &'static
             "the broker is gone"
         }
         () = beating => "never",
-    }
+    };
+    SourceEnd::Lost(reason.to_owned())
 }
 
 /// Opens a pool whenever its judge allows it.
@@ -354,7 +356,7 @@ impl Judge for Moody {
         Some(match self.1 % 3 {
             1 => Act::Confirm(0),
             2 => Act::Pause(Duration::from_secs(self.0)),
-            _ => Act::End(SinkEnd::Error("500".into())),
+            _ => Act::End(SinkEnd::Error("500".into(), FaultKind::Other)),
         })
     }
 }
@@ -364,7 +366,7 @@ struct Refusing;
 
 impl Judge for Refusing {
     fn act(&mut self, in_flight: &[LeaseKey]) -> Option<Act> {
-        in_flight.first().map(|_| Act::End(SinkEnd::Error("500".into())))
+        in_flight.first().map(|_| Act::End(SinkEnd::Error("500".into(), FaultKind::Other)))
     }
 }
 

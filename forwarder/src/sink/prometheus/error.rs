@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::dial::passcode::PasscodeError;
 use crate::duration::Rounded;
+use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::http::{HttpError, StatusCode};
 use crate::remote_write::Malformed;
 use crate::sink::SinkEnd;
@@ -83,12 +84,24 @@ impl WriteError {
     }
 }
 
+impl Fault for WriteError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Passcode(_) => FaultKind::Credentials.into(),
+            Self::Http(error) => error.fault(),
+            Self::Rejected(answer) => FaultKind::Database(answer.status.as_u16()).into(),
+            Self::ImportPath => FaultKind::WrongPath.into(),
+            _ => LinkFault::default(),
+        }
+    }
+}
+
 impl From<WriteError> for SinkEnd {
     fn from(error: WriteError) -> Self {
         match error {
             WriteError::Silent => Self::Silent(ANSWER_WITHIN),
             WriteError::Passcode(_) | WriteError::Http(_) => Self::Closed(error.to_string()),
-            _ => Self::Error(error.to_string()),
+            _ => Self::Error(error.to_string(), error.fault().kind),
         }
     }
 }

@@ -13,6 +13,7 @@ use super::profile::NO_REQUEST;
 use super::*;
 use crate::batch::{Batch, Encoding, LeaseKey, LeaseOwner};
 use crate::clock::Clock;
+use crate::fault::FaultKind;
 use crate::remote_write::{Item, Message, NAME, Sender, Version};
 
 mod chance;
@@ -209,7 +210,7 @@ async fn an_error_of_the_server_ends_the_sink_and_begins_a_pause() {
     let busy = Fixture::database(|_| answer(429, "Retry-After: 1\r\n", "slowly")).await;
     let end = busy.send(&mut busy.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
     let text = "the database answers 429 Too Many Requests: slowly; it wants no request for 1s";
-    assert_eq!(end, SinkEnd::Error(text.to_owned()));
+    assert_eq!(end, SinkEnd::Error(text.to_owned(), FaultKind::Database(429)));
     assert!(busy.refused().is_empty());
     let began = Instant::now();
     busy.memory.turn().await;
@@ -258,7 +259,7 @@ async fn a_server_that_refuses_everything_loses_nothing() {
     let server = Fixture::new(|_| answer(400, "", "The plain HTTP request was sent to HTTPS port")).await;
     for _ in 0..5 {
         let end = server.send(&mut server.open().await.unwrap(), "a 1 1\nb 1 1\n").await.unwrap_err();
-        assert!(matches!(end, SinkEnd::Error(text) if text.contains("HTTPS port")));
+        assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("HTTPS port")));
     }
     assert!(server.refused().is_empty());
 }
@@ -269,7 +270,7 @@ async fn a_database_with_a_late_clock_loses_nothing() {
     let server = Fixture::new(|_| answer(400, "Date: Mon, 21 Dec 2026 08:00:00 GMT\r\n", "")).await;
     let line = format!("a 1 {}\n", Clock::system().now_seconds());
     let end = server.send(&mut server.open().await.unwrap(), &line).await.unwrap_err();
-    assert!(matches!(end, SinkEnd::Error(text) if text.contains("behind the one of this host")));
+    assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("behind the one of this host")));
     assert!(server.refused().is_empty());
 }
 
@@ -305,7 +306,7 @@ async fn on_a_full_disk_every_sample_waits() {
     is_full.store(1, Ordering::Relaxed);
     for _ in 0..5 {
         let end = server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await.unwrap_err();
-        assert!(matches!(&end, SinkEnd::Error(text) if text.contains("no space")), "{end}");
+        assert!(matches!(&end, SinkEnd::Error(text, _) if text.contains("no space")), "{end}");
     }
     is_full.store(0, Ordering::Relaxed);
     assert_eq!(server.send(&mut server.open().await.unwrap(), &lines(names(), 2)).await, Ok(None));
@@ -376,7 +377,7 @@ async fn a_limit_of_requests_slows_the_link_down_and_puts_nothing_off() {
         let Ok(mut sink) = server.open().await else { continue };
         match server.send(&mut sink, "a 1 1\nb 1 1\n").await {
             Ok(put_off) => return assert_eq!(put_off, None),
-            Err(end) => assert!(matches!(end, SinkEnd::Error(_)), "{end}"),
+            Err(end) => assert!(matches!(end, SinkEnd::Error(..)), "{end}"),
         }
     }
     panic!("the server has taken nothing");

@@ -2,6 +2,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::batch::{Batch, Encoding, Epoch, Label, LeaseKey, LeaseOwner, Part};
+use crate::fault::FaultKind;
 use crate::stomp::StompSettings;
 use crate::stomp::peer::{CONNECTED, Peer, Sent, session, session_over};
 use tokio::io::DuplexStream;
@@ -307,7 +308,10 @@ async fn receipts_before_the_end_are_confirmed_first() {
     assert_eq!(confirmed(&mut sink).await, 1);
     // The broker leaves the connection open, but the sink has ended.
     for _ in 0..2 {
-        assert_eq!(sink.event().await.unwrap_err(), SinkEnd::Error("queue is full".to_owned()));
+        assert_eq!(
+            sink.event().await.unwrap_err(),
+            SinkEnd::Error("queue is full".to_owned(), FaultKind::Other)
+        );
     }
     assert!(!sink.has_room());
     drop(sink);

@@ -20,6 +20,8 @@ use super::credit::Credit;
 use super::places::{Places, WINDOW_BYTES_MAX, Window};
 use super::{Answer, Inspect, InspectError, MessageKey, Shared, SubscriptionSettings};
 use crate::duration::Rounded;
+use crate::fault::Fault as _;
+use crate::source::SourceEnd;
 use crate::stomp::{AckToken, Connection, Incoming, Message, StompEnd};
 use crate::wire::{PREFETCH_BYTES, WIRE_VERSION};
 
@@ -79,6 +81,16 @@ impl DriverEnd {
     /// Whether the session ended only to return its messages.
     pub(super) fn gives_back(&self) -> bool {
         matches!(self, Self::Held(_) | Self::HandedOver | Self::Idle)
+    }
+}
+
+impl From<DriverEnd> for SourceEnd {
+    fn from(end: DriverEnd) -> Self {
+        match &end {
+            _ if end.gives_back() => Self::Closed,
+            DriverEnd::Stomp(error @ StompEnd::Error(_)) => Self::Error(end.to_string(), error.fault().kind),
+            _ => Self::Lost(end.to_string()),
+        }
     }
 }
 

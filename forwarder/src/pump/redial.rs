@@ -135,7 +135,7 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
 /// Graphite pool or a store. Opens both again whenever they end, until `stop` is cancelled.
 ///
 /// A subscription comes with its driver. This future keeps the session alive while leases are outstanding, so
-/// a slow sink does not cost the session. The driver ends the session if a message is held for too long.
+/// a slow sink does not cost the session. The driver ends the session if a message has no ACK for too long.
 /// After the source is dropped, the driver ends once the upstream has all confirmations.
 ///
 /// If the sink ends, the subscription waits with its messages for the next one. After 30 s it hands them over to other

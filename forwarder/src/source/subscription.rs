@@ -5,9 +5,9 @@
 //! slow receiver keeps its session.
 //!
 //! ```text
-//! socket --Unchecked--> checker --CheckedMessage--> Subscription --Lease--> the pump
-//!   ^ Answer               | (set aside)         | (confirmed, set aside)
-//!   +----------------------+---------------------+
+//! socket --> driver, which checks each message --batches--> Subscription --Lease--> the pump
+//!              ^                                                |
+//!              +----------------Answer--------------------------+
 //! ```
 //!
 //! Lines that can never be accepted are kept here as dead letters. Their message is acknowledged once they
@@ -35,7 +35,7 @@ use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
 use crate::clock::Clock;
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::{News, OtherMeshes};
+use crate::wire::News;
 
 mod batches;
 mod checker;
@@ -44,17 +44,11 @@ mod driver;
 mod places;
 
 use batches::Batches;
-use checker::{CheckedMessage, MessageChecker};
-use driver::SubscriptionSession;
 pub use driver::{ConnectionDriver, DriverEnd};
 
 /// How long a subscription may hold a message. RabbitMQ ends a consumer that holds a message for 30 minutes,
 /// so ours returns it before 20 minutes are over.
 pub const HOLD_MAX: Duration = Duration::from_secs(19 * 60);
-
-/// Maximum number of messages that are read ahead of the check. An unchecked message keeps its whole read
-/// buffer in memory. A checked message keeps only its own lines.
-const UNCHECKED_MAX: usize = 32;
 
 /// The queue of a subscription, and how much the subscription may hold.
 #[derive(Debug, Clone)]
@@ -127,15 +121,10 @@ pub trait Inspect: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 struct MessageKey(u64);
 
-/// An answer to a message, which the driver handles.
+/// The answer for one batch of a message.
 enum Answer {
-    /// The message is leased as so many batches, and has bad lines. Without this answer, a message is one batch.
-    Parts { batches: usize, bad_lines: Option<BadLines> },
-    /// One batch of the message is done. The driver acknowledges the message after the last one, once its bad lines are
-    /// durable.
+    /// The batch is done. The driver acknowledges the message after the last one, once its bad lines are durable.
     Taken,
-    /// This node cannot read the message yet. It stays unacknowledged.
-    Later,
     /// The message can never be accepted, for this reason. Its sender must keep it and set it
     /// aside. Only for messages from nodes.
     Refused(String),
@@ -146,11 +135,15 @@ enum Answer {
 struct Shared {
     /// The subscription tells how many messages it has taken for its leases,
     taken: AtomicU64,
-    /// and when its messages have to return to the upstream.
+    /// when its messages have to return to the upstream,
     hands_over: CancellationToken,
-    /// The driver tells whether no message comes before some are answered.
+    /// and when it is dropped.
+    closing: CancellationToken,
+    /// The driver tells whether no message comes before some are answered,
     is_full: AtomicBool,
     overrun: Overrun,
+    /// and why it has ended.
+    end: OnceLock<DriverEnd>,
 }
 
 /// Tells whether a broker has pushed more than a subscription can hold. A broker counts messages, whatever their size, and a
@@ -167,14 +160,14 @@ impl Overrun {
 
 /// The messages of one queue, leased as batches. Dropping it ends the session in order.
 pub struct Subscription<I> {
-    checked: mpsc::Receiver<CheckedMessage>,
+    /// Each message with its batches. It has none if nothing of it goes on.
+    checked: mpsc::Receiver<(MessageKey, Vec<Batch>)>,
     answers: mpsc::Sender<(MessageKey, Answer)>,
     inspect: Arc<I>,
     /// Whether the upstream is a Packetboat node.
     from_node: bool,
     batches: Batches,
     shared: Arc<Shared>,
-    end: Arc<OnceLock<DriverEnd>>,
     _closing: DropGuard,
 }
 
@@ -186,46 +179,22 @@ impl<I: Inspect> Subscription<I> {
         inspect: Arc<I>,
     ) -> (Self, ConnectionDriver<S, I>) {
         let prefetch = usize::from(settings.prefetch.max(settings.prefetch_max).max(1));
-        let fresh_first = settings.fresh_first;
-        let (delivery_in, delivery_out) = mpsc::channel(UNCHECKED_MAX.min(prefetch));
         let (checked_in, checked_out) = mpsc::channel(prefetch);
         let (answers_in, answers_out) = mpsc::channel(prefetch);
-        let closing = CancellationToken::new();
         let shared = Arc::<Shared>::default();
-        let end = Arc::new(OnceLock::new());
-        let from_node = connection.connected().is_node();
-        let sender = format!("{} at {}", settings.queue, connection.peer());
-        let checker = MessageChecker {
-            deliveries: delivery_out,
-            checked: checked_in,
-            answers: answers_in.clone(),
-            inspect: inspect.clone(),
-            from_node,
-            mesh: settings.mesh.clone(),
-            other_meshes: OtherMeshes::default(),
-            sender,
-            clock: settings.clock.clone(),
-            has_warned_of_later: false,
-        };
-        let session = SubscriptionSession::subscribe(
-            connection,
-            settings,
-            delivery_in,
-            answers_out,
-            closing.clone(),
-            Arc::clone(&shared),
-        );
         let subscription = Self {
             checked: checked_out,
             answers: answers_in,
-            inspect,
-            from_node,
-            batches: Batches::new(fresh_first),
-            shared,
-            end: end.clone(),
-            _closing: closing.drop_guard(),
+            inspect: Arc::clone(&inspect),
+            from_node: connection.connected().is_node(),
+            batches: Batches::new(settings.fresh_first),
+            shared: Arc::clone(&shared),
+            _closing: shared.closing.clone().drop_guard(),
         };
-        (subscription, ConnectionDriver::new(session, checker, end))
+        (
+            subscription,
+            ConnectionDriver::subscribe(connection, settings, inspect, checked_in, answers_out, shared),
+        )
     }
 
     /// Tells of an overrun, also after the subscription has ended.
@@ -235,14 +204,15 @@ impl<I: Inspect> Subscription<I> {
 
     /// Why there are no more batches: the driver has ended, or nobody runs it.
     fn ended(&self) -> SourceEnd {
-        self.end
+        self.shared
+            .end
             .get()
             .map_or_else(|| SourceEnd::Lost("nobody runs its driver".to_owned()), |end| end.clone().into())
     }
 
     /// Whether the session has ended by itself and in order. The messages are back at the upstream.
     fn has_given_back(&self) -> bool {
-        self.end.get().is_some_and(DriverEnd::gives_back)
+        self.shared.end.get().is_some_and(DriverEnd::gives_back)
     }
 
     /// The next batch, if one may be leased now. After the messages went back, one at a time is enough to see whether the
@@ -257,9 +227,9 @@ impl<I: Inspect> Subscription<I> {
         Some(lease)
     }
 
-    fn add(&mut self, checked: CheckedMessage) {
-        self.shared.taken.fetch_add(u64::from(checked.batches.is_empty()), Ordering::Relaxed);
-        self.batches.add(checked);
+    fn add(&mut self, (message, batches): (MessageKey, Vec<Batch>)) {
+        self.shared.taken.fetch_add(u64::from(batches.is_empty()), Ordering::Relaxed);
+        self.batches.add(message, batches);
     }
 
     async fn done(&mut self, key: LeaseKey, answer: Answer) -> Result<(), SourceEnd> {

@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::MessageKey;
-use super::checker::CheckedMessage;
 use crate::batch::{Batch, FRESH_PER_BACKLOG, Lane, Lease, LeaseKey, LeaseOwner};
 use crate::source::{RestRule, Resting};
 
@@ -46,15 +45,9 @@ struct ReturnedLeases {
     changed: Notify,
 }
 
-impl ReturnedLeases {
-    fn keys(&self) -> MutexGuard<'_, Vec<LeaseKey>> {
-        self.keys.lock()
-    }
-}
-
 impl LeaseOwner for ReturnedLeases {
     fn release(&self, key: LeaseKey) {
-        self.keys().push(key);
+        self.keys.lock().push(key);
         self.changed.notify_one();
     }
 }
@@ -74,7 +67,7 @@ impl Batches {
     }
 
     /// Puts the batches of a message behind those of their lane.
-    pub(super) fn add(&mut self, CheckedMessage { message, batches }: CheckedMessage) {
+    pub(super) fn add(&mut self, message: MessageKey, batches: Vec<Batch>) {
         let last = batches.len().saturating_sub(1);
         for (number, batch) in batches.into_iter().enumerate() {
             let label = batch.label.as_ref().filter(|_| self.fresh_first);
@@ -133,7 +126,7 @@ impl Batches {
 
     /// Lets the batches wait again whose leases were dropped, or whose rest is over.
     fn take_back(&mut self, now: Instant) {
-        let returned = std::mem::take(&mut *self.returned.keys());
+        let returned = std::mem::take(&mut *self.returned.keys.lock());
         returned.into_iter().for_each(|key| self.wait_again(key));
         while let Some((key, ())) = self.resting.take_due(now) {
             self.wait_again(key);

@@ -6,30 +6,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use memchr::{memchr, memrchr};
-use tokio::sync::mpsc;
 
-use super::{Answer, BadLines, Inspect, MessageKey};
+use super::{BadLines, Inspect};
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::Message;
 use crate::wire::{self, Decoded, OtherMeshes, WireError};
 
-/// A message that is not checked yet.
-pub(super) struct Unchecked {
-    pub(super) key: MessageKey,
-    pub(super) message: Message,
-}
-
-/// A checked message, as one batch or, if it is large, as several. It has none if nothing of it goes on.
-pub(super) struct CheckedMessage {
-    pub(super) message: MessageKey,
-    pub(super) batches: Vec<Batch>,
-}
-
 /// The result of checking a message.
-enum Outcome {
-    /// The batches to lease, and the future that saves the bad lines.
+pub(super) enum Outcome {
+    /// The batches to lease, several if the message is large, and the future that saves the bad lines.
     Taken(Vec<Batch>, Option<BadLines>),
     /// The node that sent the message must keep it, for this reason.
     Refused(String),
@@ -37,11 +24,8 @@ enum Outcome {
     Later,
 }
 
-/// Checks messages in order.
+/// Checks the messages of one session.
 pub(super) struct MessageChecker<I> {
-    pub(super) deliveries: mpsc::Receiver<Unchecked>,
-    pub(super) checked: mpsc::Sender<CheckedMessage>,
-    pub(super) answers: mpsc::Sender<(MessageKey, Answer)>,
     pub(super) inspect: Arc<I>,
     /// Whether the upstream is a Packetboat node.
     pub(super) from_node: bool,
@@ -55,38 +39,7 @@ pub(super) struct MessageChecker<I> {
 }
 
 impl<I: Inspect> MessageChecker<I> {
-    /// Runs until no more messages come, or until nobody receives the results.
-    pub(super) async fn run(&mut self) {
-        while let Some(Unchecked { key, message }) = self.deliveries.recv().await {
-            let is_open = match self.check(&message) {
-                Outcome::Taken(batches, bad_lines) => self.hand_on(key, batches, bad_lines).await,
-                Outcome::Refused(reason) => self.keep_back(key, Answer::Refused(reason)).await,
-                Outcome::Later => self.keep_back(key, Answer::Later).await,
-            };
-            if !is_open {
-                break;
-            }
-        }
-    }
-
-    /// Answers a message of which nothing goes on. Returns `false` if nobody receives the answer any more.
-    async fn keep_back(&self, message: MessageKey, answer: Answer) -> bool {
-        let nothing = CheckedMessage { message, batches: Vec::new() };
-        self.answers.send((message, answer)).await.is_ok() && self.checked.send(nothing).await.is_ok()
-    }
-
-    /// Passes a result on. Returns `false` if nobody receives it any more.
-    async fn hand_on(&self, message: MessageKey, batches: Vec<Batch>, bad_lines: Option<BadLines>) -> bool {
-        if batches.len() != 1 || bad_lines.is_some() {
-            let parts = Answer::Parts { batches: batches.len(), bad_lines };
-            if self.answers.send((message, parts)).await.is_err() {
-                return false;
-            }
-        }
-        self.checked.send(CheckedMessage { message, batches }).await.is_ok()
-    }
-
-    fn check(&mut self, message: &Message) -> Outcome {
+    pub(super) fn check(&mut self, message: &Message) -> Outcome {
         if message.cut_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.cut_bytes);
             return self.refuse(message, reason);

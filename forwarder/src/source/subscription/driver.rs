@@ -1,10 +1,9 @@
-//! Runs the STOMP session of a subscription. It sends heart-beats, passes messages to the checker, answers
+//! Runs the STOMP session of a subscription. It sends heart-beats, checks messages, answers
 //! them, and disconnects at the end.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,17 +12,17 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
-use super::checker::{MessageChecker, Unchecked};
+use super::checker::{MessageChecker, Outcome};
 use super::credit::Credit;
 use super::places::{Places, WINDOW_BYTES_MAX, Window};
 use super::{Answer, Inspect, InspectError, MessageKey, Shared, SubscriptionSettings};
+use crate::batch::Batch;
 use crate::duration::Rounded;
 use crate::fault::Fault as _;
 use crate::source::SourceEnd;
 use crate::stomp::{AckToken, Connection, Incoming, Message, StompEnd};
-use crate::wire::{PREFETCH_BYTES, WIRE_VERSION};
+use crate::wire::{OtherMeshes, PREFETCH_BYTES, WIRE_VERSION};
 
 /// The id of the first SUBSCRIBE. RabbitMQ copies the id into other headers without escaping it,
 /// so it has no special characters.
@@ -39,8 +38,8 @@ pub(super) const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// RabbitMQ reads no ACK and no heart-beat while it cannot write, and drops the session after 30 s. So a subscription is
 /// closed if messages that the upstream has pushed stay unread for this long.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(5);
-/// An ACK is held back for no longer than this. RabbitMQ ends a consumer that holds a message for 30 minutes.
-const ACK_HELD_MAX: Duration = Duration::from_secs(5 * 60);
+/// An ACK is delayed for no longer than this. RabbitMQ ends a consumer that holds a message for 30 minutes.
+const ACK_DELAY_MAX: Duration = Duration::from_secs(5 * 60);
 /// The queue is empty if no message has come for this long although the upstream may push some.
 const QUIET_AFTER: Duration = Duration::from_secs(1);
 /// If somebody deletes a classic queue and a link makes it again at once, RabbitMQ 3 may leave its subscribers without
@@ -48,7 +47,7 @@ const QUIET_AFTER: Duration = Duration::from_secs(1);
 /// long. Metrics that come once a minute keep it open.
 pub(super) const RENEW_AFTER: Duration = Duration::from_secs(70);
 /// How often the session checks how many messages may come.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of answers that are written together.
 const ANSWERS_AT_ONCE: usize = 256;
 /// How long closing the session may take.
@@ -63,9 +62,9 @@ pub enum DriverEnd {
     /// The session broke.
     #[error(transparent)]
     Stomp(#[from] StompEnd),
-    /// A message was held for too long, and returns to the upstream.
+    /// A message had no ACK for too long, and returns to the upstream.
     #[error("a message had no ACK for {} and returns to the queue", Rounded(*.0))]
-    Held(Duration),
+    Overdue(Duration),
     /// The next hop took nothing, and another consumer may have one that does.
     #[error("the next hop took nothing, so the messages returned to the queue")]
     HandedOver,
@@ -80,7 +79,7 @@ pub enum DriverEnd {
 impl DriverEnd {
     /// Whether the session ended only to return its messages.
     pub(super) fn gives_back(&self) -> bool {
-        matches!(self, Self::Held(_) | Self::HandedOver | Self::Idle)
+        matches!(self, Self::Overdue(_) | Self::HandedOver | Self::Idle)
     }
 }
 
@@ -94,80 +93,26 @@ impl From<DriverEnd> for SourceEnd {
     }
 }
 
-/// Keeps the session of one subscription. Run it beside the pump that drains the subscription.
-pub struct ConnectionDriver<S, I> {
-    session: SubscriptionSession<S>,
-    checker: MessageChecker<I>,
-    end: Arc<OnceLock<DriverEnd>>,
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
-    pub(super) fn new(
-        session: SubscriptionSession<S>,
-        checker: MessageChecker<I>,
-        end: Arc<OnceLock<DriverEnd>>,
-    ) -> Self {
-        Self { session, checker, end }
-    }
-
-    /// Runs until the subscription is dropped or the session is lost. Messages without
-    /// an ACK return to the upstream. If the next hop takes too long, they return at once, and this still waits for the
-    /// end of the subscription.
-    pub async fn run(mut self) -> DriverEnd {
-        let end = tokio::select! {
-            end = self.session.run() => end,
-            () = self.checker.run() => self.session.run().await,
-        };
-        // The reason is set before the channels close, so that tasks that wait on them find it.
-        self.end.get_or_init(|| end.clone());
-        match end {
-            DriverEnd::Closed => self.session.disconnect().await,
-            DriverEnd::Held(_) | DriverEnd::HandedOver | DriverEnd::Idle => {
-                drop(self.checker);
-                let closing = self.session.closing.clone();
-                // The pending answers are still valid. It does not matter whether this close succeeds.
-                self.session.disconnect().await;
-                closing.cancelled().await;
-                end
-            }
-            DriverEnd::Stomp(_) | DriverEnd::Inspect(_) => end,
-        }
-    }
-}
-
-impl<S, I> fmt::Debug for ConnectionDriver<S, I> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionDriver").field("end", &self.end).finish_non_exhaustive()
-    }
-}
-
 /// A message that has no answer yet.
 struct Unacked {
     token: AckToken,
+    /// When it came. Once it is done, since when its ACK is delayed.
     since: Instant,
     frame_bytes: usize,
     /// The memory that the message holds: first its body, and in the end only its bad lines.
-    held_bytes: usize,
+    memory: usize,
     /// Batches that are not done yet.
     batches: usize,
     /// The size of its bad lines, until they are durable.
     bad_bytes: Option<usize>,
 }
 
-/// An ACK that is not written yet.
-struct HeldAck {
-    token: AckToken,
-    since: Instant,
-    /// The size of the message's frame.
-    frame_bytes: usize,
-}
-
-/// The part of a driver that owns the connection.
-pub(super) struct SubscriptionSession<S> {
+/// Keeps the session of one subscription. Run it beside the pump that drains the subscription.
+pub struct ConnectionDriver<S, I> {
     connection: Connection<S>,
-    deliveries: mpsc::Sender<Unchecked>,
+    checker: MessageChecker<I>,
+    checked: mpsc::Sender<(MessageKey, Vec<Batch>)>,
     answers: mpsc::Receiver<(MessageKey, Answer)>,
-    closing: CancellationToken,
     settings: SubscriptionSettings,
     shared: Arc<Shared>,
     /// The messages that the upstream may push without an ACK, over all subscriptions that get some.
@@ -178,8 +123,8 @@ pub(super) struct SubscriptionSession<S> {
     credit: Credit,
     /// Messages before this one came before the session last asked for more.
     round: MessageKey,
-    /// ACKs that are held back, so that the upstream pushes less.
-    held_acks: VecDeque<HeldAck>,
+    /// Messages that are done. Their ACKs are delayed, so that the upstream pushes less.
+    delayed_acks: VecDeque<Unacked>,
     /// Messages of a later wire version, which have no answer.
     later: usize,
     /// Messages without an answer, oldest first.
@@ -191,29 +136,36 @@ pub(super) struct SubscriptionSession<S> {
     next_message: u64,
     /// When the last message arrived.
     arrived_at: Instant,
-    /// A message that arrived while the checker had no room. Nothing more is read until there is room.
-    surplus: Option<Unchecked>,
     /// When the session stopped reading for want of memory, and the message up to which the upstream could push then.
     unread: Option<(Instant, u64)>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     pub(super) fn subscribe(
         connection: Connection<S>,
         settings: SubscriptionSettings,
-        deliveries: mpsc::Sender<Unchecked>,
+        inspect: Arc<I>,
+        checked: mpsc::Sender<(MessageKey, Vec<Batch>)>,
         answers: mpsc::Receiver<(MessageKey, Answer)>,
-        closing: CancellationToken,
         shared: Arc<Shared>,
     ) -> Self {
         let prefetch = settings.prefetch.max(1);
         let now = Instant::now();
         let places = Places::new(connection.connected().is_artemis());
+        let checker = MessageChecker {
+            inspect,
+            from_node: connection.connected().is_node(),
+            mesh: settings.mesh.clone(),
+            other_meshes: OtherMeshes::default(),
+            sender: format!("{} at {}", settings.queue, connection.peer()),
+            clock: settings.clock.clone(),
+            has_warned_of_later: false,
+        };
         let mut session = Self {
             connection,
-            deliveries,
+            checker,
+            checked,
             answers,
-            closing,
             settings,
             shared,
             places,
@@ -221,19 +173,37 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
             credit: Credit::new(prefetch.into(), now),
             // The first message has to be answered before there can be more.
             round: MessageKey(1),
-            held_acks: VecDeque::new(),
+            delayed_acks: VecDeque::new(),
             later: 0,
             unacked: BTreeMap::new(),
             unacked_bytes: 0,
             bad_lines: FuturesUnordered::new(),
             next_message: 0,
             arrived_at: now,
-            surplus: None,
             unread: None,
         };
         let window = session.subscribe_as(SUBSCRIPTION_ID, prefetch);
         session.places.add(window);
         session
+    }
+
+    /// Runs until the subscription is dropped or the session is lost. Messages without
+    /// an ACK return to the upstream. If the next hop takes too long, they return at once, and this still waits for the
+    /// end of the subscription.
+    pub async fn run(mut self) -> DriverEnd {
+        let end = self.carry().await;
+        // The reason is set before the channels close, so that tasks that wait on them find it.
+        self.shared.end.get_or_init(|| end.clone());
+        if end == DriverEnd::Closed {
+            return self.disconnect().await;
+        }
+        if end.gives_back() {
+            let closing = self.shared.closing.clone();
+            // The pending answers are still valid. It does not matter whether this close succeeds.
+            self.disconnect().await;
+            closing.cancelled().await;
+        }
+        end
     }
 
     fn subscribe_as(&mut self, id: &str, prefetch: u16) -> Window {
@@ -274,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
         }
     }
 
-    /// Adjusts how many messages the upstream may push, by ACKs that were held back or by further subscriptions.
+    /// Adjusts how many messages the upstream may push, by delayed ACKs or by further subscriptions.
     fn adjust_credit(&mut self) {
         let now = Instant::now();
         let taken = self.shared.taken.load(Ordering::Relaxed);
@@ -285,13 +255,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
         let is_quiet = self.unacked.is_empty() && now >= self.arrived_at + QUIET_AFTER;
         let due = if self.connection.connected().is_node() || is_quiet {
             // An agent keeps fresh messages apart.
-            self.held_acks.len()
+            self.delayed_acks.len()
         } else {
             self.widen(coming);
             more
         };
-        let is_overdue = |held: &HeldAck| now >= held.since + ACK_HELD_MAX;
-        self.write_acks(due.max(self.held_acks.iter().take_while(|held| is_overdue(held)).count()));
+        let is_overdue = |done: &Unacked| now >= done.since + ACK_DELAY_MAX;
+        self.write_acks(due.max(self.delayed_acks.iter().take_while(|done| is_overdue(done)).count()));
     }
 
     /// Asks for more messages if the upstream may push only a few more, because many wait for their receipts. Until all
@@ -308,7 +278,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
         let oldest = self.unacked.iter().find(|(_, unacked)| unacked.bad_bytes.is_none());
         let is_new_round = oldest.is_some_and(|(oldest, _)| *oldest >= self.round) && self.added.is_none();
         let fits = self.unacked_bytes <= UNANSWERED_BYTES_MAX / 2;
-        if more > 0 && self.held_acks.is_empty() && coming <= max / 2 && is_new_round && fits {
+        if more > 0 && self.delayed_acks.is_empty() && coming <= max / 2 && is_new_round && fits {
             let id = format!("more-{}", self.next_message);
             let window = self.subscribe_as(&id, more);
             self.added = Some((id, window));
@@ -318,7 +288,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
 
     /// Tells the subscription whether no message comes before some are answered.
     fn tell_full(&self) {
-        let is_full = self.held_acks.is_empty() && self.places.are_used_up();
+        let is_full = self.delayed_acks.is_empty() && self.places.are_used_up();
         self.shared.is_full.store(is_full || self.unacked_bytes >= UNANSWERED_BYTES_MAX, Ordering::Relaxed);
     }
 
@@ -335,15 +305,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
         }
     }
 
-    /// Writes the oldest ACKs that are held back, at most `count`. For each of them, the upstream pushes another message.
+    /// Writes the oldest delayed ACKs, at most `count`. For each of them, the upstream pushes another message.
     fn write_acks(&mut self, count: usize) {
-        for held in self.held_acks.drain(..count.min(self.held_acks.len())) {
-            self.connection.ack(&held.token);
-            self.places.answered(held.frame_bytes);
+        for done in self.delayed_acks.drain(..count.min(self.delayed_acks.len())) {
+            self.connection.ack(&done.token);
+            self.places.answered(done.frame_bytes);
         }
     }
 
-    async fn run(&mut self) -> DriverEnd {
+    async fn carry(&mut self) -> DriverEnd {
         let is_rabbitmq_3 = matches!(self.connection.connected().rabbitmq_version(), Some((3, _)));
         loop {
             self.adjust_credit();
@@ -351,11 +321,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
             self.tell_overrun();
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
             let gives_back_at = oldest.map(|since| since + self.settings.hold_max);
-            let is_idle = self.unacked.is_empty() && self.held_acks.is_empty();
+            let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
             let mut answers = Vec::new();
-            let is_reading = self.surplus.is_none() && self.unacked_bytes < UNANSWERED_BYTES_MAX;
+            let has_memory = self.unacked_bytes < UNANSWERED_BYTES_MAX;
             tokio::select! {
-                () = self.closing.cancelled() => return DriverEnd::Closed,
+                () = self.shared.closing.cancelled() => return DriverEnd::Closed,
                 () = self.shared.hands_over.cancelled() => return DriverEnd::HandedOver,
                 1.. = self.answers.recv_many(&mut answers, ANSWERS_AT_ONCE) => {
                     answers.into_iter().for_each(|(key, answer)| self.answer(key, answer));
@@ -369,97 +339,101 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
                     }
                     self.acknowledge_if_done(key);
                 }
-                true = has_room(&self.deliveries), if self.surplus.is_some() => self.hand_on_surplus(),
-                incoming = advance(&mut self.connection, is_reading) => match incoming {
-                    Ok(Incoming::Message(message)) => self.deliver(message),
+                incoming = next_frame(&mut self.connection, &self.checked, has_memory) => match incoming {
+                    Ok(Incoming::Message(message)) => self.deliver(&message),
                     Ok(Incoming::Receipt(_)) => {}
                     Err(end) => return end.into(),
                 },
-                () = sleep(LOOK_AGAIN), if !is_idle => {}
+                () = sleep(TICK), if !is_idle => {}
                 () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
                 () = sleep_until(gives_back_at.unwrap_or_else(Instant::now)), if gives_back_at.is_some() => {
-                    return DriverEnd::Held(self.settings.hold_max);
+                    return DriverEnd::Overdue(self.settings.hold_max);
                 }
             }
         }
     }
 
-    fn deliver(&mut self, message: Message) {
+    /// Checks a message, and passes its batches to the subscription.
+    fn deliver(&mut self, message: &Message) {
         if let Some((_, window)) = self.added.take_if(|(id, _)| *id == message.subscription) {
             self.places.add(window);
         }
         self.places.came(message.frame_bytes);
         let key = MessageKey(self.next_message);
         self.next_message += 1;
-        let token = message.ack.clone();
-        let held_bytes = message.body.len();
-        let since = Instant::now();
-        let frame_bytes = message.frame_bytes;
-        let unacked = Unacked { token, since, frame_bytes, held_bytes, batches: 1, bad_bytes: None };
-        self.unacked.insert(key, unacked);
-        self.unacked_bytes += held_bytes;
-        self.arrived_at = since;
-        self.tell_full();
-        self.surplus = Some(Unchecked { key, message });
-        self.hand_on_surplus();
-    }
-
-    /// Passes the waiting message to the checker. If the checker is gone, the message is dropped,
-    /// because the session is about to end.
-    fn hand_on_surplus(&mut self) {
-        let Some(delivery) = self.surplus.take() else {
-            return;
+        self.arrived_at = Instant::now();
+        let mut unacked = Unacked {
+            token: message.ack.clone(),
+            since: self.arrived_at,
+            frame_bytes: message.frame_bytes,
+            memory: 0,
+            batches: 1,
+            bad_bytes: None,
         };
-        if let Err(mpsc::error::TrySendError::Full(delivery)) = self.deliveries.try_send(delivery) {
-            self.surplus = Some(delivery);
-        }
+        let batches = match self.checker.check(message) {
+            Outcome::Taken(batches, bad_lines) => {
+                unacked.batches = batches.len();
+                unacked.bad_bytes = bad_lines.as_ref().map(|bad| bad.bytes);
+                self.bad_lines.extend(bad_lines.map(|bad| bad.saved.map(move |saved| (key, saved)).boxed()));
+                self.unacked.insert(key, unacked);
+                self.count_memory(key, message.body.len());
+                self.acknowledge_if_done(key);
+                batches
+            }
+            Outcome::Later => {
+                self.unacked.insert(key, unacked);
+                self.make_room_for_others();
+                Vec::new()
+            }
+            Outcome::Refused(reason) => {
+                self.refuse(&unacked, &reason);
+                Vec::new()
+            }
+        };
+        self.tell_full();
+        // `next_frame` has waited for room. So this fails only if the subscription is gone.
+        drop(self.checked.try_send((key, batches)));
     }
 
     fn answer(&mut self, key: MessageKey, answer: Answer) {
-        let Some(unacked) = self.unacked.get_mut(&key) else { return };
         match answer {
-            Answer::Parts { batches, bad_lines } => {
-                (unacked.batches, unacked.bad_bytes) = (batches, bad_lines.as_ref().map(|bad| bad.bytes));
-                self.bad_lines.extend(bad_lines.map(|bad| bad.saved.map(move |saved| (key, saved)).boxed()));
-            }
-            Answer::Taken => unacked.batches = unacked.batches.saturating_sub(1),
-            Answer::Later => {
-                self.hold(key, 0);
-                return self.make_room_for_others();
+            Answer::Taken => {
+                self.unacked.entry(key).and_modify(|it| it.batches = it.batches.saturating_sub(1));
+                self.acknowledge_if_done(key);
             }
             Answer::Refused(reason) => {
-                self.connection.nack(&unacked.token, &reason);
-                self.places.answered(unacked.frame_bytes);
-                return self.forget(key);
+                if let Some(unacked) = self.forget(key) {
+                    self.refuse(&unacked, &reason);
+                }
             }
         }
-        self.acknowledge_if_done(key);
+    }
+
+    fn refuse(&mut self, unacked: &Unacked, reason: &str) {
+        self.connection.nack(&unacked.token, reason);
+        self.places.answered(unacked.frame_bytes);
     }
 
     fn acknowledge_if_done(&mut self, key: MessageKey) {
         let Some(unacked) = self.unacked.get(&key).filter(|unacked| unacked.batches == 0) else { return };
-        match unacked.bad_bytes {
+        if let Some(bytes) = unacked.bad_bytes {
             // Other messages must not wait for the memory of a body that is gone.
-            Some(bytes) => self.hold(key, bytes),
-            None => {
-                let token = unacked.token.clone();
-                let frame_bytes = unacked.frame_bytes;
-                self.forget(key);
-                self.held_acks.push_back(HeldAck { token, since: Instant::now(), frame_bytes });
-            }
+            self.count_memory(key, bytes);
+        } else if let Some(unacked) = self.forget(key) {
+            self.delayed_acks.push_back(Unacked { since: Instant::now(), ..unacked });
         }
     }
 
-    /// Counts a message with the `bytes` that it still holds.
-    fn hold(&mut self, key: MessageKey, bytes: usize) {
+    /// Counts a message with the `bytes` that it still takes.
+    fn count_memory(&mut self, key: MessageKey, bytes: usize) {
         if let Some(unacked) = self.unacked.get_mut(&key) {
-            self.unacked_bytes = self.unacked_bytes - unacked.held_bytes + bytes;
-            unacked.held_bytes = bytes;
+            self.unacked_bytes = self.unacked_bytes - unacked.memory + bytes;
+            unacked.memory = bytes;
         }
     }
 
-    fn forget(&mut self, key: MessageKey) {
-        self.unacked_bytes -= self.unacked.remove(&key).map_or(0, |unacked| unacked.held_bytes);
+    fn forget(&mut self, key: MessageKey) -> Option<Unacked> {
+        self.unacked.remove(&key).inspect(|unacked| self.unacked_bytes -= unacked.memory)
     }
 
     /// Writes the pending answers and disconnects. The receipt for DISCONNECT shows
@@ -469,6 +443,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
             self.answer(key, answer);
         }
         self.write_acks(usize::MAX);
+        // This wakes a subscription that waits for messages.
+        drop(self.checked);
         match self.connection.close(CLOSE_LIMIT).await {
             Ok(()) => DriverEnd::Closed,
             Err(end) => end.into(),
@@ -476,16 +452,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SubscriptionSession<S> {
     }
 }
 
-/// Waits until the checker has room. Only this task sends, so the room stays. Returns
-/// `false` if the checker is gone.
-async fn has_room(deliveries: &mpsc::Sender<Unchecked>) -> bool {
-    deliveries.reserve().await.is_ok()
-}
-
-/// Waits for the next frame. Unless `is_reading`, it only keeps the heart-beats going. Cancel-safe.
-async fn advance<S: AsyncRead + AsyncWrite + Unpin>(
+/// Waits for the next frame. While there is no memory or no room for a message, it only keeps the heart-beats going.
+/// Only this task sends, so the room stays. Cancel-safe.
+async fn next_frame<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut Connection<S>,
-    is_reading: bool,
+    checked: &mpsc::Sender<(MessageKey, Vec<Batch>)>,
+    has_memory: bool,
 ) -> Result<Incoming, StompEnd> {
-    if is_reading { connection.next().await } else { Err(connection.hold().await) }
+    tokio::select! {
+        biased;
+        Ok(_) = checked.reserve(), if has_memory => connection.next().await,
+        end = connection.hold() => Err(end),
+    }
 }

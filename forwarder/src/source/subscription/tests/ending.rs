@@ -99,7 +99,7 @@ async fn messages_that_went_back_are_tried_until_the_next_hop_takes_one() {
         assert_eq!(lost, "the source was closed");
         let commands: Vec<_> = frames.iter().map(Sent::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "UNSUBSCRIBE", "DISCONNECT"]);
-        let expected = if hands_over { DriverEnd::HandedOver } else { DriverEnd::Held(HOLD_MAX) };
+        let expected = if hands_over { DriverEnd::HandedOver } else { DriverEnd::Overdue(HOLD_MAX) };
         assert_eq!(end, expected);
         assert_eq!(session.as_secs(), if hands_over { 0 } else { HOLD_MAX.as_secs() });
     }
@@ -121,7 +121,7 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
         end
     };
     let (end, lost, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
-    assert_eq!(end, DriverEnd::Held(HOLD_MAX));
+    assert_eq!(end, DriverEnd::Overdue(HOLD_MAX));
     assert_eq!(lost, "the source was closed");
 }
 

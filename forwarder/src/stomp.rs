@@ -34,7 +34,7 @@ mod version;
 pub use codec::{Connected, ReceiptFrame};
 pub use connection::{Connection, Incoming, StompEnd};
 pub use handshake::HandshakeError;
-pub use head::{put_head, read_length};
+pub use head::{NoNul, body_end, put_head, read_length, without_cr};
 pub use heartbeat::{agreed_interval, read_intervals};
 pub use login::{Login, Spelling};
 pub use message::{AckToken, Headers, Message};

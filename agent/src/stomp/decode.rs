@@ -1,11 +1,11 @@
 //! Turns bytes into frames, without I/O and without a clock. A frame may arrive in any number of
-//! pieces. The decoder remembers how far it has parsed, so it looks at no byte twice. Frames
+//! pieces. The decoder remembers how far it has parsed, so it reads no byte twice. Frames
 //! borrow from the caller's buffer.
 //!
-//! The client in `forwarder` reads frames in another way. This decoder refuses what is wrong or too long, because the
+//! The client in `forwarder` reads heads in another way. This decoder refuses what is wrong or too long, because the
 //! producer can mend it. The client skips that, because a broker would only send the same message again.
 
-use forwarder::stomp::{Version, read_length};
+use forwarder::stomp::{NoNul, Version, body_end, read_length, without_cr};
 
 use super::SessionLimits;
 use super::frame::{Command, Frame, HeaderSpan};
@@ -30,14 +30,14 @@ pub(crate) struct Decoder {
 }
 
 /// How far the first frame in the bytes is parsed. Offsets count from its first byte.
-#[derive(Debug, Clone, Copy)]
-enum Progress {
-    /// No frame has begun, or the last frame has been returned.
-    None,
-    /// The lines before `line` are parsed; there is no LF in `line..searched`.
-    Head { command: Option<Command>, line: usize, searched: usize, content_length: Option<usize> },
-    /// The head is parsed; without a content-length there is no NUL in `body..searched`.
-    Body { command: Command, body: usize, searched: usize, content_length: Option<usize> },
+#[derive(Debug, Default)]
+struct Progress {
+    command: Option<Command>,
+    content_length: Option<usize>,
+    is_in_body: bool,
+    /// Where the present line or the body begins. The bytes from there up to `searched` do not end it.
+    start: usize,
+    searched: usize,
 }
 
 /// The result of a successful [`Decoder::decode`].
@@ -92,7 +92,7 @@ impl Decoder {
             header_count_max: limits.header_count,
             body_bytes_max: limits.body_bytes,
             is_open: false,
-            progress: Progress::None,
+            progress: Progress::default(),
             headers: Vec::new(),
         }
     }
@@ -105,7 +105,7 @@ impl Decoder {
 
     /// Whether a frame has begun and is not whole.
     pub(super) fn is_mid_frame(&self) -> bool {
-        !matches!(self.progress, Progress::None)
+        self.progress.searched > 0
     }
 
     /// Decodes the next frame. `input` begins with the first byte that the last call did not use up.
@@ -124,89 +124,54 @@ impl Decoder {
         if bytes.is_empty() || (!self.is_mid_frame() && bytes == b"\r") {
             return Ok(Decoded::Partial(skipped));
         }
-        let Some((command, body, end)) = self.advance(version, bytes)? else {
-            return Ok(Decoded::Partial(skipped));
-        };
-        self.progress = Progress::None;
-        let frame = Frame {
-            command,
-            bytes,
-            headers: &self.headers,
-            body: &bytes[body..end],
-            version: escapes(command, version),
-        };
-        Ok(Decoded::Frame(frame, skipped + end + 1))
+        let Some(command) = self.read_head(version, bytes)? else { return Ok(Decoded::Partial(skipped)) };
+        let Some(body) = self.read_body(bytes)? else { return Ok(Decoded::Partial(skipped)) };
+        let used = skipped + self.progress.start + body.len() + 1;
+        self.progress = Progress::default();
+        let version = escapes(command, version);
+        Ok(Decoded::Frame(Frame { command, bytes, headers: &self.headers, body, version }, used))
     }
 
     /// The command and the headers of a frame that is not whole or could not be decoded, as far as they are
     /// known. `input` is that of the last call.
     pub(super) fn head<'a>(&'a self, version: Version, input: &'a [u8]) -> Option<Frame<'a>> {
-        let command = match self.progress {
-            Progress::None => return None,
-            Progress::Head { command, .. } => command?,
-            Progress::Body { command, .. } => command,
-        };
+        let command = self.progress.command?;
         let bytes = &input[eols(input)..];
         let version = escapes(command, version);
         Some(Frame { command, bytes, headers: &self.headers, body: &[], version })
     }
 
-    /// Parses on in the current frame. If it is whole, returns its command, and
-    /// where its body begins and ends.
-    fn advance(
-        &mut self,
-        version: Version,
-        bytes: &[u8],
-    ) -> Result<Option<(Command, usize, usize)>, DecodeError> {
-        let (mut command, mut line, mut searched, mut content_length) = match self.progress {
-            Progress::None => (None, 0, 0, None),
-            Progress::Head { command, line, searched, content_length } => {
-                (command, line, searched, content_length)
-            }
-            Progress::Body { command, body, searched, content_length } => {
-                return self.find_end(command, body, searched, content_length, bytes);
-            }
-        };
-        loop {
-            let Some(next) = self.find_line_end(bytes, line, searched, command)? else {
-                self.progress = Progress::Head { command, line, searched: bytes.len(), content_length };
+    /// Parses on in the head of the current frame. Returns its command once the head is whole.
+    fn read_head(&mut self, version: Version, bytes: &[u8]) -> Result<Option<Command>, DecodeError> {
+        while !self.progress.is_in_body {
+            let Some(end) = self.find_line_end(bytes)? else {
+                self.progress.searched = bytes.len();
                 return Ok(None);
             };
-            let text = without_cr(&bytes[line..next]);
-            self.progress = Progress::Head { command, line, searched: next, content_length };
-            match command {
+            let start = self.progress.start;
+            let text = without_cr(&bytes[start..end]);
+            match self.progress.command {
                 None => {
-                    command = Some(Command::parse(text).ok_or_else(|| DecodeError::Command(quoted(text)))?)
+                    let command = Command::parse(text).ok_or_else(|| DecodeError::Command(quoted(text)))?;
+                    self.progress.command = Some(command);
                 }
-                Some(command) if text.is_empty() => {
-                    return self.find_end(command, next + 1, next + 1, content_length, bytes);
-                }
-                Some(command) => {
-                    let header = self.header(bytes, line, text.len(), escapes(command, version))?;
-                    if content_length.is_none() && &bytes[header.name.0..header.name.1] == b"content-length" {
-                        content_length = Some(self.content_length(&bytes[header.value.0..header.value.1])?);
-                    }
-                    self.headers.push(header);
-                }
+                Some(_) if text.is_empty() => self.progress.is_in_body = true,
+                Some(command) => self.add_header(bytes, start, text.len(), escapes(command, version))?,
             }
-            line = next + 1;
-            searched = line;
+            self.progress.start = end + 1;
+            self.progress.searched = end + 1;
         }
+        Ok(self.progress.command)
     }
 
-    /// Finds the LF that ends the line at `line`.
-    fn find_line_end(
-        &self,
-        bytes: &[u8],
-        line: usize,
-        searched: usize,
-        command: Option<Command>,
-    ) -> Result<Option<usize>, DecodeError> {
+    /// Finds the LF that ends the present line.
+    fn find_line_end(&self, bytes: &[u8]) -> Result<Option<usize>, DecodeError> {
+        let Progress { command, searched, .. } = self.progress;
         let found = memchr::memchr2(b'\n', 0, &bytes[searched..]).map(|at| searched + at);
         let seen = found.unwrap_or(bytes.len());
         if command.is_none() {
             // Report this at once: a client of another protocol would wait for an answer for ever.
-            let word = without_cr(&bytes[line..seen]);
+            let word = without_cr(&bytes[..seen]);
             if word.len() > Command::BYTES_MAX + 1 || word.iter().any(|octet| !octet.is_ascii_uppercase()) {
                 let is_tls = word.starts_with(TLS_HANDSHAKE);
                 return Err(if is_tls { DecodeError::Tls } else { DecodeError::Command(quoted(word)) });
@@ -221,13 +186,13 @@ impl Decoder {
         }
     }
 
-    fn header(
-        &self,
+    fn add_header(
+        &mut self,
         bytes: &[u8],
         start: usize,
         length: usize,
         version: Version,
-    ) -> Result<HeaderSpan, DecodeError> {
+    ) -> Result<(), DecodeError> {
         let text = &bytes[start..start + length];
         if self.headers.len() == self.header_count_max {
             return Err(DecodeError::HeaderCount(self.header_count_max));
@@ -245,35 +210,25 @@ impl Decoder {
         if span.name.0 == span.name.1 {
             return Err(DecodeError::HeaderLine(quoted(text)));
         }
-        Ok(span)
+        if self.progress.content_length.is_none() && &bytes[span.name.0..span.name.1] == b"content-length" {
+            let value = &bytes[span.value.0..span.value.1];
+            let length = read_length(value).ok_or_else(|| DecodeError::ContentLength(quoted(value)))?;
+            self.check_body_bytes(length)?;
+            self.progress.content_length = Some(length);
+        }
+        self.headers.push(span);
+        Ok(())
     }
 
-    fn content_length(&self, value: &[u8]) -> Result<usize, DecodeError> {
-        let length = read_length(value).ok_or_else(|| DecodeError::ContentLength(quoted(value)))?;
-        self.check_body_bytes(length)?;
-        Ok(length)
-    }
-
-    /// Finds the NUL that ends the frame and its body.
-    fn find_end(
-        &mut self,
-        command: Command,
-        body: usize,
-        searched: usize,
-        content_length: Option<usize>,
-        bytes: &[u8],
-    ) -> Result<Option<(Command, usize, usize)>, DecodeError> {
-        self.progress = Progress::Body { command, body, searched: bytes.len(), content_length };
-        let end = match content_length {
-            Some(length) => match bytes.get(body + length) {
-                Some(0) => Some(body + length),
-                Some(_) => return Err(DecodeError::NoNul(length)),
-                None => None,
-            },
-            None => memchr::memchr(0, &bytes[searched..]).map(|at| searched + at),
-        };
-        self.check_body_bytes(end.unwrap_or(bytes.len()) - body)?;
-        Ok(end.map(|end| (command, body, end)))
+    /// Returns the body of the current frame once it is whole.
+    fn read_body<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
+        let Progress { start, searched, content_length, .. } = self.progress;
+        self.progress.searched = bytes.len();
+        let body = &bytes[start..];
+        let end = body_end(body, content_length, searched - start)
+            .map_err(|NoNul| DecodeError::NoNul(content_length.unwrap_or_default()))?;
+        self.check_body_bytes(end.unwrap_or(body.len()))?;
+        Ok(end.map(|end| &body[..end]))
     }
 
     fn check_body_bytes(&self, bytes: usize) -> Result<(), DecodeError> {
@@ -303,12 +258,6 @@ fn eols(input: &[u8]) -> usize {
             _ => return at,
         };
     }
-}
-
-/// Removes the CR of a line that ends in CRLF. STOMP 1.2 allows it, and people with
-/// telnet send it to 1.0 and 1.1.
-fn without_cr(line: &[u8]) -> &[u8] {
-    line.strip_suffix(b"\r").unwrap_or(line)
 }
 
 fn trimmed(bytes: &[u8], (start, end): (usize, usize)) -> (usize, usize) {

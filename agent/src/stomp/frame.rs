@@ -7,9 +7,9 @@ use forwarder::stomp::Version;
 /// The command of a frame from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Command {
+    Send,
     Connect,
     Stomp,
-    Send,
     Subscribe,
     Unsubscribe,
     Ack,
@@ -21,40 +21,29 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    const ALL: [Self; 11] = [
-        Self::Send,
-        Self::Connect,
-        Self::Stomp,
-        Self::Subscribe,
-        Self::Unsubscribe,
-        Self::Ack,
-        Self::Nack,
-        Self::Begin,
-        Self::Commit,
-        Self::Abort,
-        Self::Disconnect,
+    /// In the order of the variants. The most frequent one is first.
+    const NAMES: [(Self, &str); 11] = [
+        (Self::Send, "SEND"),
+        (Self::Connect, "CONNECT"),
+        (Self::Stomp, "STOMP"),
+        (Self::Subscribe, "SUBSCRIBE"),
+        (Self::Unsubscribe, "UNSUBSCRIBE"),
+        (Self::Ack, "ACK"),
+        (Self::Nack, "NACK"),
+        (Self::Begin, "BEGIN"),
+        (Self::Commit, "COMMIT"),
+        (Self::Abort, "ABORT"),
+        (Self::Disconnect, "DISCONNECT"),
     ];
     /// Bytes of the longest command, UNSUBSCRIBE.
     pub(super) const BYTES_MAX: usize = 11;
 
     pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Connect => "CONNECT",
-            Self::Stomp => "STOMP",
-            Self::Send => "SEND",
-            Self::Subscribe => "SUBSCRIBE",
-            Self::Unsubscribe => "UNSUBSCRIBE",
-            Self::Ack => "ACK",
-            Self::Nack => "NACK",
-            Self::Begin => "BEGIN",
-            Self::Commit => "COMMIT",
-            Self::Abort => "ABORT",
-            Self::Disconnect => "DISCONNECT",
-        }
+        Self::NAMES[self as usize].1
     }
 
     pub(super) fn parse(line: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|command| command.as_str().as_bytes() == line)
+        Self::NAMES.iter().find(|(_, name)| name.as_bytes() == line).map(|(command, _)| *command)
     }
 
     /// Whether the command opens a session. The headers of such a frame are not escaped

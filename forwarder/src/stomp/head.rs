@@ -1,5 +1,5 @@
-//! The head of a frame: the command line, the header lines and the blank line. The client and the agent's server write
-//! heads in the same way.
+//! The layout of a frame: a head with the command line, the header lines and a blank line, then the body and a NUL. The
+//! client and the agent's server write heads and find the ends of bodies in the same way.
 //!
 //! The client also reads heads here. A broker passes on whatever a producer wrote into a header. If the client refused
 //! the frame, the broker would deliver the message again, and end the next session too. So it skips lines that are not
@@ -27,23 +27,38 @@ pub fn read_length(value: &[u8]) -> Option<usize> {
     is_number.then(|| digits.parse().unwrap_or(usize::MAX))
 }
 
-/// The header lines of `head`, each without its line end, up to the blank line.
+/// No NUL follows the bytes that `content-length` announced.
+#[derive(Debug)]
+pub struct NoNul;
+
+/// Finds the NUL that ends a body. `bytes` begin with the body, or with a rest of it that has this `length`. Without a
+/// length, the first `searched` bytes are known to have no NUL.
+#[inline]
+pub fn body_end(bytes: &[u8], length: Option<usize>, searched: usize) -> Result<Option<usize>, NoNul> {
+    let Some(length) = length else {
+        return Ok(memchr::memchr(0, &bytes[searched..]).map(|at| searched + at));
+    };
+    bytes.get(length).map(|&byte| if byte == 0 { Ok(length) } else { Err(NoNul) }).transpose()
+}
+
+/// Removes the CR of a line that ends in CRLF. STOMP 1.2 allows it, and people with telnet send it to 1.0 and 1.1.
+#[inline]
+pub fn without_cr(line: &[u8]) -> &[u8] {
+    line.strip_suffix(b"\r").unwrap_or(line)
+}
+
 fn lines(head: &[u8]) -> impl Iterator<Item = &[u8]> {
-    head.split(|&byte| byte == b'\n')
-        .map(|line| line.strip_suffix(b"\r").unwrap_or(line))
-        .skip(1)
-        .take_while(|line| !line.is_empty())
+    head.split(|&byte| byte == b'\n').map(without_cr)
 }
 
 /// The command of a head.
 pub(super) fn command(head: &[u8]) -> &[u8] {
-    let line = head.split(|&byte| byte == b'\n').next().unwrap_or_default();
-    line.strip_suffix(b"\r").unwrap_or(line)
+    lines(head).next().unwrap_or_default()
 }
 
 /// The name and the value of each header, still escaped.
 pub(super) fn headers(head: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    lines(head).filter_map(pair)
+    lines(head).skip(1).filter_map(pair)
 }
 
 /// Name and value of a header line. `None` if the line is not a header.

@@ -7,7 +7,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
-use super::head;
+use super::head::{self, NoNul, body_end};
 
 /// No command is longer than this (`UNSUBSCRIBE`). A longer first line is not STOMP.
 const COMMAND_BYTES_MAX: usize = 16;
@@ -49,35 +49,20 @@ pub(super) enum FrameError {
     Version(String),
 }
 
-#[derive(Debug)]
-enum ReadState {
-    /// Between frames, or within a head.
-    Head,
-    Body {
-        head: Bytes,
-        length: Option<usize>,
-    },
-    /// The body has reached its limit, and the rest is skipped. `left` body bytes are still to come. `None`
-    /// means all bytes up to the NUL.
-    Skip {
-        frame: RawFrame,
-        left: Option<usize>,
-    },
-}
-
 /// The received bytes that are not a whole frame yet.
 #[derive(Debug)]
 pub(super) struct Inbox {
     buffer: BytesMut,
-    /// Bytes of the buffer that were already searched for the end of the present state.
+    /// Bytes of the buffer that were already searched for the end of the head or the body.
     searched: usize,
-    state: ReadState,
+    /// The frame whose head is read, and its `content-length`.
+    open: Option<(RawFrame, Option<usize>)>,
     limits: FrameLimits,
 }
 
 impl Inbox {
     pub(super) fn new(limits: FrameLimits) -> Self {
-        Self { buffer: BytesMut::new(), searched: 0, state: ReadState::Head, limits }
+        Self { buffer: BytesMut::new(), searched: 0, open: None, limits }
     }
 
     /// The buffer to which the next bytes of the stream are appended.
@@ -88,28 +73,31 @@ impl Inbox {
     /// Returns the next whole frame, if there is one. Call this until it returns
     /// `None`, and then append more bytes.
     pub(super) fn next(&mut self) -> Result<Option<RawFrame>, FrameError> {
-        loop {
-            let state = std::mem::replace(&mut self.state, ReadState::Head);
-            let transition = match state {
-                ReadState::Head => self.head()?,
-                ReadState::Body { head, length: Some(length) } => self.body_of_length(head, length)?,
-                ReadState::Body { head, length: None } => self.body_to_nul(head),
-                ReadState::Skip { frame, left: Some(left) } => self.skip_length(frame, left)?,
-                ReadState::Skip { frame, left: None } => self.skip_to_nul(frame),
-            };
-            if let Transition::Wait(state) = transition {
-                self.state = state;
-                return Ok(None);
-            }
-            self.searched = 0;
-            match transition {
-                Transition::Done(frame) => return Ok(Some(frame)),
-                Transition::On(state) | Transition::Wait(state) => self.state = state,
-            }
+        if self.open.is_none() {
+            self.open = self.head()?;
         }
+        let Some((frame, length)) = &mut self.open else { return Ok(None) };
+        let taken = frame.body.len() + frame.cut_bytes;
+        let end = body_end(&self.buffer, length.map(|length| length - taken), self.searched)
+            .map_err(|NoNul| FrameError::NoNul(length.unwrap_or_default()))?;
+        let bytes_max = self.limits.body_bytes_max;
+        // A body stays in the buffer until it is whole or beyond its limit.
+        if end.is_none() && taken + self.buffer.len() <= bytes_max {
+            self.searched = self.buffer.len();
+            return Ok(None);
+        }
+        let mut bytes = self.buffer.split_to(end.unwrap_or(self.buffer.len())).freeze();
+        if taken == 0 {
+            frame.body = bytes.split_to(bytes.len().min(bytes_max));
+        }
+        frame.cut_bytes += bytes.len();
+        self.searched = 0;
+        self.buffer.advance(usize::from(end.is_some()));
+        Ok(self.open.take_if(|_| end.is_some()).map(|(frame, _)| frame))
     }
 
-    fn head(&mut self) -> Result<Transition, FrameError> {
+    /// Takes a whole head out of the buffer.
+    fn head(&mut self) -> Result<Option<(RawFrame, Option<usize>)>, FrameError> {
         if self.searched == 0 {
             self.skip_line_ends();
         }
@@ -121,12 +109,11 @@ impl Inbox {
                 return Err(FrameError::HeadTooLong(self.limits.head_bytes_max));
             }
         }
-        let Some(end) = end else {
-            return Ok(Transition::Wait(ReadState::Head));
-        };
+        let Some(end) = end else { return Ok(None) };
+        self.searched = 0;
         let head = self.buffer.split_to(end).freeze();
         let length = head::content_length(&head).map_err(FrameError::ContentLength)?;
-        Ok(Transition::On(ReadState::Body { head, length }))
+        Ok(Some((RawFrame { head, body: Bytes::new(), cut_bytes: 0 }, length)))
     }
 
     /// Removes headers from the head that we do not use. The head ends at `end`, or is incomplete if that is
@@ -151,11 +138,8 @@ impl Inbox {
     /// not when the handshake times out.
     fn check_command(&self) -> Result<(), FrameError> {
         let start = &self.buffer[..self.buffer.len().min(COMMAND_BYTES_MAX)];
-        let line_end = memchr(b'\n', start);
-        let line = &start[..line_end.unwrap_or(start.len())];
-        let command = line.strip_suffix(b"\r").unwrap_or(line);
-        let is_command = command.iter().all(u8::is_ascii_alphabetic);
-        if is_command && (line_end.is_some() || start.len() < COMMAND_BYTES_MAX) {
+        let is_command = head::command(start).iter().all(u8::is_ascii_alphabetic);
+        if is_command && (start.contains(&b'\n') || start.len() < COMMAND_BYTES_MAX) {
             return Ok(());
         }
         Err(FrameError::Command(start.escape_ascii().to_string()))
@@ -178,72 +162,6 @@ impl Inbox {
         self.searched = self.buffer.len();
         None
     }
-
-    fn body_of_length(&mut self, head: Bytes, length: usize) -> Result<Transition, FrameError> {
-        let kept = length.min(self.limits.body_bytes_max);
-        if self.buffer.len() < kept {
-            return Ok(Transition::Wait(ReadState::Body { head, length: Some(length) }));
-        }
-        let left = length - kept;
-        if left == 0 && self.buffer.len() == kept {
-            return Ok(Transition::Wait(ReadState::Body { head, length: Some(length) }));
-        }
-        let frame = RawFrame { head, body: self.buffer.split_to(kept).freeze(), cut_bytes: left };
-        self.skip_length(frame, left)
-    }
-
-    fn skip_length(&mut self, frame: RawFrame, left: usize) -> Result<Transition, FrameError> {
-        let here = left.min(self.buffer.len());
-        self.buffer.advance(here);
-        if here < left || self.buffer.is_empty() {
-            return Ok(Transition::Wait(ReadState::Skip { frame, left: Some(left - here) }));
-        }
-        if self.buffer.get_u8() != 0 {
-            return Err(FrameError::NoNul(frame.body.len() + frame.cut_bytes));
-        }
-        Ok(Transition::Done(frame))
-    }
-
-    fn body_to_nul(&mut self, head: Bytes) -> Transition {
-        let kept_max = self.limits.body_bytes_max;
-        let found = memchr(0, &self.buffer[self.searched..]).map(|at| self.searched + at);
-        match found {
-            Some(end) if end <= kept_max => {
-                let body = self.buffer.split_to(end).freeze();
-                self.buffer.advance(1);
-                Transition::Done(RawFrame { head, body, cut_bytes: 0 })
-            }
-            None if self.buffer.len() <= kept_max => {
-                self.searched = self.buffer.len();
-                Transition::Wait(ReadState::Body { head, length: None })
-            }
-            _ => {
-                let body = self.buffer.split_to(kept_max).freeze();
-                Transition::On(ReadState::Skip { frame: RawFrame { head, body, cut_bytes: 0 }, left: None })
-            }
-        }
-    }
-
-    fn skip_to_nul(&mut self, mut frame: RawFrame) -> Transition {
-        let end = memchr(0, &self.buffer);
-        frame.cut_bytes += end.unwrap_or(self.buffer.len());
-        match end {
-            Some(end) => {
-                self.buffer.advance(end + 1);
-                Transition::Done(frame)
-            }
-            None => {
-                self.buffer.clear();
-                Transition::Wait(ReadState::Skip { frame, left: None })
-            }
-        }
-    }
-}
-
-enum Transition {
-    On(ReadState),
-    Wait(ReadState),
-    Done(RawFrame),
 }
 
 #[cfg(test)]

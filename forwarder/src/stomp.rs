@@ -2,10 +2,9 @@
 //! of headers, `head` writes heads, and `heartbeat` agrees on intervals. This module knows neither batches nor leases.
 //!
 //! A received byte passes `inbox`, which cuts the stream into frames, and `codec`, which reads them. `codec` also writes
-//! frames. Only that module uses tokio-stomp, so that it can be replaced there. `handshake` logs in. [`Connection`] sends
-//! and receives frames and heart-beats over any stream.
+//! frames. Only that module uses tokio-stomp, so that it can be replaced there. [`Connection`] logs in, and
+//! sends and receives frames and heart-beats over any stream.
 
-use std::fmt;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
@@ -18,10 +17,8 @@ use crate::tls::{FileError, TlsError, TlsFiles};
 
 mod codec;
 mod connection;
-mod handshake;
 mod head;
 mod heartbeat;
-mod heartbeat_timer;
 mod inbox;
 mod login;
 mod message;
@@ -32,8 +29,7 @@ pub(crate) mod refusal;
 mod version;
 
 pub use codec::{Connected, ReceiptFrame};
-pub use connection::{Connection, Incoming, StompEnd};
-pub use handshake::HandshakeError;
+pub use connection::{Connection, HandshakeError, Incoming, StompEnd};
 pub use head::{NoNul, body_end, put_head, read_length, without_cr};
 pub use heartbeat::{agreed_interval, read_intervals};
 pub use login::{Login, Spelling};
@@ -81,7 +77,7 @@ pub enum ConnectError {
     #[error(transparent)]
     Files(#[from] FileError),
     /// Every endpoint failed.
-    #[error("{}", Listed(failures))]
+    #[error("{}", listed(failures))]
     Upstream {
         /// The endpoints with their errors, in failover order.
         failures: Vec<(Endpoint, EndpointError)>,
@@ -121,21 +117,13 @@ impl Fault for ConnectError {
     }
 }
 
-struct Listed<'a>(&'a [(Endpoint, EndpointError)]);
-
-impl fmt::Display for Listed<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, (endpoint, error)) in self.0.iter().enumerate() {
-            f.write_str(if place == 0 { "" } else { "; " })?;
-            match error {
-                EndpointError::Dial(unreachable) => write!(f, "{unreachable}")?,
-                EndpointError::Proxy(error) => write!(f, "{error}")?,
-                EndpointError::Tls(error) => write!(f, "{endpoint}: {error}")?,
-                EndpointError::Handshake(error) => write!(f, "{endpoint}: {error}")?,
-            }
-        }
-        Ok(())
-    }
+fn listed(failures: &[(Endpoint, EndpointError)]) -> String {
+    let text = |(endpoint, error): &(Endpoint, EndpointError)| match error {
+        // These name the endpoint themselves.
+        EndpointError::Dial(_) | EndpointError::Proxy(_) => error.to_string(),
+        EndpointError::Tls(_) | EndpointError::Handshake(_) => format!("{endpoint}: {error}"),
+    };
+    failures.iter().map(text).collect::<Vec<_>>().join("; ")
 }
 
 /// Connects to the first endpoint of `upstream` that accepts us, in failover order. Uses TLS if the upstream
@@ -206,7 +194,10 @@ impl ConnectOptions<'_> {
             },
         };
         let peer = endpoint.to_string();
-        Ok(Connection::open_by(deadline, transport, &peer, login, spelling, settings).await?.over(path))
+        // The TLS handshake has used a part of the time.
+        let opened =
+            timeout_at(deadline, Connection::open(transport, &peer, login, spelling, settings)).await;
+        Ok(opened.map_err(|_| HandshakeError::Timeout(settings.handshake_timeout))??.over(path))
     }
 }
 

@@ -21,16 +21,16 @@ use super::kernel::TcpState;
 /// A path has vanished if the far host owes an acknowledgement, and has sent none for this long. On an idle connection, it
 /// acknowledges the probes of keepalive.
 pub(crate) const VANISHED_AFTER: Duration = Duration::from_secs(35);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_secs(1);
 
 impl TcpState {
     pub(crate) fn has_vanished(&self) -> bool {
         // The probes of a closed window are far apart, and the answer to the last one may be on its way.
-        (self.is_travelling() || self.unanswered_probes >= 2) && self.since_acknowledged >= VANISHED_AFTER
+        (self.waits_for_path() || self.unanswered_probes >= 2) && self.since_acknowledged >= VANISHED_AFTER
     }
 
     /// Whether bytes wait for the path, and not for a peer that does not read.
-    fn is_travelling(&self) -> bool {
+    fn waits_for_path(&self) -> bool {
         self.unacknowledged_bytes > 0 && self.is_window_open
     }
 
@@ -60,7 +60,7 @@ impl Progress {
     }
 }
 
-/// The result of one look at a path.
+/// The result of one poll of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Traffic {
     Leaving,
@@ -75,7 +75,7 @@ pub(crate) struct PathWatch {
     pub(crate) address: SocketAddr,
     pub(crate) progress: Progress,
     state: TcpState,
-    look_at: Instant,
+    poll_at: Instant,
 }
 
 impl PathWatch {
@@ -85,21 +85,21 @@ impl PathWatch {
             address,
             progress: Progress::default(),
             state: TcpState::default(),
-            look_at: Instant::now() + LOOK_EVERY,
+            poll_at: Instant::now() + POLL_EVERY,
         })
     }
 
-    /// When [`Self::look`] asks the kernel again.
-    pub(crate) fn look_at(&self) -> Instant {
-        self.look_at
+    /// When [`Self::poll`] asks the kernel again.
+    pub(crate) fn poll_at(&self) -> Instant {
+        self.poll_at
     }
 
-    /// The traffic since the last look.
-    pub(crate) fn look(&mut self, now: Instant) -> Traffic {
-        if now < self.look_at {
+    /// The traffic since the last poll.
+    pub(crate) fn poll(&mut self, now: Instant) -> Traffic {
+        if now < self.poll_at {
             return Traffic::Still;
         }
-        self.look_at = now + LOOK_EVERY;
+        self.poll_at = now + POLL_EVERY;
         // If the kernel does not tell, the deadlines count all the time.
         let Ok(state) = TcpState::of(&self.socket) else { return Traffic::Still };
         let before = std::mem::replace(&mut self.state, state);
@@ -119,11 +119,11 @@ impl PathWatch {
     pub(crate) async fn wait_for<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         let (mut work, mut moved_at) = (pin!(work), Instant::now());
         loop {
-            if let Ok(done) = timeout_at(self.look_at, &mut work).await {
+            if let Ok(done) = timeout_at(self.poll_at, &mut work).await {
                 return Some(done);
             }
             let now = Instant::now();
-            match self.look(now) {
+            match self.poll(now) {
                 Traffic::Leaving | Traffic::Arriving => moved_at = now,
                 Traffic::Still if now - moved_at < limit => {}
                 Traffic::Still | Traffic::Vanished => return None,

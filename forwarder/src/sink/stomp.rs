@@ -308,7 +308,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let connection = &mut self.connection;
         let step = async {
             match low_bytes {
-                Some(low_bytes) => connection.drained(low_bytes).await,
+                Some(low_bytes) => connection.flushed(low_bytes).await,
                 None => connection.next().await.map(Some),
             }
         };

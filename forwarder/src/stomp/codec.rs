@@ -16,6 +16,8 @@ use super::{AckToken, Headers, Message, Version};
 
 /// Initial buffer size for a head that tokio-stomp writes. Most heads are smaller.
 const OWN_HEAD_BYTES: usize = 256;
+/// The name of the only transaction that the client begins.
+const TRANSACTION: &str = "declare";
 /// Maximum length of an error text. An ERROR is often followed by a stack trace.
 const TEXT_CHARS_MAX: usize = 300;
 
@@ -90,24 +92,20 @@ pub(super) fn put_send<'a>(
     out: &mut Outbox,
 ) {
     let send = ToServer::Send { destination: destination.to_owned(), transaction: None, body: None };
-    put_content(send, out.end(), |out| {
-        headers.for_each(|(name, value)| version.put_header(name, value.as_bytes(), out));
-        version.put_header("content-length", body.len().to_string().as_bytes(), out);
-    });
-    out.put_body(body);
-    out.end().put_u8(0);
+    put_frame(send, headers, Some(body), version, out);
 }
 
-/// Appends BEGIN.
-pub(super) fn put_begin(transaction: &str, out: &mut BytesMut) {
-    put_content(ToServer::Begin { transaction: transaction.to_owned() }, out, |_| {});
-    out.put_u8(0);
-}
-
-/// Appends ABORT.
-pub(super) fn put_abort(transaction: &str, out: &mut BytesMut) {
-    put_content(ToServer::Abort { transaction: transaction.to_owned() }, out, |_| {});
-    out.put_u8(0);
+/// Appends BEGIN, a SEND without a body in that transaction, and ABORT.
+pub(super) fn put_aborted_send<'a>(
+    destination: &str,
+    headers: impl Iterator<Item = (&'a str, &'a str)>,
+    version: Version,
+    out: &mut Outbox,
+) {
+    put_frame(ToServer::Begin { transaction: TRANSACTION.to_owned() }, [], None, version, out);
+    let headers = [("transaction", TRANSACTION)].into_iter().chain(headers);
+    put_send(destination, headers, &Bytes::new(), version, out);
+    put_frame(ToServer::Abort { transaction: TRANSACTION.to_owned() }, [], None, version, out);
 }
 
 /// Appends SUBSCRIBE with `ack:client-individual`.
@@ -116,21 +114,16 @@ pub(super) fn put_subscribe<'a>(
     id: &str,
     headers: impl Iterator<Item = (&'a str, &'a str)>,
     version: Version,
-    out: &mut BytesMut,
+    out: &mut Outbox,
 ) {
     let ack = Some(AckMode::ClientIndividual);
     let subscribe = ToServer::Subscribe { destination: destination.to_owned(), id: id.to_owned(), ack };
-    put_content(subscribe, out, |out| {
-        headers.for_each(|(name, value)| version.put_header(name, value.as_bytes(), out));
-    });
-    out.put_u8(0);
+    put_frame(subscribe, headers, None, version, out);
 }
 
 /// Appends UNSUBSCRIBE with `receipt`.
-pub(super) fn put_unsubscribe(id: &str, receipt: &str, version: Version, out: &mut BytesMut) {
-    let unsubscribe = ToServer::Unsubscribe { id: id.to_owned() };
-    put_content(unsubscribe, out, |out| version.put_header("receipt", receipt.as_bytes(), out));
-    out.put_u8(0);
+pub(super) fn put_unsubscribe(id: &str, receipt: &str, version: Version, out: &mut Outbox) {
+    put_frame(ToServer::Unsubscribe { id: id.to_owned() }, [("receipt", receipt)], None, version, out);
 }
 
 /// Appends the ACK of one message.
@@ -157,22 +150,30 @@ fn put_answer(command: &str, token: &AckToken, more: &[(&str, &[u8])], version: 
 }
 
 /// Appends DISCONNECT.
-pub(super) fn put_disconnect(receipt: &str, out: &mut BytesMut) {
-    put_content(ToServer::Disconnect { receipt: Some(receipt.to_owned()) }, out, |_| {});
-    out.put_u8(0);
+pub(super) fn put_disconnect(receipt: &str, version: Version, out: &mut Outbox) {
+    put_frame(ToServer::Disconnect { receipt: Some(receipt.to_owned()) }, [], None, version, out);
 }
 
-/// Appends the head that tokio-stomp writes for `content`, without the NUL. `splice` adds more
-/// headers after the command line.
-fn put_content(content: ToServer, out: &mut BytesMut, splice: impl FnOnce(&mut BytesMut)) {
+/// Appends the frame that tokio-stomp writes for `content`, with more `headers` after the command line, and a `body`.
+fn put_frame<'a>(
+    content: ToServer,
+    headers: impl IntoIterator<Item = (&'a str, &'a str)>,
+    body: Option<&Bytes>,
+    version: Version,
+    out: &mut Outbox,
+) {
     let mut frame = BytesMut::with_capacity(OWN_HEAD_BYTES);
     let written = ClientCodec.encode(content.into(), &mut frame);
     debug_assert!(written.is_ok(), "tokio-stomp's encoder has no way to fail");
-    let command_end = memchr::memchr(b'\n', &frame).map_or(0, |line_end| line_end + 1);
-    let rest = frame.split_off(command_end);
-    out.put_slice(&frame);
-    splice(out);
-    out.put_slice(rest.strip_suffix(b"\0").unwrap_or(&rest));
+    let (command, rest) = frame.split_at(memchr::memchr(b'\n', &frame).map_or(0, |line_end| line_end + 1));
+    out.end().put_slice(command);
+    headers.into_iter().for_each(|(name, value)| version.put_header(name, value.as_bytes(), out.end()));
+    if let Some(body) = body {
+        version.put_header("content-length", body.len().to_string().as_bytes(), out.end());
+    }
+    out.end().put_slice(rest.strip_suffix(b"\0").unwrap_or(rest));
+    body.into_iter().for_each(|body| out.put_body(body));
+    out.end().put_u8(0);
 }
 
 /// Reads a raw frame and unescapes its headers.

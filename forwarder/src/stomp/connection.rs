@@ -14,11 +14,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, Wr
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::codec::{self, Connected, Frame, ReceiptFrame};
-use super::heartbeat::Beats;
-use super::heartbeat_timer::HeartbeatTimer;
+use super::heartbeat::{Beats, HeartbeatTimer};
 use super::inbox::{FrameLimits, Inbox};
 use super::outbox::Outbox;
-use super::{AckToken, Headers, Message, StompSettings, Version};
+use super::{AckToken, Headers, Login, Message, Spelling, StompSettings, Version, refusal};
 use crate::dial::path::{PathWatch, Progress, Traffic, VANISHED_AFTER};
 use crate::duration::Rounded;
 use crate::fault::{Fault, FaultKind, LinkFault};
@@ -74,10 +73,44 @@ impl Fault for StompEnd {
     fn fault(&self) -> LinkFault {
         match self {
             Self::Silent(_) => FaultKind::Silent.into(),
-            Self::Error(text) | Self::Refused { text, .. } => {
-                super::refusal::cause(text).unwrap_or_default().into()
-            }
+            Self::Error(text) | Self::Refused { text, .. } => refusal::cause(text).unwrap_or_default().into(),
             Self::Closed(_) | Self::Malformed(_) => LinkFault::default(),
+        }
+    }
+}
+
+/// Why a stream did not become a STOMP session.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The upstream answered with this ERROR.
+    #[error("the login was refused: {0} (check login, passcode_file and vhost)")]
+    Refused(String),
+    /// The upstream is an agent that is about to go.
+    #[error("that agent is being flushed, and takes no new metrics")]
+    Drained,
+    /// Neither CONNECTED nor ERROR came in time.
+    #[error("no answer to CONNECT within {} (is this the STOMP port?)", Rounded(*.0))]
+    Timeout(Duration),
+    /// The connection ended before the answer came.
+    #[error("no answer to CONNECT: {0}")]
+    Lost(StompEnd),
+    /// The answer is not valid.
+    #[error("a wrong answer to CONNECT: {0}")]
+    Answer(String),
+    /// The login has a value that CONNECT cannot carry.
+    #[error("the {0} holds a line end or NUL, which CONNECT cannot carry")]
+    Value(&'static str),
+}
+
+impl Fault for HandshakeError {
+    fn fault(&self) -> LinkFault {
+        match self {
+            Self::Refused(text) => refusal::cause(text).unwrap_or(FaultKind::Login).into(),
+            Self::Drained => FaultKind::Drained.into(),
+            Self::Answer(_) => FaultKind::WrongPort.into(),
+            Self::Lost(StompEnd::Closed(_)) => FaultKind::HungUp.into(),
+            Self::Lost(end) => end.fault(),
+            Self::Timeout(_) | Self::Value(_) => LinkFault::default(),
         }
     }
 }
@@ -106,8 +139,29 @@ pub struct Connection<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+    /// Logs in over `stream`. This settles the version and the heart-beats. `peer` names the far end in logs.
+    pub async fn open(
+        stream: S,
+        peer: &str,
+        login: &Login,
+        spelling: Spelling,
+        settings: &StompSettings,
+    ) -> Result<Self, HandshakeError> {
+        let connect = login.frame(spelling, settings.heart_beat).map_err(HandshakeError::Value)?;
+        let mut connection = Self::raw(stream, peer, settings);
+        connection.outbox.end().extend_from_slice(&connect);
+        let answer = timeout(settings.handshake_timeout, connection.frame()).await;
+        let connected = connected(answer.map_err(|_| HandshakeError::Timeout(settings.handshake_timeout))?)?;
+        let theirs = connected.heart_beat.as_deref().filter(|_| connected.version > Version::V1_0);
+        connection.timer.beats = Beats::agreed(settings.heart_beat, theirs).ok_or_else(|| {
+            HandshakeError::Answer(format!("heart-beat `{}` is not two numbers", theirs.unwrap_or_default()))
+        })?;
+        connection.connected = connected;
+        Ok(connection)
+    }
+
     /// Wraps a stream on which nothing was sent yet.
-    pub(super) fn raw(stream: S, peer: &str, settings: &StompSettings) -> Self {
+    fn raw(stream: S, peer: &str, settings: &StompSettings) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         let limits =
             FrameLimits { head_bytes_max: settings.head_bytes_max, body_bytes_max: settings.body_bytes_max };
@@ -128,11 +182,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             leaving_at: None,
             write_failed: None,
         }
-    }
-
-    pub(super) fn establish(&mut self, connected: Connected, beats: Beats) {
-        self.connected = connected;
-        self.timer.agree(beats);
     }
 
     /// Lets the timers heed the path of the stream.
@@ -166,7 +215,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         &self.peer
     }
 
-    /// Number of bytes that are not written yet. The caller keeps this bounded by [`Self::drained`].
+    /// Number of bytes that are not written yet. The caller keeps this bounded by [`Self::flushed`].
     pub fn queued_bytes(&self) -> usize {
         self.outbox.remaining()
     }
@@ -181,14 +230,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue(|version, out| codec::put_send(destination, headers, body, version, out));
     }
 
-    /// Queues a BEGIN.
-    pub fn begin(&mut self, transaction: &str) {
-        self.queue(|_, out| codec::put_begin(transaction, out.end()));
-    }
-
-    /// Queues an ABORT. The upstream drops the SENDs of the transaction.
-    pub fn abort(&mut self, transaction: &str) {
-        self.queue(|_, out| codec::put_abort(transaction, out.end()));
+    /// Queues a SEND without a body in a transaction, and aborts that. The upstream reads the SEND, and drops it.
+    pub(crate) fn send_aborted<'a>(
+        &mut self,
+        destination: &str,
+        headers: impl Iterator<Item = (&'a str, &'a str)>,
+    ) {
+        self.queue(|version, out| codec::put_aborted_send(destination, headers, version, out));
     }
 
     /// Queues a SUBSCRIBE with `ack:client-individual`.
@@ -199,7 +247,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         headers: impl Iterator<Item = (&'a str, &'a str)>,
     ) {
         self.subscriptions.push(id.to_owned());
-        self.queue(|version, out| codec::put_subscribe(destination, id, headers, version, out.end()));
+        self.queue(|version, out| codec::put_subscribe(destination, id, headers, version, out));
     }
 
     /// Queues an ACK.
@@ -212,7 +260,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue(|version, out| codec::put_nack(token, reason, version, out.end()));
     }
 
-    pub(super) fn queue(&mut self, put: impl FnOnce(Version, &mut Outbox)) {
+    fn queue(&mut self, put: impl FnOnce(Version, &mut Outbox)) {
         if self.outbox.is_empty() {
             self.timer.has_written(Instant::now());
         }
@@ -226,7 +274,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// As [`Self::next`], but returns `None` once at most `low_bytes` are queued. Cancel-safe.
-    pub async fn drained(&mut self, low_bytes: usize) -> Result<Option<Incoming>, StompEnd> {
+    pub async fn flushed(&mut self, low_bytes: usize) -> Result<Option<Incoming>, StompEnd> {
         self.timer.listen(Instant::now());
         loop {
             if let Some(frame) = self.take_frame()? {
@@ -264,12 +312,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         // it restarts.
         let subscriptions = std::mem::take(&mut self.subscriptions);
         for id in &subscriptions {
-            self.queue(|version, out| codec::put_unsubscribe(id, UNSUBSCRIBE_RECEIPT, version, out.end()));
+            self.queue(|version, out| codec::put_unsubscribe(id, UNSUBSCRIBE_RECEIPT, version, out));
         }
         for _ in &subscriptions {
             self.receipt(UNSUBSCRIBE_RECEIPT).await?;
         }
-        self.queue(|_, out| codec::put_disconnect(DISCONNECT_RECEIPT, out.end()));
+        self.queue(|version, out| codec::put_disconnect(DISCONNECT_RECEIPT, version, out));
         self.receipt(DISCONNECT_RECEIPT).await?;
         self.writer.shutdown().await.map_err(|error| StompEnd::Closed(error.to_string()))
     }
@@ -287,7 +335,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Waits for the next frame of any kind. Cancel-safe.
-    pub(super) async fn frame(&mut self) -> Result<Frame, StompEnd> {
+    async fn frame(&mut self) -> Result<Frame, StompEnd> {
         self.timer.listen(Instant::now());
         loop {
             if let Some(frame) = self.take_frame()? {
@@ -299,21 +347,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn take_frame(&mut self) -> Result<Option<Frame>, StompEnd> {
         let read = |raw| codec::read(raw, self.connected.version);
-        match self.inbox.next().and_then(|raw| raw.map(read).transpose()) {
-            Ok(frame) => Ok(frame),
-            Err(error) => Err(StompEnd::Malformed(error.to_string())),
-        }
+        let frame = self.inbox.next().and_then(|raw| raw.map(read).transpose());
+        frame.map_err(|error| StompEnd::Malformed(error.to_string()))
     }
 
     /// Does the first of these that is possible: write, read, or check the timers. Cancel-safe.
     async fn turn(&mut self) -> Result<(), StompEnd> {
-        self.look_at_path()?;
+        self.poll_path()?;
         self.beat_if_due();
         let wake = self.wake_at();
         let may_write = self.write_failed.is_none() && (self.unflushed || !self.outbox.is_empty());
         self.make_room();
         tokio::select! {
-            // The timer comes last. So a process that was held up looks for bytes
+            // The timer comes last. So a process that was suspended polls for bytes
             // before it calls the peer dead.
             biased;
             written = write_some(&mut self.writer, &mut self.outbox, &mut self.is_blocked), if may_write => {
@@ -325,9 +371,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    fn look_at_path(&mut self) -> Result<(), StompEnd> {
+    fn poll_path(&mut self) -> Result<(), StompEnd> {
         let now = Instant::now();
-        match self.path.as_mut().map(|path| path.look(now)) {
+        match self.path.as_mut().map(|path| path.poll(now)) {
             Some(Traffic::Vanished) => return Err(StompEnd::Silent(VANISHED_AFTER)),
             Some(Traffic::Leaving) => {
                 self.leaving_at = Some(now);
@@ -390,8 +436,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if let Some((_, until)) = &self.write_failed {
             return *until;
         }
-        let clocks = self.timer.look_at(!self.outbox.is_empty());
-        let path = self.path.as_ref().map(PathWatch::look_at);
+        let clocks = self.timer.wake_at(!self.outbox.is_empty());
+        let path = self.path.as_ref().map(PathWatch::poll_at);
         clocks.into_iter().chain(path).min().unwrap_or_else(|| Instant::now() + NO_CLOCK)
     }
 
@@ -416,6 +462,23 @@ impl<S> fmt::Debug for Connection<S> {
             .field("queued_bytes", &self.outbox.remaining())
             .finish_non_exhaustive()
     }
+}
+
+/// Reads the `answer` to CONNECT.
+fn connected(answer: Result<Frame, StompEnd>) -> Result<Connected, HandshakeError> {
+    Err(match answer {
+        Ok(Frame::Connected(connected)) => return Ok(connected),
+        Ok(Frame::Error(text) | Frame::Refused { text, .. }) => match refusal::cause(&text) {
+            Some(FaultKind::WrongPort) => HandshakeError::Answer(text),
+            Some(FaultKind::Drained) => HandshakeError::Drained,
+            _ => HandshakeError::Refused(text),
+        },
+        Ok(Frame::Receipt(_) | Frame::Message(_)) => {
+            HandshakeError::Answer("neither CONNECTED nor ERROR".to_owned())
+        }
+        Err(StompEnd::Malformed(what)) => HandshakeError::Answer(what),
+        Err(end) => HandshakeError::Lost(end),
+    })
 }
 
 fn incoming(frame: Frame) -> Result<Incoming, StompEnd> {

@@ -1,8 +1,13 @@
-//! The login of this process at an upstream.
+//! The login of this process at an upstream, and the CONNECT that carries it.
+
+use std::time::Duration;
 
 use topology::model::StompUpstream;
 
+use super::Version;
+use super::head::put_head;
 use crate::dial::passcode::{self, Passcode, PasscodeError};
+use crate::wire::{KNOWN_HERE, KNOWS, WIRE_VERSION};
 
 /// How CONNECT writes a backslash in a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,8 +58,31 @@ impl Login {
         ways
     }
 
+    /// Writes CONNECT, which offers this `heart_beat` for both directions. `Err` names a value that it cannot carry.
+    pub(super) fn frame(&self, spelling: Spelling, heart_beat: Duration) -> Result<Vec<u8>, &'static str> {
+        let spell = |(name, value): (&'static str, &str)| match spelling {
+            _ if value.contains(['\n', '\r', '\0']) => Err(name),
+            Spelling::Doubled => Ok((name, value.replace('\\', "\\\\"))),
+            Spelling::AsIs => Ok((name, value.to_owned())),
+        };
+        let values: Vec<_> = self.values().map(spell).collect::<Result<_, _>>()?;
+        let offer = format!("{0},{0}", heart_beat.as_millis());
+        let mut headers = vec![("accept-version", &b"1.0,1.1,1.2"[..]), ("heart-beat", offer.as_bytes())];
+        headers.extend(values.iter().map(|(name, value)| (*name, value.as_bytes())));
+        // The topology allows only plain names for nodes. Brokers ignore headers that they do not know.
+        if let Some(node) = &self.node {
+            headers
+                .extend([("packetboat-wire", WIRE_VERSION.as_bytes()), ("packetboat-node", node.as_bytes())]);
+            headers.push((KNOWS, KNOWN_HERE.as_bytes()));
+        }
+        let mut frame = Vec::new();
+        put_head(Version::V1_2, "CONNECT", &headers, &mut frame);
+        frame.push(0);
+        Ok(frame)
+    }
+
     /// Header names and values in the order of CONNECT.
-    pub(super) fn values(&self) -> impl Iterator<Item = (&'static str, &str)> {
+    fn values(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let login = self.login.as_deref().map(|login| ("login", login));
         let passcode = self.passcode.as_ref().map(Passcode::expose).map(|passcode| ("passcode", passcode));
         [("host", self.host.as_str())].into_iter().chain(login).chain(passcode)

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
@@ -18,7 +17,6 @@ use crate::stomp::{Connection, StompEnd, refusal};
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 /// How long to wait for the answer about a queue of `/amq/queue/`.
 const FOUND_WITHIN: Duration = Duration::from_secs(10);
-const TRANSACTION: &str = "declare";
 
 /// Makes the queue if it does not exist. Sends no message. `headers` are those of the link's SENDs.
 /// [`StompEnd::Error`] means that the broker refuses SENDs with these headers.
@@ -40,11 +38,8 @@ pub(super) fn put_declaration<S: AsyncRead + AsyncWrite + Unpin>(
     destination: &str,
     headers: &[(String, String)],
 ) {
-    let own = [("persistent", "true"), ("transaction", TRANSACTION)];
     let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    connection.begin(TRANSACTION);
-    connection.send(destination, own.into_iter().chain(headers), &Bytes::new());
-    connection.abort(TRANSACTION);
+    connection.send_aborted(destination, [("persistent", "true")].into_iter().chain(headers));
 }
 
 /// The answer about a queue of `/amq/queue/`.

@@ -21,8 +21,8 @@ fn message(head: &str, version: Version) -> Message {
     }
 }
 
-/// tokio-stomp does not write the extra headers of a message. Without `put_content`, no SEND would have a
-/// `receipt` or be persistent. When this test fails, `put_content` may be unnecessary.
+/// tokio-stomp does not write the extra headers of a message. Without `put_frame`, no SEND would have a
+/// `receipt` or be persistent. When this test fails, `put_frame` may be unnecessary.
 #[test]
 fn tokio_stomp_omits_extra_headers_so_put_send_writes_them() {
     let send = || ToServer::Send { destination: "/queue/q".into(), transaction: None, body: None };

@@ -124,7 +124,7 @@ async fn the_connection_reads_while_it_writes() {
     };
     let listen = async {
         let mut receipts = 0;
-        while let Some(Incoming::Receipt(_)) = connection.drained(0).await.unwrap() {
+        while let Some(Incoming::Receipt(_)) = connection.flushed(0).await.unwrap() {
             receipts += 1;
         }
         receipts

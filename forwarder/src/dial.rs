@@ -8,7 +8,6 @@ mod names;
 pub mod passcode;
 pub(crate) mod path;
 mod proxy;
-mod transport;
 
 use std::fmt;
 use std::io;
@@ -18,16 +17,20 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
+use tokio_util::either::Either;
 use topology::model::Endpoint;
 
 use crate::duration::Rounded;
 use crate::fault::{Fault, FaultKind, LinkFault};
+use crate::tls::TlsStream;
 pub use kernel::TcpState;
 pub use names::name_moved;
 pub use path::{Progress, has_sent_within};
 pub use proxy::ProxyError;
 pub(crate) use proxy::tunnel;
-pub use transport::Transport;
+
+/// The byte stream of a link: TCP, or TLS over it.
+pub type Transport = Either<TcpStream, Box<TlsStream>>;
 
 /// Default time limit for the connects to the addresses of a name.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -148,12 +151,8 @@ async fn dial_address(address: SocketAddr, limit: Duration) -> io::Result<TcpStr
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    match timeout(limit, work).await {
-        Ok(done) => done,
-        Err(_) => {
-            Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {}", Rounded(limit))))
-        }
-    }
+    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {}", Rounded(limit)));
+    timeout(limit, work).await.map_err(silent)?
 }
 
 #[cfg(test)]

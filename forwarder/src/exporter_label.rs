@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::iter;
 
+use percent_encoding::percent_decode_str;
 use topology::text::is_invisible;
 
 /// The first character of a value that holds a label. Nodes that do not know this form write the smaller of two values
@@ -75,7 +76,7 @@ pub(crate) fn labels<'a>(
     let mut tags = tags.peekable();
     let next = move || {
         let tag = tags.next()?;
-        if let Some((label, value)) = held(tag, tags.peek()) {
+        if let Some((label, value)) = label_in(tag, tags.peek()) {
             tags.next();
             return Some(Some((label, decoded(value))));
         }
@@ -100,7 +101,7 @@ pub(crate) fn write_for_graphite(name: &str, into: &mut Vec<u8>) {
     let path = parts.next().unwrap_or_default();
     into.extend_from_slice(path.as_bytes());
     while let Some(tag) = parts.next() {
-        if held(tag, parts.peek()).is_none() && !is_verbatim(tag) {
+        if label_in(tag, parts.peek()).is_none() && !is_verbatim(tag) {
             into.push(b';');
             if tag.split('=').next().is_some_and(is_like_name) {
                 into.push(b'_');
@@ -120,28 +121,15 @@ pub(crate) fn is_like_name(name: &str) -> bool {
 }
 
 /// The label that a tag holds, if the `next` tag is for Graphite.
-fn held<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)> {
+fn label_in<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)> {
     let (name, value) = tag.split_once('=')?;
     let label = value.strip_prefix(MARK)?.split_once('=')?;
     next?.strip_prefix(name)?.starts_with('=').then_some(label)
 }
 
+/// A `%` without two hexadecimal digits stays, because a `rename` may have put it into a name.
 pub(crate) fn decoded(value: &str) -> Cow<'_, str> {
-    let (start, escaped) = value.split_at(value.find('%').unwrap_or(value.len()));
-    if escaped.is_empty() {
-        return start.into();
-    }
-    let mut bytes = start.as_bytes().to_vec();
-    for part in escaped.split('%').skip(1) {
-        let escape = part
-            .split_at_checked(2)
-            .and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest)));
-        // A `rename` may have put a `%` into a name.
-        let (byte, rest) = escape.unwrap_or((b'%', part));
-        bytes.push(byte);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8_lossy(&bytes).into_owned().into()
+    if value.contains('%') { percent_decode_str(value).decode_utf8_lossy() } else { value.into() }
 }
 
 #[cfg(test)]

@@ -101,11 +101,11 @@ impl HttpConnection {
             None => dial_watched(endpoint, limit).await?,
         };
         let transport = match tls {
-            None => Transport::Tcp(stream),
+            None => Transport::Left(stream),
             Some(tls) => {
                 let files = tls.files().await?;
                 let begun = path.wait_for(HANDSHAKE_SILENCE_MAX, files.begin(stream, &endpoint.host)).await;
-                Transport::Tls(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
+                Transport::Right(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
             }
         };
         let (requests, driver) =

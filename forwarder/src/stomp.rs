@@ -187,9 +187,9 @@ impl ConnectOptions<'_> {
         };
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {
-            None => Transport::Tcp(stream),
+            None => Transport::Left(stream),
             Some(files) => match timeout_at(deadline, files.begin(stream, &endpoint.host)).await {
-                Ok(begun) => Transport::Tls(Box::new(begun?)),
+                Ok(begun) => Transport::Right(Box::new(begun?)),
                 Err(_) => return Err(TlsError::Silent(settings.handshake_timeout).into()),
             },
         };

@@ -43,16 +43,10 @@ pub enum TlsError {
     /// The topology's name for the peer's host is neither a DNS name nor an address, so it cannot be checked.
     #[error("`{0}` is neither a DNS name nor an address, so no certificate can be for it")]
     Host(String),
-    /// The peer's certificate cannot be trusted.
-    #[error("{0}")]
-    Certificate(String),
-    /// The peer wants a certificate from us, or another one than ours.
-    #[error("{0}")]
-    Ours(String),
     /// The handshake did not end in time.
     #[error("no TLS session within {} (is this its port for TLS?)", Rounded(*.0))]
     Silent(Duration),
-    /// The handshake failed.
+    /// The handshake failed. The text tells why, and what to do.
     #[error("{0}")]
     Handshake(String),
 }
@@ -103,29 +97,22 @@ impl TlsFiles {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TlsError::Host(host.to_owned()))?;
         let verifier = Arc::new(Verifier::new(&self.authorities, host)?);
         let presenter = Arc::new(Presenter::new(self.identity.clone()));
-        let connector = TlsConnector::from(Arc::new(self.config(&verifier, &presenter)?));
-        match connector.connect(name, stream).await {
-            Ok(stream) => Ok(TlsStream::new(stream, presenter)),
-            Err(error) => Err(match verifier.refusal() {
-                Some(text) => TlsError::Certificate(text),
-                None => explain::handshake(&error, &presenter),
-            }),
-        }
-    }
-
-    fn config(&self, verifier: &Arc<Verifier>, presenter: &Arc<Presenter>) -> Result<ClientConfig, TlsError> {
         let versions = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let versions = versions.map_err(|error| TlsError::Handshake(error.to_string()))?;
-        let verifier = Arc::clone(verifier);
-        let presenter = Arc::clone(presenter);
         // The custom verifier leaves the decision to webpki, and only adds an explanation.
         let mut config = versions
             .dangerous()
-            .with_custom_certificate_verifier(verifier)
-            .with_client_cert_resolver(presenter);
+            .with_custom_certificate_verifier(verifier.clone())
+            .with_client_cert_resolver(presenter.clone());
         // A link keeps one session for hours, and its files may have changed before the next one.
         config.resumption = Resumption::disabled();
-        Ok(config)
+        match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
+            Ok(stream) => Ok(TlsStream::new(stream, presenter)),
+            Err(error) => {
+                let text = verifier.refusal().unwrap_or_else(|| explain::handshake(&error, &presenter));
+                Err(TlsError::Handshake(text))
+            }
+        }
     }
 }
 

@@ -12,7 +12,6 @@
 //! each line, and COUNT is the number of lines. The header is there if a batch has several parts, or if the
 //! frame of its only part does not state the decoded size.
 
-use std::fmt;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -86,7 +85,7 @@ pub enum WireError {
     #[error("wire version `{}` is unknown here: update this node", .0.escape_debug())]
     Version(String),
     /// A header is missing or wrong.
-    #[error("header {name} is {}", HeaderFault(value))]
+    #[error("header {name} is {}", value.as_ref().map_or("missing".to_owned(), |it| format!("wrong: `{}`", it.escape_debug())))]
     Header {
         /// The name of the header.
         name: &'static str,
@@ -107,17 +106,6 @@ pub enum WireError {
     /// A part could not be decoded.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-}
-
-struct HeaderFault<'a>(&'a Option<String>);
-
-impl fmt::Display for HeaderFault<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(value) => write!(f, "wrong: `{}`", value.escape_debug()),
-            None => f.write_str("missing"),
-        }
-    }
 }
 
 /// Encodes `batch` as `node` of `mesh` sends it over a link with the encoding `form`. A batch without a label

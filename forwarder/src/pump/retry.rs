@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use backoff::backoff::Backoff;
-use backoff::exponential::{ExponentialBackoff, ExponentialBackoffBuilder};
+use backoff::{ExponentialBackoff, ExponentialBackoffBuilder};
 use tokio::time::Instant;
 
 /// The interval of the first delay.
@@ -22,7 +22,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(120);
 /// The delays between the attempts of one link.
 #[derive(Debug)]
 pub struct Retry {
-    backoff: ExponentialBackoff<RuntimeClock>,
+    backoff: ExponentialBackoff,
     delay_max: Duration,
     stands_since: Option<Instant>,
 }
@@ -36,14 +36,13 @@ impl Default for Retry {
 impl Retry {
     /// Creates delays whose interval grows from `first` to `delay_max`.
     pub fn new(first: Duration, delay_max: Duration) -> Self {
-        let mut backoff = ExponentialBackoffBuilder::<RuntimeClock>::new()
+        let backoff = ExponentialBackoffBuilder::new()
             .with_initial_interval(first.min(delay_max))
             .with_max_interval(delay_max)
             .with_randomization_factor(0.0)
             .with_multiplier(2.0)
             .with_max_elapsed_time(None)
             .build();
-        backoff.reset();
         Self { backoff, delay_max, stands_since: None }
     }
 
@@ -71,16 +70,6 @@ impl Retry {
         let interval = self.backoff.next_backoff().unwrap_or(self.delay_max);
         // The crate's own random numbers cannot be seeded, which the simulation needs.
         interval.min(self.delay_max).mul_f64(fastrand::f64())
-    }
-}
-
-/// The clock of the runtime, which a test can step.
-#[derive(Debug, Default)]
-struct RuntimeClock;
-
-impl backoff::Clock for RuntimeClock {
-    fn now(&self) -> std::time::Instant {
-        Instant::now().into_std()
     }
 }
 

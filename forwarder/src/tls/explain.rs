@@ -4,23 +4,26 @@ use std::io;
 
 use rustls::{AlertDescription, Error};
 
-use super::TlsError;
 use super::presenter::Presenter;
 
 /// Explains why a handshake failed although the peer's certificate was good.
-pub(super) fn handshake(error: &io::Error, presenter: &Presenter) -> TlsError {
+pub(super) fn handshake(error: &io::Error, presenter: &Presenter) -> String {
+    let ended = |text| with_suspicion(text, presenter.suspicion());
     match rustls_error(error) {
         Some(Error::AlertReceived(alert)) => {
-            ended(format!("it ended the TLS handshake: {}", alert_text(*alert)), presenter)
+            ended(format!("it ended the TLS handshake: {}", alert_text(*alert)))
         }
-        Some(Error::InvalidMessage(_)) => TlsError::Handshake(
-            "it does not speak TLS: is this a port for stomp:// rather than stomp+tls://?".to_owned(),
-        ),
-        Some(Error::PeerIncompatible(fault)) => TlsError::Handshake(format!(
-            "no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({fault:?})"
-        )),
-        Some(other) => TlsError::Handshake(format!("the TLS handshake failed: {other}")),
-        None => ended(closed_text(error, "the TLS handshake failed", "during the TLS handshake"), presenter),
+        Some(Error::InvalidMessage(_)) => {
+            "it does not speak TLS: is this a port for stomp:// rather than stomp+tls://?".to_owned()
+        }
+        Some(Error::PeerIncompatible(fault)) => {
+            format!("no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({fault:?})")
+        }
+        Some(other) => format!("the TLS handshake failed: {other}"),
+        None if error.kind() == io::ErrorKind::UnexpectedEof => {
+            ended("it closed the connection during the TLS handshake (is this its port for TLS?)".to_owned())
+        }
+        None => ended(format!("the TLS handshake failed: {error}")),
     }
 }
 
@@ -36,29 +39,15 @@ pub(super) fn session(error: io::Error, presenter: &Presenter, fresh: bool) -> i
         None if suspicion.is_none() => return error,
         None => error.to_string(),
     };
-    let text = match suspicion {
-        Some(suspicion) => format!("{text}; {suspicion}"),
-        None => text,
-    };
-    io::Error::new(error.kind(), text)
+    io::Error::new(error.kind(), with_suspicion(text, suspicion))
 }
 
-fn ended(text: String, presenter: &Presenter) -> TlsError {
-    match presenter.suspicion() {
-        Some(suspicion) => TlsError::Ours(format!("{text}; {suspicion}")),
-        None => TlsError::Handshake(text),
-    }
+fn with_suspicion(text: String, suspicion: Option<String>) -> String {
+    suspicion.map(|suspicion| format!("{text}; {suspicion}")).unwrap_or(text)
 }
 
 fn rustls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref().and_then(|inner| inner.downcast_ref())
-}
-
-fn closed_text(error: &io::Error, failed: &str, during: &str) -> String {
-    if error.kind() == io::ErrorKind::UnexpectedEof {
-        return format!("it closed the connection {during} (is this its port for TLS?)");
-    }
-    format!("{failed}: {error}")
 }
 
 fn alert_text(alert: AlertDescription) -> String {

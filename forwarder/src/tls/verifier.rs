@@ -26,7 +26,7 @@ impl Verifier {
     /// Accepts certificates for `host` that `authorities` have signed.
     pub(super) fn new(authorities: &Authorities, host: &str) -> Result<Self, TlsError> {
         let inner = WebPkiServerVerifier::builder_with_provider(authorities.roots(), provider()).build();
-        let inner = inner.map_err(|error| TlsError::Certificate(error.to_string()))?;
+        let inner = inner.map_err(|error| TlsError::Handshake(error.to_string()))?;
         let authorities = authorities.clone();
         let host = host.to_owned();
         Ok(Self { inner, authorities, host, refusal: OnceLock::new() })

@@ -29,7 +29,7 @@ use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
 pub use blame::Blame;
-use flight::SessionFlight;
+use flight::Flight;
 pub use pace::{Pace, Paced};
 pub use redial::{Connect, drain, keep_pumping};
 pub use retry::Retry;
@@ -49,7 +49,7 @@ pub enum End {
     Stopped,
     /// The source failed or was closed. If it was closed, the pump waited for the batches in flight.
     #[error(transparent)]
-    Source(SourceEnd),
+    Source(#[from] SourceEnd),
     /// The sink failed, or the pump gave it up because it refuses every batch.
     #[error(transparent)]
     Sink(#[from] SinkEnd),
@@ -77,14 +77,8 @@ pub async fn pump<S: Source, K: Sink>(
     let flight = watch.flight();
     sink.report_to(Progress::new(move || flight.answered()));
     let closing = stop.child_token();
-    let mut session = Session {
-        source,
-        sink,
-        blame,
-        watch,
-        closing: closing.clone(),
-        flight: SessionFlight::new(watch.flight()),
-    };
+    let mut session =
+        Session { source, sink, blame, watch, closing: closing.clone(), flight: watch.flight() };
     let patience = async {
         closing.cancelled().await;
         drop(timeout(GRACE, silence(watch)).await);
@@ -115,83 +109,74 @@ async fn silence(watch: &LinkWatch) {
     }
 }
 
-/// The next step of the loop.
-enum NextStep {
-    /// Send this batch.
-    Send(Lease),
-    /// Handle this event of the sink.
-    Event(Event),
-    /// Lease no more batches.
-    Closing,
-}
-
 struct Session<'a, S, K> {
     source: &'a mut S,
     sink: &'a mut K,
     blame: &'a mut Blame,
     watch: &'a LinkWatch,
     closing: CancellationToken,
-    flight: SessionFlight,
+    flight: Flight,
+}
+
+impl<S, K> Drop for Session<'_, S, K> {
+    fn drop(&mut self) {
+        self.flight.end_session();
+    }
 }
 
 impl<S: Source, K: Sink> Session<'_, S, K> {
     async fn carry(&mut self) -> Result<Infallible, End> {
         loop {
-            match self.next_step().await? {
-                NextStep::Send(lease) => self.send(lease).await?,
-                NextStep::Event(Event::Confirmed(lease, receipt)) => self.confirm(lease, receipt).await?,
-                NextStep::Event(Event::Refused(lease, reason)) => self.set_aside(lease, &reason).await?,
-                NextStep::Event(Event::PutOff { lease, reason, taken_lines }) => {
-                    self.put_off(lease, &reason, taken_lines).await?;
-                }
-                NextStep::Event(Event::Lost { leases, may_be_at_fault }) => {
-                    self.lose(leases, may_be_at_fault)
-                }
-                NextStep::Event(Event::Room) | NextStep::Closing => {}
-            }
+            self.step().await?;
             self.source.next_hop_waits(self.sink.waits_since());
         }
     }
 
-    async fn next_step(&mut self) -> Result<NextStep, End> {
+    /// Sends one batch, or handles one event of the sink.
+    async fn step(&mut self) -> Result<(), End> {
         let closing = self.closing.is_cancelled();
         if closing {
-            if self.flight.is_empty() {
+            if self.flight.len_of_lane() == 0 {
                 return Err(End::Stopped);
             }
             self.sink.hurry();
         }
-        let is_allowed = self.flight.len() < self.blame.together_max();
+        let is_allowed = self.flight.len_of_lane() < self.blame.together_max();
         let has_room = self.sink.has_room();
         self.flight.note_sink(!has_room, self.sink.usual_pause());
         let room = !closing && is_allowed && has_room;
         // Batches that are ready go before events of the sink, so that the sink writes more at a time.
         if room && let Some(leased) = self.source.lease().now_or_never() {
-            return self.leased(leased);
+            return self.send(leased).await;
         }
         if !is_allowed || self.source.needs_receipts() {
             self.sink.hurry();
         }
         tokio::select! {
             biased;
-            event = self.sink.event() => Ok(NextStep::Event(event?)),
-            () = self.closing.cancelled(), if !closing => Ok(NextStep::Closing),
-            leased = self.source.lease(), if room => self.leased(leased),
+            event = self.sink.event() => self.handle(event?).await,
+            () = self.closing.cancelled(), if !closing => Ok(()),
+            leased = self.source.lease(), if room => self.send(leased).await,
         }
     }
 
-    fn leased(&self, leased: Result<Lease, SourceEnd>) -> Result<NextStep, End> {
-        match leased {
-            Ok(lease) => Ok(NextStep::Send(lease)),
-            Err(SourceEnd::Closed) => {
-                self.closing.cancel();
-                Ok(NextStep::Closing)
-            }
-            Err(end) => Err(End::Source(end)),
+    async fn handle(&mut self, event: Event) -> Result<(), End> {
+        match event {
+            Event::Confirmed(lease, receipt) => self.confirm(lease, receipt).await?,
+            Event::Refused(lease, reason) => self.set_aside(lease, &reason).await?,
+            Event::PutOff { lease, reason, taken_lines } => self.put_off(lease, &reason, taken_lines).await?,
+            Event::Lost { leases, may_be_at_fault } => self.lose(leases, may_be_at_fault),
+            Event::Room => {}
         }
+        Ok(())
     }
 
-    async fn send(&mut self, lease: Lease) -> Result<(), End> {
+    async fn send(&mut self, leased: Result<Lease, SourceEnd>) -> Result<(), End> {
+        if matches!(leased, Err(SourceEnd::Closed)) {
+            self.closing.cancel();
+            return Ok(());
+        }
+        let lease = leased?;
         let key = lease.key();
         self.flight.insert(key);
         self.blame.sent(key);
@@ -207,7 +192,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         let carried = SentBatch::of(lease.batch());
         let sent = self.flight.remove(&key);
         self.watch.left_out(lease.left_out);
-        self.source.confirm(lease, receipt).await.map_err(End::Source)?;
+        self.source.confirm(lease, receipt).await?;
         self.has_taken(key, &carried, sent);
         Ok(())
     }
@@ -224,7 +209,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         taken.lines = taken_lines;
         let key = lease.key();
         let sent = self.flight.remove(&key);
-        self.source.put_off(lease, reason).await.map_err(End::Source)?;
+        self.source.put_off(lease, reason).await?;
         if taken_lines > 0 {
             self.has_taken(key, &taken, sent);
         }
@@ -239,7 +224,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
             let text = format!("the next hop refuses every batch; last reason: {reason}");
             return Err(SinkEnd::Error(text, FaultKind::Other).into());
         }
-        self.source.set_aside(lease, reason).await.map_err(End::Source)?;
+        self.source.set_aside(lease, reason).await?;
         self.watch.set_aside(reason);
         Ok(())
     }
@@ -257,7 +242,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
     fn ended(&mut self, end: &SinkEnd) {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
-        if self.blame.session_ended(end, &keys, self.flight.len()) {
+        if self.blame.session_ended(end, &keys, self.flight.len_of_lane()) {
             leases.into_iter().for_each(|lease| self.source.rest(lease));
         }
     }

@@ -4,7 +4,7 @@
 //! Silence counts only while a batch is in flight. It adds up over lost batches and new
 //! sessions, until the next hop answers.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,13 +18,14 @@ use crate::batch::{Lane, LeaseKey};
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Flight {
     shared: Arc<Mutex<InFlight>>,
-    /// Two subscriptions, one for each lane, number their leases alike.
+    /// A lane has one session at a time.
     lane: Lane,
 }
 
 #[derive(Debug, Default)]
 struct InFlight {
-    sent: HashMap<(Lane, LeaseKey), Instant>,
+    /// By lane, because two subscriptions number their leases alike.
+    sent: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
     /// When the current silence began. `None` while no batch is in flight.
     silent_since: Option<Instant>,
     /// Earlier silence since the last answer, while other batches were in flight.
@@ -43,28 +44,46 @@ impl Flight {
     pub(crate) fn insert(&self, key: LeaseKey) {
         let now = Instant::now();
         let mut flight = self.shared.lock();
-        flight.sent.insert((self.lane, key), now);
+        flight.sent[self.lane as usize].insert(key, now);
         flight.silent_since.get_or_insert(now);
     }
 
     /// Removes a batch that is no longer in flight. Returns when it was sent.
     pub(crate) fn remove(&self, key: &LeaseKey) -> Option<Instant> {
         let mut flight = self.shared.lock();
-        let sent = flight.sent.remove(&(self.lane, *key));
+        let sent = flight.sent[self.lane as usize].remove(key);
         flight.pause_if_empty();
         sent
+    }
+
+    /// Forgets the batches and the sink of this lane, because its session has ended.
+    pub(super) fn end_session(&self) {
+        self.note_sink(false, Duration::ZERO);
+        let mut flight = self.shared.lock();
+        flight.sent[self.lane as usize].clear();
+        flight.pause_if_empty();
+    }
+
+    /// Records the state of this lane's sink.
+    pub(super) fn note_sink(&self, is_full: bool, usual_pause: Duration) {
+        self.shared.lock().sinks[self.lane as usize] = (is_full, usual_pause);
+    }
+
+    /// Number of batches in flight in this lane.
+    pub(super) fn len_of_lane(&self) -> usize {
+        self.shared.lock().sent[self.lane as usize].len()
     }
 
     /// Ends the silence, because the next hop has answered for a batch, or still receives one over a slow path.
     pub(crate) fn answered(&self) {
         let mut flight = self.shared.lock();
         flight.silent_before = Duration::ZERO;
-        flight.silent_since = (!flight.sent.is_empty()).then(Instant::now);
+        flight.silent_since = flight.silent_since.map(|_| Instant::now());
     }
 
     /// Number of batches in flight.
     pub(crate) fn len(&self) -> usize {
-        self.shared.lock().sent.len()
+        self.shared.lock().sent.iter().map(HashMap::len).sum()
     }
 
     /// Whether no batch is in flight.
@@ -84,7 +103,7 @@ impl Flight {
 
     /// How long the oldest batch has been in flight.
     pub(crate) fn oldest(&self) -> Option<Duration> {
-        self.shared.lock().sent.values().min().map(Instant::elapsed)
+        self.shared.lock().sent.iter().flat_map(HashMap::values).min().map(Instant::elapsed)
     }
 
     /// How long the next hop has been silent while a batch was in flight.
@@ -94,57 +113,9 @@ impl Flight {
     }
 }
 
-/// The batches that one session has in flight. Dropping it takes them out of the [`Flight`].
-pub(crate) struct SessionFlight {
-    flight: Flight,
-    keys: HashSet<LeaseKey>,
-}
-
-impl SessionFlight {
-    pub(crate) fn new(flight: Flight) -> Self {
-        Self { flight, keys: HashSet::new() }
-    }
-
-    /// Records that the batch is sent now.
-    pub(crate) fn insert(&mut self, key: LeaseKey) {
-        self.keys.insert(key);
-        self.flight.insert(key);
-    }
-
-    /// Removes a batch that is no longer in flight. Returns when it was sent.
-    pub(crate) fn remove(&mut self, key: &LeaseKey) -> Option<Instant> {
-        self.keys.remove(key);
-        self.flight.remove(key)
-    }
-
-    /// Records the state of the session's sink.
-    pub(crate) fn note_sink(&self, is_full: bool, usual_pause: Duration) {
-        self.flight.shared.lock().sinks[self.flight.lane as usize] = (is_full, usual_pause);
-    }
-
-    /// Number of batches in flight.
-    pub(crate) fn len(&self) -> usize {
-        self.keys.len()
-    }
-
-    /// Whether no batch is in flight.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.keys.is_empty()
-    }
-}
-
-impl Drop for SessionFlight {
-    fn drop(&mut self) {
-        self.note_sink(false, Duration::ZERO);
-        for key in self.keys.drain() {
-            self.flight.remove(&key);
-        }
-    }
-}
-
 impl InFlight {
     fn pause_if_empty(&mut self) {
-        if self.sent.is_empty()
+        if self.sent.iter().all(HashMap::is_empty)
             && let Some(since) = self.silent_since.take()
         {
             self.silent_before += since.elapsed();
@@ -188,8 +159,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_lanes_of_a_link_may_use_the_same_keys() {
         let flight = Flight::default();
-        let mut backlog = SessionFlight::new(flight.in_lane(Lane::Backlog));
-        let mut fresh = SessionFlight::new(flight.in_lane(Lane::Fresh));
+        let backlog = flight.in_lane(Lane::Backlog);
+        let fresh = flight.in_lane(Lane::Fresh);
         backlog.insert(LeaseKey(0));
         advance(SECOND).await;
         fresh.insert(LeaseKey(0));

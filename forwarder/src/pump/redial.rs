@@ -58,8 +58,7 @@ struct Redial<C> {
 
 impl<C: Connect> Redial<C> {
     fn new(connect: C, retry: Retry) -> Self {
-        let failed = false;
-        Self { connect, retry, failed }
+        Self { connect, retry, failed: false }
     }
 
     /// Connects again and again until it succeeds. After a failure it first waits for the next retry

@@ -25,7 +25,7 @@ use prost::Message as _;
 
 pub use self::cutter::{Cutter, Piece};
 pub use self::lines::labels_of;
-pub use self::message::{Item, Message, MessageError};
+pub use self::message::{Item, Message};
 pub use self::protobuf::Malformed;
 use self::protobuf::{Fields, Value};
 pub use self::series::{Label, NAME, Point, Series};
@@ -37,6 +37,9 @@ pub(crate) const MARK: u8 = 0;
 pub const TENANT_HEADERS: [&str; 4] = ["x-scope-orgid", "thanos-tenant", "accountid", "projectid"];
 /// The longest value of such a header. Mimir allows 150 bytes for one tenant.
 pub const TENANT_BYTES_MAX: usize = 512;
+/// The most bytes of all entries of a message. Samples repeat the labels of their series, and series repeat symbols. So a
+/// small message could stand for many gigabytes.
+const ENTRIES_BYTES_MAX: usize = 128 << 20;
 
 /// The version of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +48,24 @@ pub enum Version {
     One,
     /// 2.0
     Two,
+}
+
+/// Why no part of a message is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum MessageError {
+    /// Its structure is wrong.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// It has the fields of the other version.
+    #[error("the message is of another version of remote write than its Content-Type says")]
+    OtherVersion,
+    /// It would take too much memory.
+    #[error(
+        "the request has more than {} MiB of samples with their labels, or too many symbols or samples of one series; \
+         lower `max_samples_per_send`",
+        ENTRIES_BYTES_MAX >> 20
+    )]
+    TooLarge,
 }
 
 /// Everything of a request besides its message. Only pieces of equal senders may share a request.

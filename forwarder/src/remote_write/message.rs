@@ -1,41 +1,10 @@
 //! Reads a message of remote write 1.0 or 2.0.
 
-use super::Version;
 use super::protobuf::{Fields, Malformed};
-use super::series::{Series, Unread};
+use super::{ENTRIES_BYTES_MAX, MessageError, Series, Version};
 
 /// The most symbols in a message of version 2.
 const SYMBOLS_MAX: usize = 1 << 19;
-/// The most bytes of all entries of a message. Samples repeat the labels of their series, and series repeat symbols. So a
-/// small message could stand for many gigabytes.
-const ENTRIES_BYTES_MAX: usize = 128 << 20;
-
-/// Why no part of a message is taken.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum MessageError {
-    /// Its structure is wrong.
-    #[error(transparent)]
-    Malformed(#[from] Malformed),
-    /// It has the fields of the other version.
-    #[error("the message is of another version of remote write than its Content-Type says")]
-    OtherVersion,
-    /// It would take too much memory.
-    #[error(
-        "the request has more than {} MiB of samples with their labels, or too many symbols or samples of one series; \
-         lower `max_samples_per_send`",
-        ENTRIES_BYTES_MAX >> 20
-    )]
-    TooLarge,
-}
-
-impl From<Unread> for MessageError {
-    fn from(unread: Unread) -> Self {
-        match unread {
-            Unread::Malformed => Malformed.into(),
-            Unread::TooLarge => Self::TooLarge,
-        }
-    }
-}
 
 /// A part of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,5 +1,6 @@
 //! One series of a message of either version, and the entries that it becomes.
 
+use super::MessageError;
 use super::protobuf::{
     Fields, Malformed, Value, put_bytes, put_fixed64, put_nested, put_number, put_varint, varint,
 };
@@ -58,18 +59,6 @@ pub(super) struct Metadata<'a> {
     unit: &'a [u8],
 }
 
-/// Why a series is not read.
-pub(super) enum Unread {
-    Malformed,
-    TooLarge,
-}
-
-impl From<Malformed> for Unread {
-    fn from(_: Malformed) -> Self {
-        Self::Malformed
-    }
-}
-
 impl<'a> Point<'a> {
     pub(super) fn read(is_histogram: bool, bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut point = Self { float: (!is_histogram).then_some(0), time_ms: 0, bytes };
@@ -89,7 +78,7 @@ impl<'a> Point<'a> {
 }
 
 impl<'a> Series<'a> {
-    pub(super) fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Self, Unread> {
+    pub(super) fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>) -> Result<Self, MessageError> {
         let (mut series, mut room) = (Self::default(), PARTS_MAX);
         let (histogram, exemplar) = if symbols.is_some() { (3, 4) } else { (4, 3) };
         series.labels = read_labels(bytes, symbols, &mut room, |number, value, room| {
@@ -182,7 +171,7 @@ impl<'a> Series<'a> {
 }
 
 impl<'a> Exemplar<'a> {
-    fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>, room: &mut usize) -> Result<Self, Unread> {
+    fn read(bytes: &'a [u8], symbols: Symbols<'_, 'a>, room: &mut usize) -> Result<Self, MessageError> {
         let (mut bits, mut time_ms) = (0, 0);
         let labels = read_labels(bytes, symbols, room, |number, value, _| {
             match (number, value) {
@@ -229,9 +218,9 @@ fn read_labels<'a>(
     bytes: &'a [u8],
     symbols: Symbols<'_, 'a>,
     room: &mut usize,
-    mut other: impl FnMut(u64, Value<'a>, &mut usize) -> Result<(), Unread>,
-) -> Result<Vec<Label<'a>>, Unread> {
-    let take = |room: &mut usize| room.checked_sub(1).map(|left| *room = left).ok_or(Unread::TooLarge);
+    mut other: impl FnMut(u64, Value<'a>, &mut usize) -> Result<(), MessageError>,
+) -> Result<Vec<Label<'a>>, MessageError> {
+    let take = |room: &mut usize| room.checked_sub(1).map(|left| *room = left).ok_or(MessageError::TooLarge);
     let (mut fields, mut labels, mut name) = (Fields(bytes), Vec::with_capacity(8), None);
     let mut refer = |text, labels: &mut Vec<_>| match name.take() {
         Some(name) => labels.push((name, text)),
@@ -252,7 +241,7 @@ fn read_labels<'a>(
             _ => other(number, value, room)?,
         }
     }
-    if name.is_none() { Ok(labels) } else { Err(Unread::Malformed) }
+    if name.is_none() { Ok(labels) } else { Err(Malformed.into()) }
 }
 
 fn read_label(bytes: &[u8]) -> Result<Label<'_>, Malformed> {

@@ -11,11 +11,10 @@ use std::future::pending;
 use std::sync::Arc;
 
 use forwarder::Batch;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::spool::{Delivery, Prefetch, PrefetchWindow, SubscriberGuard, Subscribers};
 
@@ -24,63 +23,45 @@ use super::subscriptions::Subscription;
 /// How many batches may wait for the reading side, besides one for each queue. A subscription reserves a
 /// place while it waits for a batch, and those of quiet queues must leave some places for the others.
 const DISPATCHED_MAX: usize = 4;
-/// How many changes of subscriptions may wait.
-const CHANGES_MAX: usize = 8;
+/// How many new subscriptions may wait for the task.
+const NEW_MAX: usize = 8;
 
 /// A batch for the subscription with this number.
 pub(super) type Dispatched = (u32, Delivery, Batch);
 
-/// A change of a session's subscriptions.
-enum SubscriptionChange {
-    Open { subscription: u32, queue: usize, subscribers: Subscribers, prefetch: Prefetch },
-    Close { subscription: u32 },
-}
-
 /// The session's access to its dispatcher. The dispatcher starts with the first subscription: most clients
 /// never subscribe, and thousands of them must cost little.
-pub(super) struct Dispatcher(State);
-
-enum State {
-    /// There was no subscription yet. Holds where to send the task.
-    Never(Option<oneshot::Sender<DispatcherTask>>),
-    Since(DispatcherEnd),
+pub(super) struct Dispatcher {
+    /// Where to send the task.
+    start: Option<oneshot::Sender<DispatcherTask>>,
+    feeds: Option<Box<Feeds>>,
 }
 
-/// The session's end of the channels to the [`DispatcherTask`].
-struct DispatcherEnd {
-    changes: mpsc::Sender<SubscriptionChange>,
+/// The subscriptions of a session. Each has a feed: a loop that brings its batches.
+struct Feeds {
+    to_task: mpsc::Sender<BoxFuture<'static, ()>>,
+    places: mpsc::Sender<Dispatched>,
     dispatched: mpsc::Receiver<Dispatched>,
+    /// By subscription. Dropping a guard ends the feed.
+    open: HashMap<u32, DropGuard>,
+    /// By queue. The subscription that holds the permit waits for the queue's next batch.
+    turns: Arc<[Semaphore]>,
     /// By queue. A node's subscriptions in this session share one seat, so that they do not wait for each other.
     in_order: HashMap<usize, Subscribers>,
 }
 
-/// Waits for batches. It must run beside the session.
-pub(super) struct DispatcherTask {
-    changes: mpsc::Receiver<SubscriptionChange>,
-    places: mpsc::Sender<Dispatched>,
-    open: HashMap<u32, Open>,
-    /// By queue. The subscription that holds the permit waits for the queue's next batch.
-    turns: Arc<[Semaphore]>,
-    waiting: FuturesUnordered<BoxFuture<'static, Option<u32>>>,
-}
-
-struct Open {
-    queue: usize,
-    subscribers: Subscribers,
-    window: PrefetchWindow,
-    closed: CancellationToken,
-    _guard: SubscriberGuard,
-}
+/// Runs the feeds. It must run beside the session.
+pub(super) struct DispatcherTask(mpsc::Receiver<BoxFuture<'static, ()>>);
 
 impl Dispatcher {
     /// With the first subscription, `start` gets the task to run beside the session.
     pub(super) fn new(start: oneshot::Sender<DispatcherTask>) -> Self {
-        Self(State::Never(Some(start)))
+        Self { start: Some(start), feeds: None }
     }
 
     /// Whether there ever was a subscription.
     pub(super) fn has_started(&self) -> bool {
-        matches!(self.0, State::Since(_))
+        self.feeds.is_some()
     }
 
     /// Starts to bring batches for `subscription`, whose queue is one of `queues`. `node` is the name of the client.
@@ -90,122 +71,78 @@ impl Dispatcher {
         node: Option<&[u8]>,
         queues: &[Subscribers],
     ) {
-        let Some(subscribers) = queues.get(subscription.queue).cloned() else { return };
-        if let State::Never(start) = &mut self.0 {
-            let (dispatcher, task) = dispatcher(queues.len());
+        let Subscription { number, queue, prefetch, lane, takes_frames, .. } = *subscription;
+        let Some(subscribers) = queues.get(queue).cloned() else { return };
+        let feeds = self.feeds.get_or_insert_with(|| {
+            let (feeds, task) = Feeds::new(queues.len());
             // If nobody receives the task, the session is about to end.
-            drop(start.take().map(|start| start.send(task)));
-            self.0 = State::Since(dispatcher);
-        }
-        if let State::Since(dispatcher) = &mut self.0 {
-            let Subscription { number, queue, prefetch, lane, takes_frames, .. } = *subscription;
-            let subscribers = match node.filter(|_| takes_frames && lane.is_none()) {
-                Some(node) => {
-                    dispatcher.in_order.entry(queue).or_insert_with(|| subscribers.in_order_for(node)).clone()
-                }
-                None => subscribers.in_lane(lane),
-            };
-            dispatcher.open(number, queue, subscribers, prefetch).await;
-        }
+            drop(self.start.take().map(|start| start.send(task)));
+            Box::new(feeds)
+        });
+        let subscribers = match node.filter(|_| takes_frames && lane.is_none()) {
+            Some(node) => {
+                feeds.in_order.entry(queue).or_insert_with(|| subscribers.in_order_for(node)).clone()
+            }
+            None => subscribers.in_lane(lane),
+        };
+        feeds.open(number, queue, subscribers, prefetch).await;
     }
 
     /// Stops bringing batches for `subscription`. Batches that are already on their way still come.
-    pub(super) async fn close(&self, subscription: u32) {
-        if let State::Since(dispatcher) = &self.0 {
-            dispatcher.close(subscription).await;
+    pub(super) fn close(&mut self, subscription: u32) {
+        if let Some(feeds) = &mut self.feeds {
+            feeds.open.remove(&subscription);
         }
     }
 
     /// Waits for a batch; for ever if there is no subscription. Cancel-safe.
     pub(super) async fn next(&mut self) -> Dispatched {
-        match &mut self.0 {
-            State::Never(_) => pending().await,
-            State::Since(dispatcher) => dispatcher.next().await,
+        if let Some(feeds) = &mut self.feeds
+            && let Some(dispatched) = feeds.dispatched.recv().await
+        {
+            return dispatched;
         }
+        pending().await
     }
 }
 
-/// Creates the session's end and the task.
-fn dispatcher(queues: usize) -> (DispatcherEnd, DispatcherTask) {
-    let (change, changes) = mpsc::channel(CHANGES_MAX);
-    let (places, dispatched) = mpsc::channel(queues + DISPATCHED_MAX);
-    let turns = std::iter::repeat_with(|| Semaphore::new(1)).take(queues).collect();
-    let task =
-        DispatcherTask { changes, places, open: HashMap::new(), turns, waiting: FuturesUnordered::new() };
-    (DispatcherEnd { changes: change, dispatched, in_order: HashMap::new() }, task)
-}
+impl Feeds {
+    fn new(queues: usize) -> (Self, DispatcherTask) {
+        let (to_task, new) = mpsc::channel(NEW_MAX);
+        let (places, dispatched) = mpsc::channel(queues + DISPATCHED_MAX);
+        let turns = std::iter::repeat_with(|| Semaphore::new(1)).take(queues).collect();
+        let feeds =
+            Self { to_task, places, dispatched, open: HashMap::new(), turns, in_order: HashMap::new() };
+        (feeds, DispatcherTask(new))
+    }
 
-impl DispatcherEnd {
-    async fn open(&self, subscription: u32, queue: usize, subscribers: Subscribers, prefetch: Prefetch) {
+    async fn open(&mut self, subscription: u32, queue: usize, subscribers: Subscribers, prefetch: Prefetch) {
+        let closed = CancellationToken::new();
+        self.open.insert(subscription, closed.clone().drop_guard());
+        let places = self.places.clone();
+        let turns = Arc::clone(&self.turns);
+        let feed = async move {
+            let _joined: SubscriberGuard = subscribers.join();
+            let window = PrefetchWindow::new(prefetch);
+            let bring_one = || async {
+                window.room().await;
+                let _turn = turns.get(queue)?.acquire().await.ok()?;
+                let place = places.reserve().await.ok()?;
+                let (delivery, batch) = subscribers.lease().await.ok()?;
+                place.send((subscription, delivery.prefetched(window.take(&batch)), batch));
+                Some(())
+            };
+            while closed.run_until_cancelled(bring_one()).await.flatten().is_some() {}
+        };
         // The task is gone only if the session is.
-        drop(
-            self.changes.send(SubscriptionChange::Open { subscription, queue, subscribers, prefetch }).await,
-        );
-    }
-
-    async fn close(&self, subscription: u32) {
-        drop(self.changes.send(SubscriptionChange::Close { subscription }).await);
-    }
-
-    async fn next(&mut self) -> Dispatched {
-        match self.dispatched.recv().await {
-            Some(dispatched) => dispatched,
-            // The task is gone only if the session is.
-            None => pending().await,
-        }
+        drop(self.to_task.send(Box::pin(feed)).await);
     }
 }
 
 impl DispatcherTask {
-    /// Runs until the session drops its end.
+    /// Runs until the session drops its dispatcher.
     pub(super) async fn run(mut self) {
-        loop {
-            tokio::select! {
-                change = self.changes.recv() => match change {
-                    Some(SubscriptionChange::Open { subscription, queue, subscribers, prefetch }) => {
-                        let _guard = subscribers.join();
-                        let window = PrefetchWindow::new(prefetch);
-                        let closed = CancellationToken::new();
-                        self.open.insert(subscription, Open { queue, subscribers, window, closed, _guard });
-                        self.wait_for(subscription);
-                    }
-                    Some(SubscriptionChange::Close { subscription }) => {
-                        if let Some(open) = self.open.remove(&subscription) {
-                            open.closed.cancel();
-                        }
-                    }
-                    None => return,
-                },
-                // This pattern must match every result. Otherwise a closed subscription would disable the
-                // branch, and `select!` would not poll the other subscriptions. One of them may have its turn
-                // at a queue, and would keep all subscribers of the queue waiting.
-                dispatched = self.waiting.next(), if !self.waiting.is_empty() => {
-                    if let Some(Some(subscription)) = dispatched {
-                        self.wait_for(subscription);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Waits for the next batch of a subscription, unless the subscription is closed.
-    fn wait_for(&self, subscription: u32) {
-        let Some(Open { queue, subscribers, window, closed, .. }) = self.open.get(&subscription) else {
-            return;
-        };
-        let (subscribers, window, places) = (subscribers.clone(), window.clone(), self.places.clone());
-        let (queue, turns, closed) = (*queue, Arc::clone(&self.turns), closed.clone());
-        self.waiting.push(Box::pin(async move {
-            let bring = async {
-                window.room().await;
-                let _turn = turns.get(queue)?.acquire().await.ok()?;
-                let place = places.reserve_owned().await.ok()?;
-                let (delivery, batch) = subscribers.lease().await.ok()?;
-                place.send((subscription, delivery.prefetched(window.take(&batch)), batch));
-                Some(subscription)
-            };
-            closed.run_until_cancelled(bring).await.flatten()
-        }));
+        stream::poll_fn(|cx| self.0.poll_recv(cx)).for_each_concurrent(None, |feed| feed).await;
     }
 }
 
@@ -267,14 +204,14 @@ mod tests {
     async fn subscriptions_of_a_quiet_queue_leave_room_for_the_others() {
         let rig = Rig::new();
         let (quiet, busy) = (rig.subscribers(0), rig.subscribers(1));
-        let (mut dispatcher, task) = dispatcher(2);
+        let (mut dispatcher, task) = Feeds::new(2);
         let bring = async {
             for subscription in 0..40 {
                 dispatcher.open(subscription, 0, quiet.clone(), Prefetch::Count(1)).await;
             }
             dispatcher.open(40, 1, busy, Prefetch::Count(1)).await;
             rig.commit(1).await;
-            dispatcher.next().await.0
+            dispatcher.dispatched.recv().await.unwrap().0
         };
         let dispatched = async {
             tokio::select! {
@@ -292,8 +229,8 @@ mod tests {
         let rig = Rig::new();
         let busy = rig.subscribers(1);
         rig.commit(BATCHES).await;
-        let (silent, silently) = dispatcher(1);
-        let (mut reader, reading) = dispatcher(1);
+        let (mut silent, silently) = Feeds::new(1);
+        let (mut reader, reading) = Feeds::new(1);
         let test = async {
             for subscription in 0..64 {
                 silent.open(subscription, 0, busy.clone(), Prefetch::Count(16)).await;
@@ -301,7 +238,7 @@ mod tests {
             reader.open(0, 0, busy.clone(), Prefetch::Count(BATCHES)).await;
             let mut read = Vec::new();
             while read.len() < BATCHES - 1 - DISPATCHED_MAX {
-                read.push(reader.next().await);
+                read.push(reader.dispatched.recv().await.unwrap());
             }
         };
         let read = async {

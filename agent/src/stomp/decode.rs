@@ -8,8 +8,7 @@
 use forwarder::stomp::{NoNul, Version, body_end, read_length, without_cr};
 
 use super::SessionLimits;
-use super::frame::{Command, Frame, HeaderSpan};
-use super::refusal::quoted;
+use super::frame::{Command, Frame, HeaderSpan, quoted};
 
 /// The first byte of every TLS client: a record of the handshake. The second byte may come late.
 const TLS_HANDSHAKE: &[u8] = b"\x16";

@@ -19,39 +19,27 @@ pub(crate) fn frame(
     out.extend_from_slice(b"\0\n");
 }
 
-/// Appends a RECEIPT: the frame with this `receipt` header is done (STOMP 1.2, "RECEIPT").
-pub(crate) fn receipt(version: Version, id: &[u8], out: &mut Vec<u8>) {
-    frame(version, "RECEIPT", &[("receipt-id", id)], b"", out);
-}
-
-/// Appends the RECEIPT of a frame with lines, of which `refused` were refused.
-pub(super) fn lines_receipt(version: Version, id: &[u8], refused: u64, out: &mut Vec<u8>) {
-    receipt_with_refused(version, &[("receipt-id", id)], refused, out);
-}
-
-/// Appends a RECEIPT that promises nothing yet: the frame is part of an open transaction.
-pub(super) fn buffered_receipt(version: Version, id: &[u8], refused: u64, out: &mut Vec<u8>) {
-    let headers: [(&str, &[u8]); 2] = [("receipt-id", id), ("packetboat-receipt", b"buffered")];
-    receipt_with_refused(version, &headers, refused, out);
-}
-
-fn receipt_with_refused(version: Version, headers: &[(&str, &[u8])], refused: u64, out: &mut Vec<u8>) {
-    if refused == 0 {
-        return frame(version, "RECEIPT", headers, b"", out);
+/// Appends a RECEIPT: the frame with this `receipt` header is done (STOMP 1.2, "RECEIPT"). It has one more `header` if
+/// there is one, and tells how many lines of the frame were `refused`.
+pub(super) fn receipt(
+    version: Version,
+    id: &[u8],
+    header: Option<(&str, &[u8])>,
+    refused: u64,
+    out: &mut Vec<u8>,
+) {
+    // A producer may ask for one with each line, so the usual RECEIPT allocates nothing.
+    if header.is_none() && refused == 0 {
+        return frame(version, "RECEIPT", &[("receipt-id", id)], b"", out);
     }
-    let refused = refused.to_string();
-    let headers = [headers, &[(REFUSED_LINES, refused.as_bytes())]].concat();
+    let count = refused.to_string();
+    let count = (refused > 0).then_some((REFUSED_LINES, count.as_bytes()));
+    let headers: Vec<_> = [Some(("receipt-id", id)), header, count].into_iter().flatten().collect();
     frame(version, "RECEIPT", &headers, b"", out);
 }
 
-/// Appends a RECEIPT that tells a node why its batch was refused. The session goes on.
-pub(super) fn refused_receipt(version: Version, id: &[u8], reason: &str, out: &mut Vec<u8>) {
-    let reason = one_line(reason);
-    frame(version, "RECEIPT", &[("receipt-id", id), ("packetboat-refused", reason.as_bytes())], b"", out);
-}
-
 /// Replaces control characters by blanks, because `text` may quote the client.
-fn one_line(text: &str) -> String {
+pub(super) fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
@@ -86,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_receipt_ends_with_nul_and_lf() {
-        check(|out| receipt(Version::V1_2, b"m-1", out), "RECEIPT\nreceipt-id:m-1\n\n\0\n");
+        check(|out| receipt(Version::V1_2, b"m-1", None, 0, out), "RECEIPT\nreceipt-id:m-1\n\n\0\n");
     }
 
     /// STOMP 1.2, "Value Encoding": "All frames except the CONNECT and CONNECTED frames".

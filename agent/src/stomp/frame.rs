@@ -91,3 +91,11 @@ impl<'a> Frame<'a> {
         self.headers.iter().map(move |header| (plain(header.name), plain(header.value)))
     }
 }
+
+/// The beginning of client data, short enough for a message and without a secret.
+pub(super) fn quoted(bytes: &[u8]) -> String {
+    const QUOTED_BYTES_MAX: usize = 60;
+    let mut quoted = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
+    crate::line::hide_secret(&mut quoted);
+    String::from_utf8_lossy(&quoted).into_owned()
+}

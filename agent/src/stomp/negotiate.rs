@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use forwarder::stomp::{Version, agreed_interval, read_intervals};
 
-use super::frame::Frame;
-use super::refusal::{Refusal, quoted};
+use super::Settings;
+use super::frame::{Frame, quoted};
+use super::refusal::Refusal;
 
 /// The longest interval between two heart-beats of each side. `None`: the side sends none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,12 +27,15 @@ pub(crate) fn version(connect: &Frame<'_>) -> Result<Version, Refusal> {
     Version::ALL.into_iter().rev().find(accepts).ok_or_else(|| Refusal::Version(quoted(&asked)))
 }
 
-/// The heart-beats of both sides (STOMP 1.2, "Heart-beating").
-pub(crate) fn beats(connect: &Frame<'_>, offered: Duration, wished: Duration) -> Result<Beats, Refusal> {
-    let Some(header) = connect.header("heart-beat") else {
+/// The heart-beats of both sides (STOMP 1.2, "Heart-beating"). STOMP 1.0 has none.
+pub(crate) fn beats(connect: &Frame<'_>, version: Version, settings: &Settings) -> Result<Beats, Refusal> {
+    let Some(header) = connect.header("heart-beat").filter(|_| version > Version::V1_0) else {
         return Ok(Beats { ours: None, clients: None });
     };
     let intervals = std::str::from_utf8(&header).ok().and_then(read_intervals);
     let (can_send, wants) = intervals.ok_or_else(|| Refusal::HeartBeat(quoted(&header)))?;
-    Ok(Beats { ours: agreed_interval(offered, wants), clients: agreed_interval(can_send, wished) })
+    Ok(Beats {
+        ours: agreed_interval(settings.beats_offered, wants),
+        clients: agreed_interval(can_send, settings.beats_wished),
+    })
 }

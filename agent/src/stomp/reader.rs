@@ -14,8 +14,10 @@ use crate::tls::{Socket, TlsStream, closed};
 /// The reading half of a connection.
 pub(super) trait Reader: AsyncRead + Unpin + Sync {
     /// Waits until the client has closed its side or the connection broke, even if data is
-    /// still unread. Cancel-safe.
-    fn left(&self) -> impl Future<Output = ()> + Send;
+    /// still unread. A stream without a socket cannot tell. Cancel-safe.
+    fn left(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }
 
 impl Reader for OwnedReadHalf {
@@ -54,22 +56,10 @@ impl Reader for TlsReader {
 }
 
 #[cfg(test)]
-impl Reader for tokio::io::Chain<&[u8], tokio::io::Repeat> {
-    async fn left(&self) {
-        std::future::pending().await
-    }
-}
+impl Reader for tokio::io::Chain<&[u8], tokio::io::Repeat> {}
 
 #[cfg(test)]
-impl Reader for ReadHalf<tokio::io::DuplexStream> {
-    async fn left(&self) {
-        std::future::pending().await
-    }
-}
+impl Reader for ReadHalf<tokio::io::DuplexStream> {}
 
 #[cfg(test)]
-impl Reader for &[u8] {
-    async fn left(&self) {
-        std::future::pending().await
-    }
-}
+impl Reader for &[u8] {}

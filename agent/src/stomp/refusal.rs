@@ -1,6 +1,7 @@
 //! The reasons why a client gets an ERROR. Each text says what is wrong and how to fix it. An ERROR ends the
 //! session (STOMP 1.2, "ERROR").
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use forwarder::Rounded;
@@ -9,6 +10,7 @@ use forwarder::stomp::DRAINED;
 use crate::users::{Denied, OtherNode};
 
 use super::decode::DecodeError;
+use super::frame::Frame;
 
 /// Why a session ends with an ERROR.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -130,12 +132,9 @@ pub(crate) enum Refusal {
     Drained,
 }
 
-/// The beginning of client data, short enough for a message and without a secret.
-pub(super) fn quoted(bytes: &[u8]) -> String {
-    const QUOTED_BYTES_MAX: usize = 60;
-    let mut quoted = bytes[..bytes.len().min(QUOTED_BYTES_MAX)].to_vec();
-    crate::line::hide_secret(&mut quoted);
-    String::from_utf8_lossy(&quoted).into_owned()
+/// The value of a `header` that `frame` must have.
+pub(super) fn required<'a>(frame: &Frame<'a>, header: &'static str) -> Result<Cow<'a, [u8]>, Refusal> {
+    frame.header(header).ok_or_else(|| Refusal::HeaderMissing { command: frame.command.as_str(), header })
 }
 
 /// The reason that a node gives for refusing a batch, cut at 1000 bytes.

@@ -5,12 +5,10 @@
 //! RECEIPTs that may leave once the lines are on disk. It keeps replies that need not wait for the disk
 //! apart. The caller brings batches for subscribers, and the session makes MESSAGEs from them.
 
-mod subscriber;
-
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::remote_write::{is_request, to_lines};
+use forwarder::remote_write::{LeftOut, is_request, to_lines};
 use forwarder::stomp::Version;
 use forwarder::wire::{self, Decoded, Knows, NewsFeed};
 use tokio::time::Instant;
@@ -20,26 +18,14 @@ use crate::line::Checked;
 use crate::spool::Delivery;
 use crate::users::{Credentials, OtherNode, Peers, Rights, TrustedPeer};
 
-pub(super) use subscriber::Outgoing;
-
-use super::Settings;
-use super::encode;
-use super::frame::{Command, Frame};
+use super::dispatcher::Dispatched;
+use super::frame::{Command, Frame, quoted};
 use super::negotiate::{self, Beats};
-use super::node_batch;
-use super::refusal::{Refusal, quoted};
-use super::subscriptions::{Subscription, Subscriptions};
+use super::refusal::{Refusal, reason, required};
+use super::subscriptions::{AckMode, Subscription, Subscriptions};
 use super::transaction::{BufferedAck, Transactions};
+use super::{Settings, encode, message, node_batch};
 use crate::clients::budget::Share;
-
-/// The result of a CONNECT.
-#[derive(Debug)]
-struct Negotiated {
-    version: Version,
-    beats: Beats,
-    /// The header `packetboat-node`.
-    node: Option<Vec<u8>>,
-}
 
 /// One session, from CONNECT to its last frame.
 #[derive(Debug)]
@@ -48,7 +34,7 @@ pub(super) struct Session {
     number: u64,
     connected: bool,
     /// The result of the CONNECT, until the client is admitted.
-    negotiated: Option<Negotiated>,
+    negotiated: Option<(Version, Beats)>,
     rights: Rights,
     version: Version,
     transactions: Transactions,
@@ -84,6 +70,8 @@ pub(super) struct Gathered {
     pub(super) receipts: Receipts,
 }
 
+/// The header of a RECEIPT that promises nothing yet, because its frame is part of an open transaction.
+const BUFFERED: (&str, &[u8]) = ("packetboat-receipt", b"buffered");
 /// Bytes of memory for lines that an idle session keeps.
 const ROOM_KEPT: usize = 4096;
 
@@ -143,6 +131,17 @@ pub(super) enum Action {
         /// `None`: the client asked for it.
         why: Option<Refusal>,
     },
+}
+
+/// The caller's next step for a batch that came for a subscription.
+#[derive(Debug)]
+pub(super) enum Outgoing {
+    /// Write this frame. If no acknowledgement is needed, confirm `done` once the frame is written.
+    Message { frame: Vec<u8>, done: Option<Delivery>, left_out: LeftOut },
+    /// The batch is damaged. Set it aside with this reason.
+    Damaged(Delivery, String),
+    /// The subscription was closed meanwhile.
+    Nobody,
 }
 
 impl Gathered {
@@ -240,15 +239,15 @@ impl Session {
             Command::Begin => self.begin(frame, context),
             Command::Commit => self.commit(frame, context),
             Command::Abort => self.abort(frame),
-            Command::Disconnect => Ok(Action::Close { last: self.receipt(frame), why: None }),
+            Command::Disconnect => Ok(Action::Close { last: self.receipts(frame, 0).frames, why: None }),
             Command::Subscribe => self.subscribe(frame),
             Command::Unsubscribe => self.unsubscribe(frame),
             Command::Ack | Command::Nack => self.answer(frame),
         };
         action.unwrap_or_else(|refusal| match (refusal, frame.header("receipt")) {
             // The node sets this batch aside, and its other batches go on.
-            (Refusal::Batch(reason), Some(id)) if self.knows.refused_receipt => {
-                encode::refused_receipt(self.version, &id, &reason, &mut self.replies);
+            (Refusal::Batch(reason), Some(_)) if self.knows.refused_receipt => {
+                self.reply(frame, Some(("packetboat-refused", encode::one_line(&reason).as_bytes())), 0);
                 Action::GoOn
             }
             (refusal, receipt) => self.refuse(refusal, receipt.as_deref()),
@@ -280,29 +279,25 @@ impl Session {
             return Err(Refusal::Drained);
         }
         let version = negotiate::version(frame)?;
-        let beats = match version {
-            Version::V1_0 => Beats { ours: None, clients: None },
-            Version::V1_1 | Version::V1_2 => {
-                negotiate::beats(frame, self.settings.beats_offered, self.settings.beats_wished)?
-            }
-        };
+        let beats = negotiate::beats(frame, version, &self.settings)?;
         let header = |name| frame.header(name).map(|value| value.into_owned());
-        let node = header("packetboat-node");
+        self.node = header("packetboat-node");
         self.knows = Knows::read(&header(wire::KNOWS).unwrap_or_default());
-        self.negotiated = Some(Negotiated { version, beats, node });
+        self.negotiated = Some((version, beats));
         Ok(Action::Admit(Credentials { login: header("login"), passcode: header("passcode") }))
     }
 
     /// Opens the session of a client that was admitted with these rights.
     pub(super) fn admitted(&mut self, rights: Rights) -> Action {
-        let Some(Negotiated { version, beats, node }) = self.negotiated.take() else { return Action::GoOn };
-        (self.version, self.node, self.connected) = (version, node, true);
+        let Some((version, beats)) = self.negotiated.take() else { return Action::GoOn };
+        self.version = version;
+        self.connected = true;
         if let Err(other) = self.identify(rights) {
             return self.refuse(other.into(), None);
         }
-        let (offered, wished) = (self.settings.beats_offered, self.settings.beats_wished);
+        let Settings { beats_offered, beats_wished, .. } = *self.settings;
         let session = format!("packetboat-{}", self.number);
-        let heart_beat = format!("{},{}", offered.as_millis(), wished.as_millis());
+        let heart_beat = format!("{},{}", beats_offered.as_millis(), beats_wished.as_millis());
         let mut headers: Vec<(&str, &[u8])> = vec![
             ("version", version.as_str().as_bytes()),
             ("session", session.as_bytes()),
@@ -413,9 +408,7 @@ impl Session {
     /// Checks and gathers the lines that a producer has sent in `frame`.
     fn gather(&mut self, lines: &[u8], queue: usize, frame: &Frame<'_>, context: FrameContext<'_>) -> Action {
         let refused = check(lines, self.rule(), context, &self.rights, &mut self.gathered.checked[queue]);
-        if let Some(id) = frame.header("receipt") {
-            self.gathered.receipts.add(self.version, &id, refused);
-        }
+        self.gathered.receipts.add(self.version, frame, refused);
         Action::GoOn
     }
 
@@ -431,12 +424,10 @@ impl Session {
         frame: &Frame<'_>,
         context: FrameContext<'_>,
     ) -> Result<Action, Refusal> {
-        let (rule, rights) = (self.rule(), &self.rights);
-        let check = |checked: &mut Checked| check(frame.body, rule, context, rights, checked);
+        let rule = self.rule();
+        let check = |checked: &mut Checked| check(frame.body, rule, context, &self.rights, checked);
         let refused = self.transactions.add(name, queue, frame.body.len(), check)?;
-        if let Some(id) = frame.header("receipt") {
-            encode::buffered_receipt(self.version, &id, refused, &mut self.replies);
-        }
+        self.reply(frame, Some(BUFFERED), refused);
         Ok(Action::GoOn)
     }
 
@@ -464,11 +455,7 @@ impl Session {
         if decoded.other_mesh.is_some() {
             return Ok(Some(self.gather(&decoded.lines, queue, frame, context)));
         }
-        let mut receipts = Receipts::default();
-        if let Some(id) = frame.header("receipt") {
-            receipts.add(self.version, &id, 0);
-        }
-        Ok(Some(Action::Pass { queue, peer, decoded, receipts }))
+        Ok(Some(Action::Pass { queue, peer, decoded, receipts: self.receipts(frame, 0) }))
     }
 
     /// Refuses a batch if the node may not send any of its lines. Then the node's user lacks a right, and the
@@ -486,7 +473,7 @@ impl Session {
     /// The number of the queue that a frame names.
     fn queue(&self, frame: &Frame<'_>) -> Result<usize, Refusal> {
         let known = &self.settings.destinations;
-        let asked = frame.header("destination").ok_or_else(|| missing(frame, "destination"))?;
+        let asked = required(frame, "destination")?;
         if let Some(queue) = known.iter().position(|destination| destination.as_bytes() == &*asked) {
             return Ok(queue);
         }
@@ -502,15 +489,14 @@ impl Session {
     }
 
     fn begin(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
-        let name = frame.header("transaction").ok_or_else(|| missing(frame, "transaction"))?;
+        let name = required(frame, "transaction")?;
         self.transactions.begin(&name, context.now)?;
-        let receipt = self.receipt(frame);
-        self.replies.extend(receipt);
+        self.reply(frame, None, 0);
         Ok(Action::GoOn)
     }
 
     fn commit(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
-        let name = frame.header("transaction").ok_or_else(|| missing(frame, "transaction"))?;
+        let name = required(frame, "transaction")?;
         let ended = self.transactions.end(&name)?;
         if self.settings.is_draining && ended.checked.iter().any(|checked| !checked.is_empty()) {
             return Err(Refusal::Drained);
@@ -519,10 +505,7 @@ impl Session {
         if sent.any(|(checked, &full)| full && !checked.is_empty()) {
             return Err(Refusal::SpoolFull);
         }
-        let mut receipts = Receipts::default();
-        if let Some(id) = frame.header("receipt") {
-            receipts.add(self.version, &id, ended.checked.iter().map(Checked::refused_count).sum());
-        }
+        let receipts = self.receipts(frame, ended.checked.iter().map(Checked::refused_count).sum());
         let mut acked = Vec::new();
         for BufferedAck { named, is_ack } in ended.answers {
             let deliveries = self.subscriptions.take(&named);
@@ -537,20 +520,108 @@ impl Session {
     }
 
     fn abort(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
-        let name = frame.header("transaction").ok_or_else(|| missing(frame, "transaction"))?;
+        let name = required(frame, "transaction")?;
         self.transactions.end(&name)?;
-        let receipt = self.receipt(frame);
-        self.replies.extend(receipt);
+        self.reply(frame, None, 0);
         Ok(Action::GoOn)
     }
 
-    /// The RECEIPT for `frame`, if it asks for one.
-    fn receipt(&self, frame: &Frame<'_>) -> Vec<u8> {
-        let mut out = Vec::new();
+    /// Answers `frame` at once, if it asks for a RECEIPT. `refused` counts its refused lines.
+    fn reply(&mut self, frame: &Frame<'_>, header: Option<(&str, &[u8])>, refused: u64) {
         if let Some(id) = frame.header("receipt") {
-            encode::receipt(self.version, &id, &mut out);
+            encode::receipt(self.version, &id, header, refused, &mut self.replies);
         }
-        out
+    }
+
+    /// The RECEIPT for `frame`, if it asks for one.
+    fn receipts(&self, frame: &Frame<'_>, refused: u64) -> Receipts {
+        let mut receipts = Receipts::default();
+        receipts.add(self.version, frame, refused);
+        receipts
+    }
+}
+
+/// Serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
+impl Session {
+    /// The name that the client has given itself as a node.
+    pub(super) fn node(&self) -> Option<&[u8]> {
+        self.node.as_deref()
+    }
+
+    fn subscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+        let queue = self.queue(frame)?;
+        let destination = &self.settings.destinations[queue];
+        if !self.rights.may_subscribe(destination) {
+            return Err(self.not_allowed("SUBSCRIBE to", destination));
+        }
+        if !self.settings.serves {
+            return Err(Refusal::NotServed(destination.clone()));
+        }
+        if !self.subscriber_place.resize(1) {
+            return Err(Refusal::Subscribers);
+        }
+        let subscription =
+            self.subscriptions.subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
+        self.reply(frame, None, 0);
+        Ok(Action::Subscribe(subscription))
+    }
+
+    fn unsubscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+        let (number, given_back) = self.subscriptions.unsubscribe(frame)?;
+        drop(given_back);
+        if !self.subscriptions.any_open() {
+            self.subscriber_place.resize(0);
+        }
+        self.reply(frame, None, 0);
+        Ok(Action::Unsubscribe(number))
+    }
+
+    /// Processes ACK and NACK.
+    fn answer(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+        let named = self.subscriptions.named(frame, self.version)?;
+        let is_ack = frame.command == Command::Ack;
+        if let Some(name) = frame.header("transaction") {
+            self.transactions.answer(&name, BufferedAck { named, is_ack })?;
+            self.reply(frame, Some(BUFFERED), 0);
+            return Ok(Action::GoOn);
+        }
+        let deliveries = self.subscriptions.take(&named);
+        if is_ack {
+            return Ok(Action::Acked { deliveries, receipts: self.receipts(frame, 0) });
+        }
+        self.reply(frame, None, 0);
+        // A node says why it can never take a batch.
+        if let Some(said) = frame.header("packetboat-reason").filter(|_| self.is_node) {
+            return Ok(Action::SetAside { deliveries, reason: reason(&said) });
+        }
+        deliveries.into_iter().for_each(Delivery::refused);
+        Ok(Action::GoOn)
+    }
+
+    /// Makes a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
+    pub(super) fn deliver(&mut self, dispatched: Dispatched) -> Outgoing {
+        let (subscription, mut delivery, batch) = dispatched;
+        let Some(open) = self.subscriptions.get(subscription).cloned() else { return Outgoing::Nobody };
+        let mut encoded = match message::encode(batch, &open, self.knows, &self.settings) {
+            Ok(encoded) => encoded,
+            Err(error) => return Outgoing::Damaged(delivery, error.to_string()),
+        };
+        let redelivered = delivery.is_redelivered();
+        if open.takes_frames {
+            encoded.headers.extend(self.news.take().headers());
+        } else {
+            // If a subscriber does not acknowledge this batch, the batch rests. For a node it does not rest,
+            // because a broken connection is not the fault of the batch.
+            delivery.delivered();
+        }
+        let (number, done) = match open.ack {
+            AckMode::Auto => (self.subscriptions.next_message(), Some(delivery)),
+            AckMode::Client | AckMode::ClientIndividual => {
+                (self.subscriptions.send(subscription, delivery), None)
+            }
+        };
+        let frame = message::frame(self.version, &open, number, redelivered, &encoded);
+        Outgoing::Message { frame, done, left_out: encoded.left_out }
     }
 }
 
@@ -564,17 +635,14 @@ impl Receipts {
         }
     }
 
-    /// Adds the RECEIPT of a frame. `id` is its `receipt` header, and `refused` counts its refused lines.
-    fn add(&mut self, version: Version, id: &[u8], refused: u64) {
+    /// Adds the RECEIPT of `frame`, if it asks for one. `refused` counts its refused lines.
+    fn add(&mut self, version: Version, frame: &Frame<'_>, refused: u64) {
+        let Some(id) = frame.header("receipt") else { return };
         if self.frames.is_empty() {
             self.first = Some(id.to_vec());
         }
-        encode::lines_receipt(version, id, refused, &mut self.frames);
+        encode::receipt(version, &id, None, refused, &mut self.frames);
     }
-}
-
-fn missing(frame: &Frame<'_>, header: &'static str) -> Refusal {
-    Refusal::HeaderMissing { command: frame.command.as_str(), header }
 }
 
 /// A function that checks lines.
@@ -582,7 +650,8 @@ type Rule = fn(&[u8], i64, &mut Checked);
 
 /// Checks the lines of a body, and their names against the sender's rights. Returns how many are refused.
 fn check(body: &[u8], rule: Rule, context: FrameContext<'_>, rights: &Rights, checked: &mut Checked) -> u64 {
-    let (refused, passed) = (checked.refused_count(), checked.count());
+    let refused = checked.refused_count();
+    let passed = checked.count();
     rule(body, context.now_seconds, checked);
     rights.refuse_names(checked, passed);
     checked.refused_count() - refused

@@ -6,12 +6,13 @@
 //! `ack`. Clients of every version return these plain characters unchanged.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 
 use forwarder::stomp::Version;
 use forwarder::{Lane, wire};
 
-use super::frame::{Command, Frame};
-use super::refusal::{Refusal, quoted};
+use super::frame::{Command, Frame, quoted};
+use super::refusal::{Refusal, required};
 use crate::spool::Prefetch;
 
 /// The most subscriptions that a session may have open.
@@ -143,8 +144,7 @@ impl<L> Subscriptions<L> {
             });
         };
         let closed = self.open.remove(index).number;
-        let numbers: Named = self.of(closed, u64::MAX);
-        Ok((closed, self.take(&numbers)))
+        Ok((closed, self.take(&self.of(closed, ..))))
     }
 
     /// Assigns a number to the next message of a subscription, and keeps `delivery` until it is acknowledged.
@@ -168,8 +168,7 @@ impl<L> Subscriptions<L> {
         if frame.command == Command::Nack && version == Version::V1_0 {
             return Err(Refusal::NackVersion);
         }
-        let header = if version == Version::V1_2 { "id" } else { "message-id" };
-        let id = frame.header(header).ok_or(Refusal::HeaderMissing { command, header })?;
+        let id = required(frame, if version == Version::V1_2 { "id" } else { "message-id" })?;
         let unknown = || Refusal::MessageUnknown { command, id: quoted(&id) };
         let (subscription, message) = numbers(&id).ok_or_else(unknown)?;
         if subscription >= self.next_subscription || message >= self.next_message {
@@ -177,25 +176,15 @@ impl<L> Subscriptions<L> {
         }
         // STOMP 1.1, "ACK": the `subscription` header must match. In 1.0 some clients send `undefined`.
         if version == Version::V1_1 {
-            let header = "subscription";
-            let named = frame.header(header).ok_or(Refusal::HeaderMissing { command, header })?;
+            let named = required(frame, "subscription")?;
             if self.get(subscription).is_some_and(|open| open.id.as_deref() != Some(&*named)) {
                 return Err(unknown());
             }
         }
-        let Some(open) = self.get(subscription) else { return Ok(Named::new()) };
-        Ok(match open.ack {
-            AckMode::Auto => Named::new(),
-            AckMode::Client => self.of(subscription, message),
-            AckMode::ClientIndividual => {
-                let is_its = |(owner, _): &(u32, L)| *owner == subscription;
-                self.unacked
-                    .get(&message)
-                    .filter(|unacked| is_its(unacked))
-                    .map(|_| message)
-                    .into_iter()
-                    .collect()
-            }
+        Ok(match self.get(subscription).map(|open| open.ack) {
+            None | Some(AckMode::Auto) => Named::new(),
+            Some(AckMode::Client) => self.of(subscription, ..=message),
+            Some(AckMode::ClientIndividual) => self.of(subscription, message..=message),
         })
     }
 
@@ -204,10 +193,10 @@ impl<L> Subscriptions<L> {
         named.iter().filter_map(|number| self.unacked.remove(number)).map(|(_, delivery)| delivery).collect()
     }
 
-    /// The unacknowledged messages of a subscription, up to message `last`.
-    fn of(&self, subscription: u32, last: u64) -> Named {
-        let up_to = self.unacked.range(..=last);
-        up_to.filter(|(_, (owner, _))| *owner == subscription).map(|(&number, _)| number).collect()
+    /// The unacknowledged messages of a subscription that have these `numbers`.
+    fn of(&self, subscription: u32, numbers: impl RangeBounds<u64>) -> Named {
+        let unacked = self.unacked.range(numbers);
+        unacked.filter(|(_, (owner, _))| *owner == subscription).map(|(&number, _)| number).collect()
     }
 }
 
@@ -240,11 +229,10 @@ fn ack_mode(frame: &Frame<'_>) -> Result<AckMode, Refusal> {
 /// How many unacknowledged batches a SUBSCRIBE asks for. RabbitMQ's header counts before ActiveMQ's. Zero and negative
 /// numbers mean "no limit", as in RabbitMQ. The client then gets the maximum.
 fn prefetch(frame: &Frame<'_>) -> Result<usize, Refusal> {
-    let asked = ["prefetch-count", "activemq.prefetchSize"].into_iter().find_map(|name| {
-        let value = frame.header(name)?;
-        Some((name, value))
-    });
-    let Some((name, value)) = asked else { return Ok(PREFETCH) };
+    let asked = |name| Some((name, frame.header(name)?));
+    let Some((name, value)) = asked("prefetch-count").or_else(|| asked("activemq.prefetchSize")) else {
+        return Ok(PREFETCH);
+    };
     let number = std::str::from_utf8(&value).ok().and_then(|text| text.trim().parse::<i64>().ok());
     match number {
         Some(..=0) => Ok(PREFETCH_MAX),

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 use crate::line::Checked;
 
 use super::SessionLimits;
-use super::refusal::{Refusal, quoted};
+use super::frame::quoted;
+use super::refusal::Refusal;
 use super::subscriptions::Named;
 use crate::clients::budget::Share;
 
@@ -70,8 +71,9 @@ impl Transactions {
     /// When the oldest transaction will have been open for too long, and the refusal for that.
     pub(super) fn next_due(&self) -> Option<(Instant, Refusal)> {
         let oldest = self.open.iter().min_by_key(|open| open.begun)?;
-        let (name, seconds) = (quoted(&oldest.name), self.time_max.as_secs());
-        Some((oldest.begun + self.time_max, Refusal::TransactionTime { name, seconds }))
+        let refusal =
+            Refusal::TransactionTime { name: quoted(&oldest.name), seconds: self.time_max.as_secs() };
+        Some((oldest.begun + self.time_max, refusal))
     }
 
     /// The time in which the client was not read does not count.

@@ -310,7 +310,7 @@ impl<R: Reader> SessionReader<R> {
                 Ok(())
             }
             Action::Unsubscribe(subscription) => {
-                self.dispatcher.close(subscription).await;
+                self.dispatcher.close(subscription);
                 Ok(())
             }
             Action::Acked { deliveries, receipts } => self.acked(deliveries, receipts, commands).await,

@@ -4,7 +4,6 @@
 //! is dialled. [`drain`] runs a consumer. It opens the pool to Graphite first, and subscribes once the pool is connected.
 //! The subscription then outlives the pool, because some brokers drop a message that came back too often.
 
-use std::fmt::Display;
 use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
@@ -12,11 +11,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::fault::{Fault, LinkFault};
+use crate::fault::Fault;
 use crate::pump::{Blame, End, LinkWatch, Retry, pump};
 use crate::sink::{Sink, SinkEnd};
 use crate::source::{Source, SourceEnd};
-use crate::stomp::refusal;
 
 /// How long the driver of a dropped source may take to send the last confirmations. The driver has a shorter
 /// limit of its own. This one is for a driver that hangs.
@@ -51,23 +49,6 @@ pub trait Connect: Send {
     }
 }
 
-impl Fault for SourceEnd {
-    fn fault(&self) -> LinkFault {
-        let Self::Lost(text) = self else { return LinkFault::default() };
-        LinkFault { is_of_source: true, ..refusal::cause(text).unwrap_or_default().into() }
-    }
-}
-
-impl Fault for End {
-    fn fault(&self) -> LinkFault {
-        match self {
-            Self::Stopped => LinkFault::default(),
-            Self::Source(end) => end.fault(),
-            Self::Sink(end) => end.fault(),
-        }
-    }
-}
-
 /// A connector with its retry delays.
 struct Redial<C> {
     connect: C,
@@ -77,8 +58,7 @@ struct Redial<C> {
 
 impl<C: Connect> Redial<C> {
     fn new(connect: C, retry: Retry) -> Self {
-        let failed = false;
-        Self { connect, retry, failed }
+        Self { connect, retry, failed: false }
     }
 
     /// Connects again and again until it succeeds. After a failure it first waits for the next retry
@@ -154,7 +134,7 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
 /// Graphite pool or a store. Opens both again whenever they end, until `stop` is cancelled.
 ///
 /// A subscription comes with its driver. This future keeps the session alive while leases are outstanding, so
-/// a slow sink does not cost the session. The driver ends the session if a message is held for too long.
+/// a slow sink does not cost the session. The driver ends the session if a message has no ACK for too long.
 /// After the source is dropped, the driver ends once the upstream has all confirmations.
 ///
 /// If the sink ends, the subscription waits with its messages for the next one. After 30 s it hands them over to other
@@ -171,7 +151,7 @@ pub async fn drain<O, C, S, F>(
     O: Connect<Session: Sink>,
     C: Connect<Session = (S, F)>,
     S: Source,
-    F: Future<Output: Display> + Send,
+    F: Future<Output: Into<SourceEnd>> + Send,
 {
     let mut sinks = Sinks {
         redial: Redial::new(open_sink, sink_retry),
@@ -298,13 +278,13 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
 /// Runs the driver of a subscription beside `pumping`, which drops the subscription at its end.
 async fn consume(
     pumping: impl Future<Output = End>,
-    driver: impl Future<Output: Display> + Send,
+    driver: impl Future<Output: Into<SourceEnd>> + Send,
     watch: &LinkWatch,
 ) -> End {
     let mut driver = pin!(driver);
     let end = tokio::select! {
         end = pumping => end,
-        lost = &mut driver => return End::Source(SourceEnd::Lost(lost.to_string())),
+        lost = &mut driver => return End::Source(lost.into()),
     };
     if timeout(CLOSE_TIMEOUT, driver).await.is_err() {
         tracing::debug!(link = watch.name(), "the driver did not end");

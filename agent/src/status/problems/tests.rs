@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use forwarder::fault::{Fault, FaultKind};
 use forwarder::sink::store::StoreError;
+use forwarder::source::subscription::DriverEnd;
+use forwarder::stomp::StompEnd;
 use forwarder::{SinkEnd, SourceEnd, Wall};
 use topology::model::Endpoint;
 
@@ -155,7 +157,7 @@ fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
 fn a_refused_login_is_no_sign_of_a_stopped_broker() {
     let error = forwarder::stomp::HandshakeError::Refused("Access refused for user 'guest'".to_owned());
     let status = failed("down", &error, NextHop { passcode_file: None, ..broker() });
-    let problems = find(&Status { now_ms: NOW_MS, ..status });
+    let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
     assert!(problems[0].remedy.contains("set `login` and `passcode_file`"), "{problems:?}");
 }
 
@@ -227,7 +229,7 @@ fn a_frozen_graphite_and_a_full_broker() {
         ("Bad CONNECT: Virtual host 'nope' access denied", "Correct the `vhost`"),
         (forwarder::stomp::DRAINED, "drain --cancel"),
     ] {
-        let status = failed("refused", &SinkEnd::Error(error.to_owned()), broker());
+        let status = failed("refused", &SinkEnd::from(StompEnd::Error(error.to_owned())), broker());
         let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
     }
@@ -243,7 +245,8 @@ fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
         ("not_found: NOT_FOUND - no queue 'zz' in vhost '/'", "Make it on the broker"),
         ("connection closed", "Does the broker run on mq.example.net?"),
     ] {
-        let mut status = failed("down", &SourceEnd::Lost(error.to_owned()), graphite());
+        let end = SourceEnd::from(DriverEnd::Stomp(StompEnd::Error(error.to_owned())));
+        let mut status = failed("down", &end, graphite());
         status.links[0].next_hops.push(broker());
         let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
         assert!(problems[0].remedy.contains(remedy), "{problems:?}");
@@ -260,7 +263,8 @@ fn a_database_that_answers_is_not_said_to_be_away() {
     ] {
         for state in ["down", "refused"] {
             let database = next_hop(NextHopKind::Prometheus, "", "db:9090");
-            let error = SinkEnd::Error(format!("the database answers {answer}"));
+            let kind = FaultKind::Database(answer[..3].parse().unwrap());
+            let error = SinkEnd::Error(format!("the database answers {answer}"), kind);
             let status = failed(state, &error, database);
             let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
             assert!(problems[0].remedy.contains(remedy), "{problems:?}");

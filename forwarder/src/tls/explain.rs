@@ -14,7 +14,7 @@ pub(super) fn handshake(error: &io::Error, presenter: &Presenter) -> String {
             ended(format!("it ended the TLS handshake: {}", alert_text(*alert)))
         }
         Some(Error::InvalidMessage(_)) => {
-            "it does not speak TLS: is this a port for stomp:// rather than stomp+tls://?".to_owned()
+            "it does not speak TLS: name its port for TLS, or a scheme without TLS".to_owned()
         }
         Some(Error::PeerIncompatible(fault)) => {
             format!("no common TLS version or cipher: this side supports TLS 1.2 and 1.3 ({fault:?})")

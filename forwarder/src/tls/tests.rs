@@ -286,7 +286,7 @@ async fn a_peer_without_tls_is_recognized() {
         },
         StompSettings::default(),
     );
-    assert_eq!(error.await, "it does not speak TLS: is this a port for stomp:// rather than stomp+tls://?");
+    assert_eq!(error.await, "it does not speak TLS: name its port for TLS, or a scheme without TLS");
 
     let error = without_tls(
         async |mut stream: TcpStream| {

@@ -30,7 +30,7 @@ impl MeshStatus {
         let all = nodes.iter().filter(|node| node.kind != NodeKind::Broker).count();
         let answered = all - self.unreachable.len();
         let title = format!("mesh {mesh}, at {} UTC: {answered} of {all} nodes answer", minute(*now));
-        let mut page = screen.paint(Tone::Strong, &title) + "\n" + &screen.separator();
+        let mut page = screen.title(&title);
         for found in problems {
             page += &problem_paragraphs(&found.problem, *now, screen);
         }

@@ -33,7 +33,7 @@ pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
     let title =
         format!("{kind} {name} of mesh {mesh}, packetboat {version}{revision}, at {} UTC", minute(*now));
-    let mut page = screen.paint(Tone::Strong, &OneLine(title).to_string()) + "\n" + &screen.separator();
+    let mut page = screen.title(&OneLine(title).to_string());
     if status.problems.is_empty() {
         page += &screen.paragraph((Tone::Good, "OK"), "nothing is wrong");
     }

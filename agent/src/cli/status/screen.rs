@@ -66,6 +66,12 @@ impl Screen {
         format!("{style}{text}{style:#}")
     }
 
+    /// The title of a page, and the line below it.
+    pub(in crate::cli) fn title(&self, text: &str) -> String {
+        let lines = wrapped(text, self.size.map_or(usize::MAX, |(columns, _)| columns));
+        lines.iter().map(|line| self.paint(Tone::Strong, line) + "\n").chain([self.separator()]).collect()
+    }
+
     /// The line between two parts of a page.
     pub(in crate::cli) fn separator(&self) -> String {
         match self.size {

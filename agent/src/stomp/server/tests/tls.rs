@@ -135,7 +135,7 @@ async fn a_client_on_the_wrong_port_gets_an_error() {
         );
 
         let error = tls.dial(rig.address, None).await.unwrap_err();
-        assert_eq!(error, "it does not speak TLS: is this a port for stomp:// rather than stomp+tls://?");
+        assert_eq!(error, "it does not speak TLS: name its port for TLS, or a scheme without TLS");
         let mut hello =
             Client { stream: TcpStream::connect(rig.address).await.unwrap(), heard: String::new() };
         hello.say("\x16\x03\x01\x02").await;

@@ -72,7 +72,7 @@ impl Backlogs {
             }
             if agent.serve {
                 ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::Everything, ring: None });
-                let nodes = || mesh.drains[queue].iter();
+                let nodes = || mesh.fetchers[queue].iter();
                 all.push(Backlog {
                     queue,
                     drained_by: DrainedBy::Subscribers,

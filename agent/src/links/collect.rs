@@ -68,11 +68,11 @@ impl Collector {
     pub(crate) async fn run(&self, watch: &LinkWatch, stop: CancellationToken) {
         let Self { into, from, settings, inspector } = self;
         let lanes = Subscriber::all(&from.upstream, &into.0.node, settings, inspector.clone(), from.pacing);
-        let drains = lanes.into_iter().map(async |from| {
+        let fetching = lanes.into_iter().map(async |from| {
             let watch = from.watch(watch);
             drain(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
         });
-        join_all(drains).await;
+        join_all(fetching).await;
     }
 }
 

@@ -300,7 +300,7 @@ fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::Settings {
     let destinations = mesh.queues.iter().map(|queue| queue.name.clone()).collect();
     stomp::Settings {
         serves: agent.serve,
-        needs_subscribers: mesh.drains.iter().any(Vec::is_empty),
+        needs_subscribers: mesh.fetchers.iter().any(Vec::is_empty),
         peers: Peers::new(&mesh.peers),
         next_hops: agent.forward.iter().flat_map(|link| link.to.clone()).collect(),
         ..stomp::Settings::new(&mesh.name, &agent.name, destinations)

@@ -57,7 +57,7 @@ impl<'m> Paths<'m> {
     }
 
     /// The nodes that fetch a queue of `node`, each with its pace: first the agents, then the consumers.
-    pub fn drains<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, Pacing)] {
+    pub fn fetchers<'a>(&'a self, node: &'a str, queue: &'a str) -> &'a [(&'a str, Pacing)] {
         self.fetchers.get(&(node, queue)).map(Vec::as_slice).unwrap_or_default()
     }
 
@@ -131,7 +131,7 @@ impl<'m> Paths<'m> {
     /// Whether `from` sends all metrics of `queue` that no `match` takes to `to`.
     fn hands_on(&self, from: &Agent, to: &str, queue: &str) -> bool {
         links_to(from, to).any(|link| link.queues.iter().any(|carried| carried.queue == queue))
-            || matches!(self.drains(&from.name, queue), [(only, _)] if *only == to)
+            || matches!(self.fetchers(&from.name, queue), [(only, _)] if *only == to)
     }
 }
 

@@ -34,7 +34,7 @@ pub struct Member {
     /// The agents and brokers that its links lead to.
     pub sends_to: Box<[String]>,
     /// The queues that it fetches, each after the name of its agent or broker.
-    pub drains: Box<[(String, String)]>,
+    pub fetches: Box<[(String, String)]>,
 }
 
 /// A broker.
@@ -63,7 +63,7 @@ impl Mesh {
                 }
             }
         }
-        for (from, queue) in members.iter().flat_map(|member| &member.drains) {
+        for (from, queue) in members.iter().flat_map(|member| &member.fetches) {
             if let Some(known) = queues.get_mut(&**from) {
                 known.insert(queue);
             }
@@ -106,7 +106,7 @@ impl Member {
             https: node.listen.tls(Protocol::Pages),
             wants_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
             sends_to: sends_to.into_iter().cloned().collect(),
-            drains: fetches,
+            fetches,
         }
     }
 }
@@ -126,7 +126,7 @@ consumers: { c: { from: mq, graphite: [g] } }";
         let [us, consumer] = &*roster.members else { panic!("{roster:?}") };
         assert_eq!((us.machine().as_deref(), consumer.machine()), (Some("us"), None));
         assert_eq!(*us.sends_to, ["mq"]);
-        assert_eq!(*consumer.drains, [("mq".to_owned(), "/queue/graphite".to_owned())]);
+        assert_eq!(*consumer.fetches, [("mq".to_owned(), "/queue/graphite".to_owned())]);
         assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
         assert!(roster.brokers[1].queues.is_empty());
     }

@@ -25,8 +25,8 @@ pub struct MeshView {
     pub complete_origins: Vec<String>,
     /// The [origins](Paths::origins) of each node that this agent collects from.
     pub collected: BTreeMap<String, Vec<String>>,
-    /// For each of `queues`, the nodes that [fetch](Paths::drains) it here.
-    pub drains: Vec<Vec<(String, Pacing)>>,
+    /// For each of `queues`, the nodes that [fetch](Paths::fetchers) it here.
+    pub fetchers: Vec<Vec<(String, Pacing)>>,
 }
 
 impl Mesh {
@@ -52,7 +52,7 @@ impl Paths<'_> {
     pub(crate) fn add_surroundings(&self, node: &str, view: MeshView) -> MeshView {
         let Some(agent) = self.agent(node) else { return view };
         let fetchers = |queue: &Queue| {
-            self.drains(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
+            self.fetchers(node, &queue.name).iter().map(|&(by, pacing)| (by.to_owned(), pacing)).collect()
         };
         let mut collected = BTreeMap::new();
         for collect in &agent.collect {
@@ -63,7 +63,7 @@ impl Paths<'_> {
             neighbours: self.neighbours(node),
             complete_origins: self.complete_origins(node),
             collected,
-            drains: self.mesh().queues.iter().map(fetchers).collect(),
+            fetchers: self.mesh().queues.iter().map(fetchers).collect(),
             ..view
         }
     }
@@ -90,7 +90,7 @@ consumers: { c: { from: eu, graphite: [g] } }";
         let eu = view(text, "eu");
         assert_eq!(eu.nodes, ["us", "eu", "lab", "mq"]);
         assert_eq!(eu.collected["mq"], ["us"]);
-        assert_eq!((&*eu.peers[0].name, &*eu.drains[0][0].0), ("c", "c"));
+        assert_eq!((&*eu.peers[0].name, &*eu.fetchers[0][0].0), ("c", "c"));
         assert_eq!(view(&text.replace("host: lab", "host: other, region: r"), "eu"), eu);
         assert_eq!(view(&text.replace("lab", "other"), "c"), view(text, "c"));
     }

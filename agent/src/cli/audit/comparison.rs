@@ -95,9 +95,9 @@ impl<'a> Comparison<'a> {
     /// The next hops of each backlog of an agent, joined by commas, as its records name them.
     fn next_hops(&self, agent: &Agent) -> BTreeSet<String> {
         let served = self.paths.mesh().queues.iter().filter(|_| agent.serve).map(|queue| {
-            let drains: Vec<_> =
-                self.paths.drains(&agent.name, &queue.name).iter().map(|(by, _)| *by).collect();
-            drains.join(",")
+            let fetchers: Vec<_> =
+                self.paths.fetchers(&agent.name, &queue.name).iter().map(|(by, _)| *by).collect();
+            fetchers.join(",")
         });
         agent.forward.iter().map(|link| link.to.join(",")).chain(served).collect()
     }

@@ -1,4 +1,4 @@
-//! Judges the brokers, and finds the queues that nobody drains.
+//! Judges the brokers, and finds the queues that nobody fetchers.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -133,7 +133,7 @@ fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'
 fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
     let mut queues: BTreeMap<(&str, &str), (Vec<_>, Option<&QueueState>)> = BTreeMap::new();
     for (member, shown) in seen.roster.members.iter().zip(nodes) {
-        for (from, queue) in &member.drains {
+        for (from, queue) in &member.fetches {
             queues.entry((from, queue)).or_default().0.push((member, shown));
         }
     }
@@ -142,8 +142,9 @@ fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
             queues.entry((broker, &queue.name)).or_default().1 = Some(queue);
         }
     }
-    let judge =
-        |((from, queue), (drains, state)): ((&str, &str), (Vec<_>, _))| of_queue(from, queue, &drains, state);
+    let judge = |((from, queue), (fetchers, state)): ((&str, &str), (Vec<_>, _))| {
+        of_queue(from, queue, &fetchers, state)
+    };
     let mut found: Vec<_> = queues.into_iter().filter_map(judge).collect();
     for MeshProblem { problem, nodes, .. } in &mut found {
         problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.lost_since).max();
@@ -151,11 +152,11 @@ fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
     found
 }
 
-/// The problem of one queue at the node `from`, which `drains` should drain.
+/// The problem of one queue at the node `from`, which `fetchers` should drain.
 fn of_queue(
     from: &str,
     queue: &str,
-    drains: &[(&Member, &NodeShown)],
+    fetchers: &[(&Member, &NodeShown)],
     state: Option<&QueueState>,
 ) -> Option<MeshProblem> {
     let (messages, consumers) = state.map_or((None, None), |state| (state.messages, state.consumers));
@@ -170,22 +171,22 @@ fn of_queue(
         let command = |(member, _): &(&Member, _)| {
             format!("On {}, run `systemctl {verb} {}`", host(member), unit(member))
         };
-        drains.iter().take(NAMED_MAX).map(command).collect::<Vec<_>>().join(". ")
+        fetchers.iter().take(NAMED_MAX).map(command).collect::<Vec<_>>().join(". ")
     };
     let no_consumer = format!("{from} has no consumer");
-    let (severity, subject, remedy) = if drains.is_empty() {
+    let (severity, subject, remedy) = if fetchers.is_empty() {
         let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
         is_left.then_some((Severity::Warning, no_consumer, remedy))?
-    } else if drains.iter().all(|(member, node)| member.is_consumer && is_gone(node)) {
-        let is_dead = drains.iter().all(|(_, node)| node.state == NodeState::Dead);
-        let who = match drains.len() {
+    } else if fetchers.iter().all(|(member, node)| member.is_consumer && is_gone(node)) {
+        let is_dead = fetchers.iter().all(|(_, node)| node.state == NodeState::Dead);
+        let who = match fetchers.len() {
             1 => format!("the only consumer of {from} is"),
             2 => format!("both consumers of {from} are"),
             all => format!("all {all} consumers of {from} are"),
         };
         let (state, verb) = if is_dead { ("dead", "start") } else { ("gone", "status") };
         (Severity::Critical, format!("{who} {state}"), commands(verb))
-    } else if is_left && drains.iter().all(|(_, node)| !node.answers) {
+    } else if is_left && fetchers.iter().all(|(_, node)| !node.answers) {
         // A node that answers tells itself why it takes nothing.
         (Severity::Critical, no_consumer, commands("status"))
     } else {
@@ -197,6 +198,6 @@ fn of_queue(
         from,
         [subject, format!("nobody drains {queue}{waiting}"), remedy],
     );
-    found.nodes.splice(0..0, drains.iter().map(|(member, _)| member.name.clone()));
+    found.nodes.splice(0..0, fetchers.iter().map(|(member, _)| member.name.clone()));
     Some(found)
 }

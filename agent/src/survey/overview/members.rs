@@ -26,7 +26,7 @@ pub(super) fn judge(seen: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProb
         let mut shown = NodeShown {
             region: member.region.clone(),
             sends_to: member.sends_to.to_vec(),
-            fetches_from: member.drains.iter().map(|(from, _)| from.clone()).collect(),
+            fetches_from: member.fetches.iter().map(|(from, _)| from.clone()).collect(),
             ..NodeShown::unknown(
                 &member.name,
                 if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent },

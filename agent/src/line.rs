@@ -66,7 +66,8 @@ enum Author {
 }
 
 /// Why a line did not pass. This is the `reason` label of the metrics and of the dead letters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// Longer than [`LINE_BYTES_MAX`].
     TooLong,
@@ -100,41 +101,11 @@ pub enum Reason {
 
 impl Reason {
     /// Every reason, in the order of its discriminants.
-    pub const ALL: [Self; 14] = [
-        Self::TooLong,
-        Self::Fields,
-        Self::Name,
-        Self::Value,
-        Self::Nan,
-        Self::Timestamp,
-        Self::Unfinished,
-        Self::NotAllowed,
-        Self::OutOfOrder,
-        Self::TooOld,
-        Self::Duplicate,
-        Self::InFuture,
-        Self::NameTooLong,
-        Self::Database,
-    ];
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// The value of the `reason` label.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::TooLong => "too_long",
-            Self::Fields => "fields",
-            Self::Name => "name",
-            Self::Value => "value",
-            Self::Nan => "nan",
-            Self::Timestamp => "timestamp",
-            Self::Unfinished => "unfinished",
-            Self::NotAllowed => "not_allowed",
-            Self::OutOfOrder => "out_of_order",
-            Self::TooOld => "too_old",
-            Self::Duplicate => "duplicate",
-            Self::InFuture => "in_future",
-            Self::NameTooLong => "name_too_long",
-            Self::Database => "database",
-        }
+        self.into()
     }
 
     /// Whether only the database at the end of a link refuses lines for it.

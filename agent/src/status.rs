@@ -13,7 +13,6 @@ mod problem_log;
 pub(crate) mod problems;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -50,7 +49,6 @@ const FILLS_WITHIN_SECONDS: u64 = 365 * 24 * 3600;
 pub(crate) struct Status {
     pub(crate) mesh: String,
     pub(crate) name: String,
-    #[serde(with = "as_word")]
     pub(crate) kind: NodeKind,
     /// The systemd unit, for remedies.
     #[serde(skip)]
@@ -91,34 +89,18 @@ pub(crate) struct Status {
 }
 
 /// The role of a node in its mesh.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum NodeKind {
     Agent,
     Broker,
     Consumer,
     /// Another release has told a kind that this one does not know.
     #[default]
+    #[serde(other, rename = "node")]
+    #[strum(serialize = "node")]
     Unknown,
-}
-
-impl fmt::Display for NodeKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Agent => "agent",
-            Self::Broker => "broker",
-            Self::Consumer => "consumer",
-            Self::Unknown => "node",
-        })
-    }
-}
-
-impl From<&str> for NodeKind {
-    fn from(word: &str) -> Self {
-        [Self::Agent, Self::Broker, Self::Consumer]
-            .into_iter()
-            .find(|kind| kind.to_string() == word)
-            .unwrap_or_default()
-    }
 }
 
 /// Puts a kind into JSON as the text that people read. Each text is some kind, so that the pages of all releases can be read.
@@ -154,7 +136,6 @@ pub(crate) struct StaleTopology {
 #[serde(default)]
 pub(crate) struct LinkShown {
     pub(crate) name: String,
-    #[serde(with = "as_word")]
     pub(crate) state: LinkState,
     pub(crate) since_ms: Wall,
     /// Whether a few batches pass, although the link is stalled.

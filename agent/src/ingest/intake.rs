@@ -298,7 +298,7 @@ impl Intake {
                 self.seal_waiting(&shared_batches[piece.link_set]).await;
                 let mut rest = &*piece.lines;
                 while !rest.is_empty() {
-                    let mut open = OpenBatch::new();
+                    let mut open = OpenBatch::default();
                     let taken = open.fill(rest, checked.timestamps, from.input, self.now());
                     rest = &rest[taken..];
                     entry.sealed.push(self.0.spool.seal(open.take().0, piece.link_set));
@@ -574,7 +574,7 @@ impl Intake {
         for refused in &checked.refused {
             self.0.metrics.rejected(from.input, refused.reason, 1);
         }
-        let counted = Reason::ALL.into_iter().zip(&checked.refused_only_counted);
+        let counted = Reason::ALL.iter().copied().zip(&checked.refused_only_counted);
         for (reason, &lines) in counted.filter(|(_, lines)| **lines > 0) {
             self.0.metrics.rejected(from.input, reason, u64::from(lines));
         }
@@ -598,7 +598,7 @@ impl Routes {
     fn new(router: Router, spool: SpoolHandle, commit_interval: Duration) -> Arc<Self> {
         let shared_batch = |link_set| SharedBatch {
             link_set,
-            open: Mutex::new(OpenBatch::new()),
+            open: Mutex::default(),
             started: Notify::new(),
             turn: Semaphore::new(1),
         };

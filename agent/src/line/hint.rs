@@ -8,7 +8,7 @@ use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 
 /// The cause, and its remedy. `reason` is the word of a [`Reason`], as a dead letter has it.
 pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
-    let reason = Reason::ALL.into_iter().find(|known| known.as_str() == reason)?;
+    let reason = Reason::ALL.iter().copied().find(|known| known.as_str() == reason)?;
     if reason == Reason::NameTooLong {
         return Some(
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",

@@ -86,7 +86,7 @@ impl Input {
 
     /// The reasons for which its lines may be refused.
     pub(crate) fn reasons(self) -> impl Iterator<Item = Reason> {
-        Reason::ALL.into_iter().filter(move |reason| reason.is_of_database() == (self == Self::Link))
+        Reason::ALL.iter().copied().filter(move |reason| reason.is_of_database() == (self == Self::Link))
     }
 
     /// The value of the `input` label.

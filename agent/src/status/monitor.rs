@@ -95,7 +95,6 @@ pub(crate) struct Node {
     pub mesh: String,
     /// The node's name.
     pub name: String,
-    #[serde(with = "super::as_word")]
     pub kind: NodeKind,
     /// Its systemd unit.
     #[serde(skip)]

@@ -86,7 +86,7 @@ impl OutageLog {
                 && outage.ended_ms.is_none_or(|ended| now.steady().since(ended) < FAILS_AGAIN)
         };
         if let Some(open) = self.open.iter_mut().rev().find(|it| goes_on(&it.outage)) {
-            if open.outage.ended_ms.take().is_some() || LinkState::from(&*open.outage.state) != link.state {
+            if open.outage.ended_ms.take().is_some() || open.outage.state != link.state.to_string() {
                 open.written = None;
             }
             open.outage.state = link.state.to_string();

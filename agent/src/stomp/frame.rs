@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use forwarder::stomp::Version;
 
 /// The command of a frame from a client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+#[strum(serialize_all = "UPPERCASE")]
 pub(crate) enum Command {
     Send,
     Connect,
@@ -21,29 +22,15 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// In the order of the variants. The most frequent one is first.
-    const NAMES: [(Self, &str); 11] = [
-        (Self::Send, "SEND"),
-        (Self::Connect, "CONNECT"),
-        (Self::Stomp, "STOMP"),
-        (Self::Subscribe, "SUBSCRIBE"),
-        (Self::Unsubscribe, "UNSUBSCRIBE"),
-        (Self::Ack, "ACK"),
-        (Self::Nack, "NACK"),
-        (Self::Begin, "BEGIN"),
-        (Self::Commit, "COMMIT"),
-        (Self::Abort, "ABORT"),
-        (Self::Disconnect, "DISCONNECT"),
-    ];
     /// Bytes of the longest command, UNSUBSCRIBE.
     pub(super) const BYTES_MAX: usize = 11;
 
     pub(crate) fn as_str(self) -> &'static str {
-        Self::NAMES[self as usize].1
+        self.into()
     }
 
     pub(super) fn parse(line: &[u8]) -> Option<Self> {
-        Self::NAMES.iter().find(|(_, name)| name.as_bytes() == line).map(|(command, _)| *command)
+        str::from_utf8(line).ok()?.parse().ok()
     }
 
     /// Whether the command opens a session. The headers of such a frame are not escaped

@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::line::Input;
 use crate::status::next_hop::NextHopKind;
 use crate::status::problems::{self, Problem, Subject};
-use crate::status::{LinkShown, NodeKind, Status, as_word};
+use crate::status::{LinkShown, NodeKind, Status};
 
 const PROBLEMS_MAX: usize = 16;
 const LINKS_MAX: usize = 16;
@@ -43,7 +43,6 @@ pub(crate) struct Figures {
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct LinkFigures {
     pub(crate) name: String,
-    #[serde(with = "as_word")]
     pub(crate) state: LinkState,
     /// For how long it has this state.
     pub(crate) state_seconds: u64,

@@ -7,7 +7,6 @@ mod members;
 mod tests;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::time::Duration;
 
 use forwarder::{Rounded, Wall};
@@ -70,7 +69,6 @@ enum Reach {
 #[derive(Debug, Serialize)]
 pub(crate) struct NodeShown {
     pub(crate) name: String,
-    #[serde(with = "as_word")]
     pub(crate) kind: NodeKind,
     pub(crate) region: Option<String>,
     pub(crate) level: Level,
@@ -90,7 +88,8 @@ pub(crate) struct NodeShown {
 }
 
 /// How a node is, worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Level {
     Critical,
@@ -101,9 +100,11 @@ pub(crate) enum Level {
 }
 
 /// The state of a node in a word.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum NodeState {
     /// Its level tells all.
+    #[strum(transparent)]
     Rated(Level),
     Draining,
     Paused,
@@ -116,6 +117,7 @@ pub(crate) enum NodeState {
     /// It takes the connection, and does not answer.
     Hangs,
     /// Its address answers with something else.
+    #[strum(serialize = "no status")]
     NoStatus,
     /// It has answered an earlier survey.
     Lost,
@@ -210,25 +212,6 @@ impl From<Severity> for Level {
             Severity::Warning => Self::Warning,
             Severity::Info => Self::Ok,
         }
-    }
-}
-
-impl fmt::Display for NodeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Rated(Level::Critical) => "critical",
-            Self::Rated(Level::Warning) => "warning",
-            Self::Rated(Level::Unknown) => "unknown",
-            Self::Rated(Level::Ok) => "ok",
-            Self::Draining => "draining",
-            Self::Paused => "paused",
-            Self::Heard => "heard",
-            Self::Dead => "dead",
-            Self::Silent => "silent",
-            Self::Hangs => "hangs",
-            Self::NoStatus => "no status",
-            Self::Lost => "lost",
-        })
     }
 }
 

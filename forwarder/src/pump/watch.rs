@@ -6,11 +6,11 @@ mod speed;
 mod stall;
 
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::batch::{Batch, Lane};
@@ -45,7 +45,9 @@ pub trait LinkObserver: Send + Sync {
 }
 
 /// The state of a link.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum LinkState {
     /// No session is established.
     #[default]
@@ -61,38 +63,14 @@ pub enum LinkState {
     /// An operator has paused the link.
     Paused,
     /// Another release has told a state that this one does not know.
+    #[serde(other)]
     Unknown,
 }
 
 impl LinkState {
-    /// The word that pages and the list of outages have for it.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Down => "down",
-            Self::Up => "up",
-            Self::Stalled => "stalled",
-            Self::Refused => "refused",
-            Self::Paused => "paused",
-            Self::Unknown => "unknown",
-        }
-    }
-
     /// Whether the link should carry metrics, and does not.
     pub fn is_failing(self) -> bool {
         !matches!(self, Self::Up | Self::Paused)
-    }
-}
-
-impl From<&str> for LinkState {
-    fn from(word: &str) -> Self {
-        let known = [Self::Down, Self::Up, Self::Stalled, Self::Refused, Self::Paused];
-        known.into_iter().find(|state| state.as_str() == word).unwrap_or(Self::Unknown)
-    }
-}
-
-impl fmt::Display for LinkState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

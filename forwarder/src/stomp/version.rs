@@ -2,18 +2,20 @@
 //! specification). STOMP 1.0 has no escapes; 1.1 has `\\`, `\n` and `\c`; 1.2 adds `\r`.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use bytes::BufMut;
 
 /// A version of the protocol. A later version compares as greater.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr)]
 pub enum Version {
     /// No escapes, no heart-beats, ACK by `message-id`.
+    #[strum(serialize = "1.0")]
     V1_0,
     /// Escapes and heart-beats.
+    #[strum(serialize = "1.1")]
     V1_1,
     /// ACK by `id`.
+    #[strum(serialize = "1.2")]
     V1_2,
 }
 
@@ -23,11 +25,7 @@ impl Version {
 
     /// The version as headers write it.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::V1_0 => "1.0",
-            Self::V1_1 => "1.1",
-            Self::V1_2 => "1.2",
-        }
+        self.into()
     }
 
     /// The octet that a backslash followed by `escaped` stands for.
@@ -111,12 +109,6 @@ impl Version {
         for octet in plain {
             out.put_slice(self.escape_of(*octet).unwrap_or(std::slice::from_ref(octet)));
         }
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

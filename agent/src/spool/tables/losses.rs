@@ -23,7 +23,8 @@ const KEPT_MAX: i64 = 1000;
 const GAP: Duration = Duration::from_secs(10 * 60);
 
 /// Why metrics were dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", prefix = "dropped:")]
 pub enum DropReason {
     /// The spool reached its limit and dropped its oldest batches.
     SpoolLimit,
@@ -71,18 +72,7 @@ impl DropReason {
 
     /// Its name in the tallies.
     pub(crate) fn account(self) -> &'static str {
-        match self {
-            Self::SpoolLimit => "dropped:spool_limit",
-            Self::LinkLimit => "dropped:link_limit",
-            Self::SetAsideLimit => "dropped:set_aside_limit",
-            Self::Expired => "dropped:expired",
-            Self::Discarded => "dropped:discarded",
-            Self::Corrupt => "dropped:corrupt",
-            Self::SpoolFull => "dropped:spool_full",
-            Self::UdpBuffer => "dropped:udp_buffer",
-            Self::Refused => "dropped:refused",
-            Self::Drained => "dropped:drained",
-        }
+        self.into()
     }
 }
 

@@ -38,7 +38,7 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
         );
         let remedy = format!(
             "{}. They are tried again by themselves; `packetboat spool discard --dir {dir} --link {name}` gives them up",
-            advice(SampleFault::named(reason)?, status.now_ms.since(earliest))
+            advice(reason.parse().ok()?, status.now_ms.since(earliest))
         );
         Some(Problem::new(Severity::Warning, subject, text, remedy))
     };

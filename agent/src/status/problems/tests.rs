@@ -41,7 +41,7 @@ fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -
     let since_ms = Wall(NOW_MS - lasted_ms);
     let link = LinkShown {
         name: "eu".to_owned(),
-        state: state.into(),
+        state: serde_json::from_value(state.into()).unwrap(),
         since_ms,
         last_error: Some(last_error.to_owned()),
         next_hops: vec![next_hop],

@@ -4,7 +4,10 @@
 const REFUSED: &str = "refused by the database: ";
 
 /// Why a database refuses a sample. A batch with several faults is set aside for the first of them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::EnumString, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum SampleFault {
     /// It is older than the database takes.
     TooOld,
@@ -30,29 +33,10 @@ pub enum SampleFault {
     Unknown,
 }
 
-const NAMES: [(SampleFault, &str); 11] = [
-    (SampleFault::TooOld, "too_old"),
-    (SampleFault::OutOfOrder, "out_of_order"),
-    (SampleFault::SeriesLimit, "series_limit"),
-    (SampleFault::Histograms, "histograms"),
-    (SampleFault::NoTenant, "no_tenant"),
-    (SampleFault::Tenant, "tenant"),
-    (SampleFault::Labels, "labels"),
-    (SampleFault::TooLarge, "too_large"),
-    (SampleFault::InFuture, "in_future"),
-    (SampleFault::Duplicate, "duplicate"),
-    (SampleFault::Unknown, "unknown"),
-];
-
 impl SampleFault {
     /// Its name for operators.
     pub fn name(self) -> &'static str {
-        NAMES[self as usize].1
-    }
-
-    /// The fault with this name.
-    pub fn named(name: &str) -> Option<Self> {
-        NAMES.iter().find(|(_, known)| *known == name).map(|(fault, _)| *fault)
+        self.into()
     }
 
     /// The reason with which its samples are set aside. Spools keep this text.
@@ -62,7 +46,7 @@ impl SampleFault {
 
     /// The fault behind the `reason` of a batch that is set aside. `None` if no database has refused it.
     pub fn of_reason(reason: &str) -> Option<Self> {
-        Self::named(reason.strip_prefix(REFUSED)?)
+        reason.strip_prefix(REFUSED)?.parse().ok()
     }
 
     /// Whether it concerns all samples of a series alike.
@@ -77,7 +61,11 @@ mod tests {
 
     #[test]
     fn a_reason_tells_its_fault() {
-        assert!(NAMES.iter().all(|&(fault, _)| SampleFault::of_reason(&fault.reason()) == Some(fault)));
+        // Spools have these names.
+        let names = "too_old out_of_order series_limit histograms no_tenant tenant labels too_large in_future duplicate unknown";
+        for reason in names.split(' ').map(|name| format!("{REFUSED}{name}")) {
+            assert_eq!(SampleFault::of_reason(&reason).map(SampleFault::reason), Some(reason));
+        }
         assert_eq!(SampleFault::of_reason("too_old"), None);
     }
 }

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use topology::model;
 
@@ -103,7 +103,7 @@ impl Clients {
     pub fn enter(&self, peer: impl Into<Peer>, input: Input) -> Result<ConnectionPermit, usize> {
         let peer = peer.into();
         let (client_id, most) = (peer.client(), self.connections_of(peer, input));
-        let mut present = self.present();
+        let mut present = self.0.present.lock();
         let known_max = 2 * self.limits().connections;
         if present.len() >= known_max {
             let now = Instant::now();
@@ -158,10 +158,6 @@ impl Clients {
     pub(crate) fn refused_logins(&self) -> u64 {
         self.0.refused_logins.load(Ordering::Relaxed)
     }
-
-    fn present(&self) -> MutexGuard<'_, HashMap<Peer, Client>> {
-        self.0.present.lock()
-    }
 }
 
 impl Client {
@@ -197,7 +193,7 @@ impl ConnectionPermit {
         self.silence.take_if(|_| lines > 0);
         let rate = self.clients.limits().lines_per_second?;
         let cost = Duration::from_secs_f64(lines as f64 / f64::from(rate));
-        let mut present = self.clients.present();
+        let mut present = self.clients.0.present.lock();
         let client = present.get_mut(&self.client)?;
         let connections = u32::try_from(client.connections.iter().sum::<usize>()).unwrap_or(u32::MAX);
         let pay = |paid_up: &mut Option<Instant>, cost| {
@@ -211,14 +207,14 @@ impl ConnectionPermit {
     /// Returns the time at which the client is within its rate again. All its connections count.
     pub(crate) fn client_due(&self) -> Option<Instant> {
         self.clients.limits().lines_per_second?;
-        self.clients.present().get(&self.client)?.paid_up?.checked_sub(SAVED)
+        self.clients.0.present.lock().get(&self.client)?.paid_up?.checked_sub(SAVED)
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.clients.0.open[self.input as usize].fetch_sub(1, Ordering::Relaxed);
-        let mut present = self.clients.present();
+        let mut present = self.clients.0.present.lock();
         if let Some(client) = present.get_mut(&self.client) {
             client.connections[self.input as usize] -= 1;
             let left_to_wait = self.paid_up.map(|paid_up| paid_up.saturating_duration_since(Instant::now()));
@@ -285,7 +281,7 @@ mod tests {
         let _other = clients.enter(APP, Input::Stomp).unwrap();
         drop(first);
         drop(clients.enter(WEB, Input::Stomp).unwrap());
-        assert_eq!(clients.present().len(), 2);
+        assert_eq!(clients.0.present.lock().len(), 2);
     }
 
     #[test]
@@ -300,7 +296,7 @@ mod tests {
     fn clients_without_connections_are_forgotten() {
         let clients = clients(2, Some(1));
         drop(clients.enter(WEB, Input::Stomp).unwrap());
-        assert!(clients.present().is_empty());
+        assert!(clients.0.present.lock().is_empty());
     }
 
     #[test]
@@ -309,8 +305,8 @@ mod tests {
         assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(100, now), None);
         assert_eq!(clients.enter(WEB, Input::Stomp).unwrap().sent(100, now), Some(now + SECOND));
         let late = now + 3 * SECOND;
-        clients.present().retain(|_, client| client.counts(late));
-        assert!(clients.present().is_empty());
+        clients.0.present.lock().retain(|_, client| client.counts(late));
+        assert!(clients.0.present.lock().is_empty());
     }
 
     #[test]

@@ -187,7 +187,9 @@ impl Node {
         // The listeners finish what they have received, and the links wait for the receipts of their batches.
         let pages = listening.finish_inputs().await?;
         self.jobs.finish().await?;
-        task_group::finish([sealing, upkeep, pages]).await
+        sealing.finish().await?;
+        upkeep.finish().await?;
+        pages.finish().await
     }
 
     /// Starts the tasks that no reload stops: that of the intake, and those of spool, monitor and commands.

@@ -27,7 +27,7 @@ pub use clock::{Clock, Offset, Period, Reading, Steady, Wall};
 pub use dial::Transport;
 pub use duration::Rounded;
 pub use log_throttle::LogThrottle;
-pub use pump::{Blame, Pace, Paced, Retry, drain, keep_pumping, pump};
+pub use pump::{Blame, Pace, Paced, Retry, keep_fetching, keep_pumping, pump};
 pub use pump::{Connect, End, LinkObserver, LinkState, LinkStatus, LinkWatch};
 pub use sink::{Event, Sink, SinkEnd};
 pub use source::{RestRule, Resting, Source, SourceEnd};

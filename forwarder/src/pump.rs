@@ -31,7 +31,7 @@ use crate::source::{Source, SourceEnd};
 pub use blame::Blame;
 use flight::Flight;
 pub use pace::{Pace, Paced};
-pub use redial::{Connect, drain, keep_pumping};
+pub use redial::{Connect, keep_fetching, keep_pumping};
 pub use retry::Retry;
 use watch::SentBatch;
 pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};

@@ -1,7 +1,7 @@
 //! Accepts the connections of one protocol, and keeps trying while accept fails. Without a free file
 //! descriptor, accept fails at once, for as long as the shortage lasts.
 //!
-//! [`AcceptLoop::accept`] does all the waiting and is cancel-safe. A caller that polls it in a `select!` can
+//! `AcceptLoop::accept` does all the waiting and is cancel-safe. A caller that polls it in a `select!` can
 //! do other work meanwhile.
 
 use std::io::{self, ErrorKind};
@@ -22,42 +22,28 @@ pub(crate) trait Accept: Send + Sync {
     fn accept(&self) -> impl Future<Output = io::Result<Self::Accepted>> + Send;
 }
 
-/// Accepts connections from the listeners of one protocol.
+/// Accepts connections, and decides when to log that this fails.
 #[derive(Debug)]
-pub(crate) struct AcceptLoop<L> {
-    listeners: L,
-    shortage: Shortage,
-}
-
-impl<L: Accept> AcceptLoop<L> {
-    /// `input` names the protocol in log lines.
-    pub(crate) fn new(listeners: L, input: &'static str) -> Self {
-        Self { listeners, shortage: Shortage::new(input) }
-    }
-
-    /// Waits for the next connection, and retries while accept fails. Cancel-safe.
-    pub(crate) async fn accept(&mut self) -> L::Accepted {
-        loop {
-            self.shortage.pause().await;
-            let accepted = self.listeners.accept().await;
-            if let Some(connection) = self.shortage.judge(accepted) {
-                return connection;
-            }
-        }
-    }
-}
-
-/// Tracks a time in which accept fails, and decides when to log it.
-#[derive(Debug)]
-struct Shortage {
+pub(super) struct AcceptLoop {
     input: &'static str,
     again_at: Option<Instant>,
     outage: LogThrottle,
 }
 
-impl Shortage {
-    fn new(input: &'static str) -> Self {
+impl AcceptLoop {
+    /// `input` names the protocol in log lines.
+    pub(super) fn new(input: &'static str) -> Self {
         Self { input, again_at: None, outage: LogThrottle::default() }
+    }
+
+    /// Waits for the next connection, and retries while accept fails. Cancel-safe.
+    pub(super) async fn accept<L: Accept>(&mut self, listeners: &L) -> L::Accepted {
+        loop {
+            self.pause().await;
+            if let Some(connection) = self.judge(listeners.accept().await) {
+                return connection;
+            }
+        }
     }
 
     /// Waits until the next attempt is due, if the last one failed. After a cancelled call, the next one
@@ -113,7 +99,7 @@ mod tests {
     use super::*;
 
     /// Makes attempts that fail until `end` for want of file descriptors, and counts them in `tried`.
-    async fn overcome(shortage: &mut Shortage, end: Instant, tried: &mut u32) {
+    async fn overcome(shortage: &mut AcceptLoop, end: Instant, tried: &mut u32) {
         loop {
             shortage.pause().await;
             *tried += 1;
@@ -127,7 +113,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_shortage_is_retried_with_pauses_and_logged_once_a_minute() {
         let (begin, mut tried) = (Instant::now(), 0);
-        let mut shortage = Shortage::new("stomp");
+        let mut shortage = AcceptLoop::new("stomp");
         overcome(&mut shortage, begin + Duration::from_secs(90), &mut tried).await;
         assert_eq!((begin.elapsed(), tried), (Duration::from_secs(90), 901));
         let again = io::Error::from_raw_os_error(24).to_string();
@@ -142,7 +128,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn other_work_goes_on_during_a_shortage_and_shortens_no_pause() {
         let (end, mut tried) = (Instant::now() + Duration::from_secs(1), 0);
-        let mut shortage = Shortage::new("stomp");
+        let mut shortage = AcceptLoop::new("stomp");
         let mut turns = 0;
         while timeout(Duration::from_millis(7), overcome(&mut shortage, end, &mut tried)).await.is_err() {
             turns += 1;
@@ -153,7 +139,7 @@ mod tests {
 
     #[test]
     fn an_aborted_connection_is_no_shortage() {
-        let mut shortage = Shortage::new("stomp");
+        let mut shortage = AcceptLoop::new("stomp");
         assert_eq!(shortage.judge::<()>(Err(ErrorKind::ConnectionAborted.into())), None);
         assert_eq!(shortage.again_at, None);
     }

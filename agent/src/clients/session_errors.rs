@@ -14,7 +14,7 @@ use crate::clients::troubled_clients::TroubledClients;
 #[derive(Debug)]
 pub(crate) struct SessionErrors {
     /// The protocol of the clients, such as `stomp`.
-    protocol: &'static str,
+    pub(super) protocol: &'static str,
     throttle: LogThrottle,
     noted_in: Option<Arc<TroubledClients>>,
 }
@@ -23,10 +23,6 @@ impl SessionErrors {
     /// Creates the log of `protocol`.
     pub(crate) fn of(protocol: &'static str) -> Self {
         Self { protocol, throttle: LogThrottle::default(), noted_in: None }
-    }
-
-    pub(super) fn protocol(&self) -> &'static str {
-        self.protocol
     }
 
     /// Notes the clients in `clients`, too.

@@ -30,7 +30,8 @@ pub(crate) enum Limit {
 
 /// The sessions of the listeners `L`. The log shows their clients as `P`.
 pub(crate) struct Sessions<L, P> {
-    accept_loop: AcceptLoop<L>,
+    listeners: L,
+    accept_loop: AcceptLoop,
     tasks: JoinSet<Ended<P>>,
     silent: SilentConnections,
     errors: SessionErrors,
@@ -38,8 +39,8 @@ pub(crate) struct Sessions<L, P> {
 
 impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> {
     pub(crate) fn new(listeners: L, errors: SessionErrors) -> Self {
-        let accept_loop = AcceptLoop::new(listeners, errors.protocol());
-        Self { accept_loop, tasks: JoinSet::new(), silent: SilentConnections::default(), errors }
+        let accept_loop = AcceptLoop::new(errors.protocol);
+        Self { listeners, accept_loop, tasks: JoinSet::new(), silent: SilentConnections::default(), errors }
     }
 
     /// Waits for the next connection. `None` after `stop`.
@@ -48,7 +49,7 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
             tokio::select! {
                 () = stop.cancelled() => return None,
                 Some(ended) = self.tasks.join_next() => report(ended, &mut self.errors),
-                accepted = self.accept_loop.accept() => return Some(accepted),
+                accepted = self.accept_loop.accept(&self.listeners) => return Some(accepted),
             }
         }
     }
@@ -98,8 +99,8 @@ impl<L: Accept, P: Into<Peer> + Display + Copy + Send + 'static> Sessions<L, P> 
 
     /// Stops listening, and waits for the sessions. Returns how many it had to close after `limit`.
     pub(crate) async fn finish(self, limit: Duration) -> usize {
-        let Self { accept_loop, mut tasks, mut errors, .. } = self;
-        drop(accept_loop);
+        let Self { listeners, mut tasks, mut errors, .. } = self;
+        drop(listeners);
         let all_ended = async {
             while let Some(ended) = tasks.join_next().await {
                 report(ended, &mut errors);
@@ -119,7 +120,7 @@ fn report<P: Into<Peer> + Display + Copy>(ended: Result<Ended<P>, JoinError>, er
         // The listener has closed this silent connection to make room for a new one.
         Err(error) if error.is_cancelled() => {}
         Err(error) => {
-            tracing::error!(%error, "a {} session failed; its client got no receipt", errors.protocol())
+            tracing::error!(%error, "a {} session failed; its client got no receipt", errors.protocol)
         }
     }
 }

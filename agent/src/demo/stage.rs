@@ -17,10 +17,10 @@ use crate::demo::poller::{DemoSnapshot, Poller};
 use crate::demo::producers::Producers;
 use crate::demo::sockets::{CONSUMER, DMZ, DemoSockets, EU, US};
 use crate::demo::verdict::DemoVerdict;
+use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
-use crate::node::task_group::TaskGroup;
-use crate::node::{self, task_group};
+use crate::node::task_group::{self, TaskGroup};
 
 /// One in this many metrics comes from the DMZ.
 pub(super) const DMZ_PART: u32 = 10;
@@ -73,7 +73,9 @@ pub(crate) async fn run(
         error = task_group::first_end(&mut stages) => return Err(error),
         performed = perform(rate, mesh.queue, &poller, play) => performed?,
     }
-    task_group::finish(stages).await?;
+    for stage in stages {
+        stage.finish().await?;
+    }
     Ok(DemoVerdict::of(&poller.accepted, &poller.arrived))
 }
 

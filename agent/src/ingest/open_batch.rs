@@ -19,10 +19,6 @@ pub(super) struct OpenBatch {
 }
 
 impl OpenBatch {
-    pub(super) fn new() -> Self {
-        Self::default()
-    }
-
     /// When the first line came. `None` while the batch is empty.
     pub(super) fn since(&self) -> Option<Instant> {
         self.since

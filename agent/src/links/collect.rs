@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use forwarder::sink::store::{Durable, Store, StoreError, StoreSink};
-use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
-use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, drain};
+use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
+use forwarder::{Batch, Clock, Connect, LinkWatch, Retry, keep_fetching};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Collect, Peer};
@@ -48,7 +48,7 @@ impl Collector {
             prefetch_max: PREFETCH_MAX,
             fresh_first: collect.pacing.fresh_first,
             subscribe_headers: collect.upstream.subscribe_headers.clone(),
-            hold_max: HOLD_MAX,
+            unacked_max: UNACKED_MAX,
             clock: clock.clone(),
         };
         let peer = Peer { name: collect.from.clone(), origins };
@@ -70,7 +70,7 @@ impl Collector {
         let lanes = Subscriber::all(&from.upstream, &into.0.node, settings, inspector.clone(), from.pacing);
         let fetching = lanes.into_iter().map(async |from| {
             let watch = from.watch(watch);
-            drain(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
+            keep_fetching(into.clone(), Retry::default(), from, Retry::default(), &watch, &stop).await;
         });
         join_all(fetching).await;
     }

@@ -1,4 +1,4 @@
-//! Drains a queue of a broker or an agent into a database.
+//! Fetches a queue of a broker or an agent, and writes it into a database.
 //!
 //! A consumer acknowledges a message once the database has confirmed its good lines and its bad lines are on
 //! disk, as dead letters in its spool. While the disk is full, messages with bad lines wait at the
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use forwarder::sink::graphite::Tcp;
-use forwarder::source::subscription::{HOLD_MAX, SubscriptionSettings};
+use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
 use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +42,7 @@ pub(crate) struct Consuming {
 }
 
 impl Consuming {
-    /// Drains the queue until `stop`, and sends the refused samples in `spool` again.
+    /// Fetches the queue until `stop`, and sends the refused samples in `spool` again.
     pub(crate) async fn run(
         &self,
         spool: SpoolHandle,
@@ -50,7 +50,7 @@ impl Consuming {
         stop: &CancellationToken,
     ) -> Result<()> {
         let lanes = async {
-            join_all(self.subscribers().into_iter().map(|subscriber| self.drain(subscriber, watch, stop)))
+            join_all(self.subscribers().into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)))
                 .await;
             Ok(())
         };
@@ -67,7 +67,7 @@ impl Consuming {
             prefetch_max: PREFETCH_MAX,
             fresh_first: consumer.pacing.fresh_first,
             subscribe_headers: consumer.broker.subscribe_headers.clone(),
-            hold_max: HOLD_MAX,
+            unacked_max: UNACKED_MAX,
             clock: clock.clone(),
         };
         let upstream = (&*consumer.from, &consumer.broker);
@@ -76,7 +76,7 @@ impl Consuming {
         Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector, consumer.pacing)
     }
 
-    async fn drain(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {
+    async fn fetch(&self, subscriber: Subscriber<Inspector>, watch: &LinkWatch, stop: &CancellationToken) {
         let Consumer { name, database, pacing, .. } = &self.consumer;
         let watch = subscriber.watch(watch);
         let connector = DatabaseConnector {

@@ -8,10 +8,10 @@ use forwarder::dial::name_moved;
 use forwarder::sink::graphite::{Graphite, GraphiteSink, Network};
 use forwarder::sink::prometheus::{LinkMemory, PrometheusSink, Refusals, WriteError};
 use forwarder::source::subscription::{
-    DriverEnd, HOLD_MAX, Inspect, Overrun, Subscription, SubscriptionSettings,
+    DriverEnd, Inspect, Overrun, Subscription, SubscriptionSettings, UNACKED_MAX,
 };
 use forwarder::stomp::{ConnectError, Connection, StompEnd};
-use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, drain, wire};
+use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, keep_fetching, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -93,7 +93,8 @@ impl<I: Inspect + 'static> SendJob for Consume<I> {
     type Output = ();
 
     async fn run<C: Connect<Session: Sink> + Sync>(self, uplink: impl Fn() -> C + Send + Sync) {
-        drain(uplink(), Retry::default(), self.subscriber, Retry::default(), &self.watch, &self.stop).await;
+        keep_fetching(uplink(), Retry::default(), self.subscriber, Retry::default(), &self.watch, &self.stop)
+            .await;
     }
 }
 
@@ -331,7 +332,7 @@ impl<I: Inspect + 'static> Subscriber<I> {
 
 /// The first prefetch of a link with `max_rate`. Even full messages leave well before they would have to return.
 fn prefetch_at(max_rate: Option<u32>, usual: u16) -> u16 {
-    let batches = |rate| u64::from(rate) * HOLD_MAX.as_secs() / 2 / LINES_OF_FULL_BATCH;
+    let batches = |rate| u64::from(rate) * UNACKED_MAX.as_secs() / 2 / LINES_OF_FULL_BATCH;
     max_rate
         .and_then(|rate| u16::try_from(batches(rate)).ok())
         .map_or(usual, |batches| batches.clamp(1, usual))
@@ -390,7 +391,7 @@ mod tests {
             prefetch_max: 1,
             fresh_first: true,
             subscribe_headers: Vec::new(),
-            hold_max: Duration::from_secs(60),
+            unacked_max: Duration::from_secs(60),
             clock: Clock::system(),
         };
         let mut subscriber =

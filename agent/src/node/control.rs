@@ -30,7 +30,7 @@ use crate::status::monitor::Monitor;
 const REQUEST_BYTES_MAX: u64 = 64 * 1024;
 /// A client has this long to send its request, and as long to take its answer.
 const CLIENT_TIME: Duration = Duration::from_secs(5);
-/// How often the agent looks whether somebody has deleted the socket.
+/// How often the agent checks whether somebody has deleted the socket.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two attempts to open the socket.
 const RETRY: Duration = Duration::from_secs(60);

@@ -1,5 +1,4 @@
-//! Runs the tasks of one node in groups. If a task ends early, the node ends with the name of the task. On a
-//! stop, the groups end one after the other.
+//! Runs the tasks of one node in groups. If a task ends early, the node ends with the name of the task.
 
 use std::future::Future;
 
@@ -64,12 +63,4 @@ impl TaskGroup {
 pub(crate) async fn first_end(groups: impl IntoIterator<Item = &mut TaskGroup>) -> anyhow::Error {
     let (error, ..) = select_all(groups.into_iter().map(|group| Box::pin(group.first_end()))).await;
     error
-}
-
-/// Stops the groups one after the other. Each group ends before the next one is told to stop.
-pub(crate) async fn finish(groups: impl IntoIterator<Item = TaskGroup>) -> Result<()> {
-    for group in groups {
-        group.finish().await?;
-    }
-    Ok(())
 }

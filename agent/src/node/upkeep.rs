@@ -1,4 +1,4 @@
-//! The tasks that look after the spool and the status of a node.
+//! The tasks that keep the spool and the status of a node up to date.
 
 use std::future::pending;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::status::monitor::Monitor;
 
 /// The time between two runs of the spool's upkeep. The forecasts get a new report as often.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the node looks for its problems by itself.
+/// How often the node checks for its problems by itself.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
 /// Waits until the thread of the spool in `dir` has `ended`, and lets it end after `stop`.

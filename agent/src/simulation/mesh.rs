@@ -9,7 +9,7 @@ use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::source::subscription::{DriverEnd, Subscription};
 use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
 use forwarder::wire::NewsFeed;
-use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, drain};
+use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, keep_fetching};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
@@ -139,7 +139,7 @@ impl Mesh {
                 let watch = subscriber.watch(&watch);
                 let from = Subscribing(subscriber, dialler(&agents[0], "c"));
                 spawn_local(async move {
-                    drain(
+                    keep_fetching(
                         graphite,
                         Retry::default(),
                         from,

@@ -91,7 +91,7 @@ impl Pace {
         rate.backlog_asked_at = Some(now);
         // Without this lead, small batches would leave only as often as the backlog checks.
         let has_rate = rate.paid_up - POLL_INTERVAL <= now || rate.backlog_due <= now;
-        (!has_rate || self.turns().is_held_up(now)).then_some(now + POLL_INTERVAL)
+        (!has_rate || self.turns().must_give_way(now)).then_some(now + POLL_INTERVAL)
     }
 
     fn sent(&self, lane: Lane, lines: u64, now: Instant) {
@@ -123,7 +123,7 @@ impl Pace {
 
 impl Turns {
     /// Whether the backlog has to leave the next hop to fresh batches.
-    fn is_held_up(&self, now: Instant) -> bool {
+    fn must_give_way(&self, now: Instant) -> bool {
         let waits_max = self.quickest.unwrap_or_default() + WAITS_MAX;
         self.fresh_waits_since.is_some_and(|since| now >= since + waits_max)
             && self.fresh_in_a_row < FRESH_PER_BACKLOG
@@ -294,9 +294,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_long_way_does_not_hold_the_backlog_back() {
         let (pace, now) = (Pace::new(None), Instant::now());
-        let check = |waits, is_held_up: bool| {
+        let check = |waits, must_give_way: bool| {
             pace.turns().fresh_waits_since = Some(now);
-            assert_eq!(pace.next_turn(Lane::Backlog, now + waits).is_some(), is_held_up, "{waits:?}");
+            assert_eq!(pace.next_turn(Lane::Backlog, now + waits).is_some(), must_give_way, "{waits:?}");
         };
         check(SECOND, true);
         pace.turns().confirmed(now + SECOND * 3);

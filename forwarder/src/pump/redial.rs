@@ -1,7 +1,7 @@
 //! Connects, runs the pump, and connects again when a session ends. It never gives up.
 //!
 //! [`keep_pumping`] runs a link of an agent. The source is the spool, which is always there, and the upstream
-//! is dialled. [`drain`] runs a consumer. It opens the pool to Graphite first, and subscribes once the pool is connected.
+//! is dialled. [`keep_fetching`] runs a consumer. It opens the pool to Graphite first, and subscribes once the pool is connected.
 //! The subscription then outlives the pool, because some brokers drop a message that came back too often.
 
 use std::future::Future;
@@ -140,7 +140,7 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
 /// If the sink ends, the subscription waits with its messages for the next one. After 30 s it hands them over to other
 /// consumers. If the subscription is lost, the sink is dropped too. The leases in it belong to a session that
 /// is gone, and must not be confirmed in the next one.
-pub async fn drain<O, C, S, F>(
+pub async fn keep_fetching<O, C, S, F>(
     open_sink: O,
     sink_retry: Retry,
     subscribe: C,

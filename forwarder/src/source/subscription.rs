@@ -48,7 +48,7 @@ pub use driver::{ConnectionDriver, DriverEnd};
 
 /// How long a subscription may hold a message. RabbitMQ ends a consumer that holds a message for 30 minutes,
 /// so ours returns it before 20 minutes are over.
-pub const HOLD_MAX: Duration = Duration::from_secs(19 * 60);
+pub const UNACKED_MAX: Duration = Duration::from_secs(19 * 60);
 
 /// The queue of a subscription, and how much the subscription may hold.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ pub struct SubscriptionSettings {
     /// Extra headers for SUBSCRIBE.
     pub subscribe_headers: Vec<(String, String)>,
     /// The session ends if a message has no ACK for this long. This returns the message to the upstream.
-    pub hold_max: Duration,
+    pub unacked_max: Duration,
     /// Gives the time when lines of ordinary producers were accepted.
     pub clock: Clock,
 }

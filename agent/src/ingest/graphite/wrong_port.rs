@@ -53,6 +53,9 @@ impl Protocol {
             (None, Some(address)) => format!("port {} with TLS", address.port()),
             (None, None) => format!("the port of listen.{key}, which this agent lacks"),
         };
+        let of = |protocol: model::Protocol| {
+            port(protocol.plain().name(), listen.plain(protocol), listen.tls(protocol))
+        };
         match self {
             Self::Tls => {
                 let port = port("graphite+tls", listen.tls(model::Protocol::Graphite), None);
@@ -60,18 +63,14 @@ impl Protocol {
             }
             Self::Http => format!(
                 "it speaks HTTP, and {GRAPHITE_PORT}: POST metrics to {}, and get pages from {}",
-                port("post", listen.plain(model::Protocol::Post), listen.tls(model::Protocol::Post)),
-                port("http", listen.plain(model::Protocol::Pages), listen.tls(model::Protocol::Pages)),
+                of(model::Protocol::Post),
+                of(model::Protocol::Pages),
             ),
-            Self::Stomp => format!(
-                "it speaks STOMP, and {GRAPHITE_PORT}: send to {}",
-                port("stomp", listen.plain(model::Protocol::Stomp), listen.tls(model::Protocol::Stomp)),
-            ),
+            Self::Stomp => {
+                format!("it speaks STOMP, and {GRAPHITE_PORT}: send to {}", of(model::Protocol::Stomp))
+            }
             Self::Pickle => {
-                format!(
-                    "it sends pickles, and {GRAPHITE_PORT}: send to {}",
-                    port("pickle", listen.plain(model::Protocol::Pickle), None)
-                )
+                format!("it sends pickles, and {GRAPHITE_PORT}: send to {}", of(model::Protocol::Pickle))
             }
         }
     }

@@ -51,11 +51,6 @@ impl Commit {
         self.result.initialized()
     }
 
-    /// A commit of nothing. It is settled already.
-    pub fn of_nothing() -> Arc<Self> {
-        Arc::new(Self { result: SetOnce::new_with(Some(Ok(()))), ..Self::default() })
-    }
-
     /// Makes the commit a part of `chain`. Call it before the spool gets the lines.
     pub fn join(&self, chain: &CommitChain) {
         let mut chains = self.chains.lock();

@@ -97,7 +97,7 @@ fn links_and_consumers_can_run_as_spawned_tasks() {
     let subscribe = Subscribe(broker, Instant::now());
     let (retry, window, mut source) = (Retry::default, Blame::new(false), model.clone());
     is_task(keep_pumping(&mut source, pool(), retry(), window, &watch, &stop));
-    is_task(drain(pool(), retry(), subscribe, retry(), &watch, &stop));
+    is_task(keep_fetching(pool(), retry(), subscribe, retry(), &watch, &stop));
 }
 
 /// A spool that breaks when something is confirmed.
@@ -288,7 +288,7 @@ async fn drain_broker(time: Duration, lives: &[u64], open: bool, judge: impl Jud
     let (begin, stop, watch) = (Instant::now(), CancellationToken::new(), watch());
     let pool = Open(Upstream::new(&model, 5, judge), log.clone(), begin);
     let subscribe = Subscribe(broker, begin);
-    let draining = drain(pool, Retry::default(), subscribe, Retry::default(), &watch, &stop);
+    let draining = keep_fetching(pool, Retry::default(), subscribe, Retry::default(), &watch, &stop);
     let stopping = async {
         sleep(time).await;
         stop.cancel();

@@ -320,7 +320,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             self.tell_full();
             self.tell_overrun();
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
-            let gives_back_at = oldest.map(|since| since + self.settings.hold_max);
+            let gives_back_at = oldest.map(|since| since + self.settings.unacked_max);
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
             let mut answers = Vec::new();
             let has_memory = self.unacked_bytes < UNANSWERED_BYTES_MAX;
@@ -347,7 +347,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 () = sleep(TICK), if !is_idle => {}
                 () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
                 () = sleep_until(gives_back_at.unwrap_or_else(Instant::now)), if gives_back_at.is_some() => {
-                    return DriverEnd::Overdue(self.settings.hold_max);
+                    return DriverEnd::Overdue(self.settings.unacked_max);
                 }
             }
         }

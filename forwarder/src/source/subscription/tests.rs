@@ -67,7 +67,7 @@ fn settings() -> SubscriptionSettings {
         prefetch_max: 8,
         fresh_first: true,
         subscribe_headers: vec![("x-queue-type".to_owned(), "quorum".to_owned())],
-        hold_max: HOLD_MAX,
+        unacked_max: UNACKED_MAX,
         clock: Clock::manual(Arc::new(AtomicI64::new(7000))),
     }
 }

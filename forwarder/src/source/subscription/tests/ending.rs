@@ -77,9 +77,9 @@ async fn messages_that_went_back_are_tried_until_the_next_hop_takes_one() {
             if hands_over {
                 subscription.hand_over();
             }
-            sleep(HOLD_MAX * 100).await;
+            sleep(UNACKED_MAX * 100).await;
             drop(second);
-            assert!(timeout(HOLD_MAX, subscription.lease()).await.is_err(), "one at a time is enough");
+            assert!(timeout(UNACKED_MAX, subscription.lease()).await.is_err(), "one at a time is enough");
             drop(first);
             let lease = subscription.lease().await.unwrap();
             assert_eq!(lines_of(&lease), "a 1 1\n");
@@ -99,9 +99,9 @@ async fn messages_that_went_back_are_tried_until_the_next_hop_takes_one() {
         assert_eq!(lost, "the source was closed");
         let commands: Vec<_> = frames.iter().map(Sent::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "UNSUBSCRIBE", "DISCONNECT"]);
-        let expected = if hands_over { DriverEnd::HandedOver } else { DriverEnd::Overdue(HOLD_MAX) };
+        let expected = if hands_over { DriverEnd::HandedOver } else { DriverEnd::Overdue(UNACKED_MAX) };
         assert_eq!(end, expected);
-        assert_eq!(session.as_secs(), if hands_over { 0 } else { HOLD_MAX.as_secs() });
+        assert_eq!(session.as_secs(), if hands_over { 0 } else { UNACKED_MAX.as_secs() });
     }
 }
 
@@ -121,7 +121,7 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
         end
     };
     let (end, lost, _) = tokio::join!(driver.run(), pump, peer.confirm_all());
-    assert_eq!(end, DriverEnd::Overdue(HOLD_MAX));
+    assert_eq!(end, DriverEnd::Overdue(UNACKED_MAX));
     assert_eq!(lost, "the source was closed");
 }
 
@@ -249,7 +249,7 @@ async fn only_rabbitmq_3_gets_a_new_subscription_when_no_message_comes() {
             sleep(2 * driver::RENEW_AFTER).await;
             confirm(&mut subscription, lease).await;
             assert!(timeout(Duration::from_secs(60), subscription.lease()).await.is_err());
-            matches!(timeout(HOLD_MAX, subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
+            matches!(timeout(UNACKED_MAX, subscription.lease()).await, Ok(Err(SourceEnd::Closed)))
         };
         let (_, is_closed, frames) = tokio::join!(driver.run(), pump, peer.confirm_all());
         assert_eq!(is_closed, is_renewed, "{server}");

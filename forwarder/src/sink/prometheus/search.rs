@@ -126,25 +126,35 @@ impl Search {
 
     /// Sends one part after the other, each with all the pieces that its refusal leads to.
     async fn send(&mut self, parts: Vec<Part<'_>>) -> Result<(), WriteError> {
-        for part in parts.into_iter().filter(|part| !part.is_empty()) {
+        let mut stack = Vec::from_iter(parts.into_iter().rev());
+        while let Some(part) = stack.pop() {
             // Only a success shows that the suspects of this search are the exception.
             let pieces = if self.cuts.fruitless == 0 { self.suspects_last(part) } else { vec![part] };
-            for part in pieces {
-                let had_plain_names = self.client.has_plain_names();
-                match self.ask(&part).await? {
-                    Answer::Taken => self.taken(&part),
-                    Answer::Refused(refusal) if refusal.meaning == Meaning::Name && !had_plain_names => {
-                        self.client.memory.use_plain_names();
-                        let (plain, others): (Part<'_>, _) =
-                            part.iter().partition(|it| remote_write::has_plain_names(&it.entry));
-                        self.taken(&plain);
-                        Box::pin(self.send(vec![others])).await?;
-                    }
-                    Answer::Refused(refusal) => Box::pin(self.refused(part, refusal)).await?,
-                }
-            }
+            let pieces = match <[Part<'_>; 1]>::try_from(pieces) {
+                Ok([part]) if part.is_empty() => continue,
+                Ok([part]) => self.send_one(part).await?,
+                Err(pieces) => pieces,
+            };
+            stack.extend(pieces.into_iter().rev());
         }
         Ok(())
+    }
+
+    /// Sends one `part`. Returns the pieces of it that the database may still take.
+    async fn send_one<'a>(&mut self, part: Part<'a>) -> Result<Vec<Part<'a>>, WriteError> {
+        let had_plain_names = self.client.has_plain_names();
+        let Answer::Refused(refusal) = self.ask(&part).await? else {
+            self.taken(&part);
+            return Ok(Vec::new());
+        };
+        if refusal.meaning != Meaning::Name || had_plain_names {
+            return self.refused(part, refusal).await;
+        }
+        self.client.memory.use_plain_names();
+        let (plain, others): (Part<'_>, _) =
+            part.iter().partition(|it| remote_write::has_plain_names(&it.entry));
+        self.taken(&plain);
+        Ok(vec![others])
     }
 
     /// Sends one request. An error counts as a refusal if a sample may be its cause.
@@ -182,8 +192,8 @@ impl Search {
         }
     }
 
-    /// Notes the refusal of a `part`, and sends the pieces again that the database may take.
-    async fn refused(&mut self, part: Part<'_>, refusal: Refusal) -> Result<(), WriteError> {
+    /// Notes the refusal of a `part`, and returns the pieces that the database may take.
+    async fn refused<'a>(&mut self, part: Part<'a>, refusal: Refusal) -> Result<Vec<Part<'a>>, WriteError> {
         let fault = refusal.meaning.fault();
         self.mark(&part, Fate::Refused(fault));
         self.said.insert(fault, refusal.text.clone());
@@ -192,27 +202,26 @@ impl Search {
         if let Some(missing) = missing.filter(|missing| *missing == 0 || are_oldest) {
             // It dislikes only exemplars or metadata, or only the oldest samples.
             self.mark(&part[missing..], Fate::Taken);
-            return Ok(());
+            return Ok(Vec::new());
         }
         let is_known = fault == NoTenant || fault.is_of_series() && self.are_suspects(&part, fault);
         // No search would find more samples than it has cuts.
         if is_known || refusal.written == Some(0) || missing > Some(CUTS_MAX.all) {
-            return Ok(());
+            return Ok(Vec::new());
         }
         if fault == TooLarge {
             self.client.memory.too_large(part.iter().map(|it| it.entry.len()).sum());
         }
         if let Some(pieces) = cut_by_meaning(&part, refusal.meaning) {
-            return self.send(pieces).await;
+            return Ok(pieces);
         }
         if refusal.keeps_good
             && let last = last_of_each_series(&part)
             && last.len() < part.len()
         {
-            return self.find_kept(part, last, &refusal).await;
+            return self.find_kept(part, last, &refusal).await.map(|()| Vec::new());
         }
-        let pieces = self.halves(part, fault, self.may_repeat && !refusal.keeps_good);
-        self.send(pieces).await
+        Ok(self.halves(part, fault, self.may_repeat && !refusal.keeps_good))
     }
 
     /// Finds the series of a `part` that the database has kept. It would refuse their samples now, except the `last` ones.
@@ -222,7 +231,8 @@ impl Search {
         last: Part<'_>,
         refusal: &Refusal,
     ) -> Result<(), WriteError> {
-        self.send(vec![last.clone()]).await?;
+        // This nests only once, because each series has one sample now.
+        Box::pin(self.send(vec![last.clone()])).await?;
         let bad = last.iter().filter(|it| self.fates[it.id] != Fate::Taken);
         let bad: HashSet<u64> = bad.map(|it| it.series).collect();
         part.retain(|it| !bad.contains(&it.series));

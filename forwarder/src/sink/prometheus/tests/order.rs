@@ -127,6 +127,16 @@ async fn the_present_passes_a_backlog_that_is_too_old() {
     assert_eq!(database.samples() + left.len(), 180 * 20);
 }
 
+/// Each refusal cuts off a few samples, so there are many in a row.
+#[tokio::test]
+async fn a_long_search_needs_no_deep_stack() {
+    let now = Clock::system().now_seconds();
+    let database = Database::new(Manner::Prometheus, now + 3600).await;
+    let (left, requests) =
+        database.send(&Vec::from_iter((1..=300).map(|ahead| scrape(1, now + 60 + ahead)))).await;
+    assert_eq!(left.len(), 300, "after {requests} requests");
+}
+
 /// The database would refuse the repeated samples as out of order.
 #[tokio::test]
 async fn a_request_whose_answer_is_lost_is_not_refused_afterwards() {

@@ -227,12 +227,17 @@ fn a_paused_collector_leaves_the_metrics_where_they_are() {
 
 #[test]
 fn a_drain_fails_if_a_producer_without_a_receipt_loses_metrics() {
-    let mesh = Mesh::new([&["serve: true"], &[]]);
-    let _agent = mesh.start(0);
-    mesh.run("drain").unwrap();
-    let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
-    producer.write("SEND", &[("destination", QUEUE)], b"a 1\nb 1\n").unwrap();
-    assert!(producer.read().unwrap().header("message").unwrap().contains("is being drained"));
-    let said = mesh.run("drain").unwrap_err();
-    assert!(said.contains("metrics were lost: 2 (sent without a receipt during a drain)"), "{said}");
+    for subscribes in [false, true] {
+        let mesh = Mesh::new([&["serve: true"], &[]]);
+        let _agent = mesh.start(0);
+        mesh.run("drain").unwrap();
+        let mut producer = Stomp::connect(mesh.stations[0].stomp(), &[]).unwrap();
+        if subscribes {
+            producer.subscribe(QUEUE, 10).unwrap();
+        }
+        producer.write("SEND", &[("destination", QUEUE)], b"a 1\nb 1\n").unwrap();
+        assert!(producer.read().unwrap().header("message").unwrap().contains("is being drained"));
+        let said = mesh.run("drain").unwrap_err();
+        assert!(said.contains("metrics were lost: 2 (sent without a receipt during a drain)"), "{said}");
+    }
 }

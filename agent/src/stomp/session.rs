@@ -213,7 +213,8 @@ impl Session {
         if !(is_draining || full.contains(&true)) || frame.command != Command::Send || !self.connected {
             return None;
         }
-        let must_be_heard = self.transactions.any_open() || self.subscriptions.any_open();
+        // During a drain a SEND never waits long: its session ends, and its lines count as lost.
+        let must_be_heard = self.transactions.any_open() || self.subscriptions.any_open() && !is_draining;
         self.queue(frame).ok().filter(|&queue| (is_draining || full[queue]) && !must_be_heard)
     }
 

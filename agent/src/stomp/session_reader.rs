@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
+use futures_util::FutureExt as _;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -445,12 +446,7 @@ impl<R: Reader> SessionReader<R> {
         let begun = Instant::now();
         let permit = self.client.permit.as_mut().filter(|_| !self.session.is_peer());
         if let Some(due) = permit.and_then(|permit| permit.sent(lines, begun)) {
-            let mut backend = self.next_backend.clone();
-            let drained = async {
-                if backend.wait_for(|next| next.settings.is_draining).await.is_err() {
-                    pending().await
-                }
-            };
+            let drained = drain_begins(self.next_backend.clone());
             Box::pin(self.common.stop.run_until_cancelled(timeout_at(due, drained))).await;
             self.session.was_slowed(begun.elapsed());
         }
@@ -493,11 +489,20 @@ impl<R: Reader> SessionReader<R> {
         permits: u32,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
-        if queued.permit.is_none() {
-            // The semaphore is never closed.
-            queued.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
+        let sent = async {
+            if queued.permit.is_none() {
+                // The semaphore is never closed.
+                queued.permit = Arc::clone(&self.outstanding).acquire_many_owned(permits).await.ok();
+            }
+            commands.send(queued).await
+        };
+        // A drain waits for this session, but no longer than a stop does.
+        let stop_time = self.common.limits.stop_time;
+        let too_late = drain_begins(self.next_backend.clone()).then(|()| sleep(stop_time));
+        tokio::select! {
+            sent = sent => sent.map_err(|_| ReaderEnd::Unwritten),
+            () = too_late, if !self.backend.settings.is_draining => Err(ReaderEnd::Unwritten),
         }
-        commands.send(queued).await.map_err(|_| ReaderEnd::Unwritten)
     }
 }
 
@@ -675,6 +680,13 @@ enum Unread {
 impl From<Refusal> for Unread {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
+    }
+}
+
+/// Waits until the agent is being drained.
+async fn drain_begins(mut backend: watch::Receiver<Arc<Backend>>) {
+    if backend.wait_for(|next| next.settings.is_draining).await.is_err() {
+        pending().await
     }
 }
 

@@ -117,3 +117,27 @@ async fn a_client_that_does_not_read_holds_up_no_reload() {
     })
     .await;
 }
+
+/// A drain waits until no session has an earlier backend.
+#[tokio::test]
+async fn a_client_that_does_not_read_holds_up_a_drain_no_longer_than_a_stop() {
+    let (write_time, stop_time) = (10 * TIME_LIMIT, Duration::from_millis(100));
+    let limits =
+        SessionLimits { outstanding_bytes: 10_000, write_time, stop_time, ..SessionLimits::default() };
+    with_server(with_limits(limits), async |rig: Rig| {
+        let mut unread = rig.connect().await;
+        let frames = send("x".repeat(1000), "a 1 1700000002").repeat(100);
+        while timeout(Duration::from_millis(500), unread.say(&frames)).await.is_ok() {}
+        let earlier = Arc::downgrade(&rig.backend.borrow());
+        rig.reload(Settings { is_draining: true, ..with_limits(limits) }, Users::everybody());
+        let given_up = async {
+            while earlier.strong_count() > 0 {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(TIME_LIMIT, given_up).await.expect("the session keeps its backend");
+        drop(unread);
+        rig.stop();
+    })
+    .await;
+}

@@ -193,8 +193,9 @@ mod tests {
 
         /// Lets the link be in `state` for these seconds. `waiting` is the backlog, whose oldest line is from `oldest`.
         fn pass(&mut self, seconds: std::ops::Range<i64>, state: &str, waiting: i64, oldest: Option<i64>) {
-            if self.link.state != state.into() {
-                (self.link.state, self.link.since_ms) = (state.into(), at(seconds.start).wall);
+            let state = serde_json::from_value(state.into()).unwrap();
+            if self.link.state != state {
+                (self.link.state, self.link.since_ms) = (state, at(seconds.start).wall);
             }
             let backlog = Amount { lines: waiting, ..Amount::default() };
             let oldest_ms = oldest.map(|second| at(second).wall);

@@ -19,13 +19,17 @@ pub struct Change {
 }
 
 /// The kind of an effect, with the worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Effect {
     /// A limit deletes metrics that it kept before.
+    #[strum(serialize = "DROP")]
     Drop,
     /// Metrics that wait stay behind.
+    #[strum(serialize = "ORPHAN")]
     Orphan,
     /// Clients that got in before are refused, or have to wait.
+    #[strum(serialize = "REFUSE")]
     Refuse,
     /// Metrics take another way.
     Reroute,

@@ -224,13 +224,20 @@ mod tests {
     fn status(kind: &str) -> Status {
         let text = |text: &str| text.to_owned();
         let (mesh, name, version) = (text("acme"), text("us-east"), text("0.1.0"));
-        Status { mesh, name, kind: kind.into(), version, now_ms: Wall(NOW_MS), ..Status::default() }
+        Status {
+            mesh,
+            name,
+            kind: serde_json::from_value(kind.into()).unwrap(),
+            version,
+            now_ms: Wall(NOW_MS),
+            ..Status::default()
+        }
     }
 
     fn link(name: &str, state: &str, drain_seconds: Option<u64>) -> LinkShown {
         LinkShown {
             name: name.to_owned(),
-            state: state.into(),
+            state: serde_json::from_value(state.into()).unwrap(),
             since_ms: Wall(NOW_MS - 2 * HOUR_MS),
             drain_seconds,
             ..LinkShown::default()

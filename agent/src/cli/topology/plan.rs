@@ -5,7 +5,7 @@ mod spools;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use ::topology::plan::{Effect, plan};
+use ::topology::plan::{Change, plan};
 use clap::Args;
 use forwarder::Clock;
 
@@ -28,24 +28,13 @@ pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
         writeln!(out, "no node notices a difference")?;
     }
     let width = changes.iter().map(|change| change.node.len()).max().unwrap_or(0);
-    for change in changes {
-        let effect = match change.effect {
-            Effect::Drop => "DROP",
-            Effect::Orphan => "ORPHAN",
-            Effect::Refuse => "REFUSE",
-            Effect::Reroute => "reroute",
-            Effect::Note => "note",
-            Effect::Stop => "stop",
-            Effect::Start => "start",
-            Effect::Restart => "restart",
-            Effect::Reload => "reload",
-        };
-        let numbers = change.limit.map(|limit| match spools::count(&old, change.effect, &limit, now_ms) {
+    for Change { effect, node, text, limit } in changes {
+        let numbers = limit.map(|limit| match spools::count(&old, effect, &limit, now_ms) {
             Ok(Some(numbers)) => format!(": {numbers}"),
             Ok(None) => "; for the numbers, run this on its host".to_owned(),
             Err(error) => format!("; no numbers: {}", OneLine(format_args!("{error:#}"))),
         });
-        writeln!(out, "{effect:7}  {:width$}  {}{}", change.node, change.text, numbers.unwrap_or_default())?;
+        writeln!(out, "{effect:7}  {node:width$}  {text}{}", numbers.unwrap_or_default())?;
     }
     Ok(())
 }

@@ -1,8 +1,6 @@
 //! A pool of buffers for reading and checking lines. A connection holds one only while it has data to read.
 //! So ten thousand idle connections cost next to nothing, and the memory for a thousand busy ones is bounded.
 
-use std::ops::{Deref, DerefMut};
-
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -34,7 +32,7 @@ pub(super) struct Scratches {
 /// An empty [`Scratch`] from the pool. It goes back when this is dropped.
 #[derive(Debug)]
 pub(super) struct ScratchGuard<'a> {
-    scratch: Scratch,
+    pub(super) scratch: Scratch,
     owner: &'a Scratches,
     _permit: SemaphorePermit<'a>,
 }
@@ -50,20 +48,6 @@ impl Scratches {
         let permit = self.permits.acquire().await.expect("the semaphore is open");
         let scratch = self.free.lock().pop().unwrap_or_default();
         ScratchGuard { scratch, owner: self, _permit: permit }
-    }
-}
-
-impl Deref for ScratchGuard<'_> {
-    type Target = Scratch;
-
-    fn deref(&self) -> &Scratch {
-        &self.scratch
-    }
-}
-
-impl DerefMut for ScratchGuard<'_> {
-    fn deref_mut(&mut self) -> &mut Scratch {
-        &mut self.scratch
     }
 }
 

@@ -227,8 +227,8 @@ impl<W: Wire> Session<W> {
     /// Reads once and hands the whole lines to the intake, and at the end of the stream also a last line
     /// without LF. Returns whether the stream has ended.
     async fn carry_some(&mut self) -> Result<bool, Reset> {
-        let mut scratch = self.shared.scratches.acquire().await;
-        let Scratch { read: bytes, checked } = &mut *scratch;
+        let mut guard = self.shared.scratches.acquire().await;
+        let Scratch { read: bytes, checked } = &mut guard.scratch;
         self.unfinished.continue_in(bytes);
         bytes.reserve(READ_BYTES);
         let end = self.wire.read_some(bytes)?;
@@ -248,7 +248,7 @@ impl<W: Wire> Session<W> {
             self.refused += checked.refused_count();
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
             let pending = self.shared.intake.accept(&self.from, DEFAULT_QUEUE, checked).await;
-            drop(scratch);
+            drop(guard);
             self.outstanding.add(pending).await?;
         }
         self.turn.processed(read).await;

@@ -36,7 +36,8 @@ impl Amount {
 }
 
 /// The accounts of a tally. Their names are in the column `reason`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum Account {
     /// Accepted, ever.
     Accepted,
@@ -57,13 +58,8 @@ pub(crate) enum Account {
 impl Account {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::Accepted => "accepted",
-            Self::Backlog => "backlog",
-            Self::Delivered => "delivered",
-            Self::Aside => "aside",
-            Self::Held => "held",
-            Self::Salvage => "salvage",
             Self::Dropped(reason) => reason.account(),
+            other => other.into(),
         }
     }
 }

@@ -317,7 +317,7 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
            of the link: on carbon, look at `top` and `iostat -x 5`",
         ],
     );
-    cut.links[0].state = "down".into();
+    cut.links[0].state = forwarder::LinkState::Down;
     cut.links[0].fault = FaultKind::Other.at(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 });
     cut.links[0].last_error = Some("cannot reach mq.example.net:61613".to_owned());
     check(

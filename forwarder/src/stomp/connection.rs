@@ -86,7 +86,7 @@ pub enum HandshakeError {
     #[error("the login was refused: {0} (check login, passcode_file and vhost)")]
     Refused(String),
     /// The upstream is an agent that is about to go.
-    #[error("that agent is being flushed, and takes no new metrics")]
+    #[error("that agent is being drained, and takes no new metrics")]
     Drained,
     /// Neither CONNECTED nor ERROR came in time.
     #[error("no answer to CONNECT within {} (is this the STOMP port?)", Rounded(*.0))]

@@ -142,6 +142,10 @@ impl Decoder {
 
     /// Parses on in the head of the current frame. Returns its command once the head is whole.
     fn read_head(&mut self, version: Version, bytes: &[u8]) -> Result<Option<Command>, DecodeError> {
+        // Nearly every frame is a SEND. Its first line needs no search and no check.
+        if !self.is_mid_frame() && bytes.starts_with(b"SEND\n") {
+            self.progress = Progress { command: Some(Command::Send), start: 5, searched: 5, ..self.progress };
+        }
         while !self.progress.is_in_body {
             let Some(end) = self.find_line_end(bytes)? else {
                 self.progress.searched = bytes.len();

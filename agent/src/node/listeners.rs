@@ -56,7 +56,7 @@ pub(super) struct Listening {
     /// With the TCP sockets of each.
     servers: Vec<(Protocol, Listeners, TaskGroup)>,
     stomp: watch::Sender<Arc<stomp::Backend>>,
-    /// Those that sessions may still use.
+    /// The earlier backends for STOMP. A drain waits until no session uses one.
     replaced: Vec<Weak<stomp::Backend>>,
     posts: watch::Sender<post::Backend>,
     guards: watch::Sender<Guards>,

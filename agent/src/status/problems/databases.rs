@@ -45,7 +45,7 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
     by_reason.into_iter().filter_map(problem).collect()
 }
 
-/// What lets the database take samples with this `fault`, of which the oldest has the age `age`.
+/// The remedy for samples with this `fault`. The oldest of them has this `age`.
 fn advice(fault: SampleFault, age: Duration) -> String {
     let text = match fault {
         SampleFault::TooOld | SampleFault::OutOfOrder => {

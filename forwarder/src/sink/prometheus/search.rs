@@ -34,7 +34,7 @@ const REPEAT_CUTS: usize = 8;
 /// The statuses that say that the content of a request is at fault. A filter answers 403.
 const OF_REQUEST: &[u16] = &[400, 403, 409, 422];
 
-/// What has become of a sample.
+/// The state of a sample in a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Open,
@@ -51,7 +51,7 @@ type Part<'a> = Vec<&'a Sample>;
 #[derive(Clone, Copy, Default)]
 struct Cuts {
     all: usize,
-    /// Those since the last success.
+    /// The cuts since the last success.
     fruitless: usize,
 }
 

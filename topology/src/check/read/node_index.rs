@@ -11,7 +11,7 @@ const LISTED_MAX: usize = 5;
 
 /// The nodes of one kind.
 pub(crate) struct Nodes<'c, T> {
-    /// Those that could be read, in the order of the file.
+    /// The nodes that could be read, in the order of the file.
     pub(crate) all: Vec<T>,
     numbers: HashMap<&'c str, Checked<usize>>,
 }

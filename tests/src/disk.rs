@@ -27,7 +27,6 @@ pub fn can_mount() -> bool {
 #[derive(Debug)]
 pub struct Disk {
     mount: PathBuf,
-    image: PathBuf,
     filler: PathBuf,
     _scratch: Scratch,
 }
@@ -45,8 +44,8 @@ impl Disk {
         file.set_len(mib * MIB).expect("a sparse file can be made");
         // `-m 0` reserves no blocks for root, because the tests run as root.
         run_to_end("mkfs.ext4", &["-q", "-m", "0", "-b", &BLOCK.to_string(), path(&image)]);
-        let disk = Self { filler: mount.join("filler"), mount, image, _scratch: scratch };
-        disk.mount("loop");
+        let disk = Self { filler: mount.join("filler"), mount, _scratch: scratch };
+        run_to_end("mount", &["-o", "loop", path(&image), path(&disk.mount)]);
         disk
     }
 
@@ -100,20 +99,15 @@ impl Disk {
         disk.f_bavail * disk.f_frsize
     }
 
-    /// Mounts it again, read-only.
+    /// Makes it read-only. It stays mounted: the mount namespace of another test may have a copy of the mount, and then
+    /// the kernel refuses a new mount with another mode.
     pub fn make_read_only(&self) {
-        run_to_end("umount", &[path(&self.mount)]);
-        self.mount("loop,ro");
+        run_to_end("mount", &["-o", "remount,ro", path(&self.mount)]);
     }
 
-    /// Mounts it again, writable.
+    /// Makes it writable again.
     pub fn make_writable(&self) {
-        run_to_end("umount", &[path(&self.mount)]);
-        self.mount("loop");
-    }
-
-    fn mount(&self, options: &str) {
-        run_to_end("mount", &["-o", options, path(&self.image), path(&self.mount)]);
+        run_to_end("mount", &["-o", "remount,rw", path(&self.mount)]);
     }
 }
 

@@ -86,7 +86,7 @@ impl TroubledClients {
     }
 
     /// Forgets the troubles of `node`.
-    pub(crate) fn poll_succeeded(&self, node: &str) {
+    pub(crate) fn forget_poll(&self, node: &str) {
         self.known.lock().remove(&(node.to_owned(), Trouble::Polls));
     }
 

@@ -89,7 +89,7 @@ impl<A: Ask> Poller<A> {
     pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep_asking(place)).await;
         self.metrics.forget_poll(&self.target);
-        self.troubled.poll_succeeded(&self.target);
+        self.troubled.forget_poll(&self.target);
     }
 
     async fn keep_asking(&mut self, place: u32) {
@@ -122,7 +122,7 @@ impl<A: Ask> Poller<A> {
         let target = &self.target;
         self.metrics.polled(target, !matches!(answer, Answer::Failed(_)));
         match answer {
-            Answer::Complete => self.troubled.poll_succeeded(target),
+            Answer::Complete => self.troubled.forget_poll(target),
             Answer::Partial(reason) | Answer::Failed(reason) => {
                 tracing::debug!(%target, reason, "a program did not tell all its metrics");
                 self.troubled.poll_failed(target, reason);

@@ -115,8 +115,7 @@ impl BacklogSender {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
         let mut source = Paced::new(source, lane, self.pace.clone());
         let pacing = self.link.pacing;
-        let is_to_broker = matches!(&self.link.upstream, Upstream::Stomp(upstream) if !upstream.is_agent);
-        if is_to_broker && pacing.is_by_site() && pacing.max_rate.is_none() {
+        if self.link.upstream.is_broker() && pacing.is_by_site() && pacing.max_rate.is_none() {
             source.limit_catching_up();
         }
         let blame = Blame::new(!pacing.fresh_first);

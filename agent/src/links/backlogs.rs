@@ -1,7 +1,7 @@
 //! Lists the backlogs of an agent: one for each queue of each link, and one for the subscribers of each
 //! queue. Pure: the list follows from the topology alone.
 
-use topology::model::{Agent, Database, Link, MeshView, Queue, Upstream, WhenFull};
+use topology::model::{Agent, Database, Link, MeshView, Queue, WhenFull};
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::links::series;
@@ -97,8 +97,7 @@ impl Backlogs {
             DrainedBy::Link { link, .. } => link,
             DrainedBy::Subscribers => forward.len(),
         };
-        let to_broker =
-            forward.iter().map(|link| matches!(&link.upstream, Upstream::Stomp(to) if !to.is_agent));
+        let to_broker = forward.iter().map(|link| link.upstream.is_broker());
         let sets = self.router.link_sets().iter();
         let sets = sets.map(|set| set.links.iter().map(|&backlog| link_of(&self.all[backlog])).collect());
         let series = series::of_links(&Vec::from_iter(to_broker.chain([false])), sets);

@@ -143,6 +143,11 @@ impl Upstream {
         }
     }
 
+    /// Whether it is a broker.
+    pub fn is_broker(&self) -> bool {
+        matches!(self, Self::Stomp(upstream) if !upstream.is_agent)
+    }
+
     /// Whether it is a Packetboat agent.
     pub fn is_agent(&self) -> bool {
         matches!(self, Self::Stomp(upstream) if upstream.is_agent)

@@ -9,8 +9,9 @@ use crate::line::Input;
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 
-/// The reason for which an agent refuses a wrong passcode.
-pub(super) const WRONG_LOGIN: &str = "wrong login or passcode";
+/// The reason for which an agent refuses a wrong passcode. The text is a part of `/status.json`, and a survey learns nothing
+/// else from a released node.
+const WRONG_LOGIN: &str = "wrong login or passcode";
 
 /// Clients that send lines that are no metrics, or whose sessions fail. Those with the same fault are one problem.
 pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {

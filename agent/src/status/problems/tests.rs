@@ -9,7 +9,6 @@ use forwarder::stomp::StompEnd;
 use forwarder::{SinkEnd, SourceEnd, Wall};
 use topology::model::Endpoint;
 
-use super::clients::WRONG_LOGIN;
 use super::spool::HOUR_SECONDS;
 use super::*;
 use crate::clients::neighbours::NeighbourShown;
@@ -19,6 +18,7 @@ use crate::spool::{Amount, LinkReport, Loss, Report};
 use crate::status::inputs::InputShown;
 use crate::status::next_hop::{NextHop, NextHopKind};
 use crate::status::{ForecastShown, LinkShown};
+use crate::users::Denied;
 
 const NOW_MS: i64 = 1_797_490_920_000;
 const MINUTE_MS: i64 = 60_000;
@@ -448,11 +448,12 @@ fn clients_that_send_garbage_or_the_old_passcode() {
         first_ms: Wall(NOW_MS - HOUR_MS),
         last_ms: Wall(NOW_MS),
     };
-    let waits = "too many logins from this address have failed: try again in 3 s";
+    let wrong = &Denied::Wrong.to_string();
+    let waits = &Denied::TooOften { seconds: 3 }.to_string();
     let mut troubled_clients = vec![client("192.0.2.9", Trouble::Lines, "fields")];
     troubled_clients.push(client("metrics", Trouble::Samples, "name_too_long"));
     troubled_clients.push(client("192.0.2.8", Trouble::Sessions, waits));
-    troubled_clients.extend((1..5).map(|n| client(&format!("192.0.2.{n}"), Trouble::Sessions, WRONG_LOGIN)));
+    troubled_clients.extend((1..5).map(|n| client(&format!("192.0.2.{n}"), Trouble::Sessions, wrong)));
     check(
         Status { troubled_clients, ..Status::default() },
         &[

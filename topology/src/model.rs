@@ -366,8 +366,8 @@ pub struct SpoolSettings {
     pub max_size_bytes: Option<u64>,
     /// How the spool acts at the limit.
     pub when_full: WhenFull,
-    /// With a backlog, the spool seals an open batch after this time at the latest.
-    pub commit_interval: Duration,
+    /// The longest time that lines wait for others to share their commit. `None`: the agent chooses.
+    pub commit_interval: Option<Duration>,
 }
 
 /// How a spool, queue or link acts at its limit.

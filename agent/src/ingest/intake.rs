@@ -7,6 +7,7 @@
 //! A batch names its links by number, and a reload changes the numbers. So callers hold the `Routes` from routing a line
 //! until the line is in a batch, and a reload pauses them. Nobody waits for a client meanwhile.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::OpenBatch;
-use crate::ingest::pace::CommitPace;
+use crate::ingest::pace::{CommitPace, Patience, Rounds};
 use crate::ingest::requests::{Sorter, Taken};
 use crate::ingest::route::Router;
 use crate::ingest::rules::Rules;
@@ -33,7 +34,7 @@ use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
 use crate::spool::{
     Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, NewDeadLetter, Number,
-    PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs,
+    Occasion, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs,
 };
 use crate::users::{Rights, TrustedPeer};
 
@@ -66,7 +67,8 @@ struct Routes {
     shared_batches: Vec<SharedBatch>,
     /// It numbers the links as the router does.
     spool: SpoolHandle,
-    commit_interval: Duration,
+    patience: Patience,
+    rounds: Mutex<Rounds>,
 }
 
 /// The right to route lines into one queue. A reload waits until it is dropped.
@@ -110,17 +112,36 @@ pub type Acks = Vec<Delivery>;
 pub struct PendingCommit(Vec<Arc<Commit>>);
 
 impl PendingCommit {
-    /// Waits until every line is fsynced, or until a commit has failed. Cancel-safe.
+    /// Asks for an early commit, and waits until every line is fsynced, or until a commit has failed. Cancel-safe.
     pub async fn committed(&self) -> Result<(), CommitError> {
+        self.hurry();
+        self.settled().await
+    }
+
+    /// Asks for an early commit, because a sender waits.
+    pub fn hurry(&self) {
+        self.0.iter().for_each(|commit| commit.hurry());
+    }
+
+    /// Waits like [`Self::committed`], but lets the lines wait for others. Cancel-safe.
+    pub async fn settled(&self) -> Result<(), CommitError> {
         for commit in &self.0 {
             commit.settled().await?;
         }
         Ok(())
     }
 
-    /// Waits for the lines of `other`, too.
+    /// Why one of the commits has failed, if one has.
+    pub fn failure(&self) -> Option<CommitError> {
+        self.0.iter().find_map(|commit| commit.result()?.clone().err())
+    }
+
+    /// Waits for the lines of `other`, too. It forgets the commits that have succeeded, so it stays as small as the work
+    /// that the spool takes at once.
     pub fn add(&mut self, other: Self) {
+        self.0.retain(|commit| commit.result() != Some(&Ok(())));
         self.0.extend(other.0);
+        self.0.sort_unstable_by_key(Arc::as_ptr);
         self.0.dedup_by(|one, next| Arc::ptr_eq(one, next));
     }
 
@@ -144,7 +165,7 @@ impl Intake {
         spool: SpoolHandle,
         metrics: Arc<Metrics>,
         clock: Clock,
-        commit_interval: Duration,
+        commit_interval: Option<Duration>,
     ) -> Self {
         // Every series starts at 0. Otherwise an alert on its increase would miss the first refusal.
         for input in Input::ALL {
@@ -256,7 +277,7 @@ impl Intake {
                 }
                 if rest.is_empty() {
                     if is_full {
-                        self.seal_if_open(shared_batch, &commit).await;
+                        self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
                     }
                     break;
                 }
@@ -433,9 +454,7 @@ impl Intake {
         PendingCommit(vec![commit])
     }
 
-    /// Seals the open batches in time until `stop`, and then seals what is left. Without a backlog,
-    /// a batch is sealed as soon as the pace of commits allows. With a backlog, it is sealed when
-    /// it is `commit_interval` old.
+    /// Seals the open batches in time until `stop`, and then seals what is left. The module `pace` tells when.
     pub async fn keep_sealing(&self, stop: CancellationToken) {
         let mut changes = self.0.routes.subscribe();
         while !stop.is_cancelled() {
@@ -460,18 +479,16 @@ impl Intake {
     ) {
         let mut pace = CommitPace::new(Instant::now());
         loop {
-            tokio::select! {
-                () = shared_batch.started.notified() => {}
-                () = stop.cancelled() => break,
-            }
-            let Some((since, commit)) = shared_batch.waiting() else {
-                continue;
+            let due = async {
+                let Some((since, commit)) = shared_batch.waiting() else { return pending().await };
+                (routes.due(shared_batch, since, &commit, &mut pace).await, commit)
             };
             tokio::select! {
-                () = routes.due(shared_batch, since, &mut pace) => {}
-                () = stop.cancelled() => {}
+                biased;
+                () = stop.cancelled() => break,
+                () = shared_batch.started.notified() => {}
+                (occasion, commit) = due => self.seal_if_open(shared_batch, &commit, occasion).await,
             }
-            self.seal_if_open(shared_batch, &commit).await;
         }
         self.seal_waiting(shared_batch).await;
     }
@@ -479,7 +496,7 @@ impl Intake {
     /// Seals the open batch of `shared_batch` if it has anything.
     async fn seal_waiting(&self, shared_batch: &SharedBatch) {
         if let Some((_, commit)) = shared_batch.waiting() {
-            self.seal_if_open(shared_batch, &commit).await;
+            self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
         }
     }
 
@@ -502,7 +519,7 @@ impl Intake {
     }
 
     /// Seals the open batch of `shared_batch` if `commit` is still its commit.
-    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>) {
+    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>, occasion: Occasion) {
         if !shared_batch.is_open(commit) {
             return;
         }
@@ -514,7 +531,9 @@ impl Intake {
         let slot = self.0.spool.slot().await;
         if let Some(batch) = shared_batch.take_if_open(commit) {
             let sealed = self.0.spool.seal(batch, shared_batch.link_set);
-            self.0.spool.append(vec![sealed], Arc::clone(commit), slot);
+            let mut entry = Entry::from(vec![sealed]);
+            entry.occasion = occasion;
+            self.0.spool.append(entry, Arc::clone(commit), slot);
         }
     }
 
@@ -523,8 +542,7 @@ impl Intake {
     pub async fn keep(&self, dead_letters: Vec<NewDeadLetter>) -> Result<(), CommitError> {
         loop {
             self.0.spool.any_room().await;
-            let commit = self.refuse(dead_letters.clone());
-            match commit.settled().await {
+            match PendingCommit(vec![self.refuse(dead_letters.clone())]).committed().await {
                 Err(CommitError::Full) => {}
                 settled => return settled,
             }
@@ -595,7 +613,7 @@ impl Intake {
 }
 
 impl Routes {
-    fn new(router: Router, spool: SpoolHandle, commit_interval: Duration) -> Arc<Self> {
+    fn new(router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) -> Arc<Self> {
         let shared_batch = |link_set| SharedBatch {
             link_set,
             open: Mutex::default(),
@@ -603,18 +621,32 @@ impl Routes {
             turn: Semaphore::new(1),
         };
         let shared_batches = (0..router.link_sets().len()).map(shared_batch).collect();
-        Arc::new(Self { router, shared_batches, spool, commit_interval })
+        let patience = Patience::new(commit_interval);
+        Arc::new(Self { router, shared_batches, spool, patience, rounds: Mutex::default() })
     }
 
     /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`.
-    /// Batches that wait for a link may have been committed a moment ago and be about to leave. So this
-    /// checks again and again before it treats them as a backlog.
-    async fn due(&self, shared_batch: &SharedBatch, since: Instant, pace: &mut CommitPace) {
+    async fn due(
+        &self,
+        shared_batch: &SharedBatch,
+        since: Instant,
+        commit: &Commit,
+        pace: &mut CommitPace,
+    ) -> Occasion {
+        let end_of_round = self.rounds.lock().join(since, self.patience.unawaited);
+        tokio::select! {
+            biased;
+            () = commit.hurried() => {}
+            () = sleep_until(end_of_round) => return Occasion::EndOfRound,
+        }
         sleep_until(pace.next_commit(Instant::now())).await;
-        let latest = since + self.commit_interval;
+        // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
+        // again before it treats them as a backlog.
+        let latest = since + self.patience.in_a_backlog;
         while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
             sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
         }
+        Occasion::Urgent
     }
 }
 
@@ -627,7 +659,7 @@ impl Routing<'_> {
 
 impl Paused<'_> {
     /// Lets the callers go on with the routes of another topology. `spool` has the links of that topology.
-    pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Duration) {
+    pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
         self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval));
     }
 }

@@ -1,6 +1,10 @@
-//! Decides how closely commits may follow each other while there is no backlog. Up to 300 a second
-//! start at once. Beyond that they start 3 ms apart, so that a steady stream shares commits. Pure:
-//! the caller passes the time.
+//! Decides when lines are committed. Pure: the caller passes the time.
+//!
+//! | the lines | are committed |
+//! |---|---|
+//! | nobody waits for them | with the next [`Rounds`], because each commit wears the disk |
+//! | a sender waits | at once, at the [`CommitPace`] |
+//! | a sender waits, and so does a backlog | when they are [`Patience::in_a_backlog`] old |
 
 use std::time::Duration;
 
@@ -11,7 +15,39 @@ const COMMITS_PER_SECOND: f64 = 300.0;
 const BURST: f64 = 20.0;
 const APART: Duration = Duration::from_millis(3);
 
-/// A token bucket for commits.
+/// How long lines may wait for others to share their commit.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Patience {
+    pub(super) unawaited: Duration,
+    pub(super) in_a_backlog: Duration,
+}
+
+impl Patience {
+    /// A `commit_interval` that is set is the longest wait of all lines.
+    pub(super) fn new(commit_interval: Option<Duration>) -> Self {
+        Self {
+            unawaited: commit_interval.unwrap_or(Duration::from_millis(250)),
+            in_a_backlog: commit_interval.unwrap_or(Duration::from_millis(20)),
+        }
+    }
+}
+
+/// Gives the open batches of all links one deadline, so that a ring of many stores commits no more often than one link.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    end: Option<Instant>,
+}
+
+impl Rounds {
+    /// Returns the end of the round for a batch that began at `since`, and may wait for `patience`.
+    pub(super) fn join(&mut self, since: Instant, patience: Duration) -> Instant {
+        let end = self.end.filter(|&end| end > since).unwrap_or(since + patience);
+        *self.end.insert(end.min(since + patience))
+    }
+}
+
+/// A token bucket for commits. Up to 300 a second start at once. Beyond that they start 3 ms apart, so that a steady stream
+/// shares commits.
 #[derive(Debug)]
 pub(super) struct CommitPace {
     tokens: f64,

@@ -238,7 +238,7 @@ mod tests {
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         std::thread::spawn(|| worker.run());
         let router = Router::to_one_link();
-        let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), Duration::ZERO);
+        let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let (node, sent) = ("us-east".to_owned(), Totals::default());
         let mut own =
             SelfMetrics { node, spool: spool.clone(), intake: intake.clone(), metrics, clock, sent };

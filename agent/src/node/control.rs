@@ -23,7 +23,7 @@ use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
 use crate::node::listeners::Sockets;
 use crate::node::steering::{Order, Orders, covers};
-use crate::spool::{CONTROL_SOCKET, Change, SpoolHandle, Touched};
+use crate::spool::{CONTROL_SOCKET, Change, Currency, SpoolHandle, Touched};
 use crate::status::monitor::Monitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
@@ -146,9 +146,9 @@ async fn carry_out(request: &str, agent: &Controlled) -> Result<Value, String> {
             serde_json::to_value(resting.map_err(|error| error.to_string())?)
         }
         Request::Steer(order) => serde_json::to_value(steer(&order, agent).await?),
-        Request::Status => {
-            serde_json::to_value(agent.monitor.status().await.map_err(|error| error.to_string())?)
-        }
+        Request::Status => serde_json::to_value(
+            agent.monitor.status(Currency::Exact).await.map_err(|error| error.to_string())?,
+        ),
     };
     answer.map_err(|error| error.to_string())
 }

@@ -34,7 +34,7 @@ pub(crate) struct Setup {
     pub(super) rules: Vec<Rule>,
     /// It has no rules.
     pub(super) router: Router,
-    pub(super) commit_interval: Duration,
+    pub(super) commit_interval: Option<Duration>,
     pub(super) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
 }
@@ -158,7 +158,7 @@ impl Setup {
             stomp: stomp::Settings::new(&mesh.name, name, Vec::new()),
             rules: std::mem::take(&mut consumer.rules),
             router: Router::new(&[Vec::new()]),
-            commit_interval: Duration::ZERO,
+            commit_interval: Some(Duration::ZERO),
             spool: consume::spool(&consumer, dir),
             jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],
             mesh,

@@ -252,8 +252,7 @@ impl Agent {
         let (spool, thread) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         spawn_local(async { thread.run_here().await.unwrap() });
         let router = backlogs.router.clone();
-        let intake =
-            Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), Duration::ZERO);
+        let intake = Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let (mut senders, mut subscribers) = (Vec::new(), Vec::new());
         for (number, backlog) in backlogs.all.iter().enumerate() {
             let observer = metrics.link_observer(&backlog.link.name, "agent");

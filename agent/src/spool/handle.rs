@@ -76,6 +76,18 @@ pub struct Entry {
     pub peer_batches: Vec<PeerBatch>,
     /// Deliveries that subscribers have acknowledged.
     pub(super) ends: Vec<Delivery>,
+    /// Why it comes now.
+    pub occasion: Occasion,
+}
+
+/// Why an [`Entry`] is handed to the spool now.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Occasion {
+    /// A sender waits, or a batch is full.
+    #[default]
+    Urgent,
+    /// The time is over in which lines wait for others. The batches of other links and the pending acks share the commit.
+    EndOfRound,
 }
 
 impl From<Vec<Sealed>> for Entry {
@@ -145,6 +157,15 @@ pub struct SpoolClosed;
 /// Work on the spool between two transactions. Its error is treated like that of a transaction.
 type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
+/// Which confirmations of the next hops a read sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Currency {
+    /// All of them. That may cost a commit.
+    Exact,
+    /// Those of the last moment may be missing. This is for reads that the node repeats by itself.
+    Recent,
+}
+
 enum Command {
     Append {
         entry: Entry,
@@ -153,7 +174,7 @@ enum Command {
     },
     /// Wakes the thread, because there are acks to write or a lease request can be answered.
     Nudge,
-    Work(Work),
+    Work(Work, Currency),
     /// Time for the upkeep of the file.
     Tick,
     /// Take no further commands.
@@ -182,6 +203,7 @@ impl SpoolHandle {
             left_over: Vec::new(),
             is_salvaging: true,
             committed_at: None,
+            acked_at: None,
             full: tell_full,
             failures: tell_failure,
             metrics,
@@ -294,9 +316,18 @@ impl SpoolHandle {
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<Result<T, SpoolError>, SpoolClosed> {
+        self.read_at(Currency::Exact, read).await
+    }
+
+    /// Does the same as [`Self::read`], at a chosen `currency`.
+    pub async fn read_at<T: Send + 'static>(
+        &self,
+        currency: Currency,
+        read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
+    ) -> Result<Result<T, SpoolError>, SpoolClosed> {
         loop {
             let read = read.clone();
-            let read = self.attempt(move |spool| match read(spool) {
+            let read = self.attempt_at(currency, move |spool| match read(spool) {
                 Err(corrupt @ SpoolError::Corrupt(_)) => Err(corrupt),
                 read => Ok(read),
             });
@@ -313,9 +344,17 @@ impl SpoolHandle {
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<Option<T>, SpoolClosed> {
+        self.attempt_at(Currency::Exact, work).await
+    }
+
+    async fn attempt_at<T: Send + 'static>(
+        &self,
+        currency: Currency,
+        work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
+    ) -> Result<Option<T>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
         let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
-        self.send(Command::Work(work)).await?;
+        self.send(Command::Work(work, currency)).await?;
         Ok(answer.await.ok())
     }
 

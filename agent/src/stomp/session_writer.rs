@@ -74,10 +74,10 @@ pub(super) struct SessionWriter<W> {
     done: Vec<Delivery>,
 }
 
-/// Frames that wait for a commit. Without a pending, they wait only for the frames before them.
+/// Frames that wait for a commit. Without lines, they wait only for the frames before them.
 #[derive(Debug)]
 struct WaitingFrames {
-    pending: Option<PendingCommit>,
+    pending: PendingCommit,
     receipts: Receipts,
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -129,8 +129,7 @@ impl<W: Writer> SessionWriter<W> {
 
     fn take(&mut self, queued: Option<Box<QueuedCommand>>) {
         let Some(queued) = queued else {
-            self.closing = true;
-            return;
+            return self.close();
         };
         let QueuedCommand { command, permit } = *queued;
         match command {
@@ -142,24 +141,39 @@ impl<W: Writer> SessionWriter<W> {
             }
             WriteCommand::AfterCommit(pending, receipts) => self.wait_for(pending, receipts, permit),
             WriteCommand::Last(frames) => {
+                self.close();
                 let receipts = Receipts { frames, first: None };
-                self.waiting.push_back(WaitingFrames { pending: None, receipts, permit });
-                self.closing = true;
+                self.waiting.push_back(WaitingFrames { pending: PendingCommit::default(), receipts, permit });
             }
         }
     }
 
-    /// Adds receipts that wait for a commit. Receipts for the same commit wait together.
+    /// Adds receipts that wait for a commit. Receipts for the same commit wait together. Lines without a receipt join the next
+    /// entry, so only the last entry can be without one.
     fn wait_for(&mut self, pending: PendingCommit, receipts: Receipts, permit: Option<OwnedSemaphorePermit>) {
+        let is_awaited = !receipts.frames.is_empty();
+        let permit = permit.filter(|_| is_awaited);
         match self.waiting.back_mut() {
-            Some(WaitingFrames { pending: Some(last), receipts: before, permit: before_permit })
-                if last.shares_commit_with(&pending) =>
-            {
-                before.append(receipts);
-                merge(before_permit, permit);
+            Some(last) if last.receipts.frames.is_empty() || last.pending.shares_commit_with(&pending) => {
+                last.pending.add(pending);
+                last.receipts.append(receipts);
+                merge(&mut last.permit, permit);
             }
-            _ => self.waiting.push_back(WaitingFrames { pending: Some(pending), receipts, permit }),
+            _ => self.waiting.push_back(WaitingFrames { pending, receipts, permit }),
         }
+        if is_awaited {
+            self.hurry();
+        }
+    }
+
+    fn hurry(&self) {
+        self.waiting.back().inspect(|last| last.pending.hurry());
+    }
+
+    /// Takes no more commands. The client, a stop or a drain waits for the end of the session.
+    fn close(&mut self) {
+        self.closing = true;
+        self.hurry();
     }
 
     /// Takes the result of the first commit that is waited for, and writes its receipts or an ERROR.
@@ -221,8 +235,7 @@ impl<W: Writer> SessionWriter<W> {
 /// Waits until the first waiting frames may leave, or their commit has failed; for ever if there are none.
 async fn settled(foremost: Option<&WaitingFrames>) -> Result<(), CommitError> {
     match foremost {
-        Some(WaitingFrames { pending: Some(pending), .. }) => pending.committed().await,
-        Some(WaitingFrames { pending: None, .. }) => Ok(()),
+        Some(waiting) => waiting.pending.settled().await,
         None => pending().await,
     }
 }

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use super::examples;
 use crate::Topology;
@@ -183,7 +182,7 @@ fn the_smallest_example_uses_the_defaults() {
             dir: "/var/lib/packetboat/edge".into(),
             max_size_bytes: None,
             when_full: WhenFull::Refuse,
-            commit_interval: Duration::from_millis(20),
+            commit_interval: None,
         },
         forward: vec![link],
     };

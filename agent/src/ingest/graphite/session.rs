@@ -249,7 +249,7 @@ impl<W: Wire> Session<W> {
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
             let pending = self.shared.intake.accept(&self.from, DEFAULT_QUEUE, checked).await;
             drop(guard);
-            self.outstanding.add(pending).await?;
+            self.outstanding.add(pending)?;
         }
         self.turn.processed(read).await;
         Ok(end)

@@ -63,13 +63,8 @@ impl Agent {
             (Clock::system(), Arc::new(Metrics::new().unwrap()), CancellationToken::new());
         let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-        let intake = Intake::new(
-            Router::to_one_link(),
-            spool.clone(),
-            Arc::clone(&metrics),
-            clock.clone(),
-            Duration::from_millis(20),
-        );
+        let intake =
+            Intake::new(Router::to_one_link(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let (listener, socket) = bind(OWN_LOOPBACK.parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         assert_eq!(socket.local_addr().unwrap(), address);

@@ -4,11 +4,16 @@ use forwarder::Source as _;
 use futures_util::FutureExt;
 use tempfile::TempDir;
 use tokio::time::timeout;
+use topology::model::Pattern;
 
 use super::*;
+use crate::ingest::route::{LinkFilter, QueueLink};
 use crate::line;
 use crate::line::Input;
-use crate::spool::{QueueConfig, Spool, SpoolConfig, SpoolSource, SpoolThread};
+use crate::spool::{
+    Currency, LinkConfig, QueueConfig, SUBSCRIBER_RESTS, Spool, SpoolConfig, SpoolSource, SpoolThread,
+    Subscribers,
+};
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// The commit interval during a backlog. It is longer than any test waits.
@@ -40,7 +45,7 @@ impl Agent {
         let spool = Spool::open(config, clock.now()).unwrap();
         let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
         let router = Router::to_one_link();
-        let intake = Intake::new(router, spool.clone(), metrics, clock, COMMIT_INTERVAL);
+        let intake = Intake::new(router, spool.clone(), metrics, clock, Some(COMMIT_INTERVAL));
         Self { intake, spool, worker, _dir: dir }
     }
 }
@@ -150,6 +155,101 @@ async fn a_batch_on_its_way_to_the_link_is_no_backlog() {
         word = timeout(LIMIT, live) => word.expect("the lines wait as if there were a backlog"),
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
     }
+}
+
+/// Runs `test` beside an intake with default settings and a link for each letter of `links`, which gets the names that begin
+/// with it. Returns how many commits there were.
+async fn commits_of(links: &str, test: impl AsyncFnOnce(&Intake, &SpoolHandle)) -> u64 {
+    let route = |(link, letter)| {
+        let takes = LinkFilter::Matching(vec![Pattern::parse(&format!("{letter}.*")).unwrap()]);
+        QueueLink { link, takes, ring: None }
+    };
+    let router = Router::new(&[links.chars().enumerate().map(route).collect()]);
+    let dir = TempDir::new().unwrap();
+    let config = SpoolConfig {
+        links: links.chars().map(|name| LinkConfig { name: name.into(), ..LinkConfig::default() }).collect(),
+        link_sets: router.link_sets().to_vec(),
+        ..SpoolConfig::for_test(dir.path())
+    };
+    let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
+    let spool = Spool::open(config, clock.now()).unwrap();
+    let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
+    let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock, None);
+    tokio::select! {
+        () = test(&intake, &spool) => {}
+        () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
+        ended = worker.run_here() => panic!("{ended:?}"),
+    }
+    let page = String::from_utf8(metrics.text().unwrap()).unwrap();
+    page.lines().find_map(|line| line.strip_prefix("packetboat_commit_seconds_count ")?.parse().ok()).unwrap()
+}
+
+async fn send(intake: &Intake, letter: char) -> PendingCommit {
+    let mut checked = Checked::default();
+    line::check(format!("{letter}.load 1 1700000001\n").as_bytes(), 0, &mut checked);
+    intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked).await
+}
+
+/// A line comes every 10 ms, for ten seconds. Receipts of the next hop and the work of each second cost no commit.
+#[tokio::test(start_paused = true)]
+async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
+    for links in ["a", "abcdefghijkl"] {
+        let commits = commits_of(links, async |intake, spool| {
+            let observer = intake.metrics().link_observer("a", "agent");
+            let subscribers = Subscribers::new(spool.clone(), 0, SUBSCRIBER_RESTS, observer, Clock::system());
+            let link = async {
+                loop {
+                    subscribers.lease().await.unwrap().0.answered().confirm().unwrap();
+                }
+            };
+            let trickle = async {
+                for (number, letter) in links.chars().cycle().take(1000).enumerate() {
+                    drop(send(intake, letter).await);
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                    if number % 100 == 99 {
+                        spool.tick().await.unwrap();
+                        spool.read_at(Currency::Recent, |spool| spool.report()).await.unwrap().unwrap();
+                    }
+                }
+            };
+            tokio::select! {
+                () = trickle => {}
+                never = link => never,
+            }
+        });
+        let commits = commits.await;
+        assert!((38..=41).contains(&commits), "{links}: {commits}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
+    commits_of("ab", async |intake, _| {
+        let start = Instant::now();
+        assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
+        assert_eq!(start.elapsed(), Duration::from_millis(250));
+
+        let start = Instant::now();
+        assert_eq!(send(intake, 'b').await.committed().await, Ok(()));
+        assert_eq!(start.elapsed(), Duration::ZERO);
+    })
+    .await;
+}
+
+/// The sealer was waiting for the end of the round when its batch became full.
+#[tokio::test(start_paused = true)]
+async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_round() {
+    commits_of("a", async |intake, _| {
+        drop(send(intake, 'a').await);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        let start = Instant::now();
+        for _ in 1..forwarder::batch::BATCH_LINES_MAX {
+            drop(send(intake, 'a').await);
+        }
+        assert_eq!(send(intake, 'a').await.committed().await, Ok(()));
+        assert!(start.elapsed() <= Duration::from_millis(20), "{:?}", start.elapsed());
+    })
+    .await;
 }
 
 #[test]

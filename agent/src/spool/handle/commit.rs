@@ -10,6 +10,8 @@ use tokio::sync::SetOnce;
 #[derive(Debug, Default)]
 pub struct Commit {
     result: SetOnce<Result<(), CommitError>>,
+    /// Set once a sender waits for the result. Until then the lines wait for others.
+    awaited: SetOnce<()>,
     /// The chains of the sessions that have lines in it.
     chains: Mutex<Vec<CommitChain>>,
 }
@@ -41,14 +43,24 @@ pub enum CommitError {
 }
 
 impl Commit {
-    /// Waits for the result. Cancel-safe.
+    /// Waits for the result, without asking for an early commit. Cancel-safe.
     pub async fn settled(&self) -> Result<(), CommitError> {
         self.result.wait().await.clone()
     }
 
-    /// Whether the result is known.
-    pub fn is_settled(&self) -> bool {
-        self.result.initialized()
+    /// The result, if it is known.
+    pub fn result(&self) -> Option<&Result<(), CommitError>> {
+        self.result.get()
+    }
+
+    /// Notes that a sender waits for the result.
+    pub fn hurry(&self) {
+        self.awaited.set(()).ok();
+    }
+
+    /// Waits for [`Self::hurry`]. Cancel-safe.
+    pub async fn hurried(&self) {
+        self.awaited.wait().await;
     }
 
     /// Makes the commit a part of `chain`. Call it before the spool gets the lines.
@@ -66,7 +78,7 @@ impl Commit {
 
     pub(crate) fn settle(&self, word: Result<(), CommitError>) {
         // Only the first result counts.
-        if let (Err(error), false) = (&word, self.is_settled()) {
+        if let (Err(error), None) = (&word, self.result()) {
             self.chains.lock().iter().for_each(|chain| drop(chain.0.set(error.clone())));
         }
         drop(self.result.set(word));

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::pending::{ACKS_ALONE_MAX, ACKS_WITH_LINES, Ack, InputLoss, LeaseRequest, Pending, joined};
-use super::{Command, CommitGuard, Entry, FullQueues, Uncommitted};
+use super::{Command, CommitGuard, Currency, Entry, FullQueues, Occasion, Uncommitted};
 use crate::line::Input;
 use crate::metrics::Metrics;
 use crate::spool::{
@@ -36,6 +36,8 @@ const STREAM_APART: Duration = Duration::from_millis(5);
 /// batch as for ten. The number is not larger, because the batches that are on their way into a spool must
 /// fit into the margin below its limit.
 const ENOUGH_BYTES: u64 = 128 * 1024;
+/// The work of each second writes the acks if none were written for this long. Until then the next lines are expected.
+const ACKS_ALONE_AFTER: Duration = Duration::from_millis(600);
 /// The most commands that run after one transaction. The slots limit its appends.
 const AFTER_MAX: usize = 64;
 
@@ -50,6 +52,8 @@ pub struct SpoolThread {
     pub(super) is_salvaging: bool,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,
+    /// When acks were written last.
+    pub(super) acked_at: Option<Instant>,
     pub(super) full: watch::Sender<FullQueues>,
     pub(super) failures: watch::Sender<()>,
     pub(super) metrics: Arc<Metrics>,
@@ -142,9 +146,12 @@ impl SpoolThread {
         }
     }
 
-    /// In a steady stream, waits for more batches to commit. Stops when no more come or other work waits.
+    /// In a steady stream, or at the end of a round, waits for more batches to commit. Stops when no more come or other work
+    /// waits.
     fn gather(&mut self, group: &mut Group) {
-        let Some(since) = self.committed_at.filter(|last| last.elapsed() < STREAM_QUIET) else { return };
+        let in_stream = self.committed_at.filter(|last| last.elapsed() < STREAM_QUIET);
+        let others_follow = group.ends_a_round() && self.spool.config.link_sets.len() > 1;
+        let Some(since) = in_stream.or(others_follow.then(Instant::now)) else { return };
         let mut before = 0;
         while group.appends.len() > before
             && group.stored_bytes() < ENOUGH_BYTES
@@ -181,7 +188,7 @@ impl SpoolThread {
         }
         for command in group.after {
             let done = match command {
-                Command::Work(work) => {
+                Command::Work(work, _) => {
                     let done = work(&mut self.spool);
                     self.tell_full();
                     done
@@ -210,14 +217,24 @@ impl SpoolThread {
 
     /// Whether the acks of `group` must be written now.
     fn are_acks_due(&self, group: &Group) -> bool {
-        let is_read = group.after.iter().any(|command| matches!(command, Command::Work(_) | Command::Tick));
+        let is_read = group.after.iter().any(|command| match command {
+            Command::Work(_, Currency::Exact) => true,
+            Command::Tick | Command::Work(_, Currency::Recent) => {
+                self.acked_at.is_none_or(|last| last.elapsed() >= ACKS_ALONE_AFTER)
+            }
+            Command::Append { .. } | Command::Nudge | Command::Close => false,
+        });
         let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
         // If room is scarce, delivered batches are deleted first.
         let wants_room = self.spool.drops_oldest() || self.full.borrow().any();
         let is_urgent = |(link, ..): &Ack| {
             link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
         };
-        is_read || wants_room || group.acks.len() >= enough || group.acks.iter().any(is_urgent)
+        is_read
+            || group.ends_a_round()
+            || wants_room
+            || group.acks.len() >= enough
+            || group.acks.iter().any(is_urgent)
     }
 
     /// Writes a group and answers its callers. If that fails and the thread can recover, it refuses the new
@@ -346,6 +363,9 @@ impl SpoolThread {
         })?;
         let end = Instant::now();
         self.committed_at = Some(end);
+        if !acks.is_empty() {
+            self.acked_at = Some(end);
+        }
         self.metrics.committed((end - start).as_secs_f64());
         self.spool.upkeep.accepted_lines += new.iter().map(|sealed| i64::from(sealed.lines)).sum::<i64>();
         new.into_iter().for_each(|sealed| self.metrics.accepted(&sealed.inputs));
@@ -409,6 +429,11 @@ impl Group {
     /// Whether the group takes another command.
     fn has_room(&self) -> bool {
         self.after.len() < AFTER_MAX
+    }
+
+    fn ends_a_round(&self) -> bool {
+        !self.appends.is_empty()
+            && self.appends.iter().all(|(entry, ..)| entry.occasion == Occasion::EndOfRound)
     }
 
     /// The stored bytes of the batches that the entries append.

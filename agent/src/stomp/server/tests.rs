@@ -121,13 +121,7 @@ async fn with_server_that<F: Future<Output = ()>>(
     let subscribers = Subscribers::new(spool.clone(), 0, rest, observer, Clock::system());
     // The thread ends, with or without an error, once every `SpoolHandle` is dropped.
     std::thread::spawn(|| worker.run());
-    let intake = Intake::new(
-        Router::to_one_link(),
-        spool.clone(),
-        metrics,
-        Clock::system(),
-        Duration::from_millis(20),
-    );
+    let intake = Intake::new(Router::to_one_link(), spool.clone(), metrics, Clock::system(), None);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stop = CancellationToken::new();
     let AccessControl { users, clients } = access;

@@ -1,7 +1,6 @@
 //! Reads the settings of a spool, and the shares that links have of it: their own limit, and their `hold`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use super::measures;
 use super::section::{Key, Section, Shape, keys};
@@ -15,7 +14,7 @@ keys! { SpoolSettings:
     Key::new(
         "commit_interval",
         Shape::Text,
-        "The longest time that metrics wait for others before they are written, such as 20ms.",
+        "The longest time that metrics wait for others before they are written, such as 250ms.",
     ) => commit_interval = |at| at.parse(measures::interval),
 }
 pub(crate) const HOLD_KEYS: &[Key] = &[
@@ -36,7 +35,6 @@ const POLICIES: [(&str, WhenFull); 2] = [("refuse", WhenFull::Refuse), ("drop_ol
 
 /// The parent of the default spool directories. Each of them has the name of its agent.
 const HOME: &str = "/var/lib/packetboat";
-const COMMIT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The settings of a spool, and the value that names its directory.
 pub(crate) struct Spool<'c> {
@@ -50,7 +48,7 @@ impl<'c> Spool<'c> {
         let section = node.inner("spool", KEYS)?;
         let dir = section.read("dir", Value::file);
         let max_size = section.read("max_size", |at| at.parse(measures::size));
-        let mut settings = SpoolSettings { commit_interval: COMMIT_INTERVAL, ..SpoolSettings::default() };
+        let mut settings = SpoolSettings::default();
         _ = fill(&mut settings, &section);
         settings.dir = dir?.unwrap_or_else(|| Path::new(HOME).join(name));
         settings.max_size_bytes = max_size?;
@@ -121,7 +119,7 @@ mod tests {
             dir: Path::new("/srv/s").to_owned(),
             max_size_bytes: Some(2 << 30),
             when_full: WhenFull::DropOldest,
-            commit_interval: Duration::from_millis(5),
+            commit_interval: Some(Duration::from_millis(5)),
         };
         assert_eq!(spool, expected);
     }

@@ -14,6 +14,7 @@ pub mod http;
 pub mod log_throttle;
 mod pump;
 pub mod remote_write;
+pub mod series_code;
 pub mod sink;
 mod sizes;
 pub mod source;

@@ -1,0 +1,127 @@
+//! Makes text of chunks. It trusts no number in them.
+
+use super::columns::{Columns, take_columns, take_difference, take_length, take_text};
+use super::number::Number;
+use super::record::{Metric, Name, RECORD_BYTES_MAX, Value, Writer};
+use super::table::Table;
+use super::{CHUNK_BYTES_MAX, SeriesError, op};
+
+/// Reads the chunks of one [`super::Encoder`], in their order.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    table: Table,
+    table_bytes_max: usize,
+    /// The head and the tail of the last name that was spelled out.
+    spelled: Vec<u8>,
+    writer: Writer,
+}
+
+impl Decoder {
+    /// Lets the table grow to `table_bytes`. A new decoder keeps no series.
+    pub fn grant(&mut self, table_bytes: usize) {
+        self.table_bytes_max = table_bytes;
+    }
+
+    /// The memory that the table counts as. It is that of the encoder's table after the same chunk.
+    pub fn table_bytes(&self) -> usize {
+        self.table.bytes()
+    }
+
+    /// Takes one chunk off the front of `code`, and appends its text to `out`. Fails if that has more than `bytes_max`.
+    /// Meanwhile, the columns take at most eight times the memory of the text.
+    pub fn take(&mut self, code: &mut &[u8], bytes_max: usize, out: &mut Vec<u8>) -> Result<(), SeriesError> {
+        let text_bytes = take_length(code)?;
+        if text_bytes > bytes_max.min(CHUNK_BYTES_MAX) {
+            return Err(SeriesError::TooLong);
+        }
+        let bytes = take_columns(code, text_bytes)?;
+        let mut columns = Columns::<&[u8]>::default();
+        columns.each().into_iter().zip(&bytes).for_each(|(column, bytes)| *column = bytes);
+        out.reserve(text_bytes);
+        let end = out.len() + text_bytes;
+        while out.len() < end {
+            match *columns.ops.split_off_first().ok_or(SeriesError::Damaged)? {
+                op::OTHER => out.extend_from_slice(take_text(&mut columns.texts)?),
+                op => self.take_metric(op, &mut columns, out)?,
+            }
+        }
+        if out.len() > end || columns.each().iter().any(|column| !column.is_empty()) {
+            return Err(SeriesError::Damaged);
+        }
+        self.table.sweep();
+        Ok(())
+    }
+
+    #[inline]
+    fn take_metric(
+        &mut self,
+        op: u8,
+        columns: &mut Columns<&[u8]>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SeriesError> {
+        let mut unkept = None;
+        let series = match op & op::SERIES {
+            op::FOLLOWER => Some(self.table.follower()),
+            op::NEXT => Some(self.table.next()),
+            op::JUMP => u32::try_from(take_difference(&mut columns.jumps, self.table.next().into())?).ok(),
+            op::NEW => {
+                let name = take_name(&mut columns.names, &mut self.spelled)?;
+                Some(self.table.add(name, self.table_bytes_max).ok_or(SeriesError::TableFull)?)
+            }
+            op::UNKEPT => {
+                unkept = Some(take_name(&mut columns.names, &mut self.spelled)?);
+                None
+            }
+            _ => None,
+        };
+        let name =
+            series.and_then(|series| self.table.name(series)).or(unkept).ok_or(SeriesError::Damaged)?;
+        let (last, stepped_time) = self.table.expected(series);
+        let Columns { scales, values, times, texts, .. } = columns;
+        let value = match op & op::VALUE {
+            op::SAME_VALUE => Value::Number(last),
+            op::VALUE_DIFFERS => Value::Number(take_number(last, None, values)?),
+            op::VALUE_RESCALED => Value::Number(take_number(last, Some(scales), values)?),
+            op::ZERO => Value::Number(Number { digits: 0, ..last }),
+            op::VALUE_TEXT => Value::Text(take_text(texts)?),
+            _ => return Err(SeriesError::Damaged),
+        };
+        let time = match op & op::TIME {
+            op::SAME_TIME => self.table.time,
+            op::SAME_STEP => stepped_time,
+            op::TIME_DIFFERS => take_number(self.table.time, None, times)?,
+            _ => take_number(self.table.time, Some(scales), times)?,
+        };
+        self.writer.write(Metric { name, value, time }, out);
+        self.table.note(series, if let Value::Number(value) = value { value } else { last }, time);
+        Ok(())
+    }
+}
+
+/// Takes an edit of the name that was `spelled` out last.
+fn take_name<'a>(names: &mut &[u8], spelled: &'a mut Vec<u8>) -> Result<Name<'a>, SeriesError> {
+    let (form, back, replaced) = (take_length(names)?, take_length(names)?, take_length(names)?);
+    let new = take_text(names)?;
+    let end = spelled.len().checked_sub(back).ok_or(SeriesError::Damaged)?;
+    let start = end.checked_sub(replaced).ok_or(SeriesError::Damaged)?;
+    if start + new.len() + back > RECORD_BYTES_MAX {
+        return Err(SeriesError::Damaged);
+    }
+    spelled.splice(start..end, new.iter().copied());
+    let (head, tail) = spelled.split_at(spelled.len().checked_sub(form >> 1).ok_or(SeriesError::Damaged)?);
+    Ok(Name { is_entry: form & 1 == 1, head, tail })
+}
+
+/// Takes the difference of a number to `base`. It has the same scale, or the next of `scales`.
+#[inline]
+fn take_number(
+    base: Number,
+    scales: Option<&mut &[u8]>,
+    differences: &mut &[u8],
+) -> Result<Number, SeriesError> {
+    let scale = match scales {
+        Some(scales) => *scales.split_off_first().ok_or(SeriesError::Damaged)?,
+        None => base.scale,
+    };
+    Ok(Number { digits: take_difference(differences, base.digits_at(scale))?, scale })
+}

@@ -1,0 +1,177 @@
+//! Makes chunks of text.
+
+use std::hash::BuildHasher as _;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+
+use super::columns::{Columns, put_column, put_difference, put_length, put_text};
+use super::number::Number;
+use super::record::{Metric, Name, Records, Value};
+use super::table::Table;
+use super::{CHUNK_BYTES_MAX, op};
+
+/// Writes chunks. One [`super::Decoder`] must read all of them, in their order.
+#[derive(Debug, Default)]
+pub struct Encoder {
+    table: Table,
+    table_bytes_max: usize,
+    /// The head and the tail of the last name that was spelled out.
+    spelled: Vec<u8>,
+    /// The numbers of all series, by the hashes of their names.
+    index: HashTable<u32>,
+    hasher: RandomState,
+    /// The open chunk, and the bytes of its text.
+    columns: Columns<Vec<u8>>,
+    text_bytes: usize,
+}
+
+impl Encoder {
+    /// Lets the table grow to `table_bytes`. Its decoder must have been granted as much. A new encoder keeps no series.
+    pub fn grant(&mut self, table_bytes: usize) {
+        self.table_bytes_max = table_bytes;
+    }
+
+    /// The memory that the table counts as: its names, and 48 bytes for each.
+    pub fn table_bytes(&self) -> usize {
+        self.table.bytes()
+    }
+
+    /// Adds `text` to the open chunk. A chunk that has 1 MiB of text is appended to `out`.
+    pub fn put(&mut self, text: &[u8], out: &mut Vec<u8>) {
+        for (record, metric) in Records::of(text) {
+            if self.text_bytes + record.len() > CHUNK_BYTES_MAX {
+                self.flush(out);
+            }
+            self.text_bytes += record.len();
+            let op = match metric {
+                Some(metric) => self.put_metric(metric),
+                None => {
+                    put_text(record, &mut self.columns.texts);
+                    op::OTHER
+                }
+            };
+            self.columns.ops.push(op);
+        }
+    }
+
+    /// Appends the open chunk to `out`, unless it is empty.
+    pub fn flush(&mut self, out: &mut Vec<u8>) {
+        if self.text_bytes == 0 {
+            return;
+        }
+        put_length(std::mem::take(&mut self.text_bytes), out);
+        for column in self.columns.each() {
+            put_column(column, out);
+            column.clear();
+        }
+        if self.table.sweep() {
+            self.index = HashTable::new();
+            for series in 0.. {
+                let Some(name) = self.table.name(series) else { break };
+                self.put_in_index(self.hasher.hash_one(Some(name)), series);
+            }
+        }
+    }
+
+    #[inline]
+    fn put_metric(&mut self, metric: Metric<'_>) -> u8 {
+        let (series_op, series) = self.put_series(metric.name);
+        let (last_value, stepped_time) = self.table.expected(series);
+        let (value_op, value) = self.put_value(metric.value, last_value);
+        let time_op = self.put_time(metric.time, stepped_time);
+        self.table.note(series, value, metric.time);
+        series_op | value_op | time_op
+    }
+
+    #[inline]
+    fn put_series(&mut self, name: Name<'_>) -> (u8, Option<u32>) {
+        let (follower, next) = (self.table.follower(), self.table.next());
+        let has_name = |series: &u32| self.table.name(*series) == Some(name);
+        if has_name(&follower) {
+            return (op::FOLLOWER, Some(follower));
+        }
+        let hash = self.hasher.hash_one(Some(name));
+        match self.index.find(hash, has_name).copied() {
+            Some(series) if series == next => (op::NEXT, Some(series)),
+            Some(series) => {
+                put_difference(series.into(), next.into(), &mut self.columns.jumps);
+                (op::JUMP, Some(series))
+            }
+            None => {
+                self.spell(name);
+                let Some(series) = self.table.add(name, self.table_bytes_max) else {
+                    return (op::UNKEPT, None);
+                };
+                self.put_in_index(hash, series);
+                (op::NEW, Some(series))
+            }
+        }
+    }
+
+    fn put_in_index(&mut self, hash: u64, series: u32) {
+        self.index.insert_unique(hash, series, |&series| self.hasher.hash_one(self.table.name(series)));
+    }
+
+    /// Writes a name as an edit of the last one that was spelled out. The edits of similar hosts are alike, so zstd finds
+    /// one long match for all names of a host.
+    fn spell(&mut self, name: Name<'_>) {
+        let (spelled, names) = (&mut self.spelled, &mut self.columns.names);
+        let last_bytes = spelled.len();
+        spelled.extend_from_slice(name.head);
+        spelled.extend_from_slice(name.tail);
+        let (last, new) = spelled.split_at(last_bytes);
+        let front = last.iter().zip(new).take_while(|(one, other)| one == other).count();
+        let (last, new) = (&last[front..], &new[front..]);
+        let back = last.iter().rev().zip(new.iter().rev()).take_while(|(one, other)| one == other).count();
+        put_length(name.tail.len() << 1 | usize::from(name.is_entry), names);
+        put_length(back, names);
+        put_length(last.len() - back, names);
+        put_text(&new[..new.len() - back], names);
+        spelled.drain(..last_bytes);
+    }
+
+    /// Also returns the number that the table keeps.
+    #[inline]
+    fn put_value(&mut self, value: Value<'_>, last: Number) -> (u8, Number) {
+        let value = match value {
+            Value::Number(value) => value,
+            Value::Text(text) => {
+                put_text(text, &mut self.columns.texts);
+                return (op::VALUE_TEXT, last);
+            }
+        };
+        let op = if value == last {
+            op::SAME_VALUE
+        } else if value == (Number { digits: 0, ..last }) {
+            op::ZERO
+        } else if put_number(value, last, &mut self.columns.scales, &mut self.columns.values) {
+            op::VALUE_RESCALED
+        } else {
+            op::VALUE_DIFFERS
+        };
+        (op, value)
+    }
+
+    #[inline]
+    fn put_time(&mut self, time: Number, stepped: Number) -> u8 {
+        if time == self.table.time {
+            op::SAME_TIME
+        } else if time == stepped {
+            op::SAME_STEP
+        } else if put_number(time, self.table.time, &mut self.columns.scales, &mut self.columns.times) {
+            op::TIME_RESCALED
+        } else {
+            op::TIME_DIFFERS
+        }
+    }
+}
+
+/// Writes the difference of `number` to `base`. Returns whether it has also written a scale.
+#[inline]
+fn put_number(number: Number, base: Number, scales: &mut Vec<u8>, differences: &mut Vec<u8>) -> bool {
+    put_difference(number.digits, base.digits_at(number.scale), differences);
+    let is_rescaled = number.scale != base.scale;
+    scales.extend(is_rescaled.then_some(number.scale));
+    is_rescaled
+}

@@ -1,0 +1,195 @@
+//! Cuts text into records, and puts a metric together again.
+//!
+//! A record is a line, or a field of a [piece of a request](crate::remote_write). The first byte tells which. A wrong
+//! guess costs only bytes.
+
+use super::number::Number;
+use crate::remote_write::MARK;
+use crate::remote_write::protobuf::{put_fixed64, put_varint, varint};
+
+/// The longest record. A longer line is cut.
+pub(super) const RECORD_BYTES_MAX: usize = u16::MAX as usize;
+
+/// The keys of protobuf: of an entry in a piece, and of a label in an entry.
+const FIRST_FIELD: u8 = 1 << 3 | 2;
+/// Of the sample in an entry.
+const SAMPLE: u8 = 2 << 3 | 2;
+/// Of metadata in a piece, and of an exemplar in an entry.
+const THIRD_FIELD: u8 = 3 << 3 | 2;
+/// Of the value and the time in a sample.
+const FLOAT: u8 = 1 << 3 | 1;
+const TIME: u8 = 2 << 3;
+
+/// The bytes that all records of a series share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Name<'a> {
+    /// Whether the records are entries of a piece, and not lines.
+    pub(super) is_entry: bool,
+    /// The name of a line, or the labels of an entry.
+    pub(super) head: &'a [u8],
+    /// The bytes behind the value: its exponent in a line, or the metadata of an entry.
+    pub(super) tail: &'a [u8],
+}
+
+/// The value of a metric.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Value<'a> {
+    Number(Number),
+    Text(&'a [u8]),
+}
+
+/// A record that belongs to a series.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Metric<'a> {
+    pub(super) name: Name<'a>,
+    pub(super) value: Value<'a>,
+    pub(super) time: Number,
+}
+
+/// Cuts text into records.
+#[derive(Debug)]
+pub(super) struct Records<'a> {
+    rest: &'a [u8],
+    /// The end of the previous line from its last blank on, and the time in it. Most lines end as the previous one does.
+    last_time: Option<(&'a [u8], Number)>,
+}
+
+impl<'a> Iterator for Records<'a> {
+    /// The bytes of a record, and its fields if it is a metric.
+    type Item = (&'a [u8], Option<Metric<'a>>);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        let front = &self.rest[..self.rest.len().min(RECORD_BYTES_MAX)];
+        let (&first, mut rest) = front.split_first()?;
+        let (record, metric) = if matches!(first, MARK | FIRST_FIELD | THIRD_FIELD)
+            && let Some(content) = nested(&mut rest)
+        {
+            (&front[..front.len() - rest.len()], if first == FIRST_FIELD { entry(content) } else { None })
+        } else {
+            let line = memchr::memchr(b'\n', front).map_or(front, |end| &front[..=end]);
+            (line, self.line(line))
+        };
+        self.rest = &self.rest[record.len()..];
+        Some((record, metric))
+    }
+}
+
+impl<'a> Records<'a> {
+    pub(super) fn of(text: &'a [u8]) -> Self {
+        Self { rest: text, last_time: None }
+    }
+
+    #[inline]
+    fn line(&mut self, line: &'a [u8]) -> Option<Metric<'a>> {
+        let last_blank = |text: &[u8]| text.iter().rposition(|&byte| byte == b' ');
+        if !self.last_time.is_some_and(|(end, _)| line.ends_with(end)) {
+            let end = &line[last_blank(line)?..];
+            self.last_time = Some((end, Number::read(end[1..].strip_suffix(b"\n")?)?));
+        }
+        let (end, time) = self.last_time?;
+        let before = &line[..line.len() - end.len()];
+        let blank = last_blank(before)?;
+        let (value, tail) = value(&before[blank + 1..]);
+        Some(Metric { name: Name { is_entry: false, head: &before[..blank], tail }, value, time })
+    }
+}
+
+/// Reads the value of a line. Returns its exponent apart.
+#[inline]
+fn value(text: &[u8]) -> (Value<'_>, &[u8]) {
+    let with_exponent = || {
+        let (decimal, exponent) = text.split_at(memchr::memchr2(b'e', b'E', text)?);
+        Some((Number::read(decimal)?, exponent))
+    };
+    match Number::read(text).map(|number| (number, &text[..0])).or_else(with_exponent) {
+        Some((number, tail)) => (Value::Number(number), tail),
+        None => (Value::Text(text), &text[..0]),
+    }
+}
+
+/// Reads an entry that has one float and no exemplar.
+fn entry(content: &[u8]) -> Option<Metric<'_>> {
+    let mut rest = content;
+    while let [FIRST_FIELD, label @ ..] = rest {
+        rest = label;
+        nested(&mut rest)?;
+    }
+    let head = &content[..content.len() - rest.len()];
+    let mut tail = rest.strip_prefix(&[SAMPLE])?;
+    let sample = nested(&mut tail)?;
+    let (bits, time) = match sample.strip_prefix(&[FLOAT]).and_then(<[u8]>::split_first_chunk) {
+        Some((bits, time)) => (Some(u64::from_le_bytes(*bits)), time),
+        None => (None, sample),
+    };
+    let mut time = time.strip_prefix(&[TIME])?;
+    let digits = shortest_varint(&mut time)?.cast_signed();
+    (time.is_empty() && tail.first() != Some(&THIRD_FIELD)).then(|| Metric {
+        name: Name { is_entry: true, head, tail },
+        value: Value::Number(Number::of_float(bits)),
+        time: Number { digits, scale: 0 },
+    })
+}
+
+/// Takes a length and so many bytes off the front.
+#[inline]
+fn nested<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(shortest_varint(bytes)?).ok()?;
+    bytes.split_off(..length)
+}
+
+/// Takes a number off the front if [`put_varint`] writes it so, in at most nine bytes.
+#[inline]
+fn shortest_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let before = bytes.len();
+    varint(bytes).ok().filter(|&number| before - bytes.len() == varint_bytes(number).min(9))
+}
+
+#[inline]
+fn varint_bytes(number: u64) -> usize {
+    (number | 1).ilog2() as usize / 7 + 1
+}
+
+/// Appends the records of metrics to a text.
+#[derive(Debug, Default)]
+pub(super) struct Writer {
+    /// The time of the previous line, and that line from its last blank on.
+    last_time: Option<Number>,
+    line_end: Vec<u8>,
+}
+
+impl Writer {
+    #[inline]
+    pub(super) fn write(&mut self, Metric { name, value, time }: Metric<'_>, out: &mut Vec<u8>) {
+        if let (true, Value::Number(value)) = (name.is_entry, value) {
+            return write_entry(name, value.float(), time.digits.cast_unsigned(), out);
+        }
+        if self.last_time.replace(time) != Some(time) {
+            self.line_end.clear();
+            self.line_end.push(b' ');
+            time.write(&mut self.line_end);
+            self.line_end.push(b'\n');
+        }
+        out.extend_from_slice(name.head);
+        out.push(b' ');
+        match value {
+            Value::Number(number) => number.write(out),
+            Value::Text(text) => out.extend_from_slice(text),
+        }
+        out.extend_from_slice(name.tail);
+        out.extend_from_slice(&self.line_end);
+    }
+}
+
+fn write_entry(name: Name<'_>, bits: Option<u64>, time: u64, out: &mut Vec<u8>) {
+    let sample_bytes = bits.map_or(0, |_| 9) + 1 + varint_bytes(time);
+    out.push(FIRST_FIELD);
+    put_varint((name.head.len() + 2 + sample_bytes + name.tail.len()) as u64, out);
+    out.extend_from_slice(name.head);
+    out.push(SAMPLE);
+    put_varint(sample_bytes as u64, out);
+    bits.into_iter().for_each(|bits| put_fixed64(1, bits, out));
+    out.push(TIME);
+    put_varint(time, out);
+    out.extend_from_slice(name.tail);
+}

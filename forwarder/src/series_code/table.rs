@@ -1,0 +1,157 @@
+//! The state that an encoder and its decoder share. Both make the same calls in the same order.
+//!
+//! A full table keeps its series, and further ones are spelled out each time. Series come in rounds, so a table that made
+//! room for each new one would never know any. Instead, it forgets those that have not come for many rounds.
+
+use super::number::Number;
+use super::record::Name;
+
+/// The bytes that a series counts besides its name: its row, and its place in the encoder's index.
+const ROW_BYTES: usize = 48;
+/// The table is swept after this many records for each series that the last sweep has kept.
+const ROUNDS_PER_SWEEP: usize = 8;
+/// But not before this many records.
+const RECORDS_PER_SWEEP_MIN: usize = 1 << 16;
+
+/// One series. Its place in the table is its number.
+#[derive(Debug, Clone, Copy, Default)]
+struct Row {
+    /// Its last value and time.
+    digits: i64,
+    time: i64,
+    scale: u8,
+    /// The series that came behind it last time.
+    follower: u32,
+    name_at: u32,
+    head_bytes: u16,
+    tail_bytes: u16,
+    is_entry: bool,
+    /// Whether it has come since the last sweep.
+    is_live: bool,
+}
+
+/// The known series, and the previous record.
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    rows: Vec<Row>,
+    names: Vec<u8>,
+    /// The last series that came and is in the table.
+    previous: u32,
+    /// The time of the previous record.
+    pub(super) time: Number,
+    /// How far that time was from the earlier one of its series.
+    step: i64,
+    records_since_sweep: usize,
+    rows_after_sweep: usize,
+}
+
+impl Table {
+    /// The memory that it counts as. Its vectors have up to an eighth more.
+    pub(super) fn bytes(&self) -> usize {
+        self.names.len() + self.rows.len() * ROW_BYTES
+    }
+
+    /// The name of a series. `None` if there is none with this number.
+    #[inline]
+    pub(super) fn name(&self, series: u32) -> Option<Name<'_>> {
+        let row = self.rows.get(series as usize)?;
+        let (head, rest) = self.names[row.name_at as usize..].split_at(row.head_bytes.into());
+        Some(Name { is_entry: row.is_entry, head, tail: &rest[..row.tail_bytes.into()] })
+    }
+
+    /// The series that came behind the previous one last time. It may not exist.
+    #[inline]
+    pub(super) fn follower(&self) -> u32 {
+        self.rows.get(self.previous as usize).map_or(0, |row| row.follower)
+    }
+
+    /// The number behind that of the previous series.
+    #[inline]
+    pub(super) fn next(&self) -> u32 {
+        self.previous + 1
+    }
+
+    /// Adds a series and returns its number, unless the table would then have more than `bytes_max`.
+    pub(super) fn add(&mut self, name: Name<'_>, bytes_max: usize) -> Option<u32> {
+        let name_bytes = name.head.len() + name.tail.len();
+        let series = u32::try_from(self.rows.len()).ok()?;
+        let row = Row {
+            follower: series + 1,
+            name_at: u32::try_from(self.names.len()).ok()?,
+            head_bytes: u16::try_from(name.head.len()).ok()?,
+            tail_bytes: u16::try_from(name.tail.len()).ok()?,
+            is_entry: name.is_entry,
+            ..Row::default()
+        };
+        if self.bytes() + name_bytes + ROW_BYTES > bytes_max {
+            return None;
+        }
+        reserve(&mut self.rows, 1);
+        self.rows.push(row);
+        reserve(&mut self.names, name_bytes);
+        self.names.extend_from_slice(name.head);
+        self.names.extend_from_slice(name.tail);
+        Some(series)
+    }
+
+    /// The last value of a series, and its time if that moves as far as the previous one did.
+    #[inline]
+    pub(super) fn expected(&self, series: Option<u32>) -> (Number, Number) {
+        let row = series.and_then(|series| self.rows.get(series as usize)).copied().unwrap_or_default();
+        let time = Number { digits: row.time.wrapping_add(self.step), ..self.time };
+        (Number { digits: row.digits, scale: row.scale }, time)
+    }
+
+    /// Notes a record. `series` is `None` if it is not in the table.
+    #[inline]
+    pub(super) fn note(&mut self, series: Option<u32>, value: Number, time: Number) {
+        self.records_since_sweep += 1;
+        self.time = time;
+        let Some(series) = series else { return };
+        if let Some(previous) = self.rows.get_mut(self.previous as usize) {
+            previous.follower = series;
+        }
+        self.previous = series;
+        if let Some(row) = self.rows.get_mut(series as usize) {
+            self.step = time.digits.wrapping_sub(row.time);
+            (row.digits, row.scale, row.time, row.is_live) = (value.digits, value.scale, time.digits, true);
+        }
+    }
+
+    /// If a sweep is due, forgets the series that have not come since the last one. Returns whether numbers have changed.
+    pub(super) fn sweep(&mut self) -> bool {
+        if self.records_since_sweep < RECORDS_PER_SWEEP_MIN.max(ROUNDS_PER_SWEEP * self.rows_after_sweep) {
+            return false;
+        }
+        let has_dead = self.rows.iter().any(|row| !row.is_live);
+        if has_dead {
+            self.close_gaps();
+        }
+        self.rows.iter_mut().for_each(|row| row.is_live = false);
+        (self.records_since_sweep, self.rows_after_sweep) = (0, self.rows.len());
+        has_dead
+    }
+
+    /// Keeps only the live series, in their order. Each is expected to be followed by the next.
+    fn close_gaps(&mut self) {
+        self.rows.retain(|row| row.is_live);
+        let mut end = 0;
+        for (follower, row) in (1..).zip(&mut self.rows) {
+            let (start, bytes) = (row.name_at, u32::from(row.head_bytes) + u32::from(row.tail_bytes));
+            self.names.copy_within(start as usize..start as usize + bytes as usize, end as usize);
+            (row.name_at, row.follower) = (end, follower);
+            end += bytes;
+        }
+        self.names.truncate(end as usize);
+        self.names.shrink_to_fit();
+        self.rows.shrink_to_fit();
+        self.previous = 0;
+    }
+}
+
+/// Makes room for `more` elements. A vector that doubles could take twice the granted memory.
+fn reserve<T>(vector: &mut Vec<T>, more: usize) {
+    if vector.capacity() - vector.len() < more {
+        vector.reserve_exact(more + vector.len() / 8);
+    }
+}

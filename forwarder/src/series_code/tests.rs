@@ -1,0 +1,253 @@
+use fastrand::Rng;
+
+use super::*;
+use crate::batch::crc::crc32c;
+use crate::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_varint};
+
+/// Values and times that a reader of numbers could change.
+const ODD: &str = "0 -0 +1 007 00 1e3 1E-07 -2.50e+15 e 1e nan NaN -inf 0.0 -0.0 -0.001 .5 5. 1.2.3 - 1.50 0x10 1_0 1\r \
+    999999999999999999 1000000000000000000 -9223372036854775808 18446744073709551616 12345678901234567890 \
+    0.00000000000000000000000000000001 0.000000000000000000000000000000001 0.12345678901234567890 ";
+const ODD_FLOATS: [f64; 9] = [0.0, -0.0, 0.1, -1.5, 1e15, 1e-13, f64::MAX, f64::NAN, f64::NEG_INFINITY];
+
+/// Runs `check` with the seeds from 0 on. `PROPTEST_CASES` sets their number, as for other property tests.
+fn for_each_seed(check: impl Fn(&mut Rng)) {
+    let cases = std::env::var("PROPTEST_CASES").map_or(300, |cases| cases.parse().unwrap());
+    (0..cases).for_each(|seed| check(&mut Rng::with_seed(seed)));
+}
+
+fn number(rng: &mut Rng) -> String {
+    match rng.u8(..4) {
+        0 => rng.choice(ODD.split(' ').collect::<Vec<_>>()).unwrap().to_owned(),
+        1 => (rng.i64(..) >> rng.u32(..64)).to_string(),
+        2 => format!("{:.*}", rng.usize(..20), (rng.f64() - 0.5) * 1e4),
+        _ => rng.u8(..3).to_string(),
+    }
+}
+
+fn put_entry(name: &str, bits: Option<u64>, time_ms: u64, tail: &[u8], out: &mut Vec<u8>) {
+    put_nested(1, out, |out| {
+        put_bytes(1, name.as_bytes(), out);
+        put_nested(2, out, |out| {
+            bits.into_iter().for_each(|bits| put_fixed64(1, bits, out));
+            out.push(2 << 3);
+            put_varint(time_ms, out);
+        });
+        out.extend(tail);
+    });
+}
+
+/// Lines, entries and other bytes. Some of it is damaged.
+fn text(rng: &mut Rng) -> Vec<u8> {
+    let mut text = Vec::new();
+    for _ in 0..rng.usize(..80) {
+        let name =
+            format!("{}{}", rng.choice(["", "a.b", "cpu;host=ü;n=", "a b ", "\t"]).unwrap(), rng.u8(..4));
+        match rng.u8(..10) {
+            0 => text.extend((0..rng.usize(..9)).map(|_| rng.choice(*b"\n\n  \0\x1a\x12\x01\xff1").unwrap())),
+            1..=3 => {
+                let floats = [rng.choice(ODD_FLOATS).unwrap(), rng.f64(), f64::from(rng.i32(..)) / 100.0];
+                let bits = rng.choice(floats).map(f64::to_bits).filter(|_| rng.u8(..5) > 0);
+                let tail = rng.choice([&b""[..], b"\x30\x07", b"\x1a\x00"]).unwrap();
+                put_entry(&name, bits, rng.u64(..) >> rng.choice([0, 23, 62]).unwrap(), tail, &mut text);
+            }
+            _ => text.extend(format!("{name} {} {}\n", number(rng), number(rng)).bytes()),
+        }
+    }
+    if rng.bool() {
+        mutate(&mut text, rng);
+    }
+    text
+}
+
+fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
+    for _ in 0..rng.usize(1..4) {
+        let at = rng.usize(..=bytes.len());
+        let end = bytes.len().min(at + rng.usize(..2));
+        let byte = if rng.bool() { rng.u8(..) } else { rng.u8(..8) };
+        bytes.splice(at..end, std::iter::repeat_n(byte, rng.choice([0, 1, 1, 1, 9]).unwrap()));
+    }
+}
+
+/// Both ends of a connection.
+struct Pair(Encoder, Decoder);
+
+impl Pair {
+    fn new(table_bytes: usize) -> Self {
+        let mut pair = Self(Encoder::default(), Decoder::default());
+        pair.0.grant(table_bytes);
+        pair.1.grant(table_bytes);
+        pair
+    }
+
+    fn encode(&mut self, text: &[u8]) -> Vec<u8> {
+        let mut code = Vec::new();
+        self.0.put(text, &mut code);
+        self.0.flush(&mut code);
+        code
+    }
+
+    /// Checks that `text` arrives, and returns the bytes of its code.
+    fn carry(&mut self, text: &[u8]) -> usize {
+        let (code, mut found) = (self.encode(text), Vec::new());
+        let mut rest = &code[..];
+        while !rest.is_empty() {
+            self.1.take(&mut rest, text.len(), &mut found).unwrap();
+        }
+        assert!(found == text, "{}", text.escape_ascii());
+        assert_eq!(self.0.table_bytes(), self.1.table_bytes());
+        code.len()
+    }
+}
+
+/// One report of each of these hosts, with 100 series each.
+fn round(hosts: std::ops::Range<u32>, turn: u32) -> Vec<u8> {
+    let line = |host, series: u32| {
+        let (name, value) = (crc32c(&series.to_le_bytes()), series * 1000 + turn * (series % 7));
+        format!("servers.web{host}.plugin{name:x}.value {value} {}\n", 1_800_000_000 + turn * 10)
+    };
+    hosts.flat_map(|host| (0..100).map(move |series| line(host, series))).collect::<String>().into()
+}
+
+#[test]
+fn odd_numbers_come_back_as_they_were() {
+    let odd = || ODD.split(' ');
+    let lines: String =
+        odd().flat_map(|value| odd().map(move |time| format!("a {value} {time}\n"))).collect();
+    assert_eq!(unpack(&pack(lines.as_bytes()), lines.len()).unwrap(), lines.as_bytes());
+}
+
+#[test]
+fn any_bytes_come_back_over_a_connection_with_any_table() {
+    for_each_seed(|rng| {
+        let table_bytes = rng.choice([0, 300, 1 << 20]).unwrap();
+        let mut pair = Pair::new(table_bytes);
+        for _ in 0..4 {
+            pair.carry(&text(rng));
+            assert!(pair.1.table_bytes() <= table_bytes);
+        }
+    });
+}
+
+#[test]
+fn a_block_is_written_and_read_batch_by_batch() {
+    for_each_seed(|rng| {
+        let batches: Vec<_> = (0..rng.usize(..4)).map(|_| text(rng)).collect();
+        let mut packer = Packer::default();
+        batches.iter().for_each(|batch| packer.push(batch));
+        let mut unpacker = Unpacker::new(packer.finish()).unwrap();
+        for batch in batches {
+            let mut found = Vec::new();
+            unpacker.read(batch.len(), &mut found).unwrap();
+            assert_eq!(found, batch);
+        }
+        assert!(unpacker.is_at_end());
+        assert_eq!(unpacker.read(1, &mut Vec::new()), Err(SeriesError::Damaged));
+    });
+}
+
+#[test]
+fn a_block_of_several_chunks_comes_back_only_within_its_limit() {
+    let long_line = [&[b'x'; 200_000][..], b" 1 2\n"].concat();
+    let text = [(0..25).flat_map(|turn| round(0..10, turn)).collect(), long_line].concat();
+    let block = pack(&text);
+    assert!(text.len() > CHUNK_BYTES_MAX && block.len() < 25_000, "{}", block.len());
+    let found = unpack(&block, text.len()).unwrap();
+    assert!(found == text && found.capacity() == text.len());
+    assert_eq!(unpack(&block, text.len() - 1), Err(SeriesError::TooLong));
+}
+
+#[test]
+fn entries_of_remote_write_are_series_too() {
+    let mut pair = Pair::new(1 << 20);
+    let sizes = [0u32, 1, 2].map(|turn| {
+        let mut piece = b"\0\x02id".to_vec();
+        for series in 0..500 {
+            let bits = (f64::from(series * 1000 + turn) / 100.0).to_bits();
+            put_entry(
+                &format!("node_{series}"),
+                Some(bits),
+                1 << 40 | u64::from(turn),
+                b"\x30\x07",
+                &mut piece,
+            );
+        }
+        pair.carry(&piece)
+    });
+    assert!(sizes[2] < 500, "{sizes:?}");
+}
+
+#[test]
+fn a_full_table_keeps_the_series_that_it_has() {
+    let mut whole = Pair::new(1 << 20);
+    whole.carry(&round(0..20, 0));
+    let last_round = |table_bytes| {
+        let mut pair = Pair::new(table_bytes);
+        (0..5).map(|turn| (0..20).map(|host| pair.carry(&round(host..host + 1, turn))).sum::<usize>()).last()
+    };
+    let [all, half, none] = [2, 1, 0].map(|halves| last_round(whole.0.table_bytes() * halves / 2).unwrap());
+    assert!(all < none / 4 && half < (all + none) * 6 / 10, "{all} {half} {none}");
+}
+
+#[test]
+fn series_that_have_gone_make_room() {
+    let mut pair = Pair::new(150_000);
+    pair.carry(&round(100..130, 0));
+    let sizes: Vec<_> = (0..140).map(|turn| pair.carry(&round(0..10, turn))).collect();
+    assert!(sizes[139] < sizes[1] / 4, "{sizes:?}");
+    assert!(pair.1.table_bytes() < 100_000);
+}
+
+#[test]
+fn a_decoder_refuses_a_larger_table_than_it_has_granted() {
+    let mut pair = Pair::new(1 << 20);
+    pair.1.grant(1000);
+    let code = pair.encode(&round(0..1, 0));
+    assert_eq!(pair.1.take(&mut &code[..], usize::MAX, &mut Vec::new()), Err(SeriesError::TableFull));
+}
+
+#[test]
+fn hostile_code_stays_within_the_granted_memory() {
+    for_each_seed(|rng| {
+        let (mut pair, mut found) = (Pair::new(1000), Vec::new());
+        pair.0.grant(rng.choice([1000, 5000]).unwrap());
+        for _ in 0..8 {
+            let mut code = pair.encode(&text(rng));
+            mutate(&mut code, rng);
+            found.clear();
+            let taken = pair.1.take(&mut &code[..], 3000, &mut found);
+            assert!(taken.is_err() || found.len() <= 3000);
+            assert!(pair.1.table_bytes() <= 1000 && found.len() < 100_000);
+        }
+    });
+}
+
+#[test]
+fn a_damaged_block_is_noticed() {
+    for_each_seed(|rng| {
+        let block = pack(&text(rng));
+        let mut damaged = block.clone();
+        mutate(&mut damaged, rng);
+        assert!(damaged == block || unpack(&damaged, usize::MAX) == Err(SeriesError::Damaged));
+    });
+}
+
+/// Spools keep blocks, so this one must stay readable. It has most ops, and a compressed column.
+#[test]
+fn a_stored_block_stays_readable() {
+    let mut text =
+        b"a.x 1.5 100\na.y 2e+15 100\nb nan 100.5\na.x 1.75 110\na.y 0e+15 110\nb 7 110\nno metric\n"
+            .to_vec();
+    text.extend(b"b 7 120\na.x 1.76 120\nb 8 130\na.x 1.76 140\na.y 3e+15 140\n".repeat(12));
+    put_entry("up", Some(0.25f64.to_bits()), 1000, b"\x30\x07", &mut text);
+    put_entry("up", Some(f64::INFINITY.to_bits()), 2000, b"\x30\x07", &mut text);
+    put_entry("up", None, 3000, b"\x30\x07", &mut text);
+    let hex = "01ac068d011f2046d50000a0930be3d2180805820a4a800988008a80019352500100475496200501050202020202\
+        02020202020202013e00000003612e780800010579652b31350000070162050001060a02757030070e0101020002\
+        ff00521e04320e020206010201020102010201020102010201020102010201023280808080808080f0ff010052c8\
+        010a141414271414271414271414271414271414271414271414271414271414271414271414b80d1e036e616e0a\
+        6e6f206d65747269630ab192d1ea";
+    let block: Vec<_> =
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+    assert_eq!(unpack(&block, text.len()).unwrap(), text);
+}

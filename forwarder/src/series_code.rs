@@ -16,6 +16,7 @@ mod record;
 mod table;
 
 pub use block::{BLOCK_MARK, Packer, Unpacker, pack, unpack};
+pub(crate) use columns::{put_difference, put_length, put_text, take_difference, take_length, take_text};
 pub use decoder::Decoder;
 pub use encoder::Encoder;
 
@@ -87,4 +88,4 @@ mod op {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

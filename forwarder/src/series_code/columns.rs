@@ -90,36 +90,36 @@ fn decompressed(frame: &[u8], bytes: usize) -> Result<Vec<u8>, SeriesError> {
 }
 
 #[inline]
-pub(super) fn put_length(length: usize, out: &mut Vec<u8>) {
+pub(crate) fn put_length(length: usize, out: &mut Vec<u8>) {
     put_varint(length as u64, out);
 }
 
 #[inline]
-pub(super) fn take_length(column: &mut &[u8]) -> Result<usize, SeriesError> {
+pub(crate) fn take_length(column: &mut &[u8]) -> Result<usize, SeriesError> {
     usize::try_from(varint(column)?).map_err(|_| SeriesError::Damaged)
 }
 
 /// Appends bytes behind their length.
-pub(super) fn put_text(text: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn put_text(text: &[u8], out: &mut Vec<u8>) {
     put_length(text.len(), out);
     out.extend_from_slice(text);
 }
 
-pub(super) fn take_text<'a>(column: &mut &'a [u8]) -> Result<&'a [u8], SeriesError> {
+pub(crate) fn take_text<'a>(column: &mut &'a [u8]) -> Result<&'a [u8], SeriesError> {
     let length = take_length(column)?;
     column.split_off(..length).ok_or(SeriesError::Damaged)
 }
 
 /// Appends the difference of `number` to `base`. Its sign is the lowest bit.
 #[inline]
-pub(super) fn put_difference(number: i64, base: i64, out: &mut Vec<u8>) {
+pub(crate) fn put_difference(number: i64, base: i64, out: &mut Vec<u8>) {
     let difference = number.wrapping_sub(base);
     put_varint((difference << 1 ^ difference >> 63).cast_unsigned(), out);
 }
 
 /// Takes a difference, and adds it to `base`.
 #[inline]
-pub(super) fn take_difference(column: &mut &[u8], base: i64) -> Result<i64, SeriesError> {
+pub(crate) fn take_difference(column: &mut &[u8], base: i64) -> Result<i64, SeriesError> {
     let folded = varint(column)?;
     Ok(base.wrapping_add((folded >> 1).cast_signed() ^ -(folded & 1).cast_signed()))
 }

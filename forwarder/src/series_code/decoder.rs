@@ -10,16 +10,20 @@ use super::{CHUNK_BYTES_MAX, SeriesError, op};
 #[derive(Debug, Default)]
 pub struct Decoder {
     table: Table,
-    table_bytes_max: usize,
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     writer: Writer,
 }
 
 impl Decoder {
-    /// Lets the table grow to `table_bytes`. A new decoder keeps no series.
-    pub fn grant(&mut self, table_bytes: usize) {
-        self.table_bytes_max = table_bytes;
+    /// Lets new series take so many `bytes` more. A new decoder has no room.
+    pub fn grant(&mut self, bytes: usize) {
+        self.table.room += bytes;
+    }
+
+    /// The granted bytes that no series has taken yet.
+    pub fn room(&self) -> usize {
+        self.table.room
     }
 
     /// The memory that the table counts as. It is that of the encoder's table after the same chunk.
@@ -37,7 +41,7 @@ impl Decoder {
         let bytes = take_columns(code, text_bytes)?;
         let mut columns = Columns::<&[u8]>::default();
         columns.each().into_iter().zip(&bytes).for_each(|(column, bytes)| *column = bytes);
-        out.reserve(text_bytes);
+        out.reserve_exact(text_bytes);
         let end = out.len() + text_bytes;
         while out.len() < end {
             match *columns.ops.split_off_first().ok_or(SeriesError::Damaged)? {
@@ -66,7 +70,7 @@ impl Decoder {
             op::JUMP => u32::try_from(take_difference(&mut columns.jumps, self.table.next().into())?).ok(),
             op::NEW => {
                 let name = take_name(&mut columns.names, &mut self.spelled)?;
-                Some(self.table.add(name, self.table_bytes_max).ok_or(SeriesError::TableFull)?)
+                Some(self.table.add(name).ok_or(SeriesError::TableFull)?)
             }
             op::UNKEPT => {
                 unkept = Some(take_name(&mut columns.names, &mut self.spelled)?);

@@ -15,7 +15,6 @@ use super::{CHUNK_BYTES_MAX, op};
 #[derive(Debug, Default)]
 pub struct Encoder {
     table: Table,
-    table_bytes_max: usize,
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     /// The numbers of all series, by the hashes of their names.
@@ -27,9 +26,14 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Lets the table grow to `table_bytes`. Its decoder must have been granted as much. A new encoder keeps no series.
-    pub fn grant(&mut self, table_bytes: usize) {
-        self.table_bytes_max = table_bytes;
+    /// Lets new series take so many `bytes` more. Its decoder must have been granted as much. A new encoder has no room.
+    pub fn grant(&mut self, bytes: usize) {
+        self.table.room += bytes;
+    }
+
+    /// The granted bytes that no series has taken yet.
+    pub fn room(&self) -> usize {
+        self.table.room
     }
 
     /// The memory that the table counts as: its names, and 48 bytes for each.
@@ -100,7 +104,7 @@ impl Encoder {
             }
             None => {
                 self.spell(name);
-                let Some(series) = self.table.add(name, self.table_bytes_max) else {
+                let Some(series) = self.table.add(name) else {
                     return (op::UNKEPT, None);
                 };
                 self.put_in_index(hash, series);

@@ -35,6 +35,8 @@ struct Row {
 pub(super) struct Table {
     rows: Vec<Row>,
     names: Vec<u8>,
+    /// The bytes that new series may still take. A sweep adds none.
+    pub(super) room: usize,
     /// The last series that came and is in the table.
     previous: u32,
     /// The time of the previous record.
@@ -71,8 +73,8 @@ impl Table {
         self.previous + 1
     }
 
-    /// Adds a series and returns its number, unless the table would then have more than `bytes_max`.
-    pub(super) fn add(&mut self, name: Name<'_>, bytes_max: usize) -> Option<u32> {
+    /// Adds a series and returns its number, unless there is no room for it.
+    pub(super) fn add(&mut self, name: Name<'_>) -> Option<u32> {
         let name_bytes = name.head.len() + name.tail.len();
         let series = u32::try_from(self.rows.len()).ok()?;
         let row = Row {
@@ -83,9 +85,7 @@ impl Table {
             is_entry: name.is_entry,
             ..Row::default()
         };
-        if self.bytes() + name_bytes + ROW_BYTES > bytes_max {
-            return None;
-        }
+        self.room = self.room.checked_sub(name_bytes + ROW_BYTES)?;
         reserve(&mut self.rows, 1);
         self.rows.push(row);
         reserve(&mut self.names, name_bytes);

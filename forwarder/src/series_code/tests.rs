@@ -11,7 +11,7 @@ const ODD: &str = "0 -0 +1 007 00 1e3 1E-07 -2.50e+15 e 1e nan NaN -inf 0.0 -0.0
 const ODD_FLOATS: [f64; 9] = [0.0, -0.0, 0.1, -1.5, 1e15, 1e-13, f64::MAX, f64::NAN, f64::NEG_INFINITY];
 
 /// Runs `check` with the seeds from 0 on. `PROPTEST_CASES` sets their number, as for other property tests.
-fn for_each_seed(check: impl Fn(&mut Rng)) {
+pub(crate) fn for_each_seed(check: impl Fn(&mut Rng)) {
     let cases = std::env::var("PROPTEST_CASES").map_or(300, |cases| cases.parse().unwrap());
     (0..cases).for_each(|seed| check(&mut Rng::with_seed(seed)));
 }
@@ -38,7 +38,7 @@ fn put_entry(name: &str, bits: Option<u64>, time_ms: u64, tail: &[u8], out: &mut
 }
 
 /// Lines, entries and other bytes. Some of it is damaged.
-fn text(rng: &mut Rng) -> Vec<u8> {
+pub(crate) fn text(rng: &mut Rng) -> Vec<u8> {
     let mut text = Vec::new();
     for _ in 0..rng.usize(..80) {
         let name =
@@ -60,7 +60,7 @@ fn text(rng: &mut Rng) -> Vec<u8> {
     text
 }
 
-fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
+pub(crate) fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..rng.usize(1..4) {
         let at = rng.usize(..=bytes.len());
         let end = bytes.len().min(at + rng.usize(..2));
@@ -101,7 +101,7 @@ impl Pair {
 }
 
 /// One report of each of these hosts, with 100 series each.
-fn round(hosts: std::ops::Range<u32>, turn: u32) -> Vec<u8> {
+pub(crate) fn round(hosts: std::ops::Range<u32>, turn: u32) -> Vec<u8> {
     let line = |host, series: u32| {
         let (name, value) = (crc32c(&series.to_le_bytes()), series * 1000 + turn * (series % 7));
         format!("servers.web{host}.plugin{name:x}.value {value} {}\n", 1_800_000_000 + turn * 10)
@@ -190,18 +190,21 @@ fn a_full_table_keeps_the_series_that_it_has() {
 }
 
 #[test]
-fn series_that_have_gone_make_room() {
-    let mut pair = Pair::new(150_000);
-    pair.carry(&round(100..130, 0));
-    let sizes: Vec<_> = (0..140).map(|turn| pair.carry(&round(0..10, turn))).collect();
-    assert!(sizes[139] < sizes[1] / 4, "{sizes:?}");
-    assert!(pair.1.table_bytes() < 100_000);
+fn series_that_have_gone_are_forgotten() {
+    let mut pair = Pair::new(1 << 20);
+    pair.carry(&round(0..10, 0));
+    let staying = pair.1.table_bytes();
+    let mut pair = Pair::new(1 << 20);
+    pair.carry(&round(0..30, 0));
+    let sizes: Vec<_> = (1..140).map(|turn| pair.carry(&round(0..10, turn))).collect();
+    assert_eq!(pair.1.table_bytes(), staying);
+    assert!(sizes[138] <= sizes[1], "{sizes:?}");
 }
 
 #[test]
 fn a_decoder_refuses_a_larger_table_than_it_has_granted() {
-    let mut pair = Pair::new(1 << 20);
-    pair.1.grant(1000);
+    let mut pair = Pair::new(1000);
+    pair.0.grant(1 << 20);
     let code = pair.encode(&round(0..1, 0));
     assert_eq!(pair.1.take(&mut &code[..], usize::MAX, &mut Vec::new()), Err(SeriesError::TableFull));
 }
@@ -210,7 +213,7 @@ fn a_decoder_refuses_a_larger_table_than_it_has_granted() {
 fn hostile_code_stays_within_the_granted_memory() {
     for_each_seed(|rng| {
         let (mut pair, mut found) = (Pair::new(1000), Vec::new());
-        pair.0.grant(rng.choice([1000, 5000]).unwrap());
+        pair.0.grant(rng.choice([0, 5000]).unwrap());
         for _ in 0..8 {
             let mut code = pair.encode(&text(rng));
             mutate(&mut code, rng);

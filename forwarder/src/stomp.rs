@@ -1,9 +1,9 @@
 //! The STOMP client connection, and the rules of STOMP that the agent's server shares with it: `version` has the escapes
-//! of headers, `head` writes heads, and `heartbeat` agrees on intervals. This module knows neither batches nor leases.
+//! of headers, `head` writes heads, and `heartbeat` agrees on intervals. This module knows no leases.
 //!
 //! A received byte passes `inbox`, which cuts the stream into frames, and `codec`, which reads them. `codec` also writes
 //! frames. Only that module uses tokio-stomp, so that it can be replaced there. [`Connection`] logs in, and
-//! sends and receives frames and heart-beats over any stream.
+//! sends and receives frames and heart-beats over any stream. Between nodes, [`code`] makes frames small.
 
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use crate::dial::{self, ProxyError, Transport, Unreachable};
 use crate::fault::{Fault, FaultKind, LinkFault};
 use crate::tls::{FileError, TlsError, TlsFiles};
 
+pub mod code;
 mod codec;
 mod connection;
 mod head;

@@ -1,9 +1,11 @@
 //! Encodes a batch for another node, and decodes it there: the `packetboat-*` headers and the body.
 //!
-//! This module knows no protocol. Headers are just names and values. A body has one of two forms:
+//! This module knows no protocol. Headers are just names and values. A body has one of three forms:
 //! - plain: the lines of all parts, joined by LF, without a final LF. Consumers that write each body into
 //!   Graphite's socket depend on this.
 //! - zstd: the zstd frames of the parts as they are stored, one after the other.
+//! - series: the decoded content of all parts. It travels in a [coded frame](crate::stomp::code), which makes it small and has
+//!   the checksum. The receiver compresses the parts again.
 //!
 //! A piece of a request goes as it is stored, with the wire version 2, to a reader that knows it. All others get its lines, and
 //! its sender in the header `packetboat-sender`.
@@ -20,6 +22,7 @@ use topology::model;
 use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lane};
 use crate::remote_write::{self, LeftOut, Sender};
+use crate::stomp::code;
 
 mod decode;
 mod knows;
@@ -61,6 +64,8 @@ const PARTS: &str = "packetboat-parts";
 const CONTENT_ENCODING: &str = "content-encoding";
 /// The name of the zstd encoding in headers.
 pub const ZSTD: &str = "zstd";
+/// The name of the encoding of a body in a coded frame. A node that knows such frames says so with the same name.
+pub const SERIES: &str = "series";
 
 /// The eight headers of a batch's identity, and [`LANE`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`] and that of
 /// [`NewsFeed`].
@@ -75,6 +80,8 @@ pub struct Encoded {
     pub body: Bytes,
     /// The parts of a request that the body lacks.
     pub left_out: LeftOut,
+    /// Whether it must be sent as a coded frame.
+    pub is_for_code: bool,
 }
 
 /// Why a body with the header `packetboat-wire` is not accepted.
@@ -121,9 +128,6 @@ pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> R
     let mut headers = Vec::with_capacity(HEADERS_MAX);
     if let Some(label) = &batch.label {
         headers.extend(identity(batch, label, mesh, node));
-        if label.lane == Lane::Backlog {
-            headers.push((LANE, BACKLOG.to_owned()));
-        }
         headers.push((CRC, format!("{:08x}", crc32c(&body))));
         let is_told =
             !is_stored || decode::frame_size(batch.encoding, &body) == Some(batch.raw_bytes() as u64);
@@ -134,7 +138,21 @@ pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> R
     if is_stored {
         headers.push((CONTENT_ENCODING, if is_request { REMOTE_WRITE } else { ZSTD }.to_owned()));
     }
-    Ok(Encoded { headers, body, left_out: LeftOut::default() })
+    Ok(Encoded { headers, body, left_out: LeftOut::default(), is_for_code: false })
+}
+
+/// Encodes `batch` for a node that takes coded frames. It goes as it is stored if the process has no time to code it.
+pub fn encode_for_code(batch: &Batch, mesh: &str, node: &str) -> Result<Encoded, DecodeError> {
+    let Some(label) = batch.label.as_ref().filter(|_| code::has_time_for(batch)) else {
+        return encode(batch, mesh, node, model::Encoding::RemoteWrite);
+    };
+    let mut content = Vec::new();
+    batch.append_content(&mut content)?;
+    let mut headers = Vec::with_capacity(HEADERS_MAX);
+    headers.extend(identity(batch, label, mesh, node));
+    headers.extend((batch.parts.len() > 1).then(|| (PARTS, parts::write(&batch.parts))));
+    headers.push((CONTENT_ENCODING, SERIES.to_owned()));
+    Ok(Encoded { headers, body: content.into(), left_out: LeftOut::default(), is_for_code: true })
 }
 
 /// Encodes the lines of a piece of a request.
@@ -154,13 +172,18 @@ fn encode_as_lines(
     batch.replace(if lines.is_empty() { b"\n".into() } else { lines }, form != model::Encoding::Plain);
     let Encoded { mut headers, body, .. } = encode(&batch, mesh, node, form)?;
     headers.extend(sender);
-    Ok(Encoded { headers, body, left_out })
+    Ok(Encoded { headers, body, left_out, is_for_code: false })
 }
 
-fn identity(batch: &Batch, label: &Label, mesh: &str, node: &str) -> [(&'static str, String); 8] {
+fn identity(
+    batch: &Batch,
+    label: &Label,
+    mesh: &str,
+    node: &str,
+) -> impl Iterator<Item = (&'static str, String)> {
     let first = batch.parts.first().map_or(0, |part| part.seq);
     let last = batch.parts.last().map_or(0, |part| part.seq);
-    [
+    let always = [
         (WIRE, if batch.encoding == Encoding::Request { REQUEST_VERSION } else { WIRE_VERSION }.to_owned()),
         (MESH, mesh.to_owned()),
         (ORIGIN, label.origin.to_string()),
@@ -169,7 +192,8 @@ fn identity(batch: &Batch, label: &Label, mesh: &str, node: &str) -> [(&'static 
         (COUNT, batch.lines().to_string()),
         (ACCEPTED, accepted(&batch.accepted_ms)),
         (HOPS, hops(label, node)),
-    ]
+    ];
+    always.into_iter().chain((label.lane == Lane::Backlog).then(|| (LANE, BACKLOG.to_owned())))
 }
 
 /// Times before 1970 are written as 0, because a minus sign would look like the dash between the two times.

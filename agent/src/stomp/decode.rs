@@ -5,7 +5,12 @@
 //! The client in `forwarder` reads heads in another way. This decoder refuses what is wrong or too long, because the
 //! producer can mend it. The client skips that, because a broker would only send the same message again.
 
+use std::sync::Arc;
+
+use forwarder::series_code::SeriesError;
+use forwarder::stomp::code::{FrameCode, Restored, is_coded};
 use forwarder::stomp::{NoNul, Version, body_end, read_length, without_cr};
+use parking_lot::Mutex;
 
 use super::SessionLimits;
 use super::frame::{Command, Frame, HeaderSpan, quoted};
@@ -26,6 +31,20 @@ pub(crate) struct Decoder {
     progress: Progress,
     /// The headers of the frame that `progress` describes.
     headers: Vec<HeaderSpan>,
+    /// `None` unless the client may send coded frames. Boxed, because most clients are no nodes.
+    coded: Option<Box<CodedFrames>>,
+}
+
+/// The code of a session. Its reading and its writing side share it.
+pub(super) type SharedCode = Arc<Mutex<FrameCode>>;
+
+#[derive(Debug)]
+struct CodedFrames {
+    code: SharedCode,
+    /// The last frame, if it was a coded one.
+    last: Option<Restored>,
+    /// Whether the next call gets the last frame again. It cannot be restored twice.
+    is_put_back: bool,
 }
 
 /// How far the first frame in the bytes is parsed. Offsets count from its first byte.
@@ -82,6 +101,8 @@ pub(crate) enum DecodeError {
     BodyBeforeOpen,
     #[error("there is no NUL after the {0} bytes that content-length announced: count bytes, not characters")]
     NoNul(usize),
+    #[error("a coded frame cannot be read: {0}")]
+    Code(#[from] SeriesError),
 }
 
 impl Decoder {
@@ -93,13 +114,20 @@ impl Decoder {
             is_open: false,
             progress: Progress::default(),
             headers: Vec::new(),
+            coded: None,
         }
     }
 
     /// Allows bodies, because the client was admitted. Before that it may be
-    /// anybody, and must not take memory.
-    pub(super) fn open(&mut self) {
+    /// anybody, and must not take memory. With a `code`, it also allows coded frames.
+    pub(super) fn open(&mut self, code: Option<SharedCode>) {
         self.is_open = true;
+        self.coded = code.map(|code| Box::new(CodedFrames { code, last: None, is_put_back: false }));
+    }
+
+    /// Notes that the caller does not use up the last frame, so the next input begins with it again.
+    pub(super) fn put_back(&mut self) {
+        self.coded.iter_mut().for_each(|coded| coded.is_put_back = true);
     }
 
     /// Whether a frame has begun and is not whole.
@@ -119,6 +147,14 @@ impl Decoder {
             self.headers.clear();
         }
         let bytes = &input[skipped..];
+        if let Some(coded) = &mut self.coded {
+            let again = coded.last.take().filter(|_| coded.is_put_back);
+            coded.is_put_back = false;
+            if is_coded(bytes) {
+                let restored = if again.is_some() { again } else { coded.code.lock().take(bytes)? };
+                return self.decode_restored(version, restored, skipped);
+            }
+        }
         // A CR alone may be half of an EOL.
         if bytes.is_empty() || (!self.is_mid_frame() && bytes == b"\r") {
             return Ok(Decoded::Partial(skipped));
@@ -129,6 +165,33 @@ impl Decoder {
         self.progress = Progress::default();
         let version = escapes(command, version);
         Ok(Decoded::Frame(Frame { command, bytes, headers: &self.headers, body, version }, used))
+    }
+
+    /// Decodes the frame that a coded one stands for. `restored` is `None` if that is not whole yet.
+    fn decode_restored(
+        &mut self,
+        version: Version,
+        restored: Option<Restored>,
+        skipped: usize,
+    ) -> Result<Decoded<'_>, DecodeError> {
+        self.progress = Progress { searched: usize::from(restored.is_none()), ..Progress::default() };
+        let Some(restored) = restored else { return Ok(Decoded::Partial(skipped)) };
+        let body = self.read_head(version, &restored.frame).and_then(|command| match command {
+            Some(_) => self.read_body(&restored.frame),
+            None => Ok(None),
+        });
+        // Its offsets do not fit the caller's input, not even after an error.
+        let Progress { command, start, .. } = std::mem::take(&mut self.progress);
+        let is_whole = body?.is_some_and(|body| start + body.len() + 1 == restored.frame.len());
+        let (true, Some(command), Some(coded)) = (is_whole, command, &mut self.coded) else {
+            return Err(SeriesError::Damaged.into());
+        };
+        let Restored { frame: bytes, code_bytes, .. } = coded.last.insert(restored);
+        let (body, version) = (&bytes[start..bytes.len() - 1], escapes(command, version));
+        Ok(Decoded::Frame(
+            Frame { command, bytes, headers: &self.headers, body, version },
+            skipped + *code_bytes,
+        ))
     }
 
     /// The command and the headers of a frame that is not whole or could not be decoded, as far as they are

@@ -16,6 +16,9 @@ pub(super) fn encode(
     knows: Knows,
     settings: &Settings,
 ) -> Result<Encoded, DecodeError> {
+    if subscription.takes_frames && knows.series {
+        return wire::encode_for_code(&batch, &settings.mesh, &settings.node);
+    }
     let form = match (subscription.takes_frames, knows.remote_write) {
         (true, true) => Encoding::RemoteWrite,
         (true, false) => Encoding::Zstd,

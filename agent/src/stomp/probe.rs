@@ -51,7 +51,7 @@ impl Probe {
             rest = &rest[bytes..];
             if let Action::Admit(_) = self.session.frame(&frame, context) {
                 self.session.admitted(Rights::of_everybody());
-                self.decoder.open();
+                self.decoder.open(None);
             }
         }
         let gathered = &mut self.session.gathered;

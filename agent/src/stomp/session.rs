@@ -137,7 +137,7 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) enum Outgoing {
     /// Write this frame. If no acknowledgement is needed, confirm `done` once the frame is written.
-    Message { frame: Vec<u8>, done: Option<Delivery>, left_out: LeftOut },
+    Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery>, left_out: LeftOut },
     /// The batch is damaged. Set it aside with this reason.
     Damaged(Delivery, String),
     /// The subscription was closed meanwhile.
@@ -296,6 +296,11 @@ impl Session {
         if let Err(other) = self.identify(rights) {
             return self.refuse(other.into(), None);
         }
+        self.knows.series &= self.is_node;
+        // Only nodes with a link may send compressed frames. Other clients send plain lines.
+        let forms = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
+        let encodings =
+            if self.knows.series { format!("{forms},{}", wire::SERIES) } else { forms.to_owned() };
         let Settings { beats_offered, beats_wished, .. } = *self.settings;
         let session = format!("packetboat-{}", self.number);
         let heart_beat = format!("{},{}", beats_offered.as_millis(), beats_wished.as_millis());
@@ -304,8 +309,7 @@ impl Session {
             ("session", session.as_bytes()),
             ("server", concat!("packetboat/", env!("CARGO_PKG_VERSION")).as_bytes()),
             ("packetboat-wire", wire::WIRE_VERSION.as_bytes()),
-            // Only nodes may send compressed frames. Other clients send plain lines.
-            ("packetboat-encodings", if self.peer.is_some() { b"plain,zstd,remote-write" } else { b"plain" }),
+            ("packetboat-encodings", encodings.as_bytes()),
             ("packetboat-node", self.settings.node.as_bytes()),
         ];
         if version > Version::V1_0 {
@@ -356,6 +360,11 @@ impl Session {
     /// Whether the client is another node with a declared link to this one.
     pub(super) fn is_peer(&self) -> bool {
         self.peer.is_some()
+    }
+
+    /// Whether both ends may send coded frames.
+    pub(super) fn has_code(&self) -> bool {
+        self.knows.series
     }
 
     /// Whether a batch has passed this node before. Agents with different topologies may send it round.
@@ -622,7 +631,7 @@ impl Session {
             }
         };
         let frame = message::frame(self.version, &open, number, redelivered, &encoded);
-        Outgoing::Message { frame, done, left_out: encoded.left_out }
+        Outgoing::Message { frame, is_for_code: encoded.is_for_code, done, left_out: encoded.left_out }
     }
 }
 

@@ -25,7 +25,7 @@ use crate::line::{Checked, Input, Sender};
 use crate::spool::{CommitChain, Delivery, DropReason};
 use crate::users::{Admission, Credentials};
 
-use super::decode::{Decoded, Decoder};
+use super::decode::{Decoded, Decoder, SharedCode};
 use super::dispatcher::{Dispatched, Dispatcher, DispatcherTask};
 use super::frame::Command;
 use super::negotiate::Beats;
@@ -225,12 +225,17 @@ impl<R: Reader> SessionReader<R> {
                 Ok(Decoded::Frame(frame, bytes)) => {
                     self.awaited_queue = self.session.waits_for(&frame, &full);
                     if self.awaited_queue.is_some() {
+                        self.decoder.put_back();
                         self.buffer.consume(used);
                         return self.flush(commands).await;
                     }
                     used += bytes;
                     self.timeouts.frame_done();
-                    self.session.frame(&frame, context)
+                    // Reading has counted only the few bytes of a coded frame.
+                    let restored_bytes = frame.body.len().saturating_sub(bytes);
+                    let action = self.session.frame(&frame, context);
+                    self.turn.processed(restored_bytes).await;
+                    action
                 }
                 Ok(Decoded::Partial(bytes)) => {
                     let head = self.decoder.head(version, unread);
@@ -344,12 +349,13 @@ impl<R: Reader> SessionReader<R> {
         beats: Beats,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
-        self.decoder.open();
+        let code = self.session.has_code().then(SharedCode::default);
+        self.decoder.open(code.clone());
         let Beats { ours, clients } = beats;
         if let Some(interval) = clients {
             self.timeouts.expect_beats(interval);
         }
-        let open = WriteCommand::Open { version: self.session.version(), beat: ours };
+        let open = WriteCommand::Open { version: self.session.version(), beat: ours, code };
         self.enqueue(open, 0, commands).await?;
         self.flush(commands).await?;
         // A client that was too fast in its last session still has to wait, but first
@@ -380,11 +386,11 @@ impl<R: Reader> SessionReader<R> {
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
         match self.session.deliver(dispatched) {
-            Outgoing::Message { frame, done, left_out } => {
+            Outgoing::Message { frame, is_for_code, done, left_out } => {
                 self.backend.intake.metrics().left_out(left_out);
                 let bytes = frame.len();
                 let done = done.map(Delivery::answered);
-                self.enqueue(WriteCommand::Message { frame, done }, bytes, commands).await
+                self.enqueue(WriteCommand::Message { frame, is_for_code, done }, bytes, commands).await
             }
             Outgoing::Damaged(delivery, reason) => {
                 delivery.answered().set_aside(&reason).map_err(|_| ReaderEnd::Unwritten)

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::ingest::intake::PendingCommit;
 use crate::spool::{CommitError, Delivery};
 
+use super::decode::SharedCode;
 use super::encode;
 use super::refusal::Refusal;
 use super::session::Receipts;
@@ -24,11 +25,11 @@ use super::writer::{Writer, write_all};
 #[derive(Debug)]
 pub(super) enum WriteCommand {
     /// The session is open and speaks `version`. Send a heart-beat at least every `beat`.
-    Open { version: Version, beat: Option<Duration> },
+    Open { version: Version, beat: Option<Duration>, code: Option<SharedCode> },
     /// Write at once.
     Now(Vec<u8>),
     /// Write at once, and then confirm `done`: the subscriber has the batch, and the spool may delete it.
-    Message { frame: Vec<u8>, done: Option<Delivery> },
+    Message { frame: Vec<u8>, is_for_code: bool, done: Option<Delivery> },
     /// Write once the lines of the pending are on disk.
     AfterCommit(PendingCommit, Receipts),
     /// Write once everything before it has been written, and then nothing more.
@@ -61,6 +62,8 @@ pub(super) struct SessionWriter<W> {
     write_time: Duration,
     version: Version,
     beat: Option<Duration>,
+    /// `None` unless the client takes coded frames. Frames are coded in the order in which they leave.
+    code: Option<SharedCode>,
     written_at: Instant,
     /// `false` once a write has failed. The lines of the client are committed all the same.
     heard: bool,
@@ -90,6 +93,7 @@ impl<W: Writer> SessionWriter<W> {
             write_time,
             version: Version::V1_0,
             beat: None,
+            code: None,
             written_at: Instant::now(),
             heard: true,
             closing: false,
@@ -101,30 +105,36 @@ impl<W: Writer> SessionWriter<W> {
     }
 
     /// Carries out the commands until there are no more, then ends the stream.
-    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Box<QueuedCommand>>) -> WriterEnd {
-        let mut failed = None;
-        while failed.is_none() && !(self.closing && self.waiting.is_empty()) {
-            tokio::select! {
-                biased;
-                settled = settled(self.waiting.front()) => failed = self.settle(settled).err(),
-                queued = commands.recv(), if !self.closing => self.take(queued),
-                () = until(self.beat_due()) => self.out.push(b'\n'),
+    #[expect(clippy::manual_async_fn, reason = "the future of an `async fn` would hold `self` twice")]
+    pub(super) fn run(
+        mut self,
+        mut commands: mpsc::Receiver<Box<QueuedCommand>>,
+    ) -> impl Future<Output = WriterEnd> {
+        async move {
+            let mut failed = None;
+            while failed.is_none() && !(self.closing && self.waiting.is_empty()) {
+                tokio::select! {
+                    biased;
+                    settled = settled(self.waiting.front()) => failed = self.settle(settled).err(),
+                    queued = commands.recv(), if !self.closing => self.take(queued),
+                    () = until(self.beat_due()) => self.out.push(b'\n'),
+                }
+                while let Some(queued) = commands.recv().now_or_never().filter(|_| !self.closing) {
+                    self.take(queued);
+                }
+                while failed.is_none()
+                    && let Some(settled) = settled(self.waiting.front()).now_or_never()
+                {
+                    failed = self.settle(settled).err();
+                }
+                if !self.flush().await {
+                    return WriterEnd::NotRead;
+                }
             }
-            while let Some(queued) = commands.recv().now_or_never().filter(|_| !self.closing) {
-                self.take(queued);
-            }
-            while failed.is_none()
-                && let Some(settled) = settled(self.waiting.front()).now_or_never()
-            {
-                failed = self.settle(settled).err();
-            }
-            if !self.flush().await {
-                return WriterEnd::NotRead;
-            }
+            // An error means that the client is gone, and there is nobody to tell.
+            drop(timeout(self.write_time, self.writer.stream().shutdown()).await);
+            failed.map_or(WriterEnd::Done, WriterEnd::NotCommitted)
         }
-        // An error means that the client is gone, and there is nobody to tell.
-        drop(timeout(self.write_time, self.writer.stream().shutdown()).await);
-        failed.map_or(WriterEnd::Done, WriterEnd::NotCommitted)
     }
 
     fn take(&mut self, queued: Option<Box<QueuedCommand>>) {
@@ -134,10 +144,18 @@ impl<W: Writer> SessionWriter<W> {
         };
         let QueuedCommand { command, permit } = *queued;
         match command {
-            WriteCommand::Open { version, beat } => (self.version, self.beat) = (version, beat),
+            WriteCommand::Open { version, beat, code } => {
+                (self.version, self.beat, self.code) = (version, beat, code)
+            }
             WriteCommand::Now(frames) => self.write(frames, permit),
-            WriteCommand::Message { frame, done } => {
-                self.write(frame, permit);
+            WriteCommand::Message { frame, is_for_code, done } => {
+                match self.code.as_ref().filter(|_| is_for_code) {
+                    Some(code) => {
+                        code.lock().put(&frame, &mut self.out);
+                        merge(&mut self.out_permit, permit);
+                    }
+                    None => self.write(frame, permit),
+                }
                 self.done.extend(done);
             }
             WriteCommand::AfterCommit(pending, receipts) => self.wait_for(pending, receipts, permit),
@@ -168,13 +186,26 @@ impl<W: Writer> SessionWriter<W> {
             return Ok(());
         };
         match &settled {
-            Ok(()) => self.write(receipts.frames, permit),
+            Ok(()) => self.write(self.coded(receipts.frames), permit),
             Err(error) => {
                 let refusal = Refusal::NotCommitted(error.to_string()).to_string();
                 encode::error(self.version, &refusal, receipts.first.as_deref(), &[], &mut self.out);
             }
         }
         settled
+    }
+
+    /// Codes `frames` if the client has sent coded ones. None of them has a NUL before its end.
+    fn coded(&self, frames: Vec<u8>) -> Vec<u8> {
+        let Some(mut code) = self.code.as_ref().map(|code| code.lock()).filter(|code| code.has_received())
+        else {
+            return frames;
+        };
+        let mut coded = Vec::new();
+        for frame in frames.trim_ascii_end().split_inclusive(|&byte| byte == 0) {
+            code.put(frame.trim_ascii_start(), &mut coded);
+        }
+        coded
     }
 
     fn write(&mut self, frames: Vec<u8>, permit: Option<OwnedSemaphorePermit>) {

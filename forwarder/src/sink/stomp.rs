@@ -17,7 +17,7 @@ use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Lane, Lease, Receipt};
 use crate::dial::Progress;
 use crate::fault::Fault as _;
 use crate::sink::{Event, Sink, SinkEnd};
-use crate::stomp::{Connected, Connection, Incoming, ReceiptFrame, StompEnd};
+use crate::stomp::{Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::window::Answer;
 use crate::wire::{self, Encoded, NewsFeed};
 use declarations::Declarations;
@@ -84,18 +84,12 @@ fn weight(leases: &[Lease]) -> usize {
     leases.iter().map(|lease| lease.batch().weight()).sum()
 }
 
-/// Whether CONNECTED says that the upstream takes this `encoding` from this node. One that takes zstd knows this node, and
-/// uses the headers of its batches.
-fn takes(connected: &Connected, encoding: &str) -> bool {
-    let header = |name| connected.headers.get(name).unwrap_or_default();
-    header("packetboat-wire") == wire::WIRE_VERSION
-        && header("packetboat-encodings").split(',').any(|taken| taken.trim() == encoding)
-}
-
 /// Sends batches over one STOMP session.
 pub struct StompSink<S> {
     connection: Connection<S>,
     settings: StompSinkSettings,
+    /// Whether the upstream gets coded frames.
+    codes: bool,
     declarations: Option<Declarations>,
     /// The next SEND and its leases. [`Sink::event`] sends it, so it waits only while the pump has more batches ready.
     next: Option<(Batch, Vec<Lease>)>,
@@ -130,13 +124,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     pub fn new(connection: Connection<S>, mut settings: StompSinkSettings) -> Self {
         if settings.is_agent && settings.encoding != model::Encoding::Plain {
             settings.encoding =
-                match [wire::ZSTD, wire::REMOTE_WRITE].map(|it| takes(connection.connected(), it)) {
+                match [wire::ZSTD, wire::REMOTE_WRITE].map(|it| connection.connected().takes(it)) {
                     [true, true] => model::Encoding::RemoteWrite,
                     [true, false] => model::Encoding::Zstd,
                     [false, _] => model::Encoding::Plain,
                 };
         }
         Self {
+            codes: settings.encoding == model::Encoding::RemoteWrite
+                && connection.connected().takes(wire::SERIES),
             declarations: Declarations::of(connection.connected(), &settings.queue),
             connection,
             settings,
@@ -163,7 +159,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         let connected = self.connection.connected();
         let upstream = connected.headers.get("packetboat-node")?;
         let label = lease.batch().label.as_ref()?;
-        if takes(connected, wire::ZSTD) {
+        // An upstream that takes zstd knows this node, and uses the headers of its batches.
+        if connected.takes(wire::ZSTD) {
             return label.goes_round(upstream).then(|| format!("loop: it has passed `{upstream}` twice"));
         }
         let has_passed = *label.origin == *upstream || label.hops.iter().any(|hop| **hop == *upstream);
@@ -196,7 +193,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Sends `batch`, which has the parts of `leases`.
     fn send_together(&mut self, batch: &Batch, leases: Vec<Lease>) {
         let StompSinkSettings { mesh, node, encoding, .. } = &self.settings;
-        match wire::encode(batch, mesh, node, *encoding) {
+        let encoded = if self.codes {
+            wire::encode_for_code(batch, mesh, node)
+        } else {
+            wire::encode(batch, mesh, node, *encoding)
+        };
+        match encoded {
             Ok(mut encoded) => {
                 let mut news = self.settings.news.take();
                 news.waiting = news.waiting.filter(|_| self.settings.is_agent);
@@ -235,9 +237,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         if let Some(declarations) = &mut self.declarations {
             declarations.put(&mut self.connection, &self.settings.queue, &self.settings.send_headers);
         }
-        self.connection.send(&self.settings.queue, headers, &encoded.body);
+        let body_bytes = if encoded.is_for_code {
+            let before = self.connection.queued_bytes();
+            self.connection.send_coded(&self.settings.queue, headers, &encoded.body);
+            self.connection.queued_bytes() - before
+        } else {
+            self.connection.send(&self.settings.queue, headers, &encoded.body);
+            encoded.body.len()
+        };
         self.settings.sends.notify_one();
-        let body_bytes = encoded.body.len();
         self.in_flight_bytes += body_bytes;
         self.in_flight_weight += weight(&leases);
         for lease in &mut leases {

@@ -13,6 +13,7 @@ use super::head::{self, put_head};
 use super::inbox::{FrameError, RawFrame};
 use super::outbox::Outbox;
 use super::{AckToken, Headers, Message, Version};
+use crate::wire::WIRE_VERSION;
 
 /// Initial buffer size for a head that tokio-stomp writes. Most heads are smaller.
 const OWN_HEAD_BYTES: usize = 256;
@@ -69,6 +70,13 @@ impl Connected {
     /// Whether the upstream is a Packetboat node, of whatever version, and not a broker.
     pub fn is_node(&self) -> bool {
         self.headers.get("packetboat-wire").is_some()
+    }
+
+    /// Whether the upstream is a node that takes this `encoding` from this one.
+    pub(crate) fn takes(&self, encoding: &str) -> bool {
+        let header = |name| self.headers.get(name).unwrap_or_default();
+        header("packetboat-wire") == WIRE_VERSION
+            && header("packetboat-encodings").split(',').any(|taken| taken.trim() == encoding)
     }
 
     /// Whether the upstream is a RabbitMQ. A broker without a name counts as one, because RabbitMQ can hide its name.

@@ -13,6 +13,7 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::code::FrameCode;
 use super::codec::{self, Connected, Frame, ReceiptFrame};
 use super::heartbeat::{Beats, HeartbeatTimer};
 use super::inbox::{FrameLimits, Inbox};
@@ -21,6 +22,7 @@ use super::{AckToken, Headers, Login, Message, Spelling, StompSettings, Version,
 use crate::dial::path::{PathWatch, Progress, Traffic, VANISHED_AFTER};
 use crate::duration::Rounded;
 use crate::fault::{Fault, FaultKind, LinkFault};
+use crate::wire;
 
 /// The read buffer grows by this much once less than [`READ_BYTES_MIN`] is left. Bodies are slices of this
 /// buffer. With a new buffer for each read, a small message would keep 64 KiB in memory.
@@ -122,6 +124,8 @@ pub struct Connection<S> {
     inbox: Inbox,
     /// Frames and heart-beats that are not written yet.
     outbox: Outbox,
+    /// `None` if the upstream knows no coded frames.
+    code: Option<Box<FrameCode>>,
     /// The ids of the open subscriptions.
     subscriptions: Vec<String>,
     /// Whether bytes were written since the last flush.
@@ -156,6 +160,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         connection.timer.beats = Beats::agreed(settings.heart_beat, theirs).ok_or_else(|| {
             HandshakeError::Answer(format!("heart-beat `{}` is not two numbers", theirs.unwrap_or_default()))
         })?;
+        connection.code = connected.takes(wire::SERIES).then(Box::default);
         connection.connected = connected;
         Ok(connection)
     }
@@ -172,6 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             writer,
             inbox: Inbox::new(limits),
             outbox: Outbox::default(),
+            code: None,
             subscriptions: Vec::new(),
             unflushed: false,
             is_blocked: false,
@@ -230,6 +236,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.queue(|version, out| codec::put_send(destination, headers, body, version, out));
     }
 
+    /// Queues a SEND as a coded frame, if the upstream knows those.
+    pub(crate) fn send_coded<'a>(
+        &mut self,
+        destination: &str,
+        headers: impl Iterator<Item = (&'a str, &'a str)>,
+        body: &Bytes,
+    ) {
+        self.queue_coded(|version, out| codec::put_send(destination, headers, body, version, out));
+    }
+
     /// Queues a SEND without a body in a transaction, and aborts that. The upstream reads the SEND, and drops it.
     pub(crate) fn send_aborted<'a>(
         &mut self,
@@ -252,7 +268,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Queues an ACK.
     pub fn ack(&mut self, token: &AckToken) {
-        self.queue(|version, out| codec::put_ack(token, version, out.end()));
+        let put = |version, out: &mut Outbox| codec::put_ack(token, version, out.end());
+        if self.code.as_ref().is_some_and(|code| code.has_received()) {
+            self.queue_coded(put);
+        } else {
+            self.queue(put);
+        }
     }
 
     /// Queues a NACK that tells a node why it must never send the message again.
@@ -265,6 +286,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.timer.has_written(Instant::now());
         }
         put(self.connected.version, &mut self.outbox);
+    }
+
+    fn queue_coded(&mut self, put: impl FnOnce(Version, &mut Outbox)) {
+        let Some(code) = &mut self.code else { return self.queue(put) };
+        let (mut frame, mut coded) = (Outbox::default(), Vec::new());
+        put(self.connected.version, &mut frame);
+        code.put(&frame.copy_to_bytes(frame.remaining()), &mut coded);
+        self.queue(|_, out| out.end().extend_from_slice(&coded));
     }
 
     /// Waits for the next frame, and writes queued frames meanwhile. Cancel-safe.
@@ -347,7 +376,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn take_frame(&mut self) -> Result<Option<Frame>, StompEnd> {
         let read = |raw| codec::read(raw, self.connected.version);
-        let frame = self.inbox.next().and_then(|raw| raw.map(read).transpose());
+        let raw = match &mut self.code {
+            Some(code) => self.inbox.next_with(code),
+            None => self.inbox.next(),
+        };
+        let frame = raw.and_then(|raw| raw.map(read).transpose());
         frame.map_err(|error| StompEnd::Malformed(error.to_string()))
     }
 

@@ -7,7 +7,9 @@
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
+use super::code::{FrameCode, Restored, is_coded};
 use super::head::{self, NoNul, body_end};
+use crate::series_code::SeriesError;
 
 /// No command is longer than this (`UNSUBSCRIBE`). A longer first line is not STOMP.
 const COMMAND_BYTES_MAX: usize = 16;
@@ -47,6 +49,8 @@ pub(super) enum FrameError {
     HeaderMissing(&'static str),
     #[error("the upstream chose version `{0}`")]
     Version(String),
+    #[error(transparent)]
+    Code(#[from] SeriesError),
 }
 
 /// The received bytes that are not a whole frame yet.
@@ -94,6 +98,24 @@ impl Inbox {
         self.searched = 0;
         self.buffer.advance(usize::from(end.is_some()));
         Ok(self.open.take_if(|_| end.is_some()).map(|(frame, _)| frame))
+    }
+
+    /// Does the same on a connection that may carry coded frames.
+    pub(super) fn next_with(&mut self, code: &mut FrameCode) -> Result<Option<RawFrame>, FrameError> {
+        if self.open.is_some() || self.searched > 0 {
+            return self.next();
+        }
+        self.skip_line_ends();
+        if !is_coded(&self.buffer) {
+            return self.next();
+        }
+        let Some(Restored { frame, head_bytes, code_bytes }) = code.take(&self.buffer)? else {
+            return Ok(None);
+        };
+        self.buffer.advance(code_bytes);
+        let frame = Bytes::from(frame);
+        let (head, body) = (frame.slice(..head_bytes), frame.slice(head_bytes..frame.len() - 1));
+        Ok(Some(RawFrame { head, body, cut_bytes: 0 }))
     }
 
     /// Takes a whole head out of the buffer.

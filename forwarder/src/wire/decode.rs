@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::parts::{self, Announced};
 use super::*;
-use crate::batch::Epoch;
+use crate::batch::{Epoch, Part};
 
 /// Maximum length of a name.
 const NAME_BYTES_MAX: usize = 255;
@@ -59,13 +59,11 @@ pub fn decode<'h>(
     let headers = RequiredHeaders(header);
     let other_mesh = headers.read(MESH, name)?;
     let other_mesh = (*other_mesh != *mesh).then(|| other_mesh.to_string());
-    headers.check_crc(body)?;
-    let encoding = headers.encoding()?;
-    let announced = headers.announced(encoding, body)?;
+    let (encoding, parts) = headers.parts(body)?;
     let mut batch = Batch {
         label: if other_mesh.is_none() { Some(headers.label()?) } else { None },
         encoding,
-        parts: parts::cut(body, encoding, &announced)?,
+        parts,
         accepted_ms: headers.read(ACCEPTED, times)?,
     };
     let mut lines = Vec::new();
@@ -110,6 +108,20 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
         value.and_then(parse).ok_or_else(wrong)
     }
 
+    /// Cuts `body` into its parts, and returns them with their encoding.
+    fn parts(&self, body: &Bytes) -> Result<(Encoding, Vec<Part>), WireError> {
+        if (self.0)(CONTENT_ENCODING) == Some(SERIES) {
+            return parts::compress(body, &self.announced(Some(body.len() as u64))?);
+        }
+        self.check_crc(body)?;
+        let encoding = self.encoding()?;
+        let body_bytes = match encoding {
+            Encoding::Plain => Some(body.len() as u64 + 1),
+            Encoding::Zstd | Encoding::Request => frame_size(encoding, body),
+        };
+        Ok((encoding, parts::cut(body, encoding, &self.announced(body_bytes)?)?))
+    }
+
     fn check_crc(&self, body: &[u8]) -> Result<(), WireError> {
         let announced = self.read(CRC, |text| u32::from_str_radix(text, 16).ok())?;
         let found = crc32c(body);
@@ -136,13 +148,13 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
     }
 
     /// Returns the parts that the headers announce. Their sizes are within the limits, and
-    /// their numbers are consecutive.
-    fn announced(&self, encoding: Encoding, body: &[u8]) -> Result<Vec<Announced>, WireError> {
+    /// their numbers are consecutive. `body_bytes` is the decoded size that the body tells.
+    fn announced(&self, body_bytes: Option<u64>) -> Result<Vec<Announced>, WireError> {
         let (first, last) = self.read(SEQ, range)?;
         let lines: u32 = self.read(COUNT, |text| text.parse().ok())?;
         let parts = match (self.0)(PARTS) {
             Some(_) => self.read(PARTS, parts::read)?,
-            None => vec![Announced { seq: first, raw_bytes: only_part_bytes(encoding, body)?, lines }],
+            None => vec![Announced { seq: first, raw_bytes: only_part_bytes(body_bytes)?, lines }],
         };
         let raw_bytes: u64 = parts.iter().map(|part| u64::from(part.raw_bytes)).sum();
         if raw_bytes > BATCH_RAW_BYTES_MAX as u64 || parts.iter().any(|part| part.raw_bytes == 0) {
@@ -166,12 +178,8 @@ pub(super) fn frame_size(encoding: Encoding, body: &[u8]) -> Option<u64> {
 }
 
 /// The decoded size of a body without the header `packetboat-parts`. Such a body is a single part.
-fn only_part_bytes(encoding: Encoding, body: &[u8]) -> Result<u32, WireError> {
-    let raw_bytes = match encoding {
-        Encoding::Plain => Some(body.len() as u64 + 1),
-        Encoding::Zstd | Encoding::Request => frame_size(encoding, body),
-    };
-    raw_bytes
+fn only_part_bytes(body_bytes: Option<u64>) -> Result<u32, WireError> {
+    body_bytes
         .and_then(|bytes| u32::try_from(bytes).ok())
         .ok_or_else(|| WireError::Disagree("the body does not tell its decoded size".to_owned()))
 }

@@ -6,7 +6,7 @@
 /// The name of the header.
 pub const KNOWS: &str = "packetboat-knows";
 /// The value of [`KNOWS`] that this node sends.
-pub const KNOWN_HERE: &str = "refused-receipt,remote-write";
+pub const KNOWN_HERE: &str = "refused-receipt,remote-write,series";
 
 const REFUSED_RECEIPT: &str = "refused-receipt";
 
@@ -17,6 +17,8 @@ pub struct Knows {
     pub refused_receipt: bool,
     /// It takes pieces of requests as they are stored.
     pub remote_write: bool,
+    /// It takes coded frames.
+    pub series: bool,
 }
 
 impl Knows {
@@ -24,7 +26,11 @@ impl Knows {
     pub fn read(names: &[u8]) -> Self {
         let has =
             |name: &str| names.split(|&byte| byte == b',').any(|one| one.trim_ascii() == name.as_bytes());
-        Self { refused_receipt: has(REFUSED_RECEIPT), remote_write: has(super::REMOTE_WRITE) }
+        Self {
+            refused_receipt: has(REFUSED_RECEIPT),
+            remote_write: has(super::REMOTE_WRITE),
+            series: has(super::SERIES),
+        }
     }
 
     /// Learns from the headers of a SEND. The release `e86179f` lists nothing, but it understands a refused RECEIPT.

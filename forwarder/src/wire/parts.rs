@@ -1,7 +1,12 @@
 //! The parts of a joined body. This module writes and reads the header
 //! `packetboat-parts`, and cuts a body by it.
 
+use std::cell::RefCell;
+use std::io;
+
 use bytes::Bytes;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::CParameter;
 
 use super::{BATCH_RAW_BYTES_MAX, WireError};
 use crate::batch::{Encoding, Part};
@@ -51,13 +56,41 @@ pub(super) fn cut(body: &Bytes, encoding: Encoding, announced: &[Announced]) -> 
 
 /// Cuts a plain body. The body lacks the final LF, so this function adds it.
 fn cut_plain(body: &Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
-    let raw_bytes: usize = announced.iter().map(|part| part.raw_bytes as usize).sum();
-    if raw_bytes != body.len() + 1 {
-        let found = body.len() + 1;
+    cut_content([body.as_ref(), b"\n"].concat().into(), announced)
+}
+
+fn cut_content(mut rest: Bytes, announced: &[Announced]) -> Result<Vec<Part>, WireError> {
+    let (found, raw_bytes) =
+        (rest.len(), announced.iter().map(|part| part.raw_bytes as usize).sum::<usize>());
+    if raw_bytes != found {
         return Err(WireError::Disagree(format!("the body holds {found} bytes, {raw_bytes} were announced")));
     }
-    let mut rest = Bytes::from([body.as_ref(), b"\n"].concat());
     Ok(announced.iter().map(|part| part.with(rest.split_to(part.raw_bytes as usize))).collect())
+}
+
+/// Cuts the decoded `content` of a batch, and compresses each part as its origin did.
+pub(super) fn compress(content: &Bytes, announced: &[Announced]) -> Result<(Encoding, Vec<Part>), WireError> {
+    let (mut encoding, mut parts) = (Encoding::Zstd, cut_content(content.clone(), announced)?);
+    for part in &mut parts {
+        let plain = part.plain.insert(std::mem::take(&mut part.body));
+        // zstd fails only if memory runs out.
+        let frame = zstd_frame(plain).map_err(|error| WireError::Disagree(error.to_string()))?;
+        (encoding, part.body) = Encoding::pack(content, &frame);
+    }
+    Ok((encoding, parts))
+}
+
+fn zstd_frame(content: &[u8]) -> io::Result<Vec<u8>> {
+    thread_local! {
+        static KEPT: RefCell<Compressor<'static>> = RefCell::default();
+    }
+    KEPT.with_borrow_mut(|compressor| {
+        // These are the parameters of a spool.
+        compressor.set_parameter(CParameter::CompressionLevel(1))?;
+        compressor.set_parameter(CParameter::HashLog(11))?;
+        compressor.include_checksum(true)?;
+        compressor.compress(content)
+    })
 }
 
 /// Cuts a zstd body. Each part is one zstd frame, which states its own end.

@@ -133,7 +133,12 @@ fn a_batch_without_a_label_has_no_identity_to_send() {
     let encoded = sent(&foreign, model::Encoding::Zstd);
     assert_eq!(
         encoded,
-        Encoded { headers: Vec::new(), body: "a 1 1\nb 2 2\nc 3 3".into(), left_out: LeftOut::default() }
+        Encoded {
+            headers: Vec::new(),
+            body: "a 1 1\nb 2 2\nc 3 3".into(),
+            left_out: LeftOut::default(),
+            is_for_code: false
+        }
     );
     assert!(taken(&encoded).unwrap().is_none());
 }
@@ -341,5 +346,17 @@ fn a_request_stays_one_for_a_reader_that_knows_it_and_keeps_its_sender_as_lines(
         let mut piece = Vec::new();
         taken(&encoded).unwrap().unwrap().append_content(&mut piece).unwrap();
         assert_eq!(Ok(piece), remote_write::from_lines(&sender, b"f 1.5 1700000000.001\n"));
+    }
+}
+
+#[test]
+fn a_batch_that_came_in_a_coded_frame_is_compressed_again() {
+    for sent in [two_parts(Encoding::Zstd), two_parts(Encoding::Plain)] {
+        let encoded = encode_for_code(&sent, "acme", "us-east").unwrap();
+        assert!(encoded.is_for_code && encoded.body == lines_of(&sent));
+        let mut came = taken(&encoded).unwrap().unwrap();
+        came.forget_plain();
+        assert_eq!((came.encoding, came.parts.len(), lines_of(&came)), (Encoding::Zstd, 2, lines_of(&sent)));
+        check_refused(Encoded { body: encoded.body.slice(1..), ..encoded }, "18 were announced");
     }
 }

@@ -29,7 +29,7 @@ fn decode_chunks<'a>(
     chunks: impl Iterator<Item = &'a [u8]>,
 ) -> (Vec<Owned>, Option<DecodeError>) {
     let mut decoder = Decoder::new(limits);
-    decoder.open();
+    decoder.open(None);
     let mut frames = Vec::new();
     let mut unread: Vec<u8> = Vec::new();
     for chunk in chunks {
@@ -340,5 +340,48 @@ proptest! {
         lengths in prop::collection::vec(1..20usize, 1..10),
     ) {
         decode_chunks(version, &SessionLimits::default(), pieces(&bytes, &lengths));
+    }
+}
+
+/// A decoder that takes coded frames, and these frames in code.
+fn with_code(frames: &[&str]) -> (Decoder, Vec<u8>) {
+    let (mut decoder, mut sender, mut bytes) =
+        (Decoder::new(&SessionLimits::default()), FrameCode::default(), Vec::new());
+    decoder.open(Some(SharedCode::default()));
+    frames.iter().for_each(|frame| sender.put(frame.as_bytes(), &mut bytes));
+    (decoder, bytes)
+}
+
+#[test]
+fn coded_frames_mix_with_others_and_may_be_put_back() {
+    let frames = ["SEND\nreceipt:1\n\na 1 1\n\0", "SEND\nreceipt:2\n\na 2 2\n\0"];
+    let (mut decoder, coded) = with_code(&frames);
+    let (mut found, mut unread) = (Vec::new(), Vec::new());
+    for byte in [b"\n", &coded[..], b"\nBEGIN\n\n\0"].concat() {
+        unread.push(byte);
+        let used = match decoder.decode(Version::V1_2, &unread).unwrap() {
+            Decoded::Frame(frame, bytes) => {
+                found.push(owned(&frame));
+                decoder.put_back();
+                let again = decoder.decode(Version::V1_2, &unread).unwrap();
+                assert!(matches!(again, Decoded::Frame(frame, _) if found.last() == Some(&owned(&frame))));
+                bytes
+            }
+            Decoded::Partial(bytes) => bytes,
+        };
+        unread.drain(..used);
+        assert_eq!(decoder.is_mid_frame(), !unread.is_empty());
+    }
+    assert_eq!(found, decode(Version::V1_2, &(frames.concat() + "BEGIN\n\n\0")).0);
+}
+
+#[test]
+fn a_coded_frame_must_stand_for_exactly_one_frame() {
+    for frame in
+        ["SEND\n\na\0SEND\n\nb\0", "SEND\ncontent-length:9\n\na\0", "SEND\nreceipt:1\nno colon\n\n\0"]
+    {
+        let (mut decoder, coded) = with_code(&[frame]);
+        assert!(decoder.decode(Version::V1_2, &coded).is_err(), "{frame}");
+        assert!(decoder.head(Version::V1_2, &coded).is_none());
     }
 }

@@ -54,7 +54,7 @@ impl TestClient {
                 Action::GoOn => {}
                 Action::Admit(_) => match self.session.admitted(Rights::of_everybody()) {
                     Action::Open(beats) => {
-                        self.decoder.open();
+                        self.decoder.open(None);
                         self.beats = Some(beats);
                     }
                     action => panic!("{action:?}"),

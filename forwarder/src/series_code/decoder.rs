@@ -13,6 +13,7 @@ pub struct Decoder {
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     writer: Writer,
+    unkept: usize,
 }
 
 impl Decoder {
@@ -31,6 +32,11 @@ impl Decoder {
         self.table.bytes()
     }
 
+    /// The metrics of the last chunk for whose series the encoder had no room.
+    pub fn unkept(&self) -> usize {
+        self.unkept
+    }
+
     /// Takes one chunk off the front of `code`, and appends its text to `out`. Fails if that has more than `bytes_max`.
     /// Meanwhile, the columns take at most eight times the memory of the text.
     pub fn take(&mut self, code: &mut &[u8], bytes_max: usize, out: &mut Vec<u8>) -> Result<(), SeriesError> {
@@ -43,6 +49,7 @@ impl Decoder {
         columns.each().into_iter().zip(&bytes).for_each(|(column, bytes)| *column = bytes);
         out.reserve_exact(text_bytes);
         let end = out.len() + text_bytes;
+        self.unkept = 0;
         while out.len() < end {
             match *columns.ops.split_off_first().ok_or(SeriesError::Damaged)? {
                 op::OTHER => out.extend_from_slice(take_text(&mut columns.texts)?),
@@ -73,6 +80,7 @@ impl Decoder {
                 Some(self.table.add(name).ok_or(SeriesError::TableFull)?)
             }
             op::UNKEPT => {
+                self.unkept += 1;
                 unkept = Some(take_name(&mut columns.names, &mut self.spelled)?);
                 None
             }

@@ -15,8 +15,8 @@ mod heads;
 
 use self::budget::{RECEIVING, SENDING, Share};
 use self::heads::Heads;
-use crate::batch::BATCH_RAW_BYTES_MAX;
 use crate::batch::crc::crc32c;
+use crate::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use crate::series_code::{Decoder, Encoder, SeriesError, put_length, put_text, take_length, take_text};
 
 pub use self::budget::has_time_for;
@@ -33,6 +33,8 @@ const LENGTH_BYTES_MAX: usize = 3;
 const TABLE_BYTES_MAX: usize = 24 << 20;
 /// A receiver grants half as much as its table has, and at least this.
 const GRANT_BYTES_MIN: usize = 64 * 1024;
+/// If that was too little, it grants this for each series of a frame that found no room. Many such frames are on their way.
+const GRANT_BYTES_PER_UNKEPT: usize = 2048;
 /// The series of a full batch usually fit into this.
 const BATCH_TABLE_BYTES: usize = 2 * BATCH_RAW_BYTES_MAX;
 
@@ -142,7 +144,13 @@ impl FrameCode {
     /// Grants more once the peer has used half of its room.
     fn grant(&mut self) {
         let (table, room) = (self.decoder.table_bytes(), self.decoder.room());
-        let enough = (table / 2).max(GRANT_BYTES_MIN).min(TABLE_BYTES_MAX.saturating_sub(table));
+        // The first frames leave before any grant.
+        let lacking = if table == 0 {
+            0
+        } else {
+            self.decoder.unkept().min(BATCH_LINES_MAX as usize) * GRANT_BYTES_PER_UNKEPT
+        };
+        let enough = (table / 2).max(GRANT_BYTES_MIN).max(lacking).min(TABLE_BYTES_MAX.saturating_sub(table));
         let more = self.decoder_share.hold(table + room, if room <= enough / 2 { enough - room } else { 0 });
         self.decoder.grant(more);
         self.untold += more;

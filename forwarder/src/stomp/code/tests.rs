@@ -95,6 +95,15 @@ fn a_table_grows_with_its_grants() {
 }
 
 #[test]
+fn a_sender_that_runs_out_of_room_gets_much_more_at_once() {
+    let mut link = Link::default();
+    for _ in 0..3 {
+        link.carry(&round(0..10, 0));
+    }
+    assert!(link.receiver.decoder.room() > 4 * link.receiver.decoder.table_bytes());
+}
+
+#[test]
 fn all_tables_together_stay_within_their_budget_and_return_it() {
     const BYTES: usize = 300_000;
     static SMALL: Budget = Budget::new(BYTES);

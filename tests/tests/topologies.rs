@@ -18,7 +18,7 @@ use tests::wait::{until, when};
 const LIMIT: Duration = Duration::from_secs(60);
 const LINES: usize = 10_000;
 /// Fewer bytes than the backlog needs on the link.
-const CUT_AFTER_BYTES: u64 = 10_000;
+const CUT_AFTER_BYTES: u64 = 3_000;
 
 /// The ports of an agent.
 struct AgentPorts {

@@ -201,4 +201,5 @@ def main():
                 print(f"{ms} ms, {relay.__name__}: {rate:,.0f} samples a second, {sent:.0f} requests", flush=True)
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,241 @@
+#!/usr/bin/env python3
+"""Writes the page of figures of `docs/sizing.md` as Markdown. `tests/bench page` measures and then runs it.
+
+    tests/figures.py EVERYDAY SPEED RIVALS
+
+The files have the JSON lines of `tests/bench everyday`, `tests/bench` and `tests/bench rivals`. The marks of ordinary
+traffic go to standard error.
+"""
+
+import json
+import math
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+OUTAGE_HOURS = [1, 8, 24, 72]
+# Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
+PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
+# The groups of `tests/bench` that carry lines at full speed.
+SPEEDS = {
+    "plaintext in, link down": "plaintext in, link down",
+    "STOMP in, 500 lines a message": "STOMP in, 500 lines a message",
+    "STOMP in, 1 line a message": "STOMP in, 1 line a message",
+    "in to out": "live, in to out",
+    "a backlog to a stub of a broker": "drain to an answering stub",
+    "a backlog to an agent": "drain agent to agent, zstd",
+    "a backlog to RabbitMQ": "drain to rabbitmq",
+    "from RabbitMQ through a consumer": "consumer of rabbitmq, 500 lines a message",
+}
+# Single figures of `tests/bench`, by group and unit.
+OTHERS = {
+    "% of a core, idle": ("idle", "% of a core"),
+    "MiB, idle": ("idle", "RSS MiB"),
+    "MiB, draining 20 million metrics": ("with a backlog of 20 M lines", "peak RSS MiB, draining"),
+    "seconds from a start to the first of these": ("with a backlog of 20 M lines", "s from start to first line"),
+    "ms of latency at 10,000 a second, median": ("latency at 10,000 lines/s", "p50 ms"),
+    "the same, 99th percentile": ("latency at 10,000 lines/s", "p99 ms"),
+    "ms for fresh metrics beside a backlog, 99th percentile": ("10,000 fresh lines/s beside a backlog of 6 M", "p99 ms"),
+    "the same through RabbitMQ": ("fresh lines to rabbitmq after 20 s", "p99 ms"),
+}
+RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
+# The figures of `tests/bench rivals`.
+COMPARED = {
+    "metrics a second, in to out": ("live", "lines/s"),
+    "CPU seconds for a million, in to out": ("live", "CPU s/M lines"),
+    "metrics a second in, link down": ("way out down", "lines/s"),
+    "CPU seconds for a million, link down": ("way out down", "CPU s/M lines"),
+    "metrics a second drained": ("drain", "lines/s"),
+    "CPU seconds for a million drained": ("drain", "CPU s/M lines"),
+    "ms of latency, 99th percentile": ("latency", "p99 ms"),
+    "bytes on disk for a metric": ("way out down", "B/line on disk"),
+    "peak memory, MiB": ("memory", "peak RSS MiB"),
+    "seconds from a start to the first metric of a backlog": ("start with a backlog", "s to the first out"),
+}
+
+
+def machine(packetboat, programs):
+    """Describes this machine and the two programs."""
+
+    def said(*command):
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split("\n")[-2].strip()
+
+    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    vmagent = (programs / "../../victoria-metrics.version").read_text()
+    return {
+        "date": time.strftime("%Y-%m-%d"),
+        "cpu": cpu[1] if cpu else os.uname().machine,
+        "cores": len(os.sched_getaffinity(0)),
+        "disk": said("df", "--output=fstype", tempfile.gettempdir()),
+        "packetboat": said(packetboat, "--version"),
+        "vmagent": upstream_version(vmagent),
+    }
+
+
+def upstream_version(of_package):
+    return re.match(r"(\d+:)?([\d.]*)", of_package)[2]
+
+
+def short(value):
+    """About three digits. A figure that was not measured is a dash."""
+    if value is None:
+        return "–"
+    if value >= 1e6:
+        return f"{short(value / 1e6)} M"
+    decimals = min(3, 2 - math.floor(math.log10(value))) if value > 0 else 0
+    return f"{round(value, decimals):,.{max(0, decimals)}f}"
+
+
+def table(title, head, rows):
+    cells = [[cell if isinstance(cell, str) else short(cell) for cell in row] for row in [head, *rows]]
+    lines = [f"| {' | '.join(row)} |" for row in cells]
+    lines.insert(1, "|---" * len(head) + "|")
+    return (f"### {title}\n\n" if title else "") + "\n".join(lines) + "\n\n" if rows else ""
+
+
+class Row:
+    """The figures of one row of `tests/bench everyday`."""
+
+    def __init__(self, traffic, rate, lines):
+        self.traffic, self.rate, self.name = traffic, rate, f"{traffic}, {rate:,}"
+        own = [it for it in lines if (it["traffic"], it["rate"]) == (traffic, rate)]
+        self.ours, self.theirs = ({it["relay"]: it for it in own if it["program"] == name} for name in ("Packetboat", "vmagent"))
+        for relays in self.ours, self.theirs:
+            relays["both"] = {"memory": max(relays[link]["memory"] for link in ("up", "down"))}
+
+    @classmethod
+    def all(cls, lines):
+        rows = dict.fromkeys((it["traffic"], it["rate"]) for it in lines[1:])
+        return [cls(*row, lines[1:]) for row in rows]
+
+    def ratio(self, relay, figure):
+        return self.ours[relay][figure] / self.theirs[relay][figure]
+
+    def pair(self, relay, figure):
+        return f"{short(self.ours[relay][figure])} ({short(self.theirs[relay][figure])})"
+
+    def compared(self, relay, figure):
+        return f"{self.pair(relay, figure)} × {self.ratio(relay, figure):.2f}"
+
+    def gigabytes_a_day(self):
+        return self.ours["up"]["written"] * self.rate * 86_400 / 1e9
+
+
+def everyday(lines):
+    rows, name = Row.all(lines), "metrics a second"
+    text = "Measured on {date} with {packetboat} and vmagent {vmagent}, on {cores} cores of {cpu} with {disk}.\n"
+    text = text.format(**lines[0]["machine"]) + f"Each row of ordinary traffic ran for {lines[0]['seconds']} s. "
+    text += "The figure of vmagent is in brackets, and × is the ratio to it.\n\n"
+    for it in rows:
+        if (reached := it.ours["up"]["reached_rate"]) < 0.95 * it.rate:
+            text += f"**The machine was too busy for {it.name}: the senders reached only {short(reached)} a second.**\n\n"
+    text += table(
+        "Ordinary traffic: CPU and memory",
+        [name, "% of a core, link up", "% of a core, link down", "peak memory, MiB"],
+        [[it.name, it.compared("up", "cpu"), it.compared("down", "cpu"), it.pair("both", "memory")] for it in rows],
+    )
+    text += table(
+        "Ordinary traffic: bytes a metric",
+        [name, "on the link", "in the spool", "written to the disk, link up", "that in GB a day"],
+        [
+            [it.name, it.compared("up", "wire"), it.compared("down", "spool"), it.pair("up", "written"), it.gigabytes_a_day()]
+            for it in rows
+        ],
+    )
+    text += table(
+        "Disk for an outage",
+        [name, "bytes a metric, at most", *(f"{hours} h" for hours in OUTAGE_HOURS)],
+        [outage(rate, rows) for rate in sorted({it.rate for it in rows})],
+    )
+    full = [it for it in rows if "broker-plain" in it.ours]
+    text += table(
+        "A backlog over 1 Mbit/s",
+        ["taken in at, a second", "metrics a second out"],
+        [[it.name, it.compared("down", "drain")] for it in full],
+    )
+    text += table(
+        "To a broker",
+        [name, "bytes a metric, `plain`", "`zstd` or `remote_write`"],
+        [[it.name, it.ours["broker-plain"]["wire"], it.ours["broker-packed"]["wire"]] for it in full],
+    )
+    return text + "".join(ring(it) for it in rows if "ring-up" in it.ours)
+
+
+def outage(rate, rows):
+    most = max(it.ours["down"]["spool"] for it in rows if it.rate == rate)
+    return [f"{rate:,}", most, *(f"{math.ceil(most * rate * 3600 * hours / 2**30)} GiB" for hours in OUTAGE_HOURS)]
+
+
+def ring(row):
+    def figures(name, up, down):
+        up, down = row.ours[up], row.ours[down]
+        return [name, up["cpu"], down["cpu"], down["spool"], up["written"]]
+
+    return table(
+        "A ring",
+        [row.name, "% of a core, up", "% of a core, down", "bytes a metric in the spool", "written to the disk, up"],
+        [figures("one link", "graphite-up", "down"), figures("12 stores, 2 replicas", "ring-up", "ring-down")],
+    )
+
+
+def marks(lines):
+    """Compares ordinary traffic with its marks. Each is an upper bound that a figure must keep, and one that it should."""
+    rows = []
+    for it in Row.all(lines):
+        # A fifth of what 4ca7728 wrote for collectd, and never more than 400 bytes.
+        written = {2000: 244, 20_000: 74}.get(it.rate, 400) if it.traffic == "collectd" else 400
+        found = [
+            ("CPU, link up, × vmagent", it.ratio("up", "cpu"), 1.3, 0.8),
+            ("CPU, link down, × vmagent", it.ratio("down", "cpu"), 1.3, 0.8),
+            ("bytes on the link, × vmagent", it.ratio("up", "wire"), 0.4, 0.25),
+            ("bytes in the spool, × vmagent", it.ratio("down", "spool"), 0.4, 0.25),
+            ("bytes written for a metric", it.ours["up"]["written"], written, 115 if it.rate == 2000 else written),
+            ("MiB of memory", it.ours["both"]["memory"], 64, 64),
+        ]
+        if drain := it.ours["down"].get("drain"):
+            found.append(("time of a backlog, × older nodes", PLAIN_DRAIN[it.traffic] / drain, 1 / 3, 1 / 5))
+        for figure, value, must, aim in found:
+            rows.append([figure, it.name, value, must, aim, "aim" if value <= aim else "must" if value <= must else "MISSED"])
+    order = list(dict.fromkeys(row[0] for row in rows))
+    rows.sort(key=lambda row: order.index(row[0]))
+    return table("Marks", ["figure", "metrics a second", "measured", "must", "aim", "met"], rows)
+
+
+def find(lines, group, unit, rival=None):
+    return next((it for it in lines if (it.get("group"), it.get("unit"), it.get("rival")) == (group, unit, rival)), {})
+
+
+def full_speed(lines):
+    def speed(name, group):
+        rate = find(lines, group, "lines/s")
+        cpu = find(lines, group, "CPU s/M lines") or find(lines, group, "CPU s/M lines, sender")
+        return [name, rate.get("median"), rate.get("of_yardstick", {}).get("median"), cpu.get("median")]
+
+    head = ["generated lines", "metrics a second", "times the yardstick's", "CPU seconds for a million"]
+    text = table("Full speed", head, [speed(*it) for it in SPEEDS.items()])
+    return text + table("", ["", "measured"], [[name, find(lines, *key).get("median")] for name, key in OTHERS.items()])
+
+
+def rivals(lines):
+    def title(rival):
+        version = next((it["version"] for it in lines if it["rival"] == rival), "")
+        return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
+
+    rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
+    return table("Beside other programs", ["full speed", *map(title, RIVALS)], rows)
+
+
+def main():
+    if len(sys.argv) != 4:
+        sys.exit(__doc__)
+    ordinary, speed, others = ([json.loads(it) for it in Path(file).read_text().splitlines() if it] for file in sys.argv[1:])
+    print((everyday(ordinary) + full_speed(speed) + rivals(others)).rstrip())
+    print(marks(ordinary), file=sys.stderr)
+
+
+if __name__ == "__main__":
+    main()

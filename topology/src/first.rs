@@ -189,6 +189,9 @@ brokers:
         let (stomp_moved, graphite_moved) =
             (moved(stomp, STOMP_PORTS[0]), moved(graphite, GRAPHITE_PORTS[0]));
         let forward = match self.to.protocol {
+            Scheme::Stomp if self.consumer.is_some() => format!(
+                "      to: {BROKER}\n      encoding: zstd # write `plain` if other programs than Packetboat read the queue\n"
+            ),
             Scheme::Stomp => format!("      to: {BROKER}\n"),
             Scheme::Graphite | Scheme::Prometheus => format!(
                 "      name: {} # the backlog belongs to this name, so a new address keeps it\n      to: {}\n{}",
@@ -259,7 +262,7 @@ pub(crate) fn scalar(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::Protocol;
+    use crate::model::{Encoding, Protocol};
     use crate::{Mesh, Topology};
 
     fn first(to: &str) -> First {
@@ -272,6 +275,7 @@ mod tests {
         let text = first.text(Here { spool_dir, passcode_file, is_own: &|host| host == "own" });
         let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}\n{text}"));
         assert_eq!((mesh.warnings(), &*mesh.agents[0].spool.dir), (vec![], spool_dir));
+        assert_eq!(mesh.hints(), []);
         mesh
     }
 
@@ -289,6 +293,16 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_broker_gets_zstd_only_if_its_reader_is_known() {
+        let encoding =
+            |consumer| mesh(&First { consumer, ..first("stomp://mq") }).agents[0].forward[0].encoding;
+        assert_eq!(
+            [None, NextHop::parse_database("g").ok()].map(encoding),
+            [Encoding::Plain, Encoding::Zstd]
+        );
     }
 
     #[test]

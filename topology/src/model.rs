@@ -398,6 +398,8 @@ pub struct Link {
     pub queues: Arc<[LinkQueue]>,
     /// The encoding of message bodies.
     pub encoding: Encoding,
+    /// Whether the file says so. Otherwise it follows from the kind of the far end.
+    pub is_encoding_given: bool,
     /// The link's own limit, in bytes. It is at most the limit of the spool.
     pub max_size_bytes: Option<u64>,
     /// How the link acts at its own limit. Without such a limit, this is the setting of the spool.

@@ -1,7 +1,8 @@
-//! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt.
+//! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt. Those that
+//! only waste bytes get a hint.
 
 use crate::Fault;
-use crate::model::{Broker, Database, Encoding, Link, Mesh};
+use crate::model::{Agent, Broker, Database, Encoding, Link, Mesh, Paths};
 use crate::roads::Roads;
 
 const QUEUE_TYPE: &str = "x-queue-type";
@@ -29,6 +30,33 @@ impl Mesh {
             .chain(pickle_ports(self))
             .collect()
     }
+
+    /// The hints of `packetboat topology check`: the links that send plain lines to a broker only by default, although
+    /// all known readers take zstd. A link that carries requests gets a warning instead, which names another encoding.
+    pub fn hints(&self) -> Vec<Fault> {
+        let (roads, paths) = (Roads::of(self), Paths::of(self));
+        let has_own_readers = |link: &Link| {
+            link.to
+                .iter()
+                .all(|to| link.queues.iter().all(|it| !paths.fetchers(to, &it.destination).is_empty()))
+        };
+        let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
+        links
+            .filter(|(_, link)| link.upstream.is_broker() && !link.is_encoding_given)
+            .filter(|(agent, link)| !carries_requests(&roads, agent, link) && has_own_readers(link))
+            .map(|(agent, link)| {
+                Fault::of_key(
+                    format!("agents.{}.forward", agent.name),
+                    format!("`{}` sends plain lines, and zstd would save more than half of the bytes", link.name),
+                    "give it `encoding: zstd`, or `encoding: plain` if other programs than Packetboat read its metrics",
+                )
+            })
+            .collect()
+    }
+}
+
+fn carries_requests(roads: &Roads, agent: &Agent, link: &Link) -> bool {
+    link.to.iter().any(|to| roads.carries_requests(&agent.name, to))
 }
 
 /// At its pickle port, carbon reads lines as a pickle that is too long, and closes. That close can pass for a receipt.
@@ -62,7 +90,7 @@ fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
             );
             Fault::of_key(path(key), message, "remove `fresh_first`")
         };
-        let is_on_road = |link: &&Link| link.to.iter().any(|to| roads.carries_requests(&agent.name, to));
+        let is_on_road = |link: &&Link| carries_requests(&roads, agent, link);
         for Link { name, pacing, encoding, upstream, .. } in agent.forward.iter().filter(is_on_road) {
             faults.extend(pacing.fresh_first.then(|| overtakes("forward", name)));
             if *encoding == Encoding::Plain || *encoding == Encoding::Zstd && !upstream.is_agent() {
@@ -174,6 +202,30 @@ mod tests {
         assert_eq!(paths("remote_write", "zstd", "", "prometheus+http"), ["agents.site.forward"]);
         assert_eq!(paths("remote_write", "plain", overtakes, "graphite"), [""; 0]);
         assert_eq!(paths("post", "plain", overtakes, "prometheus+http"), [""; 0]);
+    }
+
+    #[test]
+    fn a_link_to_a_broker_gets_one_advice_about_its_encoding() {
+        let advised = |listen: &str, link: &str, reader: &str| {
+            let text = format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://eu] }}, us: {{ urls: [stomp://us] }} }}
+agents: {{ site: {{ listen: {{ {listen}: 127.0.0.1:1 }}, forward: {{ {link} }} }} }}
+consumers: {{ db: {{ {reader}, to: 'prometheus+http://db' }} }}"
+            );
+            let mesh = Topology::parse(&text).unwrap();
+            let advice = [mesh.warnings(), mesh.hints()].concat();
+            advice.iter().map(|it| it.fix.split('`').nth(1).unwrap().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(advised("post", "to: eu", "from: eu"), ["encoding: zstd"]);
+        assert_eq!(advised("remote_write", "to: eu", "from: eu"), ["encoding: remote_write"]);
+        for (link, reader) in [
+            ("to: eu, encoding: zstd", "from: eu"),
+            ("to: eu, encoding: plain", "from: eu"),
+            ("to: eu", "from: us"),
+            ("to: eu, queue: /queue/theirs", "from: eu"),
+        ] {
+            assert_eq!(advised("post", link, reader), [""; 0], "{link}, {reader}");
+        }
     }
 
     #[test]

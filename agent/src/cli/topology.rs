@@ -98,8 +98,10 @@ fn check(CheckArguments { topology, node }: &CheckArguments) -> Result<(), Failu
         file.display(),
         mesh.name
     )?;
-    for warning in mesh.warnings() {
-        writeln!(io::stdout(), "{}: warning: {warning}", file.display())?;
+    for (kind, remarks) in [("warning", mesh.warnings()), ("hint", mesh.hints())] {
+        for remark in remarks {
+            writeln!(io::stdout(), "{}: {kind}: {remark}", file.display())?;
+        }
     }
     mesh.nodes().find(|it| Some(it.name) == node.as_deref()).map_or(Ok(()), host::check)
 }

@@ -78,7 +78,8 @@ impl Resolver<'_> {
             link.to = nodes.iter().map(|(name, _)| (*name).to_owned()).collect();
             link.upstream = Upstream::Stomp(self.stomp(agent, draft, nodes)?);
         }
-        if link.upstream.is_agent() && !draft.dial.section.has("encoding") {
+        link.is_encoding_given = draft.dial.section.has("encoding");
+        if link.upstream.is_agent() && !link.is_encoding_given {
             link.encoding = Encoding::Zstd;
         }
         link.queues = match (draft.queue.clone()?, self.drafts.queues) {

@@ -154,6 +154,7 @@ fn the_smallest_example_uses_the_defaults() {
         }]
         .into(),
         encoding: Encoding::Plain,
+        is_encoding_given: false,
         max_size_bytes: None,
         when_full: WhenFull::Refuse,
         pacing: Pacing { fresh_first: true, is_order_given: false, max_rate: None },

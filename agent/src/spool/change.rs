@@ -2,6 +2,7 @@
 //! transaction, so that producers and links do not wait long.
 
 mod replay;
+mod ring;
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -13,8 +14,9 @@ use topology::model::{PatternError, StoreLink};
 
 use crate::figures::grouped;
 use crate::spool::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
-use crate::spool::{DropReason, Spool, SpoolClosed, SpoolError, sqlite};
+use crate::spool::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError, sqlite};
 use replay::Replay;
+use ring::RingMove;
 
 /// Batches that one slice changes.
 const CHANGED_AT_ONCE: usize = 200;
@@ -42,7 +44,7 @@ pub struct Change {
 pub enum ChangeAction {
     /// Return set-aside batches to the backlog, to be sent again.
     Retry,
-    /// Move them to the link of this name.
+    /// Move them to the link or the ring of this name.
     MoveTo(String),
     /// Drop them.
     Discard,
@@ -98,6 +100,9 @@ pub struct Touched {
     pub accepted_first_ms: Wall,
     /// When the last line was accepted.
     pub accepted_last_ms: Wall,
+    /// Whether a move into a ring has left batches of the link, because the spool has no room until the stores drain.
+    #[serde(default)]
+    pub is_unfinished: bool,
 }
 
 /// The progress of a change.
@@ -105,6 +110,7 @@ pub struct Touched {
 pub struct ChangeProgress {
     action: ChangeAction,
     replay: Option<Replay>,
+    ring: Option<RingMove>,
     is_dry_run: bool,
     accepted_before: Wall,
     /// Lists that are still to be done, each with the name of a link and a state of its
@@ -147,15 +153,19 @@ pub enum ChangeError {
     },
     /// One store would get the metrics of a whole ring.
     #[error(
-        "`{to}` is one store of a ring, and `{from}` has names of other stores too: export its metrics and send them to the agent \
-         again; see Change the ring in docs/clusters.md"
+        "`{to}` is one store of a ring, and `{from}` has names of other stores too: name the whole ring, with `--to {ring}`"
     )]
     IntoRing {
         /// The link that has them.
         from: String,
         /// The store.
         to: String,
+        /// Its ring.
+        ring: String,
     },
+    /// The file does not tell which names a store gets.
+    #[error("only the running agent knows the ring `{0}`: start the agent, and run the command again")]
+    UnknownRing(String),
     /// Source and target are the same.
     #[error("`--from` and `--to` both name the link `{0}`: name two different links")]
     SameLink(String),
@@ -208,30 +218,28 @@ struct Slice {
 
 /// The batches that `change` would touch in a file that is only read.
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
-    let mut progress = ChangeProgress::begin(db, Change { is_dry_run: true, ..change }, i64::MAX)?;
+    let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, i64::MAX)?;
     let mut names = Names::default();
     while progress.pass(&progress.select(db, &mut names)?) {}
     progress.into_touched()
 }
 
-/// Checks that the link `to` can send the batches of `from`.
-fn check_move(from: &StoredLink, to: &StoredLink) -> Result<(), ChangeError> {
-    let [(from, queue, is_declared), (to, other, _)] =
-        [from, to].map(|it| (it.name.clone(), it.queue.clone(), it.is_declared));
-    if from == to {
-        Err(ChangeError::SameLink(to))
-    } else if is_declared && queue != other {
+/// Checks that the link or ring `to`, which carries the queue `other`, can send the batches of `from`.
+fn check_move(from: &StoredLink, to: &str, other: &str) -> Result<(), ChangeError> {
+    let (is_declared, queue, from) = (from.is_declared, from.queue.clone(), from.name.clone());
+    let (to, other) = (to.to_owned(), other.to_owned());
+    if is_declared && queue != other {
         // If the topology no longer has the link, its batches may move to any other link.
         Err(ChangeError::OtherQueue { from, queue, to, other })
-    } else if StoreLink::parse(&from).is_none() && StoreLink::parse(&to).is_some() {
-        Err(ChangeError::IntoRing { from, to })
+    } else if let (None, Some(ring)) = (StoreLink::parse(&from), StoreLink::ring_of(&to)) {
+        Err(ChangeError::IntoRing { from, to, ring })
     } else {
         Ok(())
     }
 }
 
 impl ChangeProgress {
-    fn begin(db: &Connection, change: Change, last: i64) -> Result<Self, ChangeError> {
+    fn begin(db: &Connection, links: &[LinkConfig], change: Change, last: i64) -> Result<Self, ChangeError> {
         let Change { selection, action, is_dry_run } = change;
         let known = schema::links(db).map_err(SpoolError::from)?;
         let find = |name: &String| {
@@ -241,9 +249,22 @@ impl ChangeProgress {
             })
         };
         let only = selection.link.as_ref().map(find).transpose()?;
+        let mut ring = None;
         if let ChangeAction::MoveTo(target) = &action {
-            let to = find(target)?;
-            only.map_or(Ok(()), |from| check_move(from, to))?;
+            // A ring comes first, because it may have the name of the link that it has replaced.
+            let is_store =
+                |it: &&StoredLink| it.is_declared && StoreLink::ring_of(&it.name).as_ref() == Some(target);
+            let to = match known.iter().find(is_store) {
+                Some(store) => {
+                    ring = Some(RingMove::begin(db, links, target)?);
+                    store
+                }
+                None if selection.link.as_ref() == Some(target) => {
+                    return Err(ChangeError::SameLink(target.clone()));
+                }
+                None => find(target)?,
+            };
+            only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;
         }
         let replay = Replay::of(&action)?;
         let states = [(selection.set_aside, ASIDE), (selection.waiting, WAITING), (replay.is_some(), HELD)];
@@ -256,6 +277,7 @@ impl ChangeProgress {
         Ok(Self {
             action,
             replay,
+            ring,
             is_dry_run,
             accepted_before: selection.accepted_before_ms.unwrap_or(Wall::MAX),
             lists,
@@ -274,6 +296,7 @@ impl ChangeProgress {
             true if self.replay.as_ref().is_some_and(Replay::reads_lines) => READ_AT_ONCE,
             true => SCANNED_AT_ONCE,
             false if self.replay.is_some() => COPIED_AT_ONCE,
+            false if self.ring.is_some() => READ_AT_ONCE,
             false => CHANGED_AT_ONCE,
         };
         let mut selected = self.find(db, (row, *state), at_once)?;
@@ -329,21 +352,34 @@ impl ChangeProgress {
 
     /// Whether the change copies batches although the spool is at its limit. The next append would drop others for them.
     fn lacks_room(&self, spool: &Spool) -> bool {
-        self.replay.is_some() && !self.is_dry_run && spool.excess_bytes() > 0
+        let lacks_room = match &self.ring {
+            Some(ring) => ring.lacks_room(spool),
+            None => self.replay.is_some() && spool.excess_bytes() > 0,
+        };
+        lacks_room && !self.is_dry_run
     }
 
-    /// The batches that the change has touched, by link. It is an error if the change ended early.
-    pub fn into_touched(self) -> Result<Vec<Touched>, ChangeError> {
-        if !self.lists.is_empty() {
+    /// The batches that the change has touched, by link. It is an error if a replay ended early.
+    pub fn into_touched(mut self) -> Result<Vec<Touched>, ChangeError> {
+        let Some((link, _)) = self.lists.pop() else { return Ok(self.touched) };
+        if self.ring.is_none() {
             return Err(ChangeError::NoRoom {
                 lines: self.touched.iter().map(|touched| touched.lines).sum(),
             });
         }
+        self.touched_of(&link).is_unfinished = true;
         Ok(self.touched)
     }
 
     fn touch(&mut self, link: &str, found: &FoundDelivery) {
-        let Period { first, last } = found.accepted_at;
+        let touched = self.touched_of(link);
+        touched.batches += 1;
+        touched.lines += found.lines;
+        touched.accepted_first_ms = touched.accepted_first_ms.min(found.accepted_at.first);
+        touched.accepted_last_ms = touched.accepted_last_ms.max(found.accepted_at.last);
+    }
+
+    fn touched_of(&mut self, link: &str) -> &mut Touched {
         let known = self.touched.iter().position(|touched| touched.link == link);
         let number = known.unwrap_or(self.touched.len());
         if known.is_none() {
@@ -351,22 +387,19 @@ impl ChangeProgress {
                 link: link.to_owned(),
                 batches: 0,
                 lines: 0,
-                accepted_first_ms: first,
-                accepted_last_ms: last,
+                accepted_first_ms: Wall::MAX,
+                accepted_last_ms: Wall::MIN,
+                is_unfinished: false,
             });
         }
-        let touched = &mut self.touched[number];
-        touched.batches += 1;
-        touched.lines += found.lines;
-        touched.accepted_first_ms = touched.accepted_first_ms.min(first);
-        touched.accepted_last_ms = touched.accepted_last_ms.max(last);
+        &mut self.touched[number]
     }
 }
 
 impl Spool {
     /// Prepares a change. [`Self::change_slice`] then makes it, slice by slice.
     pub fn begin_change(&self, change: Change) -> Result<ChangeProgress, ChangeError> {
-        ChangeProgress::begin(&self.db, change, self.records.next_id - 1)
+        ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)
     }
 
     /// Makes the next slice of a change. Returns whether there is more to do.
@@ -378,7 +411,10 @@ impl Spool {
         if let Some(replay) = &mut progress.replay {
             self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
         } else if !progress.is_dry_run {
-            self.change(&progress.action, &slice.selected, now)?;
+            match &mut progress.ring {
+                Some(ring) => self.move_into_ring(ring, &slice.selected, now)?,
+                None => self.change(&progress.action, &slice.selected, now)?,
+            }
         }
         Ok(progress.pass(&slice))
     }

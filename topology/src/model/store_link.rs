@@ -18,6 +18,13 @@ impl<'n> StoreLink<'n> {
         let (port, instance) = rest.split_once(':').unwrap_or((rest, ""));
         Some(Self { ring, host, port: port.parse().ok()?, instance })
     }
+
+    /// The name that all backlogs of a ring share for one queue: `name` without its store. `None` if the link leads to no
+    /// store.
+    pub fn ring_of(name: &'n str) -> Option<String> {
+        let queue = name.find(":/").map_or("", |start| &name[start..]);
+        Some(format!("{}{queue}", Self::parse(name)?.ring))
+    }
 }
 
 /// Finds the `new` stores that take over the backlogs of the `gone` ones. Each link comes with an id and its name, and all carry one
@@ -71,5 +78,11 @@ mod tests {
         for name in ["eu", "eu:/queue/a:1", "subscribers:/queue/graphite"] {
             assert_eq!(StoreLink::parse(name), None);
         }
+    }
+
+    #[test]
+    fn the_name_of_a_ring_keeps_the_queue() {
+        let rings = ["g:a:2003:b", "g:[::1]:7:/queue/x", "eu:/queue/x"].map(StoreLink::ring_of);
+        assert_eq!(rings.each_ref().map(Option::as_deref), [Some("g"), Some("g:/queue/x"), None]);
     }
 }

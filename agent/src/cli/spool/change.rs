@@ -14,8 +14,10 @@ use forwarder::Clock;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Builder;
+use tokio::time::sleep;
 
 use crate::cli::Failure;
+use crate::cli::reach::block_on;
 use crate::cli::spool::SpoolArguments;
 use crate::figures::grouped;
 use crate::metrics::Metrics;
@@ -24,6 +26,9 @@ use crate::node::control::Request;
 use crate::spool::{Change, ChangeAction, Inspection, OpenError, Selection, Spool, SpoolHandle, Touched};
 use crate::status::losses::range;
 
+/// A move that lacks room is tried again after this time.
+const ROOM_WAIT: Duration = Duration::from_millis(250);
+
 #[derive(Debug, Args)]
 pub(in crate::cli) struct MoveArguments {
     #[command(flatten)]
@@ -31,7 +36,7 @@ pub(in crate::cli) struct MoveArguments {
     /// The link that has the batches now
     #[arg(long, value_name = "LINK")]
     from: String,
-    /// The link that is to send them
+    /// The link or the ring that is to send them
     #[arg(long, value_name = "LINK")]
     to: String,
     /// Only say what would be moved
@@ -126,16 +131,34 @@ pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str)
     }
     out.flush()?;
     if !change.is_dry_run {
-        let lines = ask(&spool.dir, change)?.iter().map(|touched| touched.lines).sum();
+        let lines = finish(&spool.dir, change, &mut out)?;
         writeln!(out, "done: {} metrics", grouped(lines))?;
     }
     Ok(true)
 }
 
+/// Asks for `change` until nothing of it is left. Returns the number of lines that it has touched.
+fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
+    let (mut lines, mut has_waited) = (0, false);
+    loop {
+        let done = ask(dir, change)?;
+        lines += done.iter().map(|touched| touched.lines).sum::<u64>();
+        if !done.iter().any(|touched| touched.is_unfinished) {
+            return Ok(lines);
+        }
+        if !std::mem::replace(&mut has_waited, true) {
+            writeln!(
+                out,
+                "the spool is full, so the rest moves as the stores drain; Ctrl-C leaves it where it is"
+            )?;
+        }
+        block_on(async { sleep(ROOM_WAIT).await })?;
+    }
+}
+
 fn describe(touched: &Touched) -> String {
-    let Touched { link, batches, lines, accepted_first_ms: accepted_first, accepted_last_ms: accepted_last } =
-        touched;
-    let accepted = range(*accepted_first, *accepted_last, "");
+    let Touched { link, batches, lines, accepted_first_ms, accepted_last_ms, .. } = touched;
+    let accepted = range(*accepted_first_ms, *accepted_last_ms, "");
     let (lines, batches) = (grouped(*lines), grouped(*batches));
     format!("{lines} metrics in {batches} batches of link {link}, accepted {accepted} UTC,")
 }

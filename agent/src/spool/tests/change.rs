@@ -1,8 +1,10 @@
 //! Changes that commands make to a spool.
 
 use forwarder::RestRule;
+use forwarder::remote_write::{self, Cutter, Item, Message, Version};
 
 use super::faults::two_links;
+use super::links::spool_of;
 use super::*;
 use crate::spool::leases::key_of;
 use crate::spool::seal::CompressorPool;
@@ -258,4 +260,126 @@ fn small_leases_are_read_ahead_by_the_thousand() {
         }
     }
     assert_eq!(spool.links[0].leases.known_rows(), Some(0));
+}
+
+const RING: &str = "graphite: { ring: [x:1, y:1, z:1], replicas: 2 }";
+
+fn open_with(dir: &Path, links: &str) -> Spool {
+    let config = spool_of(dir, "queues: [/queue/graphite, /queue/billing]", &format!("forward: [{links}]"));
+    Spool::open(config, Wall(0)).unwrap()
+}
+
+/// Appends a batch for the link `name` alone.
+fn append_to(spool: &mut Spool, name: &str, batch: RawBatch) {
+    let link = spool.config.links.iter().position(|link| link.name == name).unwrap();
+    let set = spool.config.link_sets.iter().position(|set| set.links == [link]).unwrap();
+    let sealed = CompressorPool::default().seal(batch, set);
+    spool.transact(|transaction| transaction.append(&sealed)).unwrap();
+}
+
+/// The lines that wait for a link, in their order.
+fn waiting(dir: &Path, link: &str) -> String {
+    let (mut lines, filter) =
+        (Vec::new(), BatchFilter { link: Some(link), waiting: true, ..BatchFilter::default() });
+    let shown = Inspection::open(dir).unwrap().batches(&filter, |batch| {
+        lines.extend(batch.lines.unwrap());
+        Ok(())
+    });
+    shown.unwrap();
+    String::from_utf8(lines).unwrap()
+}
+
+/// Checks that the links of `queue` have exactly those of `lines` that they would get as new metrics.
+fn check_places(spool: &Spool, queue: &str, lines: &str) {
+    let links =
+        spool.config.links.iter().enumerate().filter(|(link, _)| spool.config.queue_of(*link) == queue);
+    for (_, link) in links {
+        let is_taken = |line: &&str| {
+            let name = line.split(' ').next().unwrap().as_bytes();
+            link.ring.as_ref().is_none_or(|place| place.ring.stores_of(name) & (1 << place.store) != 0)
+        };
+        let expected: String = lines.split_inclusive('\n').filter(is_taken).collect();
+        assert_eq!(waiting(spool.dir(), &link.name), expected, "{}", link.name);
+    }
+    verify(spool.dir());
+}
+
+/// The agent ends after the first slice, and the operator follows the advice again.
+#[test]
+fn each_advised_move_works_and_survives_a_crash() {
+    let (ring, two) = (&*format!("{{ {RING} }}"), "{ to: a, match: m*.** }, { to: b }");
+    for (old, from, new, queue) in [
+        ("{ to: a }", "a", ring, "/queue/graphite"),
+        ("{ to: a }", "a:/queue/billing", ring, "/queue/billing"),
+        ("{ to: a }", "a", "{ graphite: { ring: [x:1] } }", "/queue/graphite"),
+        ("{ name: graphite, to: 'graphite://g' }", "graphite", ring, "/queue/graphite"),
+        ("{ graphite: { ring: [v:1, w:1] } }", "graphite:v:1", ring, "/queue/graphite"),
+        ("{ graphite: { ring: [v:1, w:1] } }", "graphite:v:1", "{ to: a }", "/queue/graphite"),
+        (two, "a", "{ to: b }", "/queue/graphite"),
+    ] {
+        let (dir, mut lines) = (tempfile::tempdir().unwrap(), String::new());
+        let mut spool = open_with(dir.path(), old);
+        for time in 1..=210 {
+            let batch: String = (0..30).map(|series| format!("m{series}.load 1 {time}\n")).collect();
+            append_to(&mut spool, from, raw(&batch));
+            lines += &batch;
+        }
+        for is_crashing in [true, false] {
+            drop(spool);
+            spool = open_with(dir.path(), new);
+            let advice = spool.report().unwrap().links.into_iter().find_map(|link| link.remedy).unwrap();
+            let [.., "--from", from, "--to", to] = *advice.split(' ').collect::<Vec<_>>() else {
+                panic!("{advice}")
+            };
+            let mut progress = spool.begin_change(move_all(from, to)).unwrap();
+            while spool.change_slice(&mut progress, Wall(0)).unwrap() && !is_crashing {}
+        }
+        check_places(&spool, queue, &lines);
+        assert!(spool.report().unwrap().links.iter().all(|link| link.remedy.is_none()), "{old} to {new}");
+    }
+}
+
+#[test]
+fn a_request_moves_into_a_ring_and_a_damaged_batch_is_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_with(dir.path(), "{ to: a }");
+    let (mut cutter, mut lines) = (Cutter::new(&remote_write::Sender::default()), "before 1 1\n".to_owned());
+    for name in 'a'..='z' {
+        // One series of a request, whose only sample is 0 at 1000 ms.
+        let request =
+            [&b"\n\x14\n\r\n\x08__name__\x12\x01"[..], &[name as u8], b"\x12\x03\x10\xe8\x07"].concat();
+        let mut message = Message::new(&request, Version::One).unwrap();
+        let Some(Item::Series(series)) = message.next_item().unwrap() else { panic!("no series") };
+        cutter.add(&series, 1);
+    }
+    cutter.close();
+    let piece = cutter.take().remove(0);
+    lines += std::str::from_utf8(&remote_write::to_lines(&piece.content).unwrap().0).unwrap();
+    let request = RawBatch::of_piece(piece, Period::default());
+    for batch in [raw("lost 1 1\n"), raw("before 1 1\n"), request, raw("after 1 1\n")] {
+        append_to(&mut spool, "a", batch);
+    }
+    spool.db.execute("UPDATE batch SET checksum = 0 WHERE id = 1", []).unwrap();
+    drop(spool);
+    let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
+    assert_eq!(change(&mut spool, move_all("a", "graphite"))[0].lines, 29);
+    check_places(&spool, "/queue/graphite", &(lines + "after 1 1\n"));
+    assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Corrupt).lines, 1);
+}
+
+#[test]
+fn a_store_gets_no_copy_of_a_batch_that_it_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_with(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
+    append_many(&mut spool, 0..1, 0);
+    change(&mut spool, move_all("a", "graphite"));
+    assert_eq!([waiting(dir.path(), "a"), waiting(dir.path(), "graphite:x:1")], ["", "m0 1 1\n"]);
+}
+
+#[test]
+fn a_move_into_a_ring_needs_the_running_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open_with(dir.path(), &format!("{{ to: a }}, {{ {RING} }}")));
+    let refused = Inspection::open(dir.path()).unwrap().dry_run(move_all("a", "graphite"));
+    assert!(matches!(refused, Err(ChangeError::UnknownRing(_))), "{refused:?}");
 }

@@ -1,0 +1,63 @@
+//! Moves a backlog into a ring. Its lines become new batches of the stores, which may take more room than the old ones.
+
+use forwarder::Wall;
+use rusqlite::Connection;
+use topology::model::StoreLink;
+
+use super::{ChangeError, FoundDelivery};
+use crate::spool::file::limits::Usage;
+use crate::spool::transaction::ReplayNumbers;
+use crate::spool::{LinkConfig, Spool, SpoolError};
+
+/// The room that the new batches of one slice may need.
+const SLICE_BYTES: u64 = 2 * 1024 * 1024;
+
+/// The progress of a move into a ring.
+#[derive(Debug, Clone)]
+pub(super) struct RingMove {
+    /// The number of the link to each store.
+    stores: Vec<usize>,
+    numbers: ReplayNumbers,
+}
+
+impl RingMove {
+    /// Finds the stores of `ring` among the `links` of the topology.
+    pub(super) fn begin(db: &Connection, links: &[LinkConfig], ring: &str) -> Result<Self, ChangeError> {
+        let is_store = |link: &LinkConfig| {
+            link.ring.is_some() && StoreLink::ring_of(&link.name).as_deref() == Some(ring)
+        };
+        let stores: Vec<usize> = (0..links.len()).filter(|&link| is_store(&links[link])).collect();
+        if stores.is_empty() {
+            return Err(ChangeError::UnknownRing(ring.to_owned()));
+        }
+        Ok(Self { stores, numbers: ReplayNumbers::draw(db).map_err(SpoolError::from)? })
+    }
+
+    /// Whether the next slice has to wait for the stores. It goes on if they have no backlog, because the old backlog
+    /// may be all that fills the spool.
+    pub(super) fn lacks_room(&self, spool: &Spool) -> bool {
+        let usage = Usage { pages_bytes: spool.disk.usage.pages_bytes + SLICE_BYTES, ..spool.disk.usage };
+        spool.disk.limits.excess_bytes(usage) > 0
+            && self.stores.iter().any(|&store| spool.links[store].leases.has_backlog())
+    }
+}
+
+impl Spool {
+    /// Gives the lines of `found` to the stores, in one transaction.
+    pub(super) fn move_into_ring(
+        &mut self,
+        ring: &mut RingMove,
+        found: &[FoundDelivery],
+        now: Wall,
+    ) -> Result<(), SpoolError> {
+        let Some(&FoundDelivery { link, state, .. }) = found.first() else { return Ok(()) };
+        let batches: Vec<_> = found.iter().map(|found| (found.batch, found.accepted_at)).collect();
+        self.make_room_of_held()?;
+        let mut numbers = ring.numbers;
+        self.transact(|tx| tx.move_into_ring((link, state), &batches, &ring.stores, &mut numbers, now))?;
+        ring.numbers = numbers;
+        // The next slice depends on the room that this one has left.
+        self.measure();
+        Ok(())
+    }
+}

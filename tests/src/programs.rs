@@ -57,6 +57,11 @@ pub fn released(commit: &str) -> Option<PathBuf> {
     is_built.then_some(path)
 }
 
+/// A file of the programs from Debian's testing, such as `usr/bin/vmagent`.
+pub fn of_testing(inside: &str) -> PathBuf {
+    Part::Testing.path(inside)
+}
+
 /// The version of a package of this machine.
 ///
 /// # Panics

@@ -1,9 +1,13 @@
 //! The benchmark command measures every one of its figures, however little work it gets.
 
 use std::collections::BTreeMap;
-use std::process::Command;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
+
+/// The folder of the scripts.
+const TESTS: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
 fn the_benchmark_measures_every_figure() {
@@ -80,4 +84,29 @@ fn the_benchmark_measures_every_figure() {
         has(&format!("fresh lines to carbon, {queue}"), &["p99 ms"]);
     }
     has("WAN, 90 ms, 100 Mbit/s, a reset a minute", &["share of the line", "B/line on the wire"]);
+
+    let script = "import figures, json, sys; print(figures.full_speed([json.loads(it) for it in sys.stdin if it.strip()]))";
+    let mut page = Command::new("python3");
+    page.args(["-B", "-c", script]).current_dir(TESTS).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut page = page.spawn().unwrap();
+    page.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+    let page = String::from_utf8(page.wait_with_output().unwrap().stdout).unwrap();
+    let is_missing = |row: &str| row.split(" | ").nth(1).is_some_and(|figure| figure.starts_with('–'));
+    assert!(page.contains("Full speed") && !page.lines().any(is_missing), "{page}");
+}
+
+/// It needs the current vmagent, as the tests of `remote_write` do.
+#[test]
+fn ordinary_traffic_is_measured_beside_vmagent() {
+    if tests::programs::are_missing() {
+        return;
+    }
+    let mut bench = Command::new(format!("{TESTS}/bench"));
+    bench.args(["everyday", "--only", "collectd:200", "--seconds", "10"]);
+    let output = bench.env("PACKETBOAT_BINARY", tests::packetboat::binary()).output().unwrap();
+    let page = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(
+        output.status.success() && page.contains("| bytes on the link, × vmagent | collectd, 200 |"),
+        "{page}"
+    );
 }

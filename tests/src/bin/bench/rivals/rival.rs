@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ::tests::ports::Port;
 use ::tests::process::Process;
+use ::tests::programs::of_testing;
 use ::tests::scratch::Scratch;
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::Signal;
@@ -204,6 +205,9 @@ impl Rival {
         let program = (self.program)();
         ensure!(program.is_file(), "{} is not installed", program.display());
         let Some(package) = self.package else { return Ok(env!("CARGO_PKG_VERSION").to_owned()) };
+        if program.starts_with(of_testing("")) {
+            return Ok(std::fs::read_to_string(of_testing(&format!("{package}.version")))?.trim().to_owned());
+        }
         let output = Command::new("dpkg-query").args(["-W", "-f", "${Version}", package]).output()?;
         let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         ensure!(output.status.success() && !version.is_empty(), "dpkg-query does not know {package}");

@@ -1,15 +1,17 @@
-//! vmagent of VictoriaMetrics, as Debian packages it.
+//! vmagent of VictoriaMetrics, from Debian's testing. `tests/programs testing` installs it.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use ::tests::process::Process;
+use ::tests::programs::of_testing;
 
-use super::rival::{Place, Program, Rival, WayIn, WayOut, installed};
+use super::rival::{Place, Program, Rival, WayIn, WayOut};
 
 pub(super) const RIVAL: Rival = Rival {
     name: "vmagent",
     package: Some("victoria-metrics"),
-    program: || installed("vmagent"),
+    program,
     durability: "`kill -9` loses a second or more. It keeps blocks in memory first, and syncs the file of its queue once a second. \
                  Lines leave as samples of Prometheus' remote write, in no order.",
     way_in: WayIn::Plaintext,
@@ -20,13 +22,19 @@ pub(super) const RIVAL: Rival = Rival {
     server: || Program::server("vmagent", command),
 };
 
+fn program() -> PathBuf {
+    of_testing("usr/bin/vmagent")
+}
+
 fn command(place: &Place) -> Command {
-    let mut command = Process::command(installed("vmagent"));
+    let mut command = Process::command(program());
     command
         .arg(format!("-graphiteListenAddr={}", place.input.address()))
         .arg(format!("-httpListenAddr={}", place.other.address()))
         .arg(format!("-remoteWrite.url=http://{}/api/v1/write", place.output.address()))
         .arg(format!("-remoteWrite.tmpDataPath={}", place.data().display()))
+        // The sink does not know the protocol of VictoriaMetrics.
+        .arg("-remoteWrite.forcePromProto")
         .arg("-loggerLevel=ERROR");
     command
 }

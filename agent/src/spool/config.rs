@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use topology::model::{Hold, Pattern, RingPlace, WhenFull};
+use topology::model::{Hold, Pattern, RingPlace, StoreLink, WhenFull};
 
 use crate::figures::ShellWord;
 
@@ -46,13 +46,13 @@ impl SpoolConfig {
         &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
     }
 
-    /// The command that moves the backlog of `from` to another link. The topology no longer has `from`.
+    /// The command that moves the backlog of `from` to another link or a ring. The topology no longer has `from`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> String {
-        let mut targets = (0..self.links.len()).filter(|&link| self.queue_of(link) == queue);
-        let to = match (targets.next(), targets.next()) {
-            (Some(only), None) => &self.links[only].name,
-            _ => "LINK",
-        };
+        let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
+        let mut targets: Vec<String> =
+            links.map(|(_, it)| StoreLink::ring_of(&it.name).unwrap_or_else(|| it.name.clone())).collect();
+        targets.dedup();
+        let to = if let [only] = &*targets { only } else { "LINK" };
         let dir = ShellWord::path(&self.dir);
         let [from, to] = [from, to].map(ShellWord::of);
         format!("packetboat spool move --dir {dir} --from {from} --to {to}")

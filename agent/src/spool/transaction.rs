@@ -3,6 +3,7 @@
 
 mod ends;
 mod held;
+mod ring;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -511,23 +512,32 @@ impl<'a> SpoolTransaction<'a> {
         state: i64,
         id: i64,
     ) -> Result<(), rusqlite::Error> {
-        self.written.recent = None;
-        let Some(Counted { origin, amount, .. }) = self.list_deliveries(from, state, id, id)?.pop() else {
-            return Ok(());
-        };
-        self.recall(from, id);
-        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![from, state, id])?;
-        let account = if state == WAITING { Account::Backlog } else { Account::Aside };
-        for account in [Account::Accepted, account] {
-            self.tallies.add(from, &origin, account, Amount::default().minus(amount));
-        }
-        let known =
-            "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
-        if !self.tx.prepare_cached(known)?.query_row([to, id], |row| row.get::<_, bool>(0))? {
+        if let Some(Counted { origin, amount, .. }) = self.withdraw(from, state, id)?
+            && !self.is_needed_by(to, id)?
+        {
             self.end_hold(to, id)?;
             self.add_to_backlog(to, id, &origin, amount, None)?;
         }
         Ok(())
+    }
+
+    /// Takes batch `id`, which is in `state`, from the link in row `link`, as if that had never accepted it.
+    fn withdraw(&mut self, link: i64, state: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
+        self.written.recent = None;
+        let Some(counted) = self.list_deliveries(link, state, id, id)?.pop() else { return Ok(None) };
+        self.recall(link, id);
+        self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, state, id])?;
+        let account = if state == WAITING { Account::Backlog } else { Account::Aside };
+        for account in [Account::Accepted, account] {
+            self.tallies.add(link, &counted.origin, account, Amount::default().minus(counted.amount));
+        }
+        Ok(Some(counted))
+    }
+
+    /// Whether batch `id` waits for the link in row `link`, or is set aside there.
+    fn is_needed_by(&self, link: i64, id: i64) -> Result<bool, rusqlite::Error> {
+        let sql = "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
+        self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))
     }
 
     /// Drops the oldest batches of each link that exceeds its own limit. `incoming` has the bytes that come for each link now,

@@ -14,7 +14,7 @@ const TWO_TURNED: &str = "queue: /queue/billing\nqueues: [/queue/graphite]";
 
 /// The configuration with which the agent `edge` opens its spool. The argument `edge` is its `forward`, or
 /// the other keys of its entry.
-fn spool_of(dir: &Path, queues: &str, edge: &str) -> SpoolConfig {
+pub(super) fn spool_of(dir: &Path, queues: &str, edge: &str) -> SpoolConfig {
     let mesh = mesh_of(dir, queues, edge);
     let agent = mesh.agent("edge").unwrap();
     let view = mesh.view(&agent.name);
@@ -131,13 +131,13 @@ fn a_store_takes_over_only_the_backlog_of_a_store_in_its_place() {
         (two.clone(), ring("x:1, y:1", "name: h"), &["h:x:1 1", "h:y:1 1"][..]),
         (two.clone(), ring("x:2, y:2", "name: g"), &["g:x:2 1", "g:y:2 1"]),
         (two.clone(), ring("x:2, z:1", "name: g"), &["g:x:2 1", "g:z:1 1"]),
-        (two.clone(), ring("x:1, v:1, w:1", "name: g"), &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to LINK"]),
+        (two.clone(), ring("x:1, v:1, w:1", "name: g"), &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to g"]),
         (
             two.clone(),
             ring("x:1", "name: g") + ", { to: a }",
             &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to LINK"],
         ),
-        (ring("x:1", "name: g") + ", { to: a }", two, &["g:x:1 1", "a 1, move --from a --to LINK"]),
+        (ring("x:1", "name: g") + ", { to: a }", two, &["g:x:1 1", "a 1, move --from a --to g"]),
         (
             ring("x:1, y:1", matching) + ", { to: a }",
             ring("x:1, z:1", matching) + ", { to: a }",

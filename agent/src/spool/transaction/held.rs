@@ -122,7 +122,10 @@ impl SpoolTransaction<'_> {
     }
 
     /// Takes the next of `numbers`. Returns it with its origin, which is this node, and the row of its identity.
-    fn take_number(&mut self, numbers: &mut ReplayNumbers) -> Result<(Arc<str>, i64, u64), rusqlite::Error> {
+    pub(super) fn take_number(
+        &mut self,
+        numbers: &mut ReplayNumbers,
+    ) -> Result<(Arc<str>, i64, u64), rusqlite::Error> {
         let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let identity = Names::row_of(self.tx, &origin, numbers.epoch)?;
         let seq = numbers.next_seq;

@@ -184,11 +184,6 @@ pub(crate) fn entries(message: &[u8]) -> Result<Vec<Entry<'_>>, Malformed> {
     }
 }
 
-/// Whether every database takes the names in `entry`.
-pub(crate) fn has_plain_names(entry: &[u8]) -> bool {
-    !matches!(Item::of_entry(entry), Ok(Item::Series(series)) if lines::plain_labels(&series.labels).is_some())
-}
-
 /// The name of the first series of a piece, as a line has it. `None` if `content` is no piece.
 pub fn first_name(content: &[u8]) -> Option<String> {
     match Item::of_entry(Sender::of(content).ok()?.1) {

@@ -79,3 +79,25 @@ fn a_limit_of_series_holds_up_only_new_series() {
     });
     assert_eq!(refused(&agent), 0.0);
 }
+
+/// Mimir names only the limit of series, and says nothing about the late samples of the same request.
+#[test]
+fn a_fault_that_the_answer_hides_does_not_count_as_delivered() {
+    let (scratch, edge, mimir) = (Scratch::new("faults"), MeshAgentFixture::new("edge"), Mimir::start(100));
+    let agent = agent(&mimir, &scratch, &edge);
+    let time = now_seconds();
+    let scrape = |name: &'static str, series: usize, second: i64| {
+        (0..series).map(move |number| format!("{name}{number} 1 {}\n", time + second))
+    };
+    send(edge.graphite(), scrape("old", 100, 0));
+    drained(&agent, "mimir");
+    let later = (1..3).flat_map(|second| scrape("old", 100, second).chain(scrape("new", 1, second)));
+    send(edge.graphite(), scrape("old", 5, -5).chain(later));
+    let [delivered, aside] = until(LIMIT, "an answer for each sample", || {
+        let link = agent.status()["spool"]["links"][0].clone();
+        let lines = ["delivered", "aside"].map(|state| link[state]["lines"].as_u64().unwrap());
+        when(lines[0] + lines[1] == 307, link).map(|()| lines)
+    });
+    let stored: usize = mimir.samples().values().map(|samples| samples.len()).sum();
+    assert_eq!((stored, delivered, aside), (300, 300, 7));
+}

@@ -60,6 +60,8 @@ pub trait Refusals: Send + Sync {
 pub async fn try_out(upstream: &PrometheusUpstream) -> Result<Option<Duration>, WriteError> {
     let mut client = Client::new(upstream, LinkMemory::default()).await?;
     profile::learn(&mut client).await?;
+    // A port for TLS also refuses the broken request of the profile.
+    client.write(&[]).await?;
     profile::out_of_order_window(&mut client).await
 }
 

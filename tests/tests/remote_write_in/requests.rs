@@ -131,6 +131,39 @@ fn zstd_long_labels_and_extra_labels_arrive_and_a_repeated_request_arrives_once(
     assert_eq!(database.samples()[&format!("a;long={long};site=east")].len(), 2);
 }
 
+/// Prometheus keeps the good samples of such a request, and would refuse them the second time.
+#[test]
+fn over_version_2_only_the_refused_samples_are_set_aside() {
+    if !Kind::all().contains(&Kind::Prometheus3) {
+        return;
+    }
+    let database = Database::start(Kind::Prometheus3);
+    let fixture = Fixture::start(&[&format!(
+        "forward: {{ name: db, to: \"prometheus+http://{}\" }}",
+        database.address()
+    )]);
+    let symbols = ["", "__name__", "a", "b", "c"].map(str::to_owned);
+    let now_ms = now_seconds() * 1000;
+    // Each of `runs` is the symbol of a name, and the age of its three samples.
+    let write = |runs: &[(u32, i64)], expected: [u64; 2]| {
+        let run = |&(name, age_ms): &(u32, i64)| Series2 {
+            labels: vec![1, name],
+            samples: series("", &[], now_ms - age_ms, &[1.0; 3]).samples,
+            ..Series2::default()
+        };
+        let body = snappy(&Request2 { symbols: symbols.to_vec(), series: runs.iter().map(run).collect() });
+        assert_eq!(fixture.write(PATH, &[VERSION_2], &body).status(), 204);
+        until(LIMIT, "so many samples to be delivered and set aside", || {
+            let link = fixture.edge.status()["spool"]["links"][0].clone();
+            when(link["delivered"]["lines"] == expected[0] && link["aside"]["lines"] == expected[1], link)
+        });
+    };
+    write(&[(2, 5000)], [3, 0]);
+    write(&[(2, 9000), (3, 9000)], [6, 3]);
+    write(&[(3, 0), (4, 3 * 3_600_000), (4, 0)], [12, 6]);
+    assert_eq!(database.samples().values().map(|samples| samples.len()).sum::<usize>(), 12);
+}
+
 #[test]
 fn rules_and_routes_see_the_series_of_a_request() {
     let databases = [(); 2].map(|()| Database::start(Kind::Prometheus));

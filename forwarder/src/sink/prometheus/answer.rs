@@ -33,8 +33,8 @@ pub(super) struct Refusal {
     pub(super) keeps_good: bool,
     /// How many it has kept, if it says so.
     pub(super) written: Option<usize>,
-    /// For how many samples it names this fault, if it writes a line for each.
-    pub(super) named: usize,
+    /// How many of the oldest samples it names as too old. Prometheus writes a line for each.
+    pub(super) too_old: usize,
     pub(super) text: String,
 }
 
@@ -42,8 +42,7 @@ impl Refusal {
     /// Takes an `error` for the fault of a sample.
     pub(super) fn unexplained(error: &WriteError) -> Self {
         let meaning = Meaning::Sample(SampleFault::Unknown);
-        let written = if let WriteError::Rejected(rejection) = error { rejection.written } else { None };
-        Self { meaning, keeps_good: written.is_some(), written, named: 0, text: error.to_string() }
+        Self { meaning, keeps_good: false, written: None, too_old: 0, text: error.to_string() }
     }
 }
 
@@ -63,14 +62,18 @@ pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answe
     let said = said.trim();
     let text = said.chars().filter(|char| !char.is_control()).take(SHOWN_CHARS).collect();
     let written = written.filter(|_| version == Version::Two && status == StatusCode::BAD_REQUEST);
-    match Meaning::of(status, said) {
+    // A database that counts has judged each sample.
+    let unknown = written.map(|_| (Meaning::Sample(SampleFault::Unknown), true));
+    match Meaning::of(status, said).or(unknown) {
         Some((Meaning::Note, _)) => Ok(Answer::Taken),
-        Some(found @ (meaning, keeps_good)) => {
-            let named = said.lines().filter(|line| Meaning::of(status, line) == Some(found)).count();
+        Some((meaning, keeps_good)) => {
+            let is_too_old = |line: &&str| matches!(Meaning::of(status, line), Some((Meaning::AllTooOld, _)));
+            let too_old = said.lines().filter(is_too_old).count();
             let keeps_good = keeps_good || written.is_some();
-            Ok(Answer::Refused(Refusal { meaning, keeps_good, written, named, text }))
+            Ok(Answer::Refused(Refusal { meaning, keeps_good, written, too_old, text }))
         }
-        None => Err(Rejection { status, text, retry_after: retry_after(response), written }.into()),
+        None if said.starts_with("write to WAL") => Err(WriteError::DamagedLog(text)),
+        None => Err(Rejection { status, text, retry_after: retry_after(response) }.into()),
     }
 }
 

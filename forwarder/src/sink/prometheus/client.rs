@@ -11,6 +11,7 @@ use topology::model::{LabelTemplate, PrometheusUpstream};
 
 use super::answer::{self, Answer};
 use super::error::{ANSWER_WITHIN, Rejection, WriteError};
+use super::meaning::Meaning;
 use super::waiting::{Sample, hash};
 use super::{LinkMemory, SampleFault};
 use crate::dial::CONNECT_TIMEOUT;
@@ -84,12 +85,30 @@ impl Client {
         self.write(&[]).await.is_ok_and(|answer| answer == Answer::Taken)
     }
 
+    fn version(&self) -> Version {
+        if self.sender.is_version_2 && self.memory.lock().takes_version_2 {
+            Version::Two
+        } else {
+            Version::One
+        }
+    }
+
+    /// Whether the database keeps the good samples of a request that it refuses. Each one does over version 2.
+    pub(super) fn keeps_good(&self) -> bool {
+        self.version() == Version::Two || self.memory.lock().keeps_good
+    }
+
+    /// Sends `samples` as one request, and again if the answer shows that the database needs plain names.
     pub(super) async fn write(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
-        let is_two = self.sender.is_version_2 && self.memory.lock().takes_version_2;
-        let version = if is_two { Version::Two } else { Version::One };
-        let mut writer = Writer::new(&self.sender, version, self.has_plain_names());
-        samples.iter().try_for_each(|it| writer.add(&it.entry))?;
-        self.post(version, writer.finish()).await
+        loop {
+            let (version, had_plain_names) = (self.version(), self.has_plain_names());
+            let mut writer = Writer::new(&self.sender, version, had_plain_names);
+            samples.iter().try_for_each(|it| writer.add(&it.entry))?;
+            let answer = self.post(version, writer.finish()).await?;
+            if had_plain_names || !matches!(&answer, Answer::Refused(it) if it.meaning == Meaning::Name) {
+                return Ok(answer);
+            }
+        }
     }
 
     /// Whether the database has taken a request whose answer is lost. Then it takes the last sample of each series again, and
@@ -155,11 +174,20 @@ impl Client {
         let response = self.exchange(request, body, ANSWER_WITHIN).await?;
         self.memory.lock().ahead_ms = answer::ahead_ms(&response);
         let answer = answer::read(&response, version);
-        if let Err(WriteError::Rejected(Rejection { status, retry_after, .. })) = &answer
-            && (retry_after.is_some() || matches!(status.as_u16(), 429 | 503))
-            && !self.is_tenant_refused()
-        {
-            self.memory.slow_down(*retry_after);
+        match &answer {
+            Ok(Answer::Refused(refusal)) => {
+                self.memory.lock().keeps_good |= refusal.keeps_good && version == Version::One;
+                if refusal.meaning == Meaning::Name {
+                    self.memory.use_plain_names();
+                }
+            }
+            Err(WriteError::Rejected(Rejection { status, retry_after, .. }))
+                if (retry_after.is_some() || matches!(status.as_u16(), 429 | 503))
+                    && !self.is_tenant_refused() =>
+            {
+                self.memory.slow_down(*retry_after);
+            }
+            _ => {}
         }
         answer
     }

@@ -44,12 +44,12 @@ pub enum WriteError {
     /// The path takes other formats.
     #[error("a path with {IMPORT_PATH} takes no remote write; write /api/v1/write")]
     ImportPath,
-    /// A Prometheus could not write to its log.
+    /// A Prometheus could not write to its log, as the text shows. It must not get the request again, because it would take it.
     #[error(
-        "Prometheus could not write to its log, and would forget at its next start what it takes until then; give its disk \
-         room and restart it"
+        "Prometheus could not write to its log ({0}), and would forget at its next start what it takes until then; give its \
+         disk room and restart it"
     )]
-    DamagedLog,
+    DamagedLog(String),
     /// The present is in the future of the database.
     #[error("its clock is {} behind the one of this host; correct the clock that is wrong", Rounded(*.0))]
     Behind(Duration),
@@ -61,26 +61,22 @@ pub enum WriteError {
 impl WriteError {
     /// Whether the database has answered with one of these `statuses`.
     pub(super) fn has_status(&self, statuses: &[u16]) -> bool {
-        matches!(self, Self::Rejected(it) if statuses.contains(&it.status.as_u16()) && !it.is_of_log())
+        matches!(self, Self::Rejected(it) if statuses.contains(&it.status.as_u16()))
     }
 
     /// Whether a sample could cause it, although the cause is usually the database or the way there.
     pub(super) fn may_be_of_request(&self) -> bool {
         match self {
-            Self::Rejected(it) => (it.status.is_server_error() || it.status == 429) && !it.is_of_log(),
+            Self::Rejected(it) => it.status.is_server_error() || it.status == 429,
             Self::Http(error) => matches!(error, HttpError::Broken(_) | HttpError::Body(_)),
             _ => false,
         }
     }
 
-    /// A Prometheus that could not write to its log must not get the request again. It would take it, and forget it at its
-    /// next start.
+    /// Whether another backend of a balancer may answer better at once.
     pub(super) fn is_worth_repeating(&self) -> bool {
-        match self {
-            Self::Rejected(Rejection { retry_after: Some(_), .. }) => false,
-            Self::Rejected(it) if matches!(it.status.as_u16(), 403 | 404) => true,
-            _ => self.may_be_of_request(),
-        }
+        let wants_pause = matches!(self, Self::Rejected(it) if it.retry_after.is_some());
+        !wants_pause && (self.may_be_of_request() || self.has_status(&[403, 404]))
     }
 }
 
@@ -90,6 +86,7 @@ impl Fault for WriteError {
             Self::Passcode(_) => FaultKind::Credentials.into(),
             Self::Http(error) => error.fault(),
             Self::Rejected(answer) => FaultKind::Database(answer.status.as_u16()).into(),
+            Self::DamagedLog(_) => FaultKind::Database(500).into(),
             Self::ImportPath => FaultKind::WrongPath.into(),
             _ => LinkFault::default(),
         }
@@ -118,12 +115,4 @@ pub struct Rejection {
     pub(super) text: String,
     /// It asks for this pause.
     pub(super) retry_after: Option<Duration>,
-    pub(super) written: Option<usize>,
-}
-
-impl Rejection {
-    /// Whether a Prometheus could not write to its log.
-    fn is_of_log(&self) -> bool {
-        self.text.starts_with("write to WAL")
-    }
 }

@@ -64,9 +64,8 @@ impl Job {
         // It is the same if the batch comes again.
         let key = self.loads[0].samples.first().map_or(0, Sample::fingerprint);
         let is_failing = memory.lock().failing.get(&key).is_some_and(|since| since.elapsed() >= FAILING_MAX);
-        let samples = in_order(&self.loads, &mut self.search.fates);
         let began = Instant::now();
-        let result = self.search.run(&samples, is_failing).await;
+        let result = self.search.run(samples(&self.loads).collect(), is_failing).await;
         let result = result.or_else(|error| self.blame_tenant(error, is_failing));
         memory.note_job(key, result.is_ok());
         let weight = self.loads.iter().map(|load| load.lease.batch().weight()).sum();
@@ -150,22 +149,6 @@ pub(super) async fn settle_unanswered(client: &Client) {
 
 fn samples(loads: &[Load]) -> impl Iterator<Item = &Sample> {
     loads.iter().flat_map(|load| &load.samples)
-}
-
-/// All samples in the order of their times. Within one request, Prometheus drops a sample without a word if a later one or
-/// one of the same time precedes it. Of two values for one time the last one counts, as in Graphite.
-fn in_order<'a>(loads: &'a [Load], fates: &mut [Fate]) -> Vec<&'a Sample> {
-    let mut samples = Vec::from_iter(samples(loads));
-    samples.sort_by_key(|it| it.order());
-    let mut latest = HashMap::default();
-    for sample in samples.iter().filter(|it| it.kind != Kind::Note) {
-        if let Some(before) = latest.insert(sample.series, sample)
-            && before.time_ms == sample.time_ms
-        {
-            fates[before.id] = Fate::Taken;
-        }
-    }
-    samples
 }
 
 /// Ends a lease. The database lacks the samples that have `faults`.

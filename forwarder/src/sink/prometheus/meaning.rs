@@ -26,7 +26,7 @@ use Meaning::{AllTooOld, Name, Note, Sample};
 
 /// The ids of Mimir that concern single samples. They stand in `(err-mimir-ID)` and never change. A row names
 /// the beginning of an id.
-const MIMIR: [(&str, Meaning); 28] = [
+const MIMIR: [(&str, Meaning); 22] = [
     ("sample-out-of-order", Sample(OutOfOrder)),
     ("sample-timestamp-too-old", Sample(TooOld)),
     ("too-far-in-past", Sample(TooOld)),
@@ -34,14 +34,9 @@ const MIMIR: [(&str, Meaning); 28] = [
     ("too-far-in-future", Sample(InFuture)),
     ("metric-name-invalid", Name),
     ("missing-metric-name", Sample(Labels)),
-    ("label-invalid", Sample(Labels)),
-    ("label-value-invalid", Sample(Labels)),
-    ("label-name-too-long", Sample(Labels)),
-    ("label-value-too-long", Sample(Labels)),
-    ("max-label-names-per-series", Sample(Labels)),
-    ("max-label-names-per-info-series", Sample(Labels)),
+    ("label", Sample(Labels)),
+    ("max-label-names-", Sample(Labels)),
     ("duplicate-label-names", Sample(Labels)),
-    ("labels-not-sorted", Sample(Labels)),
     ("exemplar-", Note),
     ("metadata-", Note),
     ("metric-name-too-long", Note),
@@ -53,8 +48,7 @@ const MIMIR: [(&str, Meaning); 28] = [
     ("max-metadata-", Note),
     ("distributor-max-write-", Sample(TooLarge)),
     ("max-active-series", Sample(SeriesLimit)),
-    ("max-series-per-user", Sample(SeriesLimit)),
-    ("max-series-per-metric", Sample(SeriesLimit)),
+    ("max-series-per-", Sample(SeriesLimit)),
 ];
 
 /// How the texts of Prometheus begin. The first that fits counts.
@@ -90,16 +84,6 @@ const CORTEX: [(&str, Meaning); 14] = [
     ("per-labelset series limit of ", Sample(SeriesLimit)),
 ];
 
-/// The texts of Thanos. It joins several of them, and never quotes a metric.
-const THANOS: [(&str, Meaning); 5] = [
-    ("out of order sample", Sample(OutOfOrder)),
-    ("duplicate sample for timestamp", Sample(Duplicate)),
-    ("out of bounds", Sample(TooOld)),
-    ("too old sample", Sample(TooOld)),
-    // Older versions say no more than that.
-    ("conflict", Sample(OutOfOrder)),
-];
-
 impl Meaning {
     /// Reads an answer that is no success. Also returns whether this database keeps the other samples of the request. `None` if
     /// the answer says nothing about single samples.
@@ -110,7 +94,11 @@ impl Meaning {
         let (meaning, keeps_good) = match status.as_u16() {
             413 => return Some((Sample(TooLarge), false)),
             401 if text == "no org id" => return Some((Sample(NoTenant), false)),
-            409 => (find(&THANOS, |known| text.contains(known))?, true),
+            // Thanos joins several texts of Prometheus, and never quotes a metric. Older versions say only "conflict".
+            409 => {
+                let conflict = text.contains("conflict").then_some(Sample(OutOfOrder));
+                (find(&PROMETHEUS, |known| text.contains(known)).or(conflict)?, true)
+            }
             _ => match begins(&PROMETHEUS, text).or(miscounts.filter(|_| !text.contains("err-mimir"))) {
                 Some(meaning) => (meaning, false),
                 None => {

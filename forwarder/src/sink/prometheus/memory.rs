@@ -33,6 +33,8 @@ pub(super) struct Known {
     pub(super) ahead_ms: Option<i64>,
     pub(super) takes_version_2: bool,
     pub(super) needs_plain_names: bool,
+    /// Whether it has kept the good samples of a refused request of version 1.
+    pub(super) keeps_good: bool,
     /// When the state of the log is polled next. `None` if the database is no Prometheus.
     pub(super) poll_log_at: Option<Instant>,
     pub(super) window: Window,

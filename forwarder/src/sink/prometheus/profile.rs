@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use super::answer::Answer;
 use super::client::Client;
 use super::error::{IMPORT_PATH, WriteError};
-use super::meaning::Meaning;
 use crate::clock::Clock;
 use crate::http::Request;
 use crate::remote_write::{Version, Writer};
@@ -21,7 +20,7 @@ const VERSION: &str = "/api/v1/status/buildinfo";
 const CONFIG: &str = "/api/v1/status/config";
 const METRICS: &str = "/metrics";
 /// Counts the failed writes to its log since its start.
-const FAILED_WRITES: &str = "prometheus_tsdb_wal_writes_failed_total ";
+const FAILED_WRITES: &str = "prometheus_tsdb_wal_writes_failed_total";
 /// Such a page may take this long. Not every database has one.
 const PAGE_WITHIN: Duration = Duration::from_secs(5);
 /// A link polls the state of Prometheus' log this often. Another writer may have met the full disk.
@@ -65,7 +64,8 @@ pub(super) async fn poll_log(client: &mut Client) -> Result<(), WriteError> {
     let metrics = page(client, METRICS).await?;
     let pause = if metrics.is_some() { POLL_EVERY } else { POLL_MISSING_EVERY };
     client.memory.lock().poll_log_at = Some(Instant::now() + pause);
-    if metrics.is_some_and(|it| has_damaged_log(&it)) { Err(WriteError::DamagedLog) } else { Ok(()) }
+    let is_damaged = metrics.is_some_and(|it| has_damaged_log(&it));
+    if is_damaged { Err(WriteError::DamagedLog(FAILED_WRITES.into())) } else { Ok(()) }
 }
 
 /// The `out_of_order_time_window` of a Prometheus.
@@ -94,12 +94,9 @@ async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError
 /// Whether the database takes `body`. It is an error if it refuses it for anything but its content or its tenant.
 async fn takes(client: &mut Client, body: Bytes) -> Result<bool, WriteError> {
     match client.post(Version::One, body).await {
-        Ok(Answer::Refused(refusal)) if refusal.meaning == Meaning::Name => client.memory.use_plain_names(),
-        Ok(answer) => return Ok(answer == Answer::Taken),
-        Err(error) if error.has_status(&[400, 415, 422]) => {}
-        Err(error) => return Err(error),
+        Err(error) if error.has_status(&[400, 415, 422]) => Ok(false),
+        answer => Ok(answer? == Answer::Taken),
     }
-    Ok(false)
 }
 
 /// Gets a page beside the path for remote write. `None` if that is no path of a Prometheus, or if the server does not answer.
@@ -166,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_failed_write_damages_the_log() {
-        let metrics = |failed| format!("# TYPE x counter\n{FAILED_WRITES}{failed}\nup 1\n");
+        let metrics = |failed| format!("# TYPE x counter\n{FAILED_WRITES} {failed}\nup 1\n");
         assert!(has_damaged_log(metrics(2).as_bytes()));
         assert!(!has_damaged_log(metrics(0).as_bytes()) && !has_damaged_log(b"404 page not found"));
     }

@@ -3,6 +3,10 @@
 //! Prometheus refuses a whole request for one sample. So all samples of a refused part count as refused, and the search sends
 //! pieces of it again. No cut lets a sample pass an older one of its series. If the search gives up on a part, all of it stays
 //! refused, and is tried again later.
+//!
+//! Other databases keep the good samples of a refused request, and name only one fault. They would refuse those samples the
+//! second time, except the last one of each series. So they get the first sample of each series ahead, in a request that can
+//! be searched. No sample counts as taken only because a refusal does not name it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +21,9 @@ use super::error::WriteError;
 use super::meaning::Meaning;
 use super::waiting::{Sample, hash};
 use crate::clock::Clock;
-use crate::remote_write::{self, Kind};
+use crate::remote_write::Kind;
 
-/// The most cuts of one search, and the most without a success. One sample among 100,000 needs 17.
+/// The most cuts of one request, and the most without a success. One sample among 100,000 needs 17.
 const CUTS_MAX: Cuts = Cuts { all: 100, fruitless: 20 };
 /// The same for the faults that concern some series for long. Those are found once, and then remembered.
 const LASTING_CUTS_MAX: Cuts = Cuts { all: 256, fruitless: 128 };
@@ -64,12 +68,12 @@ pub(super) struct Search {
     pub(super) said: BTreeMap<SampleFault, String>,
     /// Whether the database may have got the first batches in an earlier session.
     may_repeat: bool,
-    /// Whether nearly every error counts as a refusal.
-    blames: bool,
-    /// The last error that counted as a refusal.
-    unexplained: Option<WriteError>,
-    /// Whether such an error has met a series that had none before.
-    has_new_suspects: bool,
+    /// Whether the job has failed for long. Then nearly every error counts as a refusal.
+    is_failing: bool,
+    /// An error that counts as a refusal, although its cause may be an outage.
+    doubt: Option<WriteError>,
+    /// The time of that error, or the beginning of the search. Only a later success shows that the database works.
+    in_doubt_since: Instant,
     cuts: Cuts,
 }
 
@@ -80,106 +84,102 @@ impl Search {
             fates,
             said: BTreeMap::new(),
             may_repeat,
-            blames: false,
-            unexplained: None,
-            has_new_suspects: false,
+            is_failing: false,
+            doubt: None,
+            in_doubt_since: Instant::now(),
             cuts: Cuts::default(),
         }
     }
 
-    /// Sends requests until each of the open `samples` has an answer. With `blames`, the job has failed for long.
-    pub(super) async fn run(&mut self, samples: &[&Sample], blames: bool) -> Result<(), WriteError> {
-        let began = Instant::now();
+    /// Sends requests until each of the open `samples` has an answer.
+    pub(super) async fn run(&mut self, samples: Part<'_>, is_failing: bool) -> Result<(), WriteError> {
         let sender = self.client.sender.id;
         let fruitless = self.client.memory.lock().fruitless.take_if(|(of, _)| *of == sender);
         let fruitless = fruitless.filter(|(_, at)| at.elapsed() < FRUITLESS_FOR);
         self.cuts.fruitless = if fruitless.is_some() { CUTS_MAX.fruitless } else { 0 };
-        self.blames = blames;
-        self.send_all(samples, Fate::Open).await?;
+        self.is_failing = is_failing;
+        for request in requests(samples, &mut self.fates, self.client.keeps_good()) {
+            self.settle(&request).await?;
+        }
         if self.cuts.fruitless >= CUTS_MAX.fruitless {
             self.client.memory.lock().fruitless = fruitless.or(Some((sender, Instant::now())));
         }
-        if self.unexplained.take().is_none() || !self.has_new_suspects && self.has_worked_since(began) {
+        Ok(())
+    }
+
+    /// Gets an answer for each sample of a `request`. An error without a known fault counts against samples only if it comes
+    /// again after the database has taken others.
+    async fn settle(&mut self, request: &[&Sample]) -> Result<(), WriteError> {
+        self.cuts.all = 0;
+        self.send(request, Fate::Open).await?;
+        if self.doubt.take().is_none() {
             return Ok(());
         }
-        // An error without a known fault counts against samples only if it comes again, and the database takes others.
-        self.blames = true;
+        let has_worked = self.has_worked();
         self.cuts.all = usize::MAX;
-        self.send_all(samples, Fate::Refused(Unknown)).await?;
-        let Some(error) = self.unexplained.take() else { return Ok(()) };
+        self.send(request, Fate::Refused(Unknown)).await?;
         // A database whose storage fails may still take an empty request.
-        let may_be_storage = !error.has_status(OF_REQUEST) && !self.has_worked_since(began);
-        if !may_be_storage && self.client.takes_empty_request().await { Ok(()) } else { Err(error) }
+        self.doubt.take().filter(|error| !has_worked && !error.has_status(OF_REQUEST)).map_or(Ok(()), Err)
     }
 
-    /// Whether the database has taken samples of this tenant since then, from any job.
-    fn has_worked_since(&self, since: Instant) -> bool {
-        matches!(self.client.memory.lock().tenants.get(&self.client.tenant()), Some(Some(at)) if *at >= since)
+    /// Whether the database has lately taken samples of this tenant, from any job.
+    fn has_worked(&self) -> bool {
+        let tenants = &self.client.memory.lock().tenants;
+        matches!(tenants.get(&self.client.tenant()), Some(Some(at)) if *at >= self.in_doubt_since)
     }
 
-    /// Sends the `samples` that have this `fate`.
-    async fn send_all(&mut self, samples: &[&Sample], fate: Fate) -> Result<(), WriteError> {
-        let part = samples.iter().copied().filter(|it| self.fates[it.id] == fate).collect();
-        let parts = self.suspects_last(part).into_iter().flat_map(by_changes_of_kind).collect();
-        self.send(parts).await
-    }
-
-    /// Sends one part after the other, each with all the pieces that its refusal leads to.
-    async fn send(&mut self, parts: Vec<Part<'_>>) -> Result<(), WriteError> {
-        let mut stack = Vec::from_iter(parts.into_iter().rev());
+    /// Sends the samples of a `request` that have this `fate`, and all the pieces that refusals lead to.
+    async fn send(&mut self, request: &[&Sample], fate: Fate) -> Result<(), WriteError> {
+        let part = request.iter().copied().filter(|it| self.fates[it.id] == fate).collect();
+        let mut stack = Vec::from_iter(self.suspects_last(part).into_iter().rev());
         while let Some(part) = stack.pop() {
             // Only a success shows that the suspects of this search are the exception.
-            let pieces = if self.cuts.fruitless == 0 { self.suspects_last(part) } else { vec![part] };
-            let pieces = match <[Part<'_>; 1]>::try_from(pieces) {
-                Ok([part]) if part.is_empty() => continue,
-                Ok([part]) => self.send_one(part).await?,
-                Err(pieces) => pieces,
-            };
-            stack.extend(pieces.into_iter().rev());
+            let mut pieces = if self.cuts.fruitless == 0 { self.suspects_last(part) } else { vec![part] };
+            if let [part] = &pieces[..] {
+                pieces = self.send_one(part).await?;
+            }
+            stack.extend(pieces.into_iter().filter(|piece| !piece.is_empty()).rev());
         }
         Ok(())
     }
 
     /// Sends one `part`. Returns the pieces of it that the database may still take.
-    async fn send_one<'a>(&mut self, part: Part<'a>) -> Result<Vec<Part<'a>>, WriteError> {
-        let had_plain_names = self.client.has_plain_names();
-        let Answer::Refused(refusal) = self.ask(&part).await? else {
-            self.taken(&part);
-            return Ok(Vec::new());
-        };
-        if refusal.meaning != Meaning::Name || had_plain_names {
-            return self.refused(part, refusal).await;
-        }
-        self.client.memory.use_plain_names();
-        let (plain, others): (Part<'_>, _) =
-            part.iter().partition(|it| remote_write::has_plain_names(&it.entry));
-        self.taken(&plain);
-        Ok(vec![others])
-    }
-
-    /// Sends one request. An error counts as a refusal if a sample may be its cause.
-    async fn ask(&mut self, part: &[&Sample]) -> Result<Answer, WriteError> {
+    async fn send_one<'a>(&mut self, part: &[&'a Sample]) -> Result<Vec<Part<'a>>, WriteError> {
         // This stays if the session ends meanwhile.
         self.mark(part, Fate::Unanswered);
         self.client.has_lost_answer = false;
-        let answer = self.client.write(part).await;
+        let mut answer = self.client.write(part).await;
         if !self.client.has_lost_answer {
             self.mark(part, Fate::Open);
         } else if matches!(answer, Ok(Answer::Refused(_))) && self.client.was_taken(part).await? {
-            return Ok(Answer::Taken);
+            answer = Ok(Answer::Taken);
         }
-        let Err(error) = answer else { return answer };
+        let refusal = match answer {
+            Ok(Answer::Taken) => {
+                self.taken(part);
+                return Ok(Vec::new());
+            }
+            Ok(Answer::Refused(refusal)) => refusal,
+            Err(error) => self.blame(part, error).await?,
+        };
+        Ok(self.refused(part, refusal))
+    }
+
+    /// Takes an `error` for a refusal of `part`, if a sample may be its cause and the database works.
+    async fn blame(&mut self, part: &[&Sample], error: WriteError) -> Result<Refusal, WriteError> {
         let is_suspect = self.are_suspects(part, Unknown);
         let is_blamed = error.has_status(OF_REQUEST)
             || error.has_status(&[500])
-            || (self.blames || is_suspect) && error.may_be_of_request();
-        let is_first = !is_suspect && !self.has_new_suspects;
-        if !is_blamed || is_first && !self.client.takes_empty_request().await {
+            || (self.is_failing || is_suspect) && error.may_be_of_request();
+        let is_certain = is_suspect && self.has_worked();
+        if !is_blamed || !is_certain && !self.client.takes_empty_request().await {
             return Err(error);
         }
-        self.has_new_suspects |= !is_suspect;
-        self.blames |= is_suspect;
-        Ok(Answer::Refused(Refusal::unexplained(self.unexplained.insert(error))))
+        let refusal = Refusal::unexplained(&error);
+        if !is_certain && self.doubt.replace(error).is_none() {
+            self.in_doubt_since = Instant::now();
+        }
+        Ok(refusal)
     }
 
     fn taken(&mut self, part: &[&Sample]) {
@@ -193,60 +193,33 @@ impl Search {
     }
 
     /// Notes the refusal of a `part`, and returns the pieces that the database may take.
-    async fn refused<'a>(&mut self, part: Part<'a>, refusal: Refusal) -> Result<Vec<Part<'a>>, WriteError> {
+    fn refused<'a>(&mut self, part: &[&'a Sample], refusal: Refusal) -> Vec<Part<'a>> {
         let fault = refusal.meaning.fault();
-        self.mark(&part, Fate::Refused(fault));
-        self.said.insert(fault, refusal.text.clone());
-        let missing = refusal.written.and_then(|written| count(&part).checked_sub(written));
-        let are_oldest = refusal.meaning == Meaning::AllTooOld && missing == Some(refusal.named);
-        if let Some(missing) = missing.filter(|missing| *missing == 0 || are_oldest) {
+        self.mark(part, Fate::Refused(fault));
+        self.said.insert(fault, refusal.text);
+        let samples = part.iter().filter(|it| it.kind != Kind::Note);
+        if refusal.written.is_some_and(|written| written.saturating_add(refusal.too_old) == samples.count()) {
             // It dislikes only exemplars or metadata, or only the oldest samples.
-            self.mark(&part[missing..], Fate::Taken);
-            return Ok(Vec::new());
+            self.mark(&part[refusal.too_old..], Fate::Taken);
+            return Vec::new();
         }
-        let is_known = fault == NoTenant || fault.is_of_series() && self.are_suspects(&part, fault);
-        // No search would find more samples than it has cuts.
-        if is_known || refusal.written == Some(0) || missing > Some(CUTS_MAX.all) {
-            return Ok(Vec::new());
+        if fault == NoTenant || fault.is_of_series() && self.are_suspects(part, fault) {
+            return Vec::new();
         }
         if fault == TooLarge {
             self.client.memory.too_large(part.iter().map(|it| it.entry.len()).sum());
         }
-        if let Some(pieces) = cut_by_meaning(&part, refusal.meaning) {
-            return Ok(pieces);
+        match cut_by_meaning(part, refusal.meaning) {
+            Some(pieces) => pieces,
+            None if refusal.keeps_good && repeats_a_series(part) => Vec::new(),
+            None => self.halves(part.to_vec(), fault),
         }
-        if refusal.keeps_good
-            && let last = last_of_each_series(&part)
-            && last.len() < part.len()
-        {
-            return self.find_kept(part, last, &refusal).await.map(|()| Vec::new());
-        }
-        Ok(self.halves(part, fault, self.may_repeat && !refusal.keeps_good))
-    }
-
-    /// Finds the series of a `part` that the database has kept. It would refuse their samples now, except the `last` ones.
-    async fn find_kept(
-        &mut self,
-        mut part: Part<'_>,
-        last: Part<'_>,
-        refusal: &Refusal,
-    ) -> Result<(), WriteError> {
-        // This nests only once, because each series has one sample now.
-        Box::pin(self.send(vec![last.clone()])).await?;
-        let bad = last.iter().filter(|it| self.fates[it.id] != Fate::Taken);
-        let bad: HashSet<u64> = bad.map(|it| it.series).collect();
-        part.retain(|it| !bad.contains(&it.series));
-        // Otherwise earlier samples of any series may be the refused ones.
-        if refusal.meaning.fault().is_of_series() || refusal.written == Some(count(&part)) {
-            self.mark(&part, Fate::Taken);
-        }
-        Ok(())
     }
 
     /// Cuts a part between its series, or between the samples of its only one. Returns no pieces if the search gives up.
-    fn halves<'a>(&mut self, part: Part<'a>, fault: SampleFault, may_repeat: bool) -> Vec<Part<'a>> {
+    fn halves<'a>(&mut self, part: Part<'a>, fault: SampleFault) -> Vec<Part<'a>> {
         let has_batches = part.iter().any(|it| it.batch != part[0].batch);
-        if fault == OutOfOrder && may_repeat && has_batches && !self.are_suspects(&part, fault) {
+        if fault == OutOfOrder && self.may_repeat && has_batches && !self.are_suspects(&part, fault) {
             // The database may have the first batches already. The later ones must not count as refused with them.
             return cut(part, REPEAT_CUTS, |it| it.batch);
         }
@@ -308,11 +281,10 @@ fn cut_by_meaning<'a>(part: &[&'a Sample], meaning: Meaning) -> Option<Vec<Part<
     Some(vec![likely, rest])
 }
 
-/// The last sample of each series, and the notes.
-fn last_of_each_series<'a>(part: &[&'a Sample]) -> Part<'a> {
-    let samples = part.iter().filter(|it| it.kind != Kind::Note);
-    let last: HashMap<u64, usize> = samples.map(|it| (it.series, it.id)).collect();
-    part.iter().copied().filter(|it| it.kind == Kind::Note || last[&it.series] == it.id).collect()
+/// Whether a series has several samples in `part`.
+fn repeats_a_series(part: &[&Sample]) -> bool {
+    let mut series = HashSet::default();
+    !part.iter().all(|it| it.kind == Kind::Note || series.insert(it.series))
 }
 
 /// Cuts a part into at most so many `pieces`, in the order of their keys. Samples with equal keys stay together.
@@ -329,20 +301,29 @@ fn cut<K: Ord>(part: Part<'_>, pieces: usize, key: impl Fn(&Sample) -> K) -> Vec
     cut
 }
 
-/// Prometheus before 3.7 stores the samples of a request kind by kind. So a series goes on in the next request when its kind
-/// changes.
-pub(super) fn by_changes_of_kind(part: Part<'_>) -> impl Iterator<Item = Part<'_>> {
-    let mut parts = BTreeMap::<u32, Part<'_>>::new();
-    let mut series = HashMap::default();
-    for sample in part {
-        let (kind, changes) = series.entry(sample.series).or_insert((sample.kind, 0));
-        if sample.kind != Kind::Note && sample.kind != *kind {
-            *kind = sample.kind;
-            *changes += 1;
+/// Puts `samples` into the requests that go one after the other. That is usually one.
+///
+/// Within a request, Prometheus drops a sample without a word if a later one or one of the same time precedes it. So the
+/// samples go by time, and of two values for one time the last one counts, as in Graphite. Before 3.7 it stores a request
+/// kind by kind. So a series goes on in the next request when its kind changes. If the database `keeps_good` samples, a series
+/// also does so after its first sample.
+pub(super) fn requests<'a>(mut samples: Part<'a>, fates: &mut [Fate], keeps_good: bool) -> Vec<Part<'a>> {
+    samples.sort_by_key(|it| it.order());
+    let mut requests = BTreeMap::<u32, Part<'_>>::new();
+    let mut latest = HashMap::default();
+    for sample in samples {
+        let (before, number) = latest.entry(sample.series).or_insert((sample, 0));
+        if sample.kind != Kind::Note && sample.id != before.id {
+            if sample.time_ms == before.time_ms {
+                fates[before.id] = Fate::Taken;
+            }
+            let is_second = *number == 0 && sample.time_ms > before.time_ms;
+            *number += u32::from(sample.kind != before.kind || keeps_good && is_second);
+            *before = sample;
         }
-        parts.entry(*changes).or_default().push(sample);
+        requests.entry(*number).or_default().push(sample);
     }
-    parts.into_values()
+    requests.into_values().collect()
 }
 
 /// Guesses up to which time samples are too old, if the one at `oldest_ms` is. Requests cannot find the exact limit. Once the
@@ -351,11 +332,6 @@ fn old_until_ms(oldest_ms: i64, now_ms: i64) -> i64 {
     let age_ms = now_ms.saturating_sub(oldest_ms).max(0);
     let until_ms = oldest_ms.saturating_add(age_ms / AGE_SHARE);
     if age_ms >= HOUR_MS { until_ms.min(now_ms - HOUR_MS) } else { until_ms }
-}
-
-/// The samples of a part without its notes, as a database counts them.
-fn count(part: &[&Sample]) -> usize {
-    part.iter().filter(|it| it.kind != Kind::Note).count()
 }
 
 #[cfg(test)]

@@ -262,6 +262,7 @@ async fn a_server_that_refuses_everything_loses_nothing() {
         assert!(matches!(end, SinkEnd::Error(text, _) if text.contains("HTTPS port")));
     }
     assert!(server.refused().is_empty());
+    assert!(try_out(&server.upstream).await.unwrap_err().to_string().contains("HTTPS port"));
 }
 
 /// Nobody can tell which clock is wrong.

@@ -162,3 +162,31 @@ async fn a_blocked_series_is_searched_once() {
     let requests = server.requests.load(Ordering::Relaxed) - before;
     assert_eq!(requests, 4, "the good sample, and three attempts for the bad one");
 }
+
+/// Mimir takes an empty request while its ingesters fail. It gets the first sample of each series in a request of its own.
+#[tokio::test]
+async fn no_outage_of_the_storage_lets_later_samples_overtake_the_first() {
+    let batch: String = (1..4).map(|second| format!("a 1 {second}\nb 1 {second}\n")).collect();
+    for outage in (0..2).flat_map(|begin| (1..30).map(move |length| begin..begin + length)) {
+        let (during, mut numbers, seen) = (outage.clone(), 0.., Arc::<Mutex<Vec<String>>>::default());
+        let stored = Arc::clone(&seen);
+        let server = Fixture::database(move |samples| {
+            if !samples.is_empty() && numbers.next().is_some_and(|number| during.contains(&number)) {
+                return answer(500, "", "");
+            }
+            stored.lock().extend(samples);
+            TAKEN.to_owned()
+        })
+        .await;
+        server.memory.lock().keeps_good = true;
+        let left = put_off(&server, std::slice::from_ref(&batch)).await;
+        for name in ["a", "b"] {
+            let own = Vec::from_iter(seen.lock().iter().filter(|it| it.starts_with(name)).cloned());
+            assert_eq!(
+                own,
+                [1, 2, 3].map(|second| format!("{name} 1 {second}")),
+                "{outage:?} puts off {left:?}"
+            );
+        }
+    }
+}

@@ -248,8 +248,8 @@ fn a_series_that_changes_its_kind_goes_on_in_the_next_request() {
         entry: bytes::Bytes::new(),
     };
     let samples = Vec::from_iter(kinds.into_iter().enumerate().map(sample));
-    let requests = search::by_changes_of_kind(Vec::from_iter(&samples));
-    let ids = Vec::from_iter(requests.map(|part| Vec::from_iter(part.iter().map(|it| it.id))));
+    let requests = search::requests(Vec::from_iter(&samples), &mut [search::Fate::Open; 6], false);
+    let ids = Vec::from_iter(requests.iter().map(|part| Vec::from_iter(part.iter().map(|it| it.id))));
     assert_eq!(ids, [&[0, 1, 2, 4][..], &[3], &[5]]);
 }
 

@@ -5,6 +5,10 @@ use forwarder::fault::{BrokerFault, FaultKind, LinkFault};
 use crate::status::LinkShown;
 use crate::status::next_hop::{NextHop, NextHopKind};
 
+/// A port for TLS answers plain HTTP with 400, or hangs up.
+const MAY_WANT_TLS: &str =
+    "If the port expects TLS, the address in the topology must begin with `prometheus+https://`";
+
 /// The endpoint of a link that a fault speaks of.
 pub(super) struct FarEnd {
     cause: FaultKind,
@@ -65,6 +69,9 @@ impl FarEnd {
             (FaultKind::Credentials, _) => files.to_owned(),
             // With TLS 1.3, a server refuses our certificate only after the handshake.
             (FaultKind::HungUp, _) if next_hop.has_tls => files.to_owned(),
+            (FaultKind::HungUp, _) if next_hop.kind == NextHopKind::Prometheus => {
+                format!("Does the database run on {host}? Try {probe}. {MAY_WANT_TLS}")
+            }
             (FaultKind::SpoolFull, _) => {
                 "The metrics wait there until the spool of this node has room. Nothing is wrong with the other end".to_owned()
             }
@@ -160,6 +167,7 @@ impl FarEnd {
             FaultKind::Database(301 | 302 | 307 | 308) => {
                 "The address has moved: correct it in the topology. It may have to begin with `prometheus+https://`"
             }
+            FaultKind::Database(400) if !self.next_hop.has_tls => MAY_WANT_TLS,
             FaultKind::Database(401 | 403) => "Correct the login, the passcode or the `headers` of the link",
             FaultKind::Database(429 | 503) => {
                 "It starts, has too much to do, or limits requests: look at its limits, and at those of a proxy before it"

@@ -257,6 +257,7 @@ fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
 fn a_database_that_answers_is_not_said_to_be_away() {
     for (answer, remedy) in [
         ("301 Moved Permanently: <html>", "prometheus+https://"),
+        ("400 Bad Request: Client sent an HTTP request to an HTTPS server.", "prometheus+https://"),
         ("401 Unauthorized", "the passcode"),
         ("503 Service Unavailable", "limits requests"),
         ("404 Not Found: remote write receiver needs to be enabled", "Look at the log"),

@@ -61,6 +61,8 @@ struct Outcome {
     /// Whether Graphite has read more than 1.05 copies of a line without a fault.
     is_wasteful: bool,
     dials: u64,
+    /// Whether the first link has delivered fewer stored bytes than the spool took. Packing does that.
+    has_shrunk: bool,
 }
 
 /// Plays `scenario`, and panics if an assertion fails.
@@ -87,6 +89,7 @@ fn simulate(scenario: &Scenario) -> Outcome {
             lines_read: run.world.ledger(|it| it.read),
             is_wasteful: repeated > 0,
             dials: run.world.dials(),
+            has_shrunk: run.mesh.has_shrunk().await,
         }
     })
 }
@@ -385,6 +388,23 @@ mod situations {
                         ..Scenario::default()
                     });
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn a_packed_backlog_arrives_through_further_faults() {
+        for route in [Route::Direct, Route::Consumer, Route::Hub] {
+            for fresh_first in [true, false] {
+                let fault = |kind, at| Fault { kind, port: None, at, lasts: MINUTE };
+                let faults =
+                    vec![fault(FaultKind::Cut, Duration::ZERO), fault(FaultKind::Kill, SECOND * 100)];
+                let traffic =
+                    Episode { seconds: 150, lines_a_second: 200, ..backlog(100_000, 100).remove(0) };
+                let episodes = vec![Episode { faults, ..traffic }];
+                let outcome =
+                    check(&Scenario { route, fresh_first, rate: 2000, episodes, ..Scenario::default() });
+                assert!(outcome.has_shrunk, "{route:?}: {outcome:?}");
             }
         }
     }

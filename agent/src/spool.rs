@@ -12,6 +12,9 @@
 //! receipt of the next hop waits again. `upkeep` runs once a second: it returns pages to the disk, and tries set-aside
 //! batches again.
 //!
+//! **Packing.** The bodies of batches that have waited a while move into blocks, which say each name only once (`block`,
+//! `upkeep/packing.rs`). All other rows of such a batch stay. `tables/bodies.rs` reads a body wherever it is.
+//!
 //! **Room.** The spool claims disk space for confirmations before it appends a batch, and keeps a reserve for file
 //! systems that cannot promise space (`file/reserve.rs`). So the backlog can leave while the disk is full.
 //!
@@ -21,6 +24,7 @@
 //!
 //! Only this module and its children name rusqlite. They know no sockets and no protocol.
 
+mod block;
 mod change;
 mod config;
 mod file;
@@ -83,6 +87,7 @@ pub use peer_batch::{Number, PeerBatch, StoredAs};
 pub use report::{Amount, LinkReport, Report};
 use salvage::Salvage;
 pub use seal::Sealed;
+use tables::bodies::BodyReaders;
 use tables::dead_letters::DeadLetters;
 pub use tables::leased_batch::LeasedBatch;
 pub use tables::losses::{DropReason, Loss};
@@ -99,6 +104,7 @@ use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};
 use upkeep::Upkeep;
 use upkeep::aside::AsideRetries;
+use upkeep::packing::Packer;
 
 /// Roughly the bytes that a transaction writes besides the bodies of its batches: four pages in the
 /// write-ahead log, and the same pages in the database.
@@ -193,7 +199,7 @@ struct Disk {
     copy_warnings: LogThrottle,
 }
 
-/// Numbers and names that the file has, too, and that each transaction needs.
+/// Numbers, names and blocks that the file has, too. They are read anew with another file or another topology.
 struct Records {
     /// The epoch of series 0 in this start.
     epoch: Epoch,
@@ -207,6 +213,8 @@ struct Records {
     salvages: Vec<Salvage>,
     /// Whether a link holds confirmed batches, or did so before this start.
     may_hold: bool,
+    packer: Packer,
+    readers: BodyReaders,
 }
 
 /// State that no file has.

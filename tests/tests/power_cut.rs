@@ -74,6 +74,39 @@ fn cut_under_load(site: &mut Site, round: usize, random: &mut Rng) {
     site.disk.mount_again();
 }
 
+/// Only packing writes to the disk while these rounds wait. The last cut meets the drain of the packed backlog.
+#[test]
+fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
+    if !can_mount() {
+        return;
+    }
+    let mut random = seeded();
+    for file_system in short_or_full(vec![random.choice(FILE_SYSTEMS).unwrap()], FILE_SYSTEMS.repeat(5)) {
+        let mut site = Site::on(file_system);
+        site.next_hop.link.cut();
+        for (round, forget) in FORGETS.into_iter().enumerate() {
+            let mut agent = site.start();
+            assert!(site.send(3 * LINES_OF_A_LOG));
+            if round == FORGETS.len() - 1 {
+                until(LIMIT, "a packed backlog", || {
+                    let spool = &agent.status()["spool"];
+                    let bytes = |amount: &serde_json::Value| amount["bytes"].as_i64().unwrap();
+                    when(
+                        bytes(&spool["links"][0]["backlog"]) < bytes(&spool["accepted"]) / 4 * 3,
+                        spool.clone(),
+                    )
+                });
+                site.next_hop.link.mend();
+            }
+            site.disk.image.cut_power_after(random.u64(1..6), forget, random.u64(..));
+            until(LIMIT, "the power cut", || when(!site.disk.image.has_power(), "power"));
+            agent.kill();
+            site.disk.mount_again();
+        }
+        site.check();
+    }
+}
+
 /// Linux marks the pages of a failed fsync as clean. So the next start reads a log that the disk does not have.
 #[test]
 fn receipts_after_a_failed_write_to_the_log_are_true() {

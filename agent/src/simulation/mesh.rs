@@ -231,6 +231,12 @@ impl Mesh {
         self.sum(dropped).await
     }
 
+    /// Whether the first link of the first agent has delivered fewer stored bytes than that agent took.
+    pub(super) async fn has_shrunk(&self) -> bool {
+        let accepted = self.agents[0].spool.inspect(|spool| spool.report().unwrap().accepted).await.unwrap();
+        self.links().await[0][0].delivered.bytes < accepted.bytes
+    }
+
     /// Checks that each agent has delivered or dropped exactly the lines that came to it.
     pub(super) async fn check_counters(&self, accepted: usize) {
         for links in self.links().await {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, StoreLink};
 
 use crate::figures::grouped;
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
 use crate::spool::{DropReason, Spool, SpoolClosed, SpoolError, sqlite};
 use replay::Replay;
@@ -209,8 +210,8 @@ struct Slice {
 /// The batches that `change` would touch in a file that is only read.
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
     let mut progress = ChangeProgress::begin(db, Change { is_dry_run: true, ..change }, i64::MAX)?;
-    let mut names = Names::default();
-    while progress.pass(&progress.select(db, &mut names)?) {}
+    let (mut names, mut bodies) = (Names::default(), BodyReader::default());
+    while progress.pass(&progress.select(db, &mut names, &mut bodies)?) {}
     progress.into_touched()
 }
 
@@ -266,7 +267,12 @@ impl ChangeProgress {
     }
 
     /// Reads the next slice.
-    fn select(&self, db: &Connection, names: &mut Names) -> Result<Slice, SpoolError> {
+    fn select(
+        &self,
+        db: &Connection,
+        names: &mut Names,
+        bodies: &mut BodyReader,
+    ) -> Result<Slice, SpoolError> {
         let Some((link, state)) = self.lists.last() else { return Ok(Slice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
         let Some(row) = schema::link_of_name(db, link)? else { return Ok(Slice::default()) };
@@ -282,7 +288,7 @@ impl ChangeProgress {
         if let Some(replay) = &self.replay {
             selected = replay.select(db, selected)?;
             if self.is_dry_run {
-                replay.count_lines(db, names, &mut selected)?;
+                replay.count_lines(db, names, bodies, &mut selected)?;
             }
         }
         Ok(Slice { selected, next })
@@ -374,7 +380,8 @@ impl Spool {
         if progress.lacks_room(self) {
             return Ok(false);
         }
-        let mut slice = progress.select(&self.db, &mut self.records.names)?;
+        let mut slice =
+            progress.select(&self.db, &mut self.records.names, &mut self.records.readers.other)?;
         if let Some(replay) = &mut progress.replay {
             self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
         } else if !progress.is_dry_run {

@@ -7,7 +7,6 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use forwarder::crc::crc32c;
 use forwarder::{Epoch, Period, Wall};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use serde::{Deserialize, Serialize};
@@ -16,6 +15,7 @@ use topology::model::WhenFull;
 use crate::spool::change::{self, Change, ChangeError, Touched};
 use crate::spool::file::{self, OpenError};
 use crate::spool::report::{self, Amount, LinkReport};
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::schema::StoredLink;
 use crate::spool::{
     LinkConfig, LinkSet, Loss, Number, Outage, QueueConfig, Spool, SpoolConfig, SpoolError, SpoolLink,
@@ -269,8 +269,10 @@ impl Inspection {
     pub fn verify(&self) -> Result<Vec<String>, OpenError> {
         let mut faults = self.recount().map_err(|cause| self.failed(cause))?;
         faults.extend(self.unbalanced().map_err(|cause| self.failed(cause))?);
-        let mut after = 0;
-        while let Some(last) = self.check_bytes(after, &mut faults).map_err(|cause| self.failed(cause))? {
+        let (mut after, mut bodies) = (0, BodyReader::default());
+        while let Some(last) =
+            self.check_bytes(after, &mut bodies, &mut faults).map_err(|cause| self.failed(cause))?
+        {
             after = last;
         }
         Ok(faults)
@@ -326,17 +328,21 @@ impl Inspection {
     }
 
     /// Checks the bytes of some batches after `after`. Returns the last one; `None` at the end.
-    fn check_bytes(&self, after: i64, faults: &mut Vec<String>) -> Result<Option<i64>, rusqlite::Error> {
+    fn check_bytes(
+        &self,
+        after: i64,
+        bodies: &mut BodyReader,
+        faults: &mut Vec<String>,
+    ) -> Result<Option<i64>, rusqlite::Error> {
         let mut statement = self.db.prepare_cached(
-            "SELECT batch.id, checksum, bytes FROM batch LEFT JOIN body ON body.id = batch.id
+            "SELECT batch.id, encoding, checksum, block, bytes FROM batch LEFT JOIN body ON body.id = batch.id
              WHERE batch.id > ?1 ORDER BY batch.id LIMIT ?2",
         )?;
         let mut rows = statement.query(params![after, SLICE])?;
         let mut last = None;
         while let Some(row) = rows.next()? {
             let id: i64 = row.get(0)?;
-            let checksum: u32 = row.get(1)?;
-            if row.get_ref(2)?.as_blob_or_null()?.map(crc32c) != Some(checksum) {
+            if bodies.of_row(&self.db, row)?.is_none() {
                 faults.push(format!("batch {id}: its bytes are missing or damaged"));
             }
             last = Some(id);
@@ -351,11 +357,13 @@ impl Inspection {
         mut show: impl FnMut(StoredBatch) -> std::io::Result<()>,
     ) -> Result<(), OpenError> {
         let ranges = self.ranges(filter).map_err(|cause| self.failed(cause))?;
-        let mut after = 0;
+        let (mut after, mut bodies) = (0, BodyReader::default());
         // Read one batch at a time, so that each read is short, whatever the batches hold.
         while let Some(id) = self.next_of(&ranges, after).map_err(|cause| self.failed(cause))? {
             after = id;
-            if let Some(stored_batch) = self.stored_batch(id).map_err(|cause| self.failed(cause))? {
+            if let Some(stored_batch) =
+                self.stored_batch(id, &mut bodies).map_err(|cause| self.failed(cause))?
+            {
                 show(stored_batch).map_err(OpenError::Output)?;
             }
         }
@@ -395,18 +403,21 @@ impl Inspection {
         Ok(first)
     }
 
-    fn stored_batch(&self, id: i64) -> Result<Option<StoredBatch>, rusqlite::Error> {
-        let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, bytes
+    fn stored_batch(&self, id: i64, bodies: &mut BodyReader) -> Result<Option<StoredBatch>, rusqlite::Error> {
+        let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, bytes, block
                    FROM batch JOIN queue ON queue.id = batch.queue JOIN identity ON identity.id = batch.identity
-                   JOIN body ON body.id = batch.id WHERE batch.id = ?1";
+                   LEFT JOIN body ON body.id = batch.id WHERE batch.id = ?1";
         self.db
             .prepare_cached(sql)?
             .query_row([id], |row| {
-                let body = row.get_ref(8)?.as_blob()?;
+                let body = bodies.unchecked(&self.db, id, row.get(9)?, row.get_ref(8)?.as_blob_or_null()?)?;
                 let invalid = || std::io::Error::from(std::io::ErrorKind::InvalidData);
-                let content = match schema::encoding_of_row(row.get(5)?, body).map(|it| it.frame(body)) {
-                    Some(Some(frame)) => zstd::bulk::decompress(frame, row.get(4)?),
-                    Some(None) => Ok(body.to_vec()),
+                let content = match body.as_deref() {
+                    Some(body) => match schema::encoding_of_row(row.get(5)?, body).map(|it| it.frame(body)) {
+                        Some(Some(frame)) => zstd::bulk::decompress(frame, row.get(4)?),
+                        Some(None) => Ok(body.to_vec()),
+                        None => Err(invalid()),
+                    },
                     None => Err(invalid()),
                 };
                 let lines = content.and_then(|content| schema::lines(content).ok_or_else(invalid));

@@ -51,7 +51,7 @@ pub(super) struct LinkLeases {
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) rows: RangeInclusive<i64>,
-    lane: Lane,
+    pub(super) lane: Lane,
     kind: SpanKind,
     /// First and last rows that may not be leased now, in order.
     taken: Vec<(i64, i64)>,

@@ -9,7 +9,8 @@
 //! the backlog must not wait for them.
 //!
 //! A damaged page costs only the lines that it holds. `inner_pages` mends the pages that lead to others, and `body`
-//! stands in for the damaged row of a batch.
+//! stands in for the damaged row of a batch. Packed batches are the exception: a damaged segment costs the rest of its
+//! block, and a damaged row costs its batch.
 //!
 //! Until the end, the account `salvage` counts the batches that are not copied yet, as part of the backlog.
 //! The rest of it at the end is lost, and `balance` counts it as dropped.
@@ -34,6 +35,7 @@ use rusqlite::{Connection, OpenFlags, params};
 use crate::spool::file::log::LogFiles;
 use crate::spool::salvage::balance::balance;
 use crate::spool::sqlite::{self, is_nonsense};
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::migration;
 use crate::spool::tables::tally::Tallies;
 use batch::{Damaged, FoundBatch, Row, is_only_held, read};
@@ -71,6 +73,7 @@ pub(super) struct Salvage {
     name: String,
     /// Opened before the first slice.
     from: Option<Connection>,
+    bodies: BodyReader,
     ids: Ids,
     /// The epoch for batches whose identity cannot be read.
     epoch: Epoch,
@@ -108,7 +111,8 @@ impl Salvage {
         let salvages = rows.query_map([], |row| {
             let name: String = row.get(0)?;
             let ids = Ids::new(row.get(1)?, row.get(2)?);
-            Ok(Self { path: dir.join(&name), name, from: None, ids, epoch: Epoch(row.get(3)?) })
+            let bodies = BodyReader::default();
+            Ok(Self { path: dir.join(&name), name, from: None, bodies, ids, epoch: Epoch(row.get(3)?) })
         })?;
         salvages.collect()
     }
@@ -149,7 +153,7 @@ impl Salvage {
     /// Copies the next batches within the transaction `tx`. If the deliveries of a batch cannot be read, it
     /// waits for those of `links` that carry its queue. Call [`Salvage::committed`] after the commit.
     pub(super) fn copy_slice(
-        &self,
+        &mut self,
         tx: &Connection,
         links: &[KnownLink<'_>],
         now: Wall,
@@ -168,7 +172,7 @@ impl Salvage {
             if is_only_held(from, tx, id) {
                 continue;
             }
-            let found = match read(from, id) {
+            let found = match read(from, id, &mut self.bodies) {
                 // A higher id is damaged itself. It may belong to a new batch by now.
                 no_row @ (Ok(None) | Err(Damaged)) if id <= self.ids.last => {
                     Row::of_body(from, id, &mut numbers, now).map_or(no_row, |found| Ok(Some(found)))

@@ -1,4 +1,4 @@
-//! Compresses each batch once. All later hops store and send it in this form.
+//! Compresses each batch. All later hops store and send it in this form, unless they pack it.
 
 use std::io;
 
@@ -118,7 +118,7 @@ impl CompressorPool {
     }
 
     /// Compresses `raw`. The result takes no more memory than it needs, because it may wait for its commit.
-    fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
+    pub(super) fn compress(&self, raw: &[u8]) -> io::Result<(Encoding, Bytes)> {
         let kept = self.0.lock().pop();
         let mut compressor = match kept {
             Some(compressor) => compressor,

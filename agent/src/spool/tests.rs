@@ -27,6 +27,7 @@ mod links;
 mod losses;
 mod migration;
 mod model;
+mod packing;
 mod pages;
 mod peer_batches;
 mod recent;

@@ -3,8 +3,9 @@
 
 mod ends;
 mod held;
+mod packed;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use crate::spool::tables::dead_letters::DeadLetters;
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
 use crate::spool::tables::seen::{Arrival, Record};
+use crate::spool::tables::segments;
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{
     Amount, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs,
@@ -42,6 +44,8 @@ pub struct SpoolTransaction<'a> {
     dropped_while_leased: &'a DroppedWhileLeased,
     tallies: Tallies,
     ends: BatchEnds,
+    /// The blocks that may have lost their last batch.
+    thinned: BTreeSet<i64>,
     written: Written,
 }
 
@@ -156,12 +160,14 @@ impl<'a> SpoolTransaction<'a> {
             dropped_while_leased,
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
+            thinned: BTreeSet::new(),
             written,
         }
     }
 
-    /// Writes the tallies and the records of numbers. The caller commits.
+    /// Deletes the blocks that have no batch any more. Writes the tallies and the records of numbers. The caller commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
+        self.thinned.iter().try_for_each(|&block| segments::delete_if_empty(self.tx, block))?;
         self.tallies.write(self.tx)?;
         let Records { names, next_seqs, .. } = &mut *self.records;
         for (series, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
@@ -446,7 +452,8 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// Deletes the batches between two rows that no link needs or holds any more.
-    fn release_batches(&self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
+    fn release_batches(&mut self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
+        self.thinned.extend(segments::blocks_of(self.tx, first, last)?);
         let last_state = if self.records.may_hold { HELD } else { ASIDE };
         self.tx.prepare_cached(schema::DELETE_UNNEEDED)?.execute([first, last, last_state])?;
         self.tx.prepare_cached(schema::DELETE_BODIES)?.execute([first, last])?;

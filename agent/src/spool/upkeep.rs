@@ -5,6 +5,7 @@
 
 pub(super) mod aside;
 pub(super) mod expiry;
+pub(super) mod packing;
 pub(super) mod records;
 
 use std::cell::RefCell;
@@ -105,6 +106,12 @@ impl Spool {
             held_bytes: schema::file_bytes(&self.db, Account::Held)?,
             records_bytes: self.records.seen.file_bytes(),
         })
+    }
+
+    /// Does a slice of the work that takes turns with commands: a salvage, or else packing. Returns whether more can be done
+    /// at once.
+    pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
+        if self.records.salvages.is_empty() { self.pack() } else { self.salvage(now) }
     }
 
     /// Copies the next slice of a corrupt file. Returns whether more can be copied at once. Without room, the
@@ -261,6 +268,7 @@ impl Spool {
         self.trim_held(reading)?;
         self.trim_records()?;
         self.make_room_for_idle_links(now)?;
+        self.tick_packing()?;
         let is_idle = !std::mem::take(&mut self.upkeep.was_used);
         if is_idle {
             self.forget_recent();
@@ -387,7 +395,8 @@ impl Spool {
             let mut find = self.db.prepare_cached(schema::FIND_SET_ASIDE)?;
             for id in find.query_map(params![link, RELEASED_REASON, 0, i64::MAX], |row| row.get(0))? {
                 let id = id?;
-                self.in_memory.damaged.extend(schema::is_damaged(&self.db, id)?.then_some(id));
+                let is_damaged = self.records.readers.other.of_batch(&self.db, id)?.is_none();
+                self.in_memory.damaged.extend(is_damaged.then_some(id));
             }
         }
         self.upkeep.has_checked_set_aside = true;

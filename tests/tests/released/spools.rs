@@ -86,6 +86,40 @@ fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
     }
 }
 
+/// The sender returns to a copy of its spool, and packs the batches that the receiver has already (I23).
+#[test]
+fn a_batch_that_was_packed_meanwhile_is_a_duplicate_for_each_version() {
+    const COUNT: usize = 20_000;
+    let receivers = Version::released().into_iter().chain([Version::today()]);
+    at_once(receivers.map(|version| (version.name.clone(), version)), |receiver| {
+        let mesh = Mesh::new(&["edge", "hub"]);
+        let topology = mesh.topology(&[("edge", &["forward: { to: hub }"]), ("hub", &[&mesh.to_graphite()])])
+            + "self_metrics: off\n";
+        let (file, copy) = (mesh.dir("edge/spool.db"), mesh.dir("copy.db"));
+        let mut edge = mesh.start("edge", &Version::today(), &topology);
+        let points = mesh.send("edge", "twice", COUNT);
+        assert!(edge.terminate(LIMIT).success());
+        std::fs::copy(&file, &copy).unwrap();
+        let mut hub = mesh.start("hub", &receiver, &topology);
+        edge.restart();
+        mesh.arrive(&[points]);
+        assert!(edge.terminate(LIMIT).success() && hub.terminate(LIMIT).success());
+
+        std::fs::copy(&copy, &file).unwrap();
+        let edge = mesh.start("edge", &Version::today(), &topology);
+        until(LIMIT, "a packed backlog", || {
+            let bytes = edge.link_status("hub")["backlog"]["bytes"].as_i64();
+            when(
+                bytes < edge.status()["spool"]["accepted"]["bytes"].as_i64().map(|all| all / 2),
+                format!("{bytes:?}"),
+            )
+        });
+        let hub = mesh.start("hub", &receiver, &topology);
+        drained(&edge, "hub");
+        assert_eq!(hub.status()["spool"]["accepted"]["lines"], COUNT);
+    });
+}
+
 fn unpack(commit: &str) -> Mesh {
     let mesh = Mesh::new(&["far", "edge", "hub"]);
     let mut tar = Command::new("tar");

@@ -8,6 +8,7 @@ use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::{ChangeAction, FoundDelivery};
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::held::{self, COPY_OF, HeldLines, MATCHED, REPLAYED};
 use crate::spool::tables::schema::Names;
 use crate::spool::transaction::ReplayNumbers;
@@ -86,11 +87,12 @@ impl Replay {
         &self,
         db: &Connection,
         names: &mut Names,
+        bodies: &mut BodyReader,
         found: &mut [FoundDelivery],
     ) -> Result<(), rusqlite::Error> {
         let Some(pattern) = &self.pattern else { return Ok(()) };
         for found in found {
-            let held = HeldLines::read(db, names, (found.link, found.batch), Some(pattern))?;
+            let held = HeldLines::read(db, names, bodies, (found.link, found.batch), Some(pattern))?;
             found.lines = held.map_or(0, |held| held.batch.lines.into());
         }
         Ok(())

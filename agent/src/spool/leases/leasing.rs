@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::{Lane, LeaseOwner, Reading};
-use rusqlite::params;
+use rusqlite::{OptionalExtension, params};
 
 use crate::spool::leases::recent::RecentBatches;
 use crate::spool::leases::{self, Span};
@@ -14,6 +14,10 @@ use crate::spool::{LeasedBatch, Spool, SpoolError, SpoolLink};
 
 /// The [weight](forwarder::Batch::weight) of the rows to read ahead at a time. Full batches take about a sixth of that in memory.
 const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
+/// The first batch that waits for a link within a range, and its block.
+const NEXT_BLOCK: &str = "
+    SELECT id, block FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+    WHERE link = ?1 AND state = 0 AND delivery.batch BETWEEN ?2 AND ?3 ORDER BY delivery.batch LIMIT 1";
 
 impl Spool {
     /// Reads batches ahead for the source of a lane of link number `link`. It drops those that have expired at
@@ -32,7 +36,7 @@ impl Spool {
         };
         let mut bytes = 0;
         // Each lease that was given back is a read of its own, and there may be thousands.
-        while bytes < READ_AHEAD_BYTES / 2 && is_needed(self) {
+        while bytes < READ_AHEAD_BYTES / 2 && is_needed(self) && self.approach(link, lane)? {
             let leased = self.lease(link, lane, READ_AHEAD_BYTES - bytes)?;
             let weight =
                 |it: &LeasedBatch| it.batch.raw_bytes() + it.batch.parts.len() * BATCH_OVERHEAD_BYTES;
@@ -47,6 +51,20 @@ impl Spool {
             }
         }
         self.drop_damaged(now.wall)
+    }
+
+    /// Decodes a slice of the block that has the next batch of a lane. Returns false if that batch is still far away, as after
+    /// a start. The source then asks again, so that commits do not wait for a whole block.
+    fn approach(&mut self, link: usize, lane: Lane) -> Result<bool, SpoolError> {
+        if lane == Lane::Fresh {
+            return Ok(true);
+        }
+        let SpoolLink { row, leases, .. } = &self.links[link];
+        let rows = leases.next_span(lane).rows;
+        let mut next = self.db.prepare_cached(NEXT_BLOCK)?;
+        let next = next.query_row([row, rows.start(), rows.end()], |row| row.try_into()).optional()?;
+        let Some((id, Some(block))) = next else { return Ok(true) };
+        Ok(self.records.readers.of_lane(*row, lane).approach(&self.db, block, id)?)
     }
 
     /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,
@@ -104,12 +122,13 @@ impl Spool {
     fn read_waiting(&mut self, link: usize, span: &Span, reply: &mut LeaseReply) -> Result<(), SpoolError> {
         let mut statement = self.db.prepare_cached(schema::LEASE)?;
         let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
+        let bodies = self.records.readers.of_lane(row, span.lane);
         let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
         while let Some(found) = rows.next()? {
             if !span.is_free(found.get(0)?) {
                 continue;
             }
-            let (id, batch) = schema::read_batch(found, &mut self.records.names, &self.db)?;
+            let (id, batch) = schema::read_batch(found, &mut self.records.names, bodies, &self.db)?;
             let Some(batch) = batch else {
                 self.in_memory.damaged.insert(id);
                 continue;

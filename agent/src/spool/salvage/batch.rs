@@ -9,12 +9,15 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use super::body::{Content, NewNumbers};
 use super::{KnownLink, UNKNOWN_ORIGIN, deliveries};
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{self, Names};
+use crate::spool::tables::segments;
 use crate::spool::tables::tally::{Account, Tallies};
 use crate::spool::{Amount, DropReason, tables::seen};
 
-/// The places of two columns in the table `batch`.
+/// The columns of the table `batch`, and the places of two of them.
+const COLUMNS: usize = 16;
 const QUEUE_AT: usize = 1;
 const IDENTITY_AT: usize = 2;
 
@@ -28,6 +31,8 @@ pub(super) struct Row {
     part_of: Option<String>,
     /// `None` if it cannot be read.
     queue: Option<i64>,
+    /// The block that has its content.
+    block: Option<i64>,
     lines: i64,
     stored_bytes: i64,
     accepted_at: Period,
@@ -74,7 +79,11 @@ pub(super) fn is_only_held(from: &Connection, tx: &Connection, id: i64) -> bool 
 }
 
 /// Reads batch `id`; `None` if there is none.
-pub(super) fn read(from: &Connection, id: i64) -> Result<Option<FoundBatch>, Damaged> {
+pub(super) fn read(
+    from: &Connection,
+    id: i64,
+    bodies: &mut BodyReader,
+) -> Result<Option<FoundBatch>, Damaged> {
     let mut batch = from.prepare_cached("SELECT * FROM batch WHERE id = ?1")?;
     let read = batch.query_row([id], |row| {
         let columns =
@@ -86,14 +95,19 @@ pub(super) fn read(from: &Connection, id: i64) -> Result<Option<FoundBatch>, Dam
             seq: row.get("seq")?,
             part_of: row.get("part_of")?,
             queue: row.get("queue")?,
+            // An earlier release has no such column.
+            block: row.get("block").unwrap_or_default(),
             lines: row.get("lines")?,
             stored_bytes: row.get("stored_bytes")?,
             accepted_at: Period::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
         };
         Ok((found, row.get::<_, u32>("checksum")?))
     });
-    let Some((row, checksum)) = read.optional()? else { return Ok(None) };
-    Ok(Some(match read_body(from, id).filter(|bytes| crc32c(bytes) == checksum) {
+    let Some((mut row, checksum)) = read.optional()? else { return Ok(None) };
+    let own = read_body(from, id).filter(|bytes| crc32c(bytes) == checksum);
+    row.block = row.block.filter(|_| own.is_none());
+    let packed = || bodies.unchecked(from, id, row.block, None).ok()?.map(Vec::from);
+    Ok(Some(match own.or_else(packed) {
         Some(bytes) => FoundBatch::Whole(row, bytes),
         None => FoundBatch::Lost(row),
     }))
@@ -133,11 +147,12 @@ impl Row {
         let columns = names.into_iter().chain(body).chain(times).map(Value::Integer);
         let row = Self {
             id,
-            columns: columns.chain([Value::Null, Value::Null]).collect(),
+            columns: columns.collect(),
             identity: Identity::New(epoch),
             seq: seq.into(),
             part_of: None,
             queue: None,
+            block: None,
             lines,
             stored_bytes,
             accepted_at: Period::at(now),
@@ -145,7 +160,7 @@ impl Row {
         Some(FoundBatch::Whole(row, bytes))
     }
 
-    /// Copies the batch, with its `bytes` and deliveries, within the transaction `tx`.
+    /// Copies the batch, with its `bytes` and deliveries, within the transaction `tx`. A packed batch takes its block along.
     pub(super) fn copy(
         mut self,
         bytes: &[u8],
@@ -162,10 +177,15 @@ impl Row {
             let sql = "SELECT coalesce(min(queue.id), 1) FROM link JOIN queue ON queue.name = link.queue WHERE link.id = ?1";
             self.columns[QUEUE_AT] = tx.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
         }
-        let places = vec!["?"; self.columns.len()].join(", ");
+        self.columns.resize(COLUMNS, Value::Null);
+        self.columns[COLUMNS - 1] = self.block.into();
+        let places = ["?"; COLUMNS].join(", ");
         tx.prepare_cached(&format!("INSERT INTO batch VALUES ({places})"))?
             .execute(rusqlite::params_from_iter(&self.columns))?;
-        tx.prepare_cached(schema::INSERT_BODY)?.execute(params![self.id, bytes])?;
+        match self.block {
+            Some(block) => segments::copy(from, tx, block)?,
+            None => drop(tx.prepare_cached(schema::INSERT_BODY)?.execute(params![self.id, bytes])?),
+        }
         let (mut waits_for, mut set_aside) = (Vec::new(), Vec::new());
         for (link, state, reason) in deliveries {
             tx.prepare_cached(schema::INSERT_DELIVERY)?.execute(params![link, state, self.id, reason])?;

@@ -7,6 +7,7 @@ use forwarder::{Wall, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use topology::model::Pattern;
 
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::schema::{self, HELD, Names};
 use crate::spool::{Number, RawBatch};
 
@@ -85,11 +86,13 @@ impl HeldLines {
     pub(crate) fn read(
         db: &Connection,
         names: &mut Names,
+        bodies: &mut BodyReader,
         (link, id): (i64, i64),
         pattern: Option<&Pattern>,
     ) -> Result<Option<Self>, rusqlite::Error> {
         let mut held = db.prepare_cached(schema::LEASE)?;
-        let held = held.query_row(params![link, HELD, id, id], |row| schema::read_batch(row, names, db));
+        let held =
+            held.query_row(params![link, HELD, id, id], |row| schema::read_batch(row, names, bodies, db));
         let Some(batch) = held.optional()?.and_then(|(_, batch)| batch) else { return Ok(None) };
         let mut raw = Vec::new();
         let (Ok(()), Some(label), [part]) = (batch.append_content(&mut raw), &batch.label, &batch.parts[..])

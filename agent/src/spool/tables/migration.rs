@@ -18,7 +18,9 @@ enum Form {
     Early1,
     /// Version 1 of the release e86179f.
     Late1,
-    /// Version 2 and [`VERSION`]. Version 3 has the same tables, and a further kind of batch.
+    /// Versions 2 and 3. Version 3 has the same tables, and a further kind of batch.
+    Unpacked,
+    /// [`VERSION`].
     Present,
 }
 
@@ -42,11 +44,13 @@ const EARLY_OWNER: &str = "
     UPDATE temp.owner SET node = coalesce((
         SELECT origin FROM main.identity WHERE origin NOT IN (
             SELECT origin FROM main.identity WHERE id IN (SELECT identity FROM main.seen)) ORDER BY id DESC), '')";
-const EARLY_VIEWS: &str = "
-    CREATE TEMP VIEW delivery AS SELECT *, NULL AS confirmed_ms FROM main.delivery;
+const EARLY_DELIVERIES: &str =
+    "CREATE TEMP VIEW delivery AS SELECT *, NULL AS confirmed_ms FROM main.delivery";
+/// The batches of all earlier forms.
+const UNPACKED_BATCHES: &str = "
     CREATE TEMP VIEW batch AS
         SELECT id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum, accepted_first_ms,
-               accepted_last_ms, timestamp_min, timestamp_max, hops, part_of FROM main.batch";
+               accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, NULL AS block FROM main.batch";
 
 impl Form {
     /// The form of `db`. A file of no known form is damaged. SQLite does not notice if damage has renamed a column.
@@ -55,7 +59,7 @@ impl Form {
         let found = found.query_map([], |row| Ok(without_comments(row.get_ref(0)?.as_str()?)))?;
         let found: Vec<String> = found.collect::<Result<_, _>>()?;
         let fits = |form: &Self| form.tables().iter().all(|(_, sql)| found.contains(sql));
-        let form = [Self::Present, Self::Late1, Self::Early1].into_iter().find(fits);
+        let form = [Self::Present, Self::Unpacked, Self::Late1, Self::Early1].into_iter().find(fits);
         form.ok_or_else(|| corrupt("the list of tables is damaged"))
     }
 
@@ -63,6 +67,7 @@ impl Form {
         without_comments(match self {
             Self::Early1 => include_str!("migration/079fea6.sql"),
             Self::Late1 => include_str!("migration/e86179f.sql"),
+            Self::Unpacked => include_str!("migration/4ca7728.sql"),
             Self::Present => include_str!("schema.sql"),
         })
     }
@@ -107,13 +112,15 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
         tx.execute_batch(&Form::Present.sql())?;
     }
     let form = Form::of(&tx)?;
-    if form != Form::Present {
-        upgrade(&tx, form)?;
+    match form {
+        Form::Early1 | Form::Late1 => upgrade_version_1(&tx, form)?,
+        Form::Unpacked => define_tables(&tx)?,
+        Form::Present => {}
     }
     tx.pragma_update(None, "application_id", APPLICATION_ID)?;
     tx.pragma_update(None, "user_version", VERSION)?;
     tx.commit()?;
-    if form != Form::Present || (1..VERSION).contains(&version) {
+    if form != Form::Present {
         // An earlier release leaves the file alone once the version is in the database itself. If the disk has no room
         // for that now, the next checkpoint writes it.
         drop(checkpoint(db, "TRUNCATE"));
@@ -126,7 +133,7 @@ pub(crate) fn migrate(db: &mut Connection) -> Result<(), rusqlite::Error> {
     Ok(())
 }
 
-fn upgrade(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
+fn upgrade_version_1(tx: &Connection, form: Form) -> Result<(), rusqlite::Error> {
     let records = records::convert(tx, form)?;
     if form == Form::Early1 {
         make_early_tables(tx, &["link", "owner"])?;
@@ -170,15 +177,19 @@ fn define_tables(tx: &Connection) -> Result<(), rusqlite::Error> {
 /// hide those of the file, which does not change.
 pub(crate) fn read_as_present(db: &Connection) -> Result<(), rusqlite::Error> {
     db.pragma_update(None, "temp_store", "MEMORY")?;
-    match Form::of(db)? {
-        Form::Present => Ok(()),
+    let form = Form::of(db)?;
+    if form != Form::Present {
+        db.execute_batch(UNPACKED_BATCHES)?;
+    }
+    match form {
+        Form::Present | Form::Unpacked => Ok(()),
         Form::Late1 => db.execute_batch(
             "CREATE TEMP VIEW link AS
              SELECT id, name, queue, confirmed_ms, declared, NULL AS patterns, NULL AS hold_ms, NULL AS inherited
              FROM main.link",
         ),
         Form::Early1 => {
-            db.execute_batch(EARLY_VIEWS)?;
+            db.execute_batch(EARLY_DELIVERIES)?;
             make_early_tables(db, &["link", "owner", "loss", "outage", "lost", "salvage"])?;
             fill_early_tables(db)
         }
@@ -197,7 +208,7 @@ fn fill_early_tables(db: &Connection) -> Result<(), rusqlite::Error> {
     [EARLY_LINKS, EARLY_QUEUES, EARLY_OWNER].into_iter().try_for_each(|sql| db.execute_batch(sql))
 }
 
-/// Copies the records of numbers from the damaged file `from`, if an earlier release wrote it. Returns whether they could
+/// Copies the records of numbers from the damaged file `from`, if it is of version 1. Returns whether they could
 /// be read, or `None` for any other file.
 pub(crate) fn copy_old_records(
     from: &Connection,

@@ -4,9 +4,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
-use forwarder::crc::crc32c;
 use forwarder::remote_write::{is_request, to_lines};
 use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, Wall};
 use rusqlite::config::DbConfig;
@@ -15,6 +13,7 @@ use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 use crate::spool::file::durable;
 use crate::spool::file::limits::PAGE_BYTES;
 use crate::spool::sqlite::optional_time;
+use crate::spool::tables::bodies::{Body, BodyReader};
 use crate::spool::tables::identities::IdentitySweep;
 use crate::spool::tables::tally::{self, Account};
 
@@ -23,7 +22,7 @@ pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
 /// The mark in the table `owner`.
 pub(crate) const MARK: [u8; 16] = 0xb7f0_4be1_6c1d_4f5e_9a31_d8c7_025f_e6a9_u128.to_be_bytes();
 /// The version that this release writes.
-pub(crate) const VERSION: i32 = 3;
+pub(crate) const VERSION: i32 = 4;
 
 /// A delivery that waits for its link.
 pub(crate) const WAITING: i64 = 0;
@@ -44,7 +43,7 @@ pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite
     db.pragma_update(None, "temp_store", "MEMORY")?;
     // Without this setting SQLite plans most statements again for each value that is bound to them.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-    db.set_prepared_statement_cache_capacity(96);
+    db.set_prepared_statement_cache_capacity(128);
     Ok(())
 }
 
@@ -96,74 +95,44 @@ pub(crate) const DELETE_UNNEEDED: &str = "
 pub(crate) const DELETE_BODIES: &str = "
     DELETE FROM body WHERE id BETWEEN ?1 AND ?2 AND NOT EXISTS (SELECT 1 FROM batch WHERE batch.id = body.id)";
 
-/// The deliveries of a link within a range of batches, oldest first, with the bodies.
+/// The deliveries of a link within a range of batches, oldest first. The first columns are those of [`BodyReader::of_row`].
 pub(crate) const LEASE: &str = "
-    SELECT batch.id, batch.identity, batch.seq, batch.lines, batch.encoding,
-           batch.checksum, batch.accepted_first_ms, batch.accepted_last_ms, batch.hops, body.bytes
-    FROM delivery JOIN batch ON batch.id = delivery.batch JOIN body ON body.id = delivery.batch
+    SELECT batch.id, batch.encoding, batch.checksum, batch.block, body.bytes,
+           batch.identity, batch.seq, batch.lines, batch.accepted_first_ms, batch.accepted_last_ms, batch.hops
+    FROM delivery JOIN batch ON batch.id = delivery.batch LEFT JOIN body ON body.id = delivery.batch
     WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
+        AND coalesce(body.id, batch.block) IS NOT NULL
     ORDER BY delivery.batch";
 
 /// Reads a row of [`LEASE`]. Returns the id, and the batch unless its bytes are damaged.
 pub(crate) fn read_batch(
     row: &Row<'_>,
     names: &mut Names,
+    bodies: &mut BodyReader,
     db: &Connection,
 ) -> Result<(i64, Option<Batch>), rusqlite::Error> {
     let id = row.get(0)?;
-    let identity = names.identity(db, row.get(1)?)?;
-    let body = row.get_ref(9)?.as_blob()?;
-    let Some((encoding, raw_bytes)) = check_body(body, row.get(4)?, row.get(5)?) else {
-        return Ok((id, None));
-    };
-    let hops = hops(row.get_ref(8)?.as_str_or_null()?);
-    let part = Part {
-        seq: row.get(2)?,
-        lines: row.get(3)?,
-        raw_bytes,
-        body: Bytes::copy_from_slice(body),
-        plain: None,
-    };
+    let identity = names.identity(db, row.get(5)?)?;
+    let Some(Body { bytes, encoding, raw_bytes }) = bodies.of_row(db, row)? else { return Ok((id, None)) };
+    let hops = hops(row.get_ref(10)?.as_str_or_null()?);
+    let part = Part { seq: row.get(6)?, lines: row.get(7)?, raw_bytes, body: bytes, plain: None };
     let label = Label { origin: identity.origin, epoch: identity.epoch, hops, lane: Lane::Fresh };
-    let accepted_ms = row.get(6)?..=row.get(7)?;
+    let accepted_ms = row.get(8)?..=row.get(9)?;
     Ok((id, Some(Batch { label: Some(label), encoding, parts: vec![part], accepted_ms })))
 }
 
-/// Whether the bytes of batch `id` are missing or damaged.
-pub(crate) fn is_damaged(db: &Connection, id: i64) -> Result<bool, rusqlite::Error> {
-    let sql = "SELECT bytes, encoding, checksum FROM batch JOIN body USING (id) WHERE id = ?1";
-    let check = |row: &Row<'_>| Ok(check_body(row.get_ref(0)?.as_blob()?, row.get(1)?, row.get(2)?));
-    Ok(db.prepare_cached(sql)?.query_row([id], check).optional()?.flatten().is_none())
-}
-
-/// Counts the lines in the bodies of `rows`, and corrects the column `lines`. No checksum covers it.
+/// Counts the lines in the bodies of `rows`, and corrects the column `lines`. No checksum covers it. Packed batches are left
+/// out, because a commit must not wait for their block.
 pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Result<(), rusqlite::Error> {
-    let sql =
-        "SELECT id, bytes, encoding, checksum FROM batch JOIN body USING (id) WHERE id BETWEEN ?1 AND ?2";
+    let sql = "SELECT id, encoding, checksum, block, bytes FROM batch JOIN body USING (id) WHERE id BETWEEN ?1 AND ?2";
     let count = |row: &Row<'_>| {
-        let body = row.get_ref(1)?.as_blob()?;
-        let text =
-            check_body(body, row.get(2)?, row.get(3)?).and_then(|(encoding, _)| decode(body, encoding));
-        Ok((row.get(0)?, text.map(|text| count_metrics(&text))))
+        let content = BodyReader::default().of_row(db, row)?.and_then(|body| body.content());
+        Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
     };
     let counted: Vec<(i64, Option<u32>)> =
         db.prepare_cached(sql)?.query_map([rows.start(), rows.end()], count)?.collect::<Result<_, _>>()?;
     let mut correct = db.prepare_cached("UPDATE batch SET lines = ?2 WHERE id = ?1 AND lines <> ?2")?;
     counted.into_iter().try_for_each(|(id, lines)| correct.execute(params![id, lines]).map(drop))
-}
-
-/// The encoding of `body` and the bytes of its lines; `None` if it is damaged. Both come from the body, because no
-/// checksum covers their columns.
-fn check_body(body: &[u8], encoding: i64, checksum: u32) -> Option<(Encoding, u32)> {
-    let encoding = encoding_of_row(encoding, body).filter(|_| crc32c(body) == checksum)?;
-    let raw_bytes = match encoding.frame(body) {
-        None => body.len() as u64,
-        Some(frame) => match zstd::zstd_safe::get_frame_content_size(frame).ok()? {
-            Some(stated) => stated,
-            None => decode(body, encoding)?.len() as u64,
-        },
-    };
-    Some((encoding, raw_bytes.try_into().ok()?))
 }
 
 /// The content of `body`; `None` if it cannot be decoded.

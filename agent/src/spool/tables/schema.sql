@@ -1,6 +1,6 @@
--- The tables of a spool's file, version 3. The rows of `batch` are narrow. The bytes of a batch are in
--- `body`, so that counting never reads them. A change needs a new version and a step in `migration.rs`. A new
--- table goes to the end.
+-- The tables of a spool's file, version 4. The rows of `batch` are narrow. The bytes of a batch are in
+-- `body` or in `segment`, so that counting never reads them. A change needs a new version and a step in
+-- `migration.rs`. A new table goes to the end.
 
 CREATE TABLE queue (
     id   INTEGER PRIMARY KEY,
@@ -23,15 +23,16 @@ CREATE TABLE batch (
     seq               INTEGER NOT NULL,
     lines             INTEGER NOT NULL,
     raw_bytes         INTEGER NOT NULL,
-    stored_bytes      INTEGER NOT NULL,
+    stored_bytes      INTEGER NOT NULL, -- of its body, or its share of its segment
     encoding          INTEGER NOT NULL, -- 0 plain, 1 zstd, 2 a piece of a request
-    checksum          INTEGER NOT NULL, -- CRC32C of the body as stored
+    checksum          INTEGER NOT NULL, -- CRC32C of the body as stored; 0 without a body
     accepted_first_ms INTEGER NOT NULL,
     accepted_last_ms  INTEGER NOT NULL,
     timestamp_min     INTEGER NOT NULL, -- seconds, bounds of the lines' own timestamps
     timestamp_max     INTEGER NOT NULL,
     hops              TEXT,             -- names of the nodes passed before this one
-    part_of           TEXT              -- the number it had before it was split or sent again
+    part_of           TEXT,             -- the number it had before it was split or sent again
+    block             INTEGER           -- the block that has its content, in place of a body
 ) STRICT;
 
 CREATE TABLE body (
@@ -174,3 +175,12 @@ CREATE TABLE forgotten (
     origin   TEXT PRIMARY KEY,
     until_ms INTEGER NOT NULL -- no batch of these epochs was accepted later
 ) STRICT, WITHOUT ROWID;
+
+-- The content of packed batches: see `block.rs`. A block is known by the id of its first batch. It is deleted with the
+-- last batch that names it.
+CREATE TABLE segment (
+    id       INTEGER PRIMARY KEY, -- 1024 * block, plus the number of earlier segments in the block
+    last     INTEGER NOT NULL,    -- its last batch
+    checksum INTEGER NOT NULL,    -- covers the earlier segments, too
+    bytes    BLOB    NOT NULL
+) STRICT;

@@ -11,7 +11,16 @@ use crate::spool::tables::migration::migrate;
 
 const EARLY: &str = include_str!("../tables/migration/079fea6.sql");
 const LATE: &str = include_str!("../tables/migration/e86179f.sql");
+const VERSION_2: &str = include_str!("../tables/migration/4ca7728.sql");
 const LINE: &[u8] = b"a 1 1\n";
+
+/// Makes an old file with so many batches, for each earlier list of tables.
+const OLD_FILES: [fn(i64) -> TempDir; 4] = [
+    |batches| old_file(EARLY, batches),
+    |batches| old_file(LATE, batches),
+    |batches| unpacked_file(2, batches),
+    |batches| unpacked_file(3, batches),
+];
 
 /// An old file with a backlog of `batches`, a set-aside batch and a dead letter. It has taken batch 1 of `web`.
 fn old_file(form: &str, batches: i64) -> TempDir {
@@ -108,13 +117,13 @@ fn an_old_file_opens_whole_and_has_the_tables_of_a_new_one() {
     let tables = |db: &Connection| texts(db, "SELECT concat(name, rootpage, sql) FROM sqlite_schema");
     let new = tempfile::tempdir().unwrap();
     let new = Spool::open(config(new.path()), Wall(0)).unwrap();
-    for (form, batches) in [(EARLY, 1_u16), (EARLY, 3000), (LATE, 1), (LATE, 3000)] {
-        let dir = old_file(form, batches.into());
+    for (old, batches) in OLD_FILES.into_iter().flat_map(|old| [(old, 1_u16), (old, 3000)]) {
+        let dir = old(batches.into());
         let spool = check_opens_whole(&dir, batches.into());
         assert_eq!(tables(&spool.db), tables(&new.db));
         assert_eq!(
             fs::read(dir.path().join("spool.db")).unwrap()[63],
-            3,
+            4,
             "an earlier release sees the version"
         );
         spool.db.execute_batch("VACUUM").unwrap();
@@ -122,10 +131,40 @@ fn an_old_file_opens_whole_and_has_the_tables_of_a_new_one() {
     }
 }
 
+/// A file of version 2 or 3 with the content of [`old_file`].
+fn unpacked_file(version: i32, batches: i64) -> TempDir {
+    let (present, dir) = (old_file(LATE, batches), tempfile::tempdir().unwrap());
+    migrate(&mut connect(&present)).unwrap();
+    let tables = VERSION_2.lines().skip(1).flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
+    let (db, id) = (connect(&dir), schema::APPLICATION_ID);
+    db.execute_batch(&format!(
+        "PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL;
+         PRAGMA user_version = {version}; PRAGMA application_id = {id}; {tables}
+         DELETE FROM owner; ATTACH '{}/spool.db' AS present",
+        present.path().display()
+    ))
+    .unwrap();
+    for table in texts(&db, "SELECT name FROM main.sqlite_schema WHERE type = 'table'") {
+        let columns =
+            texts(&db, &format!("SELECT name FROM pragma_table_info('{table}', 'main')")).join(", ");
+        db.execute(&format!("INSERT INTO main.{table} SELECT {columns} FROM present.{table}"), []).unwrap();
+    }
+    dir
+}
+
+#[test]
+fn the_backlog_of_each_version_is_packed() {
+    for dir in OLD_FILES.map(|old| old(3000)) {
+        Spool::open(config(dir.path()), Wall(0)).unwrap().pack_all();
+        assert_eq!(texts(&connect(&dir), "SELECT concat(id) FROM body"), ["1"], "only the set-aside batch");
+        check_opens_whole(&dir, 3000);
+    }
+}
+
 #[test]
 fn commands_read_an_old_file_and_leave_it_alone() {
-    for form in [EARLY, LATE] {
-        let dir = old_file(form, 5);
+    for old in OLD_FILES {
+        let dir = old(5);
         let before = fs::read(dir.path().join("spool.db")).unwrap();
         let read = Inspection::open(dir.path()).unwrap();
         assert_eq!(read.links().unwrap()[1].backlog.lines, 5);
@@ -153,8 +192,8 @@ fn commands_read_an_old_file_and_leave_it_alone() {
 
 #[test]
 fn a_migration_without_room_changes_nothing() {
-    for form in [EARLY, LATE] {
-        let dir = old_file(form, 5);
+    for old in OLD_FILES {
+        let dir = old(5);
         let before = fs::read(dir.path().join("spool.db")).unwrap();
         let mut db = connect(&dir);
         db.pragma_update(None, "max_page_count", 1).unwrap();
@@ -177,8 +216,8 @@ fn log_of_migration(dir: &TempDir) -> Vec<u8> {
 
 #[test]
 fn a_migration_survives_a_kill_after_any_page() {
-    for form in [EARLY, LATE] {
-        let dir = old_file(form, 5);
+    for old in OLD_FILES {
+        let dir = old(5);
         let (file, log) = (fs::read(dir.path().join("spool.db")).unwrap(), log_of_migration(&dir));
         assert!(log.len() > 3 * 4096);
         for written in (0..log.len()).step_by(4096).chain([log.len()]) {
@@ -192,8 +231,8 @@ fn a_migration_survives_a_kill_after_any_page() {
 
 #[test]
 fn a_migration_does_not_write_the_backlog() {
-    for form in [EARLY, LATE] {
-        let pages = log_of_migration(&old_file(form, 200_000)).len() / 4096;
+    for old in OLD_FILES {
+        let pages = log_of_migration(&old(200_000)).len() / 4096;
         assert!(pages < 50, "{pages}");
     }
 }
@@ -214,13 +253,18 @@ fn a_migration_frees_a_file_that_is_full_of_records() {
 
 #[test]
 fn a_damaged_old_file_is_salvaged() {
-    for form in [EARLY, LATE] {
+    for old in OLD_FILES {
         for table in ["seen", "tally", "delivery", "reject", "link", "identity"] {
-            let dir = old_file(form, 20);
+            let dir = old(20);
             let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
             let page: u64 = connect(&dir).query_row(sql, [table], |row| row.get(0)).unwrap();
+            let version = stored_version(dir.path()).unwrap();
             damage(&dir, (page - 1) * 4096);
             let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+            // From version 2 on, a start does not read every table.
+            if version > 1 && spool.records.salvages.is_empty() {
+                begin_to_replace(&mut spool);
+            }
             assert_eq!(spool.records.salvages.len(), 1, "{table}");
             finish_salvage(&mut spool);
             assert!(drain(&mut spool) >= 20, "{table}");
@@ -232,9 +276,9 @@ fn a_damaged_old_file_is_salvaged() {
 
 #[test]
 fn a_damaged_list_of_tables_loses_no_batch_before_or_after_the_migration() {
-    for (form, is_migrated) in [(EARLY, false), (EARLY, true), (LATE, false), (LATE, true)] {
+    for (old, is_migrated) in OLD_FILES.into_iter().flat_map(|old| [(old, false), (old, true)]) {
         for batches in [20_u16, 400] {
-            let dir = old_file(form, batches.into());
+            let dir = old(batches.into());
             if is_migrated {
                 migrate(&mut connect(&dir)).unwrap();
             }

@@ -54,6 +54,10 @@ enum Operation {
     Replace,
     /// Copies a few batches from a replaced file.
     Salvage,
+    /// Packs the batches that wait, also leased ones.
+    Pack,
+    /// Does the upkeep, which unpacks set-aside batches.
+    Tick,
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
@@ -71,6 +75,8 @@ fn operation() -> impl Strategy<Value = Operation> {
         2 => Just(Operation::Replay),
         1 => Just(Operation::Replace),
         2 => Just(Operation::Salvage),
+        4 => Just(Operation::Pack),
+        1 => Just(Operation::Tick),
     ]
 }
 
@@ -160,6 +166,8 @@ impl Model {
             Operation::Replay => self.replay(),
             Operation::Replace => self.replace(),
             Operation::Salvage => drop(self.spool().salvage(Wall(0)).unwrap()),
+            Operation::Pack => self.pack(),
+            Operation::Tick => self.spool().tick_packing().unwrap(),
         }
         self.compare();
     }
@@ -176,6 +184,11 @@ impl Model {
         self.lines.push(i64::from(lines));
         self.numbered += 1;
         self.accepted_lines += i64::from(lines);
+    }
+
+    fn pack(&mut self) {
+        self.spool().pack_all();
+        self.spool().forget_recent();
     }
 
     /// Leases batches and checks that they are the oldest that wait, in order and without a gap.
@@ -409,6 +422,8 @@ proptest! {
             .query_row("SELECT count(*) FROM batch WHERE id NOT IN (SELECT batch FROM delivery)", [], |row| row.get(0))
             .unwrap();
         prop_assert_eq!(unneeded, 0);
+        let unneeded = "SELECT 1 FROM segment WHERE NOT EXISTS (SELECT 1 FROM batch WHERE block = segment.id / 1024)";
+        prop_assert!(!spool.db.prepare(unneeded).unwrap().exists([]).unwrap());
         spool.transact(|_| Ok(())).unwrap();
         verify(model.dir.path());
     }

@@ -14,7 +14,7 @@ use crate::spool::tables::held::{self, COPY_OF, HeldBatch, HeldLines, MATCHED, R
 use crate::spool::tables::schema::{self, HELD, Names, OriginEpoch};
 use crate::spool::tables::seen::Record;
 use crate::spool::tables::tally::Account;
-use crate::spool::{Amount, DropReason, RawBatch};
+use crate::spool::{Amount, DropReason, RawBatch, Records};
 
 /// Held batches that one transaction deletes to make room.
 pub(in crate::spool) const DELETED_AT_ONCE: i64 = 1000;
@@ -63,7 +63,7 @@ impl SpoolTransaction<'_> {
         let row = self.links[link].row;
         // The batches in memory have their old numbers.
         self.written.recent = None;
-        if schema::is_damaged(self.tx, id)? {
+        if self.records.readers.other.of_batch(self.tx, id)?.is_none() {
             self.lose_held(row, id, now)?;
             return Ok(Replayed { lines: 0, is_in_place: false });
         }
@@ -100,7 +100,8 @@ impl SpoolTransaction<'_> {
         numbers: &mut ReplayNumbers,
         now: Wall,
     ) -> Result<u64, rusqlite::Error> {
-        let held = HeldLines::read(self.tx, &mut self.records.names, (self.links[link].row, id), pattern)?;
+        let Records { names, readers, .. } = &mut *self.records;
+        let held = HeldLines::read(self.tx, names, &mut readers.other, (self.links[link].row, id), pattern)?;
         let Some(HeldLines { number, hops, batch }) = held else { return Ok(0) };
         let batch = RawBatch { accepted_at: Period::at(now), ..batch };
         let sealed = CompressorPool::default().seal(batch, self.config.set_of(link));

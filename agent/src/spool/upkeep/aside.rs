@@ -147,7 +147,7 @@ impl Spool {
         }
         let mut read = self.db.prepare_cached(schema::LEASE)?;
         let read = read.query_row(params![*row, schema::ASIDE, id, id], |found| {
-            schema::read_batch(found, &mut self.records.names, &self.db)
+            schema::read_batch(found, &mut self.records.names, &mut self.records.readers.other, &self.db)
         });
         let Some(batch) = read?.1 else {
             self.in_memory.damaged.insert(id);

@@ -1,0 +1,168 @@
+//! A block has the content of many batches in the [series code](forwarder::series_code). Pure.
+//!
+//! A block needs no other one. It grows by segments, which share its table of series. So few batches wait unpacked, and a
+//! name is still said only once in many rounds. A segment can only be read after all earlier ones of its block.
+//!
+//! A segment begins with the number of its batches. For each batch follow its id less that of the block, and the length of its
+//! content. All these numbers have four bytes, in little-endian order. The rest are chunks of the series code.
+
+use forwarder::crc::crc32c;
+use forwarder::series_code::{Decoder, Encoder};
+
+/// The format allows no block more segments.
+pub(super) const SEGMENTS_MAX: i64 = 1024;
+/// It allows no larger table.
+const TABLE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// It allows no segment more content.
+const CONTENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// A part of a block, as it is stored.
+#[derive(Debug)]
+pub(super) struct Segment {
+    /// Its last batch.
+    pub(super) last: i64,
+    pub(super) checksum: u32,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// The batches of one segment, in the order of their ids.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Contents {
+    /// The id of each batch, and the length of its content.
+    batches: Vec<(i64, usize)>,
+    bytes: Vec<u8>,
+}
+
+impl Contents {
+    pub(super) fn push(&mut self, id: i64, content: &[u8]) {
+        self.batches.push((id, content.len()));
+        self.bytes.extend_from_slice(content);
+    }
+
+    /// The id and the content of each batch.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (i64, &[u8])> {
+        let mut rest = &self.bytes[..];
+        self.batches.iter().map_while(move |&(id, bytes)| Some((id, rest.split_off(..bytes)?)))
+    }
+}
+
+/// Reads the segments of one block, in their order.
+#[derive(Debug)]
+pub(super) struct BlockReader {
+    pub(super) block: i64,
+    /// How many segments it has read.
+    pub(super) segments: i64,
+    /// The last batch of these, and their checksum.
+    pub(super) last: i64,
+    checksum: u32,
+    decoder: Decoder,
+}
+
+impl BlockReader {
+    pub(super) fn new(block: i64) -> Self {
+        let mut decoder = Decoder::default();
+        decoder.grant(TABLE_BYTES_MAX);
+        Self { block, segments: 0, last: 0, checksum: crc32c(&block.to_le_bytes()), decoder }
+    }
+
+    pub(super) fn table_bytes(&self) -> usize {
+        self.decoder.table_bytes()
+    }
+
+    /// Reads the next segment. `None` if it is damaged. Then the reader cannot be used any more.
+    pub(super) fn read(&mut self, segment: &Segment) -> Option<Contents> {
+        if segment.checksum != self.checksum_with(&segment.bytes) {
+            return None;
+        }
+        let (mut rest, mut contents) = (&segment.bytes[..], Contents::default());
+        for _ in 0..take_number(&mut rest)? {
+            let id = self.block.checked_add(take_number(&mut rest)?.into())?;
+            contents.batches.push((id, take_number(&mut rest)?.try_into().ok()?));
+        }
+        while !rest.is_empty() {
+            self.decoder
+                .take(&mut rest, CONTENT_BYTES_MAX - contents.bytes.len(), &mut contents.bytes)
+                .ok()?;
+        }
+        (self.segments, self.last, self.checksum) =
+            (self.segments + 1, contents.batches.last()?.0, segment.checksum);
+        Some(contents)
+    }
+
+    /// The checksum of the next segment. It fits no other place, where the same bytes would decode to other metrics.
+    fn checksum_with(&self, bytes: &[u8]) -> u32 {
+        self.checksum.rotate_left(1) ^ crc32c(bytes)
+    }
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<u32> {
+    Some(u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?))
+}
+
+/// Writes the segments of one block, and reads each one back.
+#[derive(Debug)]
+pub(super) struct BlockWriter {
+    encoder: Encoder,
+    /// It has read all segments so far.
+    pub(super) reader: BlockReader,
+}
+
+impl BlockWriter {
+    /// `block` is the id of the first batch.
+    pub(super) fn new(block: i64) -> Self {
+        Self { encoder: Encoder::default(), reader: BlockReader::new(block) }
+    }
+
+    /// The memory of its two tables.
+    pub(super) fn table_bytes(&self) -> usize {
+        2 * self.encoder.table_bytes()
+    }
+
+    /// Makes the next segment. The tables grow by at most `more_bytes`. `None` if the segment would not give `contents`
+    /// back. Then the writer cannot be used any more.
+    pub(super) fn write(&mut self, contents: &Contents, more_bytes: usize) -> Option<Segment> {
+        let mut bytes = u32::try_from(contents.batches.len()).ok()?.to_le_bytes().to_vec();
+        for &(id, length) in &contents.batches {
+            bytes.extend(u32::try_from(id - self.reader.block).ok()?.to_le_bytes());
+            bytes.extend(u32::try_from(length).ok()?.to_le_bytes());
+        }
+        self.encoder.grant(TABLE_BYTES_MAX.min(self.encoder.table_bytes() + more_bytes / 2));
+        contents.iter().for_each(|(_, content)| self.encoder.put(content, &mut bytes));
+        self.encoder.flush(&mut bytes);
+        let (last, checksum) = (contents.batches.last()?.0, self.reader.checksum_with(&bytes));
+        let segment = Segment { last, checksum, bytes };
+        (self.reader.read(&segment)? == *contents).then_some(segment)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn contents(id: i64, lines: &str) -> Contents {
+        let mut contents = Contents::default();
+        contents.push(id, lines.as_bytes());
+        contents
+    }
+
+    /// Its values are differences to those of the missing one.
+    #[test]
+    fn a_segment_is_not_read_without_an_earlier_one() {
+        let mut writer = BlockWriter::new(7);
+        let [first, _, third] = [(7, "a 1 1\n"), (8, "a 5 2\n"), (9, "a 6 3\n")]
+            .map(|(id, lines)| writer.write(&contents(id, lines), 1000).unwrap());
+        let mut reader = BlockReader::new(7);
+        assert_eq!(reader.read(&first), Some(contents(7, "a 1 1\n")));
+        assert_eq!(reader.read(&third), None);
+        assert_eq!(BlockReader::new(6).read(&first), None);
+    }
+
+    #[test]
+    fn the_tables_stay_within_their_memory() {
+        let lines: String = (0..1000).map(|host| format!("host{host}.load 1 1\n")).collect();
+        let mut writer = BlockWriter::new(1);
+        writer.write(&contents(1, &lines), 10_000).unwrap();
+        writer.write(&contents(2, &lines), 0).unwrap();
+        assert!((9000..=10_000).contains(&writer.table_bytes()));
+    }
+}

@@ -1,0 +1,222 @@
+//! Reads the body of a batch wherever it is. A packed batch gets a new body with the same content. The next hop still knows
+//! it for a duplicate, because it compares the content (I23).
+
+use std::collections::{HashMap, VecDeque};
+
+use bytes::Bytes;
+use forwarder::crc::crc32c;
+use forwarder::{Encoding, Lane};
+use rusqlite::{Connection, OptionalExtension, Row};
+
+use crate::spool::block::BlockReader;
+use crate::spool::seal::CompressorPool;
+use crate::spool::tables::{schema, segments};
+
+/// A reader keeps this many bytes of the bodies that it has passed. A link that gives back its latest leases then needs no
+/// second pass through their block.
+const PASSED_BYTES_MAX: usize = 512 * 1024;
+/// One call of [`BodyReader::approach`] decodes this many segments. Each takes a few milliseconds.
+const SEGMENTS_OF_A_SLICE: usize = 2;
+/// A block that nobody has read or extended for this many ticks gives up its memory.
+pub(crate) const IDLE_TICKS_MAX: u32 = 60;
+
+/// The intact body of a batch.
+pub(crate) struct Body {
+    pub(crate) bytes: Bytes,
+    pub(crate) encoding: Encoding,
+    /// The length of its content.
+    pub(crate) raw_bytes: u32,
+}
+
+impl Body {
+    /// `None` if the body is damaged. Its encoding and length come from the bytes, because no checksum covers their columns.
+    fn of(bytes: Bytes, encoding: i64) -> Option<Self> {
+        let encoding = schema::encoding_of_row(encoding, &bytes)?;
+        let raw_bytes = match encoding.frame(&bytes) {
+            None => bytes.len() as u64,
+            Some(frame) => match zstd::zstd_safe::get_frame_content_size(frame).ok()? {
+                Some(stated) => stated,
+                None => schema::decode(&bytes, encoding)?.len() as u64,
+            },
+        };
+        Some(Self { bytes, encoding, raw_bytes: raw_bytes.try_into().ok()? })
+    }
+
+    /// Its content; `None` if that cannot be decoded.
+    pub(crate) fn content(&self) -> Option<Vec<u8>> {
+        schema::decode(&self.bytes, self.encoding)
+    }
+}
+
+/// The readers of a spool. Each lane has its own, because the links are at different places of a backlog.
+#[derive(Default)]
+pub(crate) struct BodyReaders {
+    /// By the row of the link.
+    lanes: HashMap<(i64, Lane), BodyReader>,
+    /// For set-aside batches, replays and upkeep.
+    pub(crate) other: BodyReader,
+}
+
+impl BodyReaders {
+    pub(crate) fn of_lane(&mut self, link: i64, lane: Lane) -> &mut BodyReader {
+        self.lanes.entry((link, lane)).or_default()
+    }
+
+    /// The memory of their tables of series.
+    pub(crate) fn table_bytes(&self) -> usize {
+        let open = self.lanes.values().chain([&self.other]).flat_map(|reader| &reader.open);
+        open.map(|open| open.reader.table_bytes()).sum()
+    }
+
+    /// Closes the blocks that nobody reads any more. Call it about once a second.
+    pub(crate) fn tick(&mut self) {
+        for reader in self.lanes.values_mut().chain([&mut self.other]) {
+            reader.open.iter_mut().for_each(|open| open.idle_ticks += 1);
+            reader.open.retain(|open| open.idle_ticks < IDLE_TICKS_MAX);
+        }
+    }
+}
+
+/// Reads bodies. If the ids ascend, it decodes each block once.
+#[derive(Default)]
+pub(crate) struct BodyReader {
+    /// The batches of several blocks interleave if they are for different sets of links.
+    open: Vec<OpenBlock>,
+    compressors: CompressorPool,
+}
+
+/// A block that is read up to some segment.
+struct OpenBlock {
+    reader: BlockReader,
+    /// The last batch that the block had when it was opened.
+    end: i64,
+    /// Whether the next segment is damaged or missing.
+    is_damaged: bool,
+    /// The latest batches that were decoded, in the order of their ids.
+    bodies: VecDeque<(i64, Bytes)>,
+    /// Batches before this one are not in `bodies` any more.
+    kept_from: i64,
+    idle_ticks: u32,
+}
+
+impl BodyReader {
+    /// Reads the body for a row that begins with `id`, `encoding`, `checksum`, `block` and `body.bytes`. `None` if it is
+    /// missing or damaged.
+    pub(crate) fn of_row(&mut self, db: &Connection, row: &Row<'_>) -> Result<Option<Body>, rusqlite::Error> {
+        let own = row.get_ref(4)?.as_blob_or_null()?;
+        if let Some(own) = own
+            && crc32c(own) != row.get::<_, u32>(2)?
+        {
+            return Ok(None);
+        }
+        let (bytes, encoding) = (self.unchecked(db, row.get(0)?, row.get(3)?, own)?, row.get(1)?);
+        Ok(bytes.and_then(|bytes| Body::of(bytes, encoding)))
+    }
+
+    /// Reads the body of batch `id`. `None` if it is missing or damaged.
+    pub(crate) fn of_batch(&mut self, db: &Connection, id: i64) -> Result<Option<Body>, rusqlite::Error> {
+        let sql =
+            "SELECT id, encoding, checksum, block, bytes FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
+        Ok(db.prepare_cached(sql)?.query_row([id], |row| self.of_row(db, row)).optional()?.flatten())
+    }
+
+    /// The `own` body of batch `id` as it is, or else the one from its `block`. `None` if that is damaged.
+    pub(crate) fn unchecked(
+        &mut self,
+        db: &Connection,
+        id: i64,
+        block: Option<i64>,
+        own: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, rusqlite::Error> {
+        let (None, Some(block)) = (own, block) else { return Ok(own.map(Bytes::copy_from_slice)) };
+        let OpenBlock { bodies, .. } = self.decode(db, block, id, usize::MAX)?;
+        Ok(bodies.binary_search_by_key(&id, |(id, _)| *id).ok().map(|place| bodies[place].1.clone()))
+    }
+
+    /// Decodes a slice of `block` on the way to batch `id`. Returns whether the batch can be read at once now.
+    pub(crate) fn approach(&mut self, db: &Connection, block: i64, id: i64) -> Result<bool, rusqlite::Error> {
+        Ok(!self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?.is_before(id))
+    }
+
+    /// Decodes `block` up to the segment of batch `id`, but at most `segments_max` segments.
+    fn decode(
+        &mut self,
+        db: &Connection,
+        block: i64,
+        id: i64,
+        segments_max: usize,
+    ) -> Result<&OpenBlock, rusqlite::Error> {
+        let place = self.open_for(db, block, id)?;
+        let passed_bytes_max = PASSED_BYTES_MAX / self.open.len();
+        let open = &mut self.open[place];
+        open.idle_ticks = 0;
+        for _ in 0..segments_max {
+            if !open.is_before(id) {
+                break;
+            }
+            open.forget_beyond(passed_bytes_max);
+            open.read_segment(db, id, &self.compressors)?;
+        }
+        Ok(open)
+    }
+
+    /// The place of an open `block` that has not forgotten batch `id`.
+    fn open_for(&mut self, db: &Connection, block: i64, id: i64) -> Result<usize, rusqlite::Error> {
+        if let Some(place) = self.open.iter().position(|it| it.reader.block == block && it.kept_from <= id) {
+            return Ok(place);
+        }
+        let overlaps = |it: &OpenBlock| (it.reader.block..=it.end.max(it.reader.last)).contains(&id);
+        self.open.retain(|it| it.reader.block != block && overlaps(it));
+        self.open.push(OpenBlock {
+            reader: BlockReader::new(block),
+            end: segments::last_batch(db, block)?.unwrap_or(0),
+            is_damaged: false,
+            bodies: VecDeque::new(),
+            kept_from: 0,
+            idle_ticks: 0,
+        });
+        Ok(self.open.len() - 1)
+    }
+}
+
+impl OpenBlock {
+    /// Whether a further segment may have batch `id`.
+    fn is_before(&self, id: i64) -> bool {
+        self.reader.last < id && !self.is_damaged
+    }
+
+    /// Reads the next segment. Makes bodies of its batches, unless all of them are before `wanted`.
+    fn read_segment(
+        &mut self,
+        db: &Connection,
+        wanted: i64,
+        compressors: &CompressorPool,
+    ) -> Result<(), rusqlite::Error> {
+        let segment = segments::read(db, self.reader.block, self.reader.segments)?;
+        match segment.and_then(|segment| self.reader.read(&segment)) {
+            None => self.is_damaged = true,
+            Some(_) if self.reader.last < wanted => {
+                self.bodies.clear();
+                self.kept_from = self.reader.last + 1;
+            }
+            Some(contents) => {
+                // zstd fails only if memory runs out.
+                let body = |content| {
+                    compressors.compress(content).map_or_else(|_| Bytes::copy_from_slice(content), |it| it.1)
+                };
+                self.bodies.extend(contents.iter().map(|(id, content)| (id, body(content))));
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets the oldest bodies until the others take at most `bytes_max`.
+    fn forget_beyond(&mut self, bytes_max: usize) {
+        let mut bytes: usize = self.bodies.iter().map(|(_, body)| body.len()).sum();
+        while bytes > bytes_max
+            && let Some((id, body)) = self.bodies.pop_front()
+        {
+            (bytes, self.kept_from) = (bytes - body.len(), id + 1);
+        }
+    }
+}

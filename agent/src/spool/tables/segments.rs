@@ -1,0 +1,85 @@
+//! The rows of the table `segment`. Those of one block have successive ids.
+
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::spool::block::{SEGMENTS_MAX, Segment};
+
+/// The first and the last id that the segments of a block can have.
+fn ids(block: i64) -> [i64; 2] {
+    let first = block.saturating_mul(SEGMENTS_MAX);
+    [first, first.saturating_add(SEGMENTS_MAX - 1)]
+}
+
+/// Adds the segment with this `number` to a block. The first one has the number 0.
+pub(in crate::spool) fn insert(
+    tx: &Connection,
+    block: i64,
+    number: i64,
+    segment: &Segment,
+) -> Result<(), rusqlite::Error> {
+    let Segment { last, checksum, bytes } = segment;
+    let sql = "INSERT INTO segment (id, last, checksum, bytes) VALUES (?1, ?2, ?3, ?4)";
+    tx.prepare_cached(sql)?.execute(params![ids(block)[0] + number, last, checksum, bytes]).map(drop)
+}
+
+/// The segment with this `number` of a block, if there is one.
+pub(in crate::spool) fn read(
+    db: &Connection,
+    block: i64,
+    number: i64,
+) -> Result<Option<Segment>, rusqlite::Error> {
+    let mut read = db.prepare_cached("SELECT last, checksum, bytes FROM segment WHERE id = ?1")?;
+    let segment = read.query_row([ids(block)[0].saturating_add(number)], |row| {
+        Ok(Segment { last: row.get(0)?, checksum: row.get(1)?, bytes: row.get(2)? })
+    });
+    segment.optional()
+}
+
+/// The last batch that a block was given. `None` if there is no such block.
+pub(crate) fn last_batch(db: &Connection, block: i64) -> Result<Option<i64>, rusqlite::Error> {
+    let sql = "SELECT last FROM segment WHERE id BETWEEN ?1 AND ?2 ORDER BY id DESC LIMIT 1";
+    db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0)).optional()
+}
+
+/// The newest block; 0 if there is none.
+pub(crate) fn last_block(db: &Connection) -> Result<i64, rusqlite::Error> {
+    db.query_row("SELECT coalesce(max(id), 0) / ?1 FROM segment", [SEGMENTS_MAX], |row| row.get(0))
+}
+
+/// The first block after `after`.
+pub(crate) fn next_block(db: &Connection, after: i64) -> Result<Option<i64>, rusqlite::Error> {
+    let sql = "SELECT min(id) / ?2 FROM segment WHERE id > ?1";
+    db.prepare_cached(sql)?.query_row([ids(after)[1], SEGMENTS_MAX], |row| row.get(0))
+}
+
+/// The size of a block in bytes.
+pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error> {
+    let sql = "SELECT coalesce(sum(length(bytes)), 0) FROM segment WHERE id BETWEEN ?1 AND ?2";
+    db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0))
+}
+
+/// The blocks of the batches between two rows.
+pub(crate) fn blocks_of(db: &Connection, first: i64, last: i64) -> Result<Vec<i64>, rusqlite::Error> {
+    let sql = "SELECT block FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";
+    db.prepare_cached(sql)?.query_map([first, last], |row| row.get(0))?.collect()
+}
+
+/// Deletes a block if no batch names it.
+pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<(), rusqlite::Error> {
+    let Some(last) = last_batch(tx, block)? else { return Ok(()) };
+    // The oldest batches leave first, so the search begins with the newest one.
+    let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
+    if !tx.prepare_cached(sql)?.exists([block, last])? {
+        tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(ids(block))?;
+    }
+    Ok(())
+}
+
+/// Copies a block from a corrupt file up to the first segment that cannot be read, unless `tx` has it already.
+pub(crate) fn copy(from: &Connection, tx: &Connection, block: i64) -> Result<(), rusqlite::Error> {
+    if last_batch(tx, block)?.is_some() {
+        return Ok(());
+    }
+    let readable = (0..SEGMENTS_MAX).map_while(|number| read(from, block, number).ok()?);
+    (0..).zip(readable).try_for_each(|(number, segment)| insert(tx, block, number, &segment))
+}

@@ -1,0 +1,356 @@
+//! Batches that have waited a while are packed into blocks.
+
+use std::fs;
+use std::ops::Range;
+
+use super::change::{change, take_ready, verify};
+use super::faults::{noise, two_links};
+use super::hold::{deliver, holding};
+use super::*;
+
+/// The batches in which all series come once.
+const ROUND: usize = 40;
+const LINES: usize = 50;
+
+/// The report of one host, whose counters grow.
+fn batch(number: usize) -> String {
+    let (host, round) = (number % ROUND, number / ROUND);
+    let line = |series: usize| {
+        let value = (host + 1) * (series + 1) * 1_000_003 + round * round * series % 977;
+        format!(
+            "servers.web{host:03}_example_net.interface-{series}.octets {value} {}\n",
+            1_700_000_000 + 10 * round
+        )
+    };
+    (0..LINES).map(line).collect()
+}
+
+fn text(numbers: impl Iterator<Item = usize>) -> String {
+    numbers.map(batch).collect()
+}
+
+fn append_all(spool: &mut Spool, batches: impl Iterator<Item = (RawBatch, usize)>) {
+    let compressors = seal::CompressorPool::default();
+    let mut sealed = batches.map(|(batch, link_set)| compressors.seal(batch, link_set));
+    spool.transact(|transaction| sealed.try_for_each(|sealed| transaction.append(&sealed))).unwrap();
+    spool.forget_recent();
+}
+
+/// Appends batches for each set of links in turn.
+fn add(spool: &mut Spool, numbers: Range<usize>) {
+    let sets = spool.config.link_sets.len();
+    append_all(spool, numbers.map(|number| (raw(&batch(number)), number % sets)));
+}
+
+/// A spool whose blocks have a segment for each round.
+fn packed(config: SpoolConfig, rounds: usize) -> Spool {
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    for round in 0..rounds {
+        add(&mut spool, round * ROUND..(round + 1) * ROUND);
+        spool.pack_all();
+    }
+    spool
+}
+
+/// Does what the spool's thread does in so many seconds.
+fn pass(spool: &mut Spool, seconds: usize) {
+    for _ in 0..seconds {
+        spool.tick(at(0), || false).unwrap();
+        while spool.work_a_slice(Wall(0)).unwrap() {}
+    }
+}
+
+fn count(spool: &Spool, rows: &str) -> usize {
+    spool.db.query_row(&format!("SELECT count(*) FROM {rows}"), [], |row| row.get(0)).unwrap()
+}
+
+fn blocks(spool: &Spool) -> usize {
+    count(spool, "segment WHERE id % 1024 = 0")
+}
+
+fn lines(amount: Amount) -> usize {
+    amount.lines.try_into().unwrap()
+}
+
+#[test]
+fn an_outage_of_ten_minutes_takes_few_bytes_a_metric() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let file_bytes = |spool: &Spool| schema::page_counts(&spool.db).unwrap().0 * PAGE_BYTES;
+    let empty = file_bytes(&spool);
+    for second in 0..600 {
+        add(&mut spool, 4 * second..4 * (second + 1));
+        pass(&mut spool, 1);
+    }
+    let (grown, report) = (file_bytes(&spool) - empty, spool.report().unwrap());
+    assert!(grown < 5 * 2400 * LINES as u64, "{grown} bytes");
+    assert!(report.links[0].backlog.bytes < report.accepted.bytes / 3, "{report:?}");
+    assert_eq!(blocks(&spool), 1);
+    verify(dir.path());
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2400));
+    assert_eq!((count(&spool, "segment"), spool.report().unwrap().links[0].backlog), (0, Amount::default()));
+}
+
+#[test]
+fn young_few_and_delivered_batches_keep_their_bodies() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
+    add(&mut spool, 0..200);
+    pass(&mut spool, 10);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    add(&mut spool, 200..220);
+    pass(&mut spool, 100);
+    assert_eq!(count(&spool, "body"), 220);
+    add(&mut spool, 220..300);
+    pass(&mut spool, 11);
+    assert_eq!(count(&spool, "body"), 200);
+}
+
+#[test]
+fn nothing_is_packed_while_the_spool_is_busy() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    add(&mut spool, 0..200);
+    for _ in 0..20 {
+        append_all(&mut spool, [(RawBatch { lines: 1_000_000, ..raw("a 1 1\n") }, 0)].into_iter());
+        pass(&mut spool, 1);
+    }
+    assert_eq!(blocks(&spool), 0);
+    pass(&mut spool, 1);
+    assert_eq!(blocks(&spool), 1);
+}
+
+#[test]
+fn a_packed_batch_is_sent_as_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let piece =
+        b"\0\0\x0a\x1f\x0a\x0d\x0a\x08__name__\x12\x01a\x12\x0e\x09\0\0\0\0\0\0\xf0\x3f\x10\x80\x80\x80\x01";
+    let contents = [&b"a -0 1\nb +1 007\nc 1e3 1.50\n"[..], piece, b"d 12345678901234567890 -1\n", piece];
+    append_all(
+        &mut spool,
+        contents.into_iter().map(|it| (RawBatch::of_content(it.to_vec(), Period::at(Wall(5))), 0)),
+    );
+    let lease = |spool: &mut Spool| {
+        let leased = spool.lease(0, Lane::Backlog, usize::MAX).unwrap();
+        spool.take_back(0, &leased[..]);
+        leased.into_iter().next().unwrap().batch
+    };
+    let mut bodies = tables::bodies::BodyReader::default();
+    let mut all = |spool: &Spool| {
+        Vec::from_iter((1..=4).map(|id| bodies.of_batch(&spool.db, id).unwrap().unwrap().bytes))
+    };
+    let before = (lease(&mut spool), all(&spool));
+    spool.pack_all();
+    assert_eq!(count(&spool, "body"), 0);
+    assert_eq!((lease(&mut spool), all(&spool)), before);
+}
+
+/// The first segments are taken away once they are read. `archive` is in both sets of links, so it reads two blocks in turn.
+#[test]
+fn a_drain_decodes_each_block_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(two_links(dir.path()), 5);
+    assert_eq!(blocks(&spool), 2);
+    for link in 0..2 {
+        let leased = spool.lease(link, Lane::Backlog, 200_000).unwrap();
+        spool.take_back(link, &leased);
+    }
+    spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
+    assert!(deliver(&mut spool, 1, Lane::Backlog, 0) == text(0..5 * ROUND));
+    assert_eq!(count(&spool, "segment"), 4, "the block that only this link needed is gone");
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text((0..5 * ROUND).step_by(2)));
+    assert_eq!(count(&spool, "segment"), 0);
+}
+
+#[test]
+fn after_a_start_the_place_in_a_block_is_found_in_slices() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 10);
+    spool.transact(|transaction| transaction.settle(0, 1..=390, &Verdict::Delivered)).unwrap();
+    drop(spool);
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    let reads = (1..).find(|_| {
+        spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
+        take_ready(&spool) == [391]
+    });
+    assert_eq!(reads, Some(5));
+}
+
+#[test]
+fn a_block_ends_when_it_is_delivered_old_or_idle() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 1);
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    for (number, (accepted_ms, seconds, expected)) in
+        [(0, 0, 1), (599_000, 0, 1), (601_000, 0, 2), (601_000, 60, 3)].into_iter().enumerate()
+    {
+        pass(&mut spool, seconds);
+        let batch = RawBatch { accepted_at: Period::at(Wall(accepted_ms)), ..raw(&batch(number)) };
+        append_all(&mut spool, [(batch, 0)].into_iter());
+        spool.pack_all();
+        assert_eq!(blocks(&spool), expected);
+    }
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..4));
+}
+
+#[test]
+fn a_reload_begins_a_new_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 2);
+    spool.reconfigure(config(dir.path()), &["eu".to_owned()]).unwrap();
+    add(&mut spool, 2 * ROUND..5 * ROUND);
+    pass(&mut spool, 11);
+    assert_eq!((blocks(&spool), count(&spool, "body")), (2, 0));
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..5 * ROUND));
+}
+
+/// A dropped batch frees no page before its whole block is dropped.
+#[test]
+fn drop_oldest_keeps_a_packed_spool_full_and_within_its_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let small =
+        SpoolConfig { max_size_bytes: Some(2 << 20), when_full: WhenFull::DropOldest, ..config(dir.path()) };
+    let mut spool = Spool::open(small, Wall(0)).unwrap();
+    let compressors = seal::CompressorPool::default();
+    for number in 0..1000 {
+        let sealed = compressors.seal(raw(&noise(number)), 0);
+        let excess = spool.bytes_to_drop([&sealed].into_iter());
+        spool.transact(|it| it.drop_excess(excess, Wall(0)).and_then(|()| it.append(&sealed))).unwrap();
+        pass(&mut spool, 1);
+        let (used, limits) = (spool.usage().unwrap().pages_bytes, spool.disk.limits);
+        assert!(used + limits.log_bytes() < limits.max_size_bytes, "{used}");
+        let has_dropped = spool.report().unwrap().links[0].dropped_lines() > 0;
+        assert!(!has_dropped || used > limits.close_at_bytes / 10 * 8, "{used}");
+    }
+    assert!(blocks(&spool) > 5 && spool.report().unwrap().links[0].dropped_lines() > 0);
+    verify(dir.path());
+}
+
+#[test]
+fn a_few_set_aside_batches_do_not_keep_their_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 5);
+    spool
+        .transact(|transaction| transaction.settle(0, 70..=71, &Verdict::SetAside("no".to_owned())))
+        .unwrap();
+    pass(&mut spool, 3);
+    assert_eq!(count(&spool, "body"), 0, "the block is smaller than the bodies of its batches");
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    pass(&mut spool, 3);
+    assert_eq!((count(&spool, "body"), count(&spool, "segment")), (2, 0));
+    verify(dir.path());
+    change(&mut spool, change::all_of("eu", ChangeAction::Retry));
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), text(69..71));
+}
+
+#[test]
+fn without_room_nothing_is_packed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    add(&mut spool, 0..ROUND);
+    spool.give_up_reserve();
+    spool.pack_all();
+    assert_eq!(blocks(&spool), 0);
+    pass(&mut spool, 1);
+    assert_eq!(blocks(&spool), 1);
+}
+
+#[test]
+fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 1);
+    add(&mut spool, ROUND..2 * ROUND);
+    let fails = "CREATE TEMP TRIGGER fails BEFORE INSERT ON segment BEGIN SELECT raise(ABORT, 'no'); END";
+    spool.db.execute(fails, []).unwrap();
+    let mut slices = (0..100).map(|_| spool.tick(at(0), || false).and_then(|()| spool.work_a_slice(Wall(0))));
+    assert!(slices.any(|slice| slice.is_err()));
+    spool.db.execute("DROP TRIGGER fails", []).unwrap();
+    add(&mut spool, 2 * ROUND..3 * ROUND);
+    spool.pack_all();
+    assert_eq!((blocks(&spool), count(&spool, "body")), (2, ROUND));
+    verify(dir.path());
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..3 * ROUND));
+}
+
+#[test]
+fn packing_survives_a_kill_after_any_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 1);
+    add(&mut spool, ROUND..2 * ROUND);
+    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    spool.pack_all();
+    let [file, log] = ["spool.db", "spool.db-wal"].map(|name| fs::read(dir.path().join(name)).unwrap());
+    for written in (0..log.len()).step_by(4096).chain([log.len()]) {
+        let killed = tempfile::tempdir().unwrap();
+        fs::write(killed.path().join("spool.db"), &file).unwrap();
+        fs::write(killed.path().join("spool.db-wal"), &log[..written]).unwrap();
+        let mut spool = Spool::open(config(killed.path()), Wall(0)).unwrap();
+        assert_eq!(count(&spool, "body"), if written == log.len() { 0 } else { ROUND });
+        verify(killed.path());
+        assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2 * ROUND));
+    }
+}
+
+#[test]
+fn a_damaged_segment_is_a_loss_of_the_rest_of_its_block() {
+    for damage in ["UPDATE segment SET bytes = x'00112233'", "DELETE FROM segment"] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = packed(config(dir.path()), 4);
+        spool.db.execute(&format!("{damage} WHERE id % 1024 = 2"), []).unwrap();
+        assert_eq!(Inspection::open_own(dir.path()).unwrap().verify().unwrap().len(), 2 * ROUND);
+        assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2 * ROUND));
+        pass(&mut spool, 1);
+        let link = &spool.report().unwrap().links[0];
+        let fates = [link.dropped(DropReason::Corrupt), link.backlog, link.aside].map(lines);
+        assert_eq!((fates, blocks(&spool)), ([2 * ROUND * LINES, 0, 0], 0));
+    }
+}
+
+#[test]
+fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed() {
+    let base = tempfile::tempdir().unwrap();
+    drop(packed(config(base.path()), 4));
+    let file = fs::read(base.path().join("spool.db")).unwrap();
+    let healthy = Connection::open(base.path().join("spool.db")).unwrap();
+    let all = text(0..4 * ROUND);
+    let all: BTreeSet<&str> = all.lines().collect();
+    for page in 1..=file.len() / 4096 {
+        let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
+        damaged[(page - 1) * 4096..][..4096].fill(0xa5);
+        fs::write(dir.path().join("spool.db"), damaged).unwrap();
+        let mut spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
+        if spool.records.salvages.is_empty() {
+            begin_to_replace(&mut spool);
+        }
+        finish_salvage(&mut spool);
+        verify(dir.path());
+        assert_eq!(count(&spool, "body"), 0, "a salvage keeps batches packed");
+        let got = deliver(&mut spool, 0, Lane::Backlog, 0);
+        assert!(got.lines().all(|line| all.contains(line)), "page {page}");
+        let listed: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
+        assert_eq!(usize::try_from(listed), Ok(all.len() - got.lines().count()), "page {page}");
+        let sql = "SELECT 1 FROM dbstat WHERE pageno = ?1 AND name IN ('batch', 'segment') AND pagetype <> 'internal'";
+        assert!(listed == 0 || healthy.prepare(sql).unwrap().exists([page]).unwrap(), "page {page}");
+        assert_eq!(count(&spool, "segment"), 0, "page {page}");
+    }
+}
+
+#[test]
+fn an_export_goes_on_while_batches_are_packed_and_delivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 1);
+    add(&mut spool, ROUND..3 * ROUND);
+    let (filter, mut exported) = (BatchFilter { waiting: true, ..BatchFilter::default() }, Vec::new());
+    let show = |batch: StoredBatch| {
+        exported.extend(batch.lines.unwrap());
+        match batch.number.seq {
+            50 => spool.pack_all(),
+            100 => drop(deliver(&mut spool, 0, Lane::Backlog, 0)),
+            _ => {}
+        }
+        Ok(())
+    };
+    Inspection::open_own(dir.path()).unwrap().batches(&filter, show).unwrap();
+    assert!(exported == text(0..100).as_bytes());
+}

@@ -1,0 +1,304 @@
+//! Packs the batches that have waited a while into [blocks](crate::spool::block).
+//!
+//! The batches of a block wait for the same links. So they leave together, and a link decodes no batches of others. One
+//! transaction swaps the bodies of some batches for one segment. It takes a few milliseconds, and takes turns with commands.
+//! Packing only saves room. After a start, a reload or an error, some batches keep their bodies, and new blocks begin.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use forwarder::Wall;
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::spool::block::{BlockWriter, Contents, SEGMENTS_MAX};
+use crate::spool::tables::bodies::{BodyReaders, IDLE_TICKS_MAX};
+use crate::spool::tables::segments;
+use crate::spool::{Spool, SpoolError};
+
+const MIB: u64 = 1024 * 1024;
+/// A batch is packed after it has waited for this many ticks.
+const WAITS_TICKS: usize = 10;
+/// The work for a batch is that for its content, and for this many bytes more. Their sum is its cost.
+const BATCH_COST: u64 = 1024;
+/// The least cost of a segment. A smaller one would leave much of its page empty.
+const SEGMENT_COST_MIN: u64 = MIB / 4;
+/// A segment ends at this cost, so that commits wait only a few milliseconds for it.
+const SEGMENT_COST_MAX: u64 = MIB;
+/// The cost that is packed after one tick at most: about 200,000 metrics.
+const TICK_COST_MAX: u64 = 16 * MIB;
+/// Nothing is packed after a tick in which more metrics have come or left. The spool's thread is needed for these.
+const BUSY_LINES: i64 = 500_000;
+/// A block ends at this cost. That is seven rounds of 200,000 series.
+const BLOCK_COST_MAX: u64 = 128 * MIB;
+/// A block ends at this size, or at the share of `max_size` below. Its room is free only after its last batch.
+const BLOCK_BYTES_MAX: u64 = 8 * MIB;
+const BLOCKS_OF_A_SPOOL_MIN: u64 = 128;
+/// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
+/// The memory for the tables of series of all open blocks. Packing gets the part that readers leave.
+const TABLES_BYTES_MAX: usize = 40 * 1024 * 1024;
+
+/// The next batches between two rows, with their cost. Those without a block have the rows of the links for which they wait.
+const SCAN: &str = "
+    SELECT id, raw_bytes, iif(block IS NULL, (
+        SELECT group_concat(link.id) FROM link CROSS JOIN delivery
+        WHERE delivery.link = link.id AND delivery.state = 0 AND delivery.batch = batch.id), NULL)
+    FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
+/// A batch that still waits for a link. The first columns are those of `BodyReader::of_row`.
+const WAITING: &str = "
+    SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM batch JOIN body USING (id)
+    WHERE id = ?1 AND EXISTS (SELECT 1 FROM link CROSS JOIN delivery
+        WHERE delivery.link = link.id AND delivery.state = 0 AND delivery.batch = ?1)";
+/// The batches of a block up to its last one, with the length of their content, and whether they are set aside.
+const OF_BLOCK: &str = "
+    SELECT id, raw_bytes, EXISTS (SELECT 1 FROM link CROSS JOIN delivery
+        WHERE delivery.link = link.id AND delivery.state = 1 AND delivery.batch = batch.id)
+    FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
+
+/// Knows how far the backlog is packed.
+#[derive(Default)]
+pub(in crate::spool) struct Packer {
+    /// The last batch at each of the latest ticks, oldest first.
+    ticks: VecDeque<i64>,
+    /// Batches up to this one have waited long enough.
+    until: i64,
+    /// Batches up to this one are packed, in a group, or left as they are.
+    scanned: i64,
+    /// The cost that may still be packed before the next tick.
+    allowance: u64,
+    segment_cost_min: u64,
+    /// The lines that had come or left until the last tick.
+    moved_lines: i64,
+    /// By the rows of their links.
+    groups: BTreeMap<String, Group>,
+    /// The block that was last checked for set-aside batches.
+    swept: i64,
+}
+
+/// Batches that wait for the same links.
+#[derive(Default)]
+struct Group {
+    /// The id and the cost of the batches for the next segments, and the sum of the costs.
+    next: VecDeque<(i64, u64)>,
+    cost: u64,
+    block: Option<GrowingBlock>,
+}
+
+/// A block that takes further segments.
+struct GrowingBlock {
+    writer: BlockWriter,
+    /// When the last batch of its first segment was accepted.
+    began: Wall,
+    cost: u64,
+    bytes: u64,
+    idle_ticks: u32,
+}
+
+/// The batches for one segment.
+#[derive(Default)]
+struct Taken {
+    contents: Contents,
+    /// The id and the cost of each, and the sum of the costs.
+    batches: Vec<(i64, u64)>,
+    cost: u64,
+    /// When the last of them was accepted.
+    accepted: Wall,
+}
+
+impl Packer {
+    /// Goes on behind the newest block of `db`.
+    pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
+        Ok(Self { scanned: segments::last_block(db)?, segment_cost_min: SEGMENT_COST_MIN, ..Self::default() })
+    }
+
+    /// Notes a tick at which batch `last` is the newest one, and `moved_lines` have ever come or left.
+    fn tick(&mut self, last: i64, moved_lines: i64) {
+        self.ticks.push_back(last);
+        if self.ticks.len() > WAITS_TICKS {
+            self.until = self.ticks.pop_front().unwrap_or(0);
+        }
+        let moved = moved_lines.saturating_sub(std::mem::replace(&mut self.moved_lines, moved_lines));
+        self.allowance = if moved > BUSY_LINES { 0 } else { TICK_COST_MAX };
+        self.groups.retain(|_, group| {
+            group.block.iter_mut().for_each(|block| block.idle_ticks += 1);
+            group.block.take_if(|block| block.idle_ticks >= IDLE_TICKS_MAX);
+            group.block.is_some() || !group.next.is_empty()
+        });
+    }
+
+    /// The memory that the tables of series may still take. Ends all blocks if `readers` need their memory.
+    fn spare_table_bytes(&mut self, readers: &BodyReaders) -> usize {
+        let left = TABLES_BYTES_MAX.saturating_sub(readers.table_bytes());
+        let blocks = self.groups.values().flat_map(|group| &group.block);
+        left.checked_sub(blocks.map(|block| block.writer.table_bytes()).sum()).unwrap_or_else(|| {
+            self.groups.values_mut().for_each(|group| group.block = None);
+            left
+        })
+    }
+
+    /// Sorts the next batches into their groups.
+    fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
+        let (mut scan, mut last) = (db.prepare_cached(SCAN)?, self.until);
+        for batch in scan.query_map([self.scanned, self.until], |row| row.try_into())? {
+            let (id, raw_bytes, links): (i64, u32, Option<String>) = batch?;
+            if let Some(links) = links {
+                self.groups.entry(links).or_default().push(id, BATCH_COST + u64::from(raw_bytes));
+            }
+            (last, self.allowance) = (id, self.allowance.saturating_sub(BATCH_COST / 8));
+        }
+        self.scanned = last;
+        Ok(())
+    }
+
+    /// Takes out a group that has enough batches for a segment. Segments are as large as the waiting batches allow.
+    fn take_due(&mut self) -> Option<(String, Group)> {
+        let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
+        let links = self.groups.iter().find(|(_, group)| group.cost >= least)?.0.clone();
+        self.groups.remove_entry(&links)
+    }
+}
+
+impl Group {
+    fn push(&mut self, id: i64, cost: u64) {
+        self.next.push_back((id, cost));
+        self.cost += cost;
+    }
+
+    /// Takes the batches for a segment. Leaves out those that have left meanwhile, and damaged ones.
+    fn take(&mut self, db: &Connection, readers: &mut BodyReaders) -> Result<Taken, rusqlite::Error> {
+        let (mut waiting, mut taken) = (db.prepare_cached(WAITING)?, Taken::default());
+        while taken.cost < SEGMENT_COST_MAX
+            && let Some((id, cost)) = self.next.pop_front()
+        {
+            self.cost -= cost;
+            let read = waiting.query_row([id], |row| Ok((readers.other.of_row(db, row)?, row.get(5)?)));
+            let Some((Some(body), accepted_ms)) = read.optional()? else { continue };
+            let Some(content) = body.content() else { continue };
+            let cost = BATCH_COST + content.len() as u64;
+            taken.contents.push(id, &content);
+            taken.batches.push((id, cost));
+            (taken.cost, taken.accepted) = (taken.cost + cost, taken.accepted.max(Wall(accepted_ms)));
+        }
+        Ok(taken)
+    }
+}
+
+impl GrowingBlock {
+    /// Whether a segment with batches that were accepted at `accepted` may follow.
+    fn takes(&self, db: &Connection, accepted: Wall, bytes_max: u64) -> Result<bool, rusqlite::Error> {
+        let reader = &self.writer.reader;
+        Ok(self.cost < BLOCK_COST_MAX
+            && self.bytes < bytes_max
+            && reader.segments < SEGMENTS_MAX
+            && (self.began - BLOCK_TIME_MAX..self.began + BLOCK_TIME_MAX).contains(&accepted)
+            // It is deleted once all of its batches have left.
+            && segments::last_batch(db, reader.block)? == Some(reader.last))
+    }
+}
+
+impl Spool {
+    /// Lets more batches be packed, and frees the memory and the room of old blocks. Call it about once a second.
+    pub(in crate::spool) fn tick_packing(&mut self) -> Result<(), SpoolError> {
+        let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
+        let moved_lines = self.db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
+        self.records.packer.tick(self.records.next_id - 1, moved_lines);
+        self.records.readers.tick();
+        self.unpack_set_aside()
+    }
+
+    /// Packs one segment, or looks for its batches. Returns whether more can be done at once.
+    pub(super) fn pack(&mut self) -> Result<bool, SpoolError> {
+        let packer = &mut self.records.packer;
+        let spare_bytes = packer.spare_table_bytes(&self.records.readers);
+        if packer.allowance == 0 {
+            return Ok(false);
+        }
+        if let Some((links, mut group)) = packer.take_due() {
+            let packed = self.pack_group(&mut group, spare_bytes);
+            self.records.packer.groups.insert(links, group);
+            packed?;
+        } else if packer.scanned < packer.until {
+            packer.scan(&self.db)?;
+        } else {
+            packer.allowance = 0;
+        }
+        Ok(self.records.packer.allowance > 0)
+    }
+
+    /// Packs the next batches of `group`. The tables of series grow by at most `spare_bytes`.
+    fn pack_group(&mut self, group: &mut Group, mut spare_bytes: usize) -> Result<(), SpoolError> {
+        if !self.has_room_to_swap() {
+            self.records.packer.allowance = 0;
+            return Ok(());
+        }
+        let Taken { contents, batches, cost, accepted } = group.take(&self.db, &mut self.records.readers)?;
+        let packer = &mut self.records.packer;
+        packer.allowance = packer.allowance.saturating_sub(cost);
+        if cost < packer.segment_cost_min {
+            batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
+            return Ok(());
+        }
+        let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.max_size_bytes / BLOCKS_OF_A_SPOOL_MIN);
+        // The group gets its block back only after the commit.
+        let mut block = match group.block.take() {
+            Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
+            ended => {
+                spare_bytes += ended.map_or(0, |ended| ended.writer.table_bytes());
+                let writer = BlockWriter::new(batches[0].0);
+                GrowingBlock { writer, began: accepted, cost: 0, bytes: 0, idle_ticks: 0 }
+            }
+        };
+        let Some(segment) = block.writer.write(&contents, spare_bytes) else {
+            tracing::warn!(
+                batches = batches.len(),
+                "packed batches did not read back the same, so they stay unpacked; please report this"
+            );
+            return Ok(());
+        };
+        self.transact(|transaction| transaction.pack(&block.writer.reader, &segment, &contents))?;
+        let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
+        group.block = Some(GrowingBlock { cost, bytes, idle_ticks: 0, ..block });
+        self.measure();
+        Ok(())
+    }
+
+    /// Whether the disk has room for a transaction that nobody needs. A reader of the file may keep the log from shrinking.
+    fn has_room_to_swap(&self) -> bool {
+        let is_log_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
+        !self.disk.is_full && !is_log_long && self.claim_growth().is_ok()
+    }
+
+    /// Looks at one block. If a few set-aside batches keep it for days, it unpacks the batches that are left.
+    fn unpack_set_aside(&mut self) -> Result<(), SpoolError> {
+        if self.disk.usage.set_aside_bytes == 0 || !self.records.salvages.is_empty() {
+            return Ok(());
+        }
+        let next = segments::next_block(&self.db, self.records.packer.swept)?;
+        self.records.packer.swept = next.unwrap_or(0);
+        let Some(block) = next else { return Ok(()) };
+        let bounds = params![block, segments::last_batch(&self.db, block)?];
+        let left: Vec<(i64, u32, bool)> = self
+            .db
+            .prepare_cached(OF_BLOCK)?
+            .query_map(bounds, |row| row.try_into())?
+            .collect::<Result<_, _>>()?;
+        // A body has less than a quarter of the bytes of its content.
+        let bodies_bytes: i64 = left.iter().map(|&(_, raw_bytes, _)| i64::from(raw_bytes / 4)).sum();
+        let is_set_aside = left.iter().any(|&(.., is_set_aside)| is_set_aside);
+        if is_set_aside && bodies_bytes < segments::bytes(&self.db, block)? && self.has_room_to_swap() {
+            let ids: Vec<i64> = left.iter().map(|&(id, ..)| id).collect();
+            self.transact(|transaction| transaction.unpack(block, &ids))?;
+            // A later block may get the same id.
+            self.records.readers = BodyReaders::default();
+        }
+        Ok(())
+    }
+
+    /// Packs all batches that wait, however few and young they are.
+    #[cfg(test)]
+    pub(in crate::spool) fn pack_all(&mut self) {
+        let packer = &mut self.records.packer;
+        (packer.until, packer.allowance, packer.segment_cost_min) = (self.records.next_id - 1, u64::MAX, 1);
+        while self.work_a_slice(Wall(0)).unwrap() {}
+    }
+}

@@ -10,21 +10,31 @@ use super::{CHUNK_BYTES_MAX, SeriesError, op};
 #[derive(Debug, Default)]
 pub struct Decoder {
     table: Table,
-    table_bytes_max: usize,
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     writer: Writer,
+    unkept: usize,
 }
 
 impl Decoder {
-    /// Lets the table grow to `table_bytes`. A new decoder keeps no series.
-    pub fn grant(&mut self, table_bytes: usize) {
-        self.table_bytes_max = table_bytes;
+    /// Lets new series take so many `bytes` more. A new decoder has no room.
+    pub fn grant(&mut self, bytes: usize) {
+        self.table.room += bytes;
+    }
+
+    /// The granted bytes that no series has taken yet.
+    pub fn room(&self) -> usize {
+        self.table.room
     }
 
     /// The memory that the table counts as. It is that of the encoder's table after the same chunk.
     pub fn table_bytes(&self) -> usize {
         self.table.bytes()
+    }
+
+    /// The metrics of the last chunk for whose series the encoder had no room.
+    pub fn unkept(&self) -> usize {
+        self.unkept
     }
 
     /// Takes one chunk off the front of `code`, and appends its text to `out`. Fails if that has more than `bytes_max`.
@@ -37,8 +47,9 @@ impl Decoder {
         let bytes = take_columns(code, text_bytes)?;
         let mut columns = Columns::<&[u8]>::default();
         columns.each().into_iter().zip(&bytes).for_each(|(column, bytes)| *column = bytes);
-        out.reserve(text_bytes);
+        out.reserve_exact(text_bytes);
         let end = out.len() + text_bytes;
+        self.unkept = 0;
         while out.len() < end {
             match *columns.ops.split_off_first().ok_or(SeriesError::Damaged)? {
                 op::OTHER => out.extend_from_slice(take_text(&mut columns.texts)?),
@@ -66,9 +77,10 @@ impl Decoder {
             op::JUMP => u32::try_from(take_difference(&mut columns.jumps, self.table.next().into())?).ok(),
             op::NEW => {
                 let name = take_name(&mut columns.names, &mut self.spelled)?;
-                Some(self.table.add(name, self.table_bytes_max).ok_or(SeriesError::TableFull)?)
+                Some(self.table.add(name).ok_or(SeriesError::TableFull)?)
             }
             op::UNKEPT => {
+                self.unkept += 1;
                 unkept = Some(take_name(&mut columns.names, &mut self.spelled)?);
                 None
             }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, StoreLink};
 
 use crate::figures::grouped;
+use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
 use crate::spool::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError, sqlite};
 use replay::Replay;
@@ -219,8 +220,8 @@ struct Slice {
 /// The batches that `change` would touch in a file that is only read.
 pub(super) fn dry_run(db: &Connection, change: Change) -> Result<Vec<Touched>, ChangeError> {
     let mut progress = ChangeProgress::begin(db, &[], Change { is_dry_run: true, ..change }, i64::MAX)?;
-    let mut names = Names::default();
-    while progress.pass(&progress.select(db, &mut names)?) {}
+    let (mut names, mut bodies) = (Names::default(), BodyReader::default());
+    while progress.pass(&progress.select(db, &mut names, &mut bodies)?) {}
     progress.into_touched()
 }
 
@@ -288,7 +289,12 @@ impl ChangeProgress {
     }
 
     /// Reads the next slice.
-    fn select(&self, db: &Connection, names: &mut Names) -> Result<Slice, SpoolError> {
+    fn select(
+        &self,
+        db: &Connection,
+        names: &mut Names,
+        bodies: &mut BodyReader,
+    ) -> Result<Slice, SpoolError> {
         let Some((link, state)) = self.lists.last() else { return Ok(Slice::default()) };
         // The link is looked up by name each time, because the file may have been replaced since the last slice.
         let Some(row) = schema::link_of_name(db, link)? else { return Ok(Slice::default()) };
@@ -305,7 +311,7 @@ impl ChangeProgress {
         if let Some(replay) = &self.replay {
             selected = replay.select(db, selected)?;
             if self.is_dry_run {
-                replay.count_lines(db, names, &mut selected)?;
+                replay.count_lines(db, names, bodies, &mut selected)?;
             }
         }
         Ok(Slice { selected, next })
@@ -407,7 +413,8 @@ impl Spool {
         if progress.lacks_room(self) {
             return Ok(false);
         }
-        let mut slice = progress.select(&self.db, &mut self.records.names)?;
+        let mut slice =
+            progress.select(&self.db, &mut self.records.names, &mut self.records.readers.other)?;
         if let Some(replay) = &mut progress.replay {
             self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
         } else if !progress.is_dry_run {

@@ -4,12 +4,10 @@
 
 use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use forwarder::{Lane, Period, Wall, exporter_label, remote_write};
-use rusqlite::{OptionalExtension, params};
 use topology::model::{Ring, RingPlace, Stores};
 
 use super::{Counted, ReplayNumbers, RowLabel, SpoolTransaction};
 use crate::spool::seal::CompressorPool;
-use crate::spool::tables::schema;
 use crate::spool::tables::seen::Record;
 use crate::spool::{DropReason, RawBatch};
 
@@ -32,7 +30,8 @@ impl SpoolTransaction<'_> {
         let Some(RingPlace { ring, .. }) = &config.links[stores[0]].ring else { return Ok(()) };
         let mut shares: Vec<Share> = stores.iter().map(|_| Share::default()).collect();
         for &(id, accepted_at) in batches {
-            let Some(content) = self.content_of(from, state, id)? else {
+            let body = self.records.readers.other.of_batch(self.tx, id)?;
+            let Some(content) = body.and_then(|body| body.content()) else {
                 self.drop_batch(from, id, DropReason::Corrupt, now)?;
                 continue;
             };
@@ -58,16 +57,6 @@ impl SpoolTransaction<'_> {
             }
         }
         Ok(())
-    }
-
-    /// The content of a delivery; `None` if its bytes are damaged.
-    fn content_of(&mut self, link: i64, state: i64, id: i64) -> Result<Option<Vec<u8>>, rusqlite::Error> {
-        let (tx, names) = (self.tx, &mut self.records.names);
-        let mut read = tx.prepare_cached(schema::LEASE)?;
-        let read = read.query_row(params![link, state, id, id], |row| schema::read_batch(row, names, tx));
-        let Some((_, Some(batch))) = read.optional()? else { return Ok(None) };
-        let mut content = Vec::new();
-        Ok(batch.append_content(&mut content).ok().map(|()| content))
     }
 }
 

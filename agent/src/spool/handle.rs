@@ -201,7 +201,7 @@ impl SpoolHandle {
             inbox,
             pending: Arc::clone(&handle.pending),
             left_over: Vec::new(),
-            is_salvaging: true,
+            has_slices: true,
             committed_at: None,
             acked_at: None,
             full: tell_full,

@@ -43,7 +43,7 @@ pub(super) fn is_corrupt(error: &rusqlite::Error) -> bool {
             | QueryReturnedNoRows
             | SqlInputError { .. }
             | Utf8Error(..)
-    ) || matches!(error, SqliteFailure(_, Some(text)) if text.starts_with("no such "))
+    ) || matches!(error, SqliteFailure(_, Some(text)) if text.starts_with("no such ") || text == "unsupported file format")
 }
 
 /// Whether an error means that a row breaks a constraint. No release writes such a row, but a damaged page

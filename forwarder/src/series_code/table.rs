@@ -12,6 +12,10 @@ const ROW_BYTES: usize = 48;
 const ROUNDS_PER_SWEEP: usize = 8;
 /// But not before this many records.
 const RECORDS_PER_SWEEP_MIN: usize = 1 << 16;
+/// A vector of this size is large.
+const LARGE_BYTES: usize = 512 << 10;
+/// glibc takes no allocation of this size from its heap.
+const MAPPED_BYTES: usize = 32 << 20;
 
 /// One series. Its place in the table is its number.
 #[derive(Debug, Clone, Copy, Default)]
@@ -150,8 +154,13 @@ impl Table {
 }
 
 /// Makes room for `more` elements. A vector that doubles could take twice the granted memory.
+///
+/// A large one gets so much address space that the allocator maps it apart. Only its used pages take memory, and they
+/// return to the system with it. Vectors that grow in turns on the heap leave holes of their own size.
 fn reserve<T>(vector: &mut Vec<T>, more: usize) {
     if vector.capacity() - vector.len() < more {
-        vector.reserve_exact(more + vector.len() / 8);
+        let is_large = vector.len() * size_of::<T>() >= LARGE_BYTES;
+        let mapped = if is_large { MAPPED_BYTES / size_of::<T>() } else { 0 };
+        vector.reserve_exact(mapped.max(more + vector.len() / 8));
     }
 }

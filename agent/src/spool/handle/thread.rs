@@ -48,8 +48,8 @@ pub struct SpoolThread {
     pub(super) pending: Arc<Pending>,
     /// Acks that were taken out of [`Pending`] and are not written yet.
     pub(super) left_over: Vec<Ack>,
-    /// Whether a salvage can copy more at once.
-    pub(super) is_salvaging: bool,
+    /// Whether a salvage or the packing can do more at once.
+    pub(super) has_slices: bool,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,
     /// When acks were written last.
@@ -86,7 +86,7 @@ impl SpoolThread {
         loop {
             // A salvage never waits, so the other tasks need a turn.
             tokio::task::yield_now().await;
-            let next = if self.is_salvaging { self.next_command() } else { self.inbox.recv().await };
+            let next = if self.has_slices { self.next_command() } else { self.inbox.recv().await };
             let Some(first) = next else { return self.finish() };
             let group = self.begin_group(first);
             self.step(group)?;
@@ -101,10 +101,10 @@ impl SpoolThread {
         group
     }
 
-    /// Serves one group, and copies one slice of a salvage.
+    /// Serves one group, and works on one slice of a salvage or of the packing.
     fn step(&mut self, group: Group) -> Result<(), SpoolError> {
         self.work(group)?;
-        self.salvage()
+        self.work_a_slice()
     }
 
     /// Writes the losses and acks that are still in memory.
@@ -119,9 +119,9 @@ impl SpoolThread {
         self.spool.put_back_if_gone(self.clock.now())
     }
 
-    /// Waits for a command. Does not wait while a salvage can go on.
+    /// Waits for a command. Does not wait while there are slices to work on.
     fn next_command(&mut self) -> Option<Command> {
-        if !self.is_salvaging {
+        if !self.has_slices {
             return self.inbox.blocking_recv();
         }
         match self.inbox.try_recv() {
@@ -130,9 +130,9 @@ impl SpoolThread {
         }
     }
 
-    /// Copies the next slice from a corrupt file, if there is one. Commands and slices take turns.
-    fn salvage(&mut self) -> Result<(), SpoolError> {
-        self.is_salvaging = match self.spool.salvage(self.clock.now()) {
+    /// Copies the next slice from a corrupt file, or packs a slice of the backlog. Commands and slices take turns.
+    fn work_a_slice(&mut self) -> Result<(), SpoolError> {
+        self.has_slices = match self.spool.work_a_slice(self.clock.now()) {
             Ok(goes_on) => goes_on,
             Err(error) => self.recover(error).map(|()| true)?,
         };

@@ -4,10 +4,9 @@
 //! single metrics. It spreads their fields over the `columns` of a chunk, and zstd compresses each column. Lines and pieces
 //! of remote write become small. All other bytes come back exactly, too.
 //!
-//! A connection keeps its table as long as it lives. A `block` has a table of its own, so it stands alone. Spools keep
-//! blocks, so the format must stay. `docs/formats.md` describes it.
+//! A connection keeps its table as long as it lives. Spools keep the code in blocks, each with a table of its own, so
+//! the format must stay. `docs/formats.md` describes it.
 
-mod block;
 mod columns;
 mod decoder;
 mod encoder;
@@ -15,7 +14,6 @@ mod number;
 mod record;
 mod table;
 
-pub use block::{BLOCK_MARK, Packer, Unpacker, pack, unpack};
 pub(crate) use columns::{put_difference, put_length, put_text, take_difference, take_length, take_text};
 pub use decoder::Decoder;
 pub use encoder::Encoder;

@@ -87,13 +87,18 @@ impl Pair {
         code
     }
 
+    fn decode(&mut self, mut code: &[u8], bytes_max: usize) -> Result<Vec<u8>, SeriesError> {
+        let mut found = Vec::new();
+        while !code.is_empty() {
+            self.1.take(&mut code, bytes_max - found.len(), &mut found)?;
+        }
+        Ok(found)
+    }
+
     /// Checks that `text` arrives, and returns the bytes of its code.
     fn carry(&mut self, text: &[u8]) -> usize {
-        let (code, mut found) = (self.encode(text), Vec::new());
-        let mut rest = &code[..];
-        while !rest.is_empty() {
-            self.1.take(&mut rest, text.len(), &mut found).unwrap();
-        }
+        let code = self.encode(text);
+        let found = self.decode(&code, text.len()).unwrap();
         assert!(found == text, "{}", text.escape_ascii());
         assert_eq!(self.0.table_bytes(), self.1.table_bytes());
         code.len()
@@ -114,7 +119,7 @@ fn odd_numbers_come_back_as_they_were() {
     let odd = || ODD.split(' ');
     let lines: String =
         odd().flat_map(|value| odd().map(move |time| format!("a {value} {time}\n"))).collect();
-    assert_eq!(unpack(&pack(lines.as_bytes()), lines.len()).unwrap(), lines.as_bytes());
+    Pair::new(1 << 20).carry(lines.as_bytes());
 }
 
 #[test]
@@ -130,31 +135,14 @@ fn any_bytes_come_back_over_a_connection_with_any_table() {
 }
 
 #[test]
-fn a_block_is_written_and_read_batch_by_batch() {
-    for_each_seed(|rng| {
-        let batches: Vec<_> = (0..rng.usize(..4)).map(|_| text(rng)).collect();
-        let mut packer = Packer::default();
-        batches.iter().for_each(|batch| packer.push(batch));
-        let mut unpacker = Unpacker::new(packer.finish()).unwrap();
-        for batch in batches {
-            let mut found = Vec::new();
-            unpacker.read(batch.len(), &mut found).unwrap();
-            assert_eq!(found, batch);
-        }
-        assert!(unpacker.is_at_end());
-        assert_eq!(unpacker.read(1, &mut Vec::new()), Err(SeriesError::Damaged));
-    });
-}
-
-#[test]
-fn a_block_of_several_chunks_comes_back_only_within_its_limit() {
+fn a_text_of_several_chunks_comes_back_only_within_its_limit() {
     let long_line = [&[b'x'; 200_000][..], b" 1 2\n"].concat();
     let text = [(0..25).flat_map(|turn| round(0..10, turn)).collect(), long_line].concat();
-    let block = pack(&text);
-    assert!(text.len() > CHUNK_BYTES_MAX && block.len() < 25_000, "{}", block.len());
-    let found = unpack(&block, text.len()).unwrap();
-    assert!(found == text && found.capacity() == text.len());
-    assert_eq!(unpack(&block, text.len() - 1), Err(SeriesError::TooLong));
+    let bytes = Pair::new(1 << 20).carry(&text);
+    assert!(text.len() > CHUNK_BYTES_MAX && bytes < 25_000, "{bytes}");
+    let mut pair = Pair::new(1 << 20);
+    let code = pair.encode(&text);
+    assert_eq!(pair.decode(&code, text.len() - 1), Err(SeriesError::TooLong));
 }
 
 #[test]
@@ -225,19 +213,9 @@ fn hostile_code_stays_within_the_granted_memory() {
     });
 }
 
+/// Spools keep the code, so this chunk must stay readable. It has most ops, and a compressed column.
 #[test]
-fn a_damaged_block_is_noticed() {
-    for_each_seed(|rng| {
-        let block = pack(&text(rng));
-        let mut damaged = block.clone();
-        mutate(&mut damaged, rng);
-        assert!(damaged == block || unpack(&damaged, usize::MAX) == Err(SeriesError::Damaged));
-    });
-}
-
-/// Spools keep blocks, so this one must stay readable. It has most ops, and a compressed column.
-#[test]
-fn a_stored_block_stays_readable() {
+fn a_stored_chunk_stays_readable() {
     let mut text =
         b"a.x 1.5 100\na.y 2e+15 100\nb nan 100.5\na.x 1.75 110\na.y 0e+15 110\nb 7 110\nno metric\n"
             .to_vec();
@@ -245,12 +223,12 @@ fn a_stored_block_stays_readable() {
     put_entry("up", Some(0.25f64.to_bits()), 1000, b"\x30\x07", &mut text);
     put_entry("up", Some(f64::INFINITY.to_bits()), 2000, b"\x30\x07", &mut text);
     put_entry("up", None, 3000, b"\x30\x07", &mut text);
-    let hex = "01ac068d011f2046d50000a0930be3d2180805820a4a800988008a80019352500100475496200501050202020202\
+    let hex = "ac068d011f2046d50000a0930be3d2180805820a4a800988008a80019352500100475496200501050202020202\
         02020202020202013e00000003612e780800010579652b31350000070162050001060a02757030070e0101020002\
         ff00521e04320e020206010201020102010201020102010201020102010201023280808080808080f0ff010052c8\
         010a141414271414271414271414271414271414271414271414271414271414271414271414b80d1e036e616e0a\
-        6e6f206d65747269630ab192d1ea";
-    let block: Vec<_> =
+        6e6f206d65747269630a";
+    let code: Vec<_> =
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
-    assert_eq!(unpack(&block, text.len()).unwrap(), text);
+    assert_eq!(Pair::new(1 << 20).decode(&code, text.len()).unwrap(), text);
 }

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::hint::black_box;
 use std::sync::Arc;
-use std::time::Duration;
 
 use agent::ingest::intake::{DEFAULT_QUEUE, Intake};
 use agent::ingest::route::Router;
@@ -125,7 +124,7 @@ fn again(mut work: impl FnMut() -> usize + 'static) -> Work {
 fn intake() -> Work {
     let (spool, kept) = store::handle();
     let metrics = Arc::new(Metrics::new().expect("metrics"));
-    let intake = Intake::new(Router::to_one_link(), spool, metrics, Clock::system(), Duration::ZERO);
+    let intake = Intake::new(Router::to_one_link(), spool, metrics, Clock::system(), None);
     let from = Sender { input: Input::Stomp, peer: "192.0.2.1".into() };
     let checked = |count| {
         let mut checked = Checked::default();

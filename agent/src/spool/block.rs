@@ -11,7 +11,7 @@ use forwarder::series_code::{Decoder, Encoder};
 
 /// The format allows no block more segments.
 pub(super) const SEGMENTS_MAX: i64 = 1024;
-/// It allows no larger table.
+/// It allows no more for all series of a block together.
 const TABLE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// It allows no segment more content.
 const CONTENT_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -103,6 +103,8 @@ fn take_number(bytes: &mut &[u8]) -> Option<u32> {
 #[derive(Debug)]
 pub(super) struct BlockWriter {
     encoder: Encoder,
+    /// The bytes that the format still allows for new series.
+    ungranted: usize,
     /// It has read all segments so far.
     pub(super) reader: BlockReader,
 }
@@ -110,12 +112,12 @@ pub(super) struct BlockWriter {
 impl BlockWriter {
     /// `block` is the id of the first batch.
     pub(super) fn new(block: i64) -> Self {
-        Self { encoder: Encoder::default(), reader: BlockReader::new(block) }
+        Self { encoder: Encoder::default(), ungranted: TABLE_BYTES_MAX, reader: BlockReader::new(block) }
     }
 
-    /// The memory of its two tables.
+    /// The memory that its two tables take or may take.
     pub(super) fn table_bytes(&self) -> usize {
-        2 * self.encoder.table_bytes()
+        2 * (self.encoder.table_bytes() + self.encoder.room())
     }
 
     /// Makes the next segment. The tables grow by at most `more_bytes`. `None` if the segment would not give `contents`
@@ -126,8 +128,14 @@ impl BlockWriter {
             bytes.extend(u32::try_from(id - self.reader.block).ok()?.to_le_bytes());
             bytes.extend(u32::try_from(length).ok()?.to_le_bytes());
         }
-        self.encoder.grant(TABLE_BYTES_MAX.min(self.encoder.table_bytes() + more_bytes / 2));
-        contents.iter().for_each(|(_, content)| self.encoder.put(content, &mut bytes));
+        let mut spare = self.ungranted.min(more_bytes / 2);
+        for (_, content) in contents.iter() {
+            // Other blocks cannot have granted memory. So the encoder gets only as much as this batch may need.
+            let granted = (2 * content.len()).saturating_sub(self.encoder.room()).min(spare);
+            (spare, self.ungranted) = (spare - granted, self.ungranted - granted);
+            self.encoder.grant(granted);
+            self.encoder.put(content, &mut bytes);
+        }
         self.encoder.flush(&mut bytes);
         let (last, checksum) = (contents.batches.last()?.0, self.reader.checksum_with(&bytes));
         let segment = Segment { last, checksum, bytes };

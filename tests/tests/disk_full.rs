@@ -4,7 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::collections::HashSet;
-use std::io;
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Mutex;
@@ -69,6 +70,36 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
     });
     check(&fixture, &mut agent, &load);
     assert!(agent.log().contains("has room again"), "the log reports the recovery");
+}
+
+/// Such a sender never repeats a line. Those that the agent has read use the reserve, and the others wait in the socket.
+#[test]
+fn a_sender_without_receipts_loses_nothing_to_a_full_disk() {
+    if !can_mount() {
+        return;
+    }
+    let (disk, fixture) = (Disk::of_mib(DISK_MIB), AgentFixture::new("disk-full-plain"));
+    let topology = fixture.topology(&spool_on(&disk));
+    fixture.sink.proxy().cut();
+    let agent = fixture.agent(&topology);
+    let (points, mut sent) = (Points::bulky("plain", 500, 10_000), 0);
+    let mut connection = TcpStream::connect(fixture.graphite()).unwrap();
+    let mut send = || {
+        connection.write_all(points.lines(sent..sent + 2).as_bytes()).unwrap();
+        sent += 2;
+    };
+    disk.fill();
+    until(LIMIT, "503 from /readyz", || {
+        send();
+        when(agent.get("/readyz").unwrap().0 == 503, "it is ready")
+    });
+    send();
+    disk.clear();
+    fixture.sink.proxy().mend();
+    until(LIMIT, "every line", || {
+        let missing = fixture.sink.ledger().compare(&points, 0..sent).missing;
+        when(missing.is_empty(), format!("{missing:?} are missing"))
+    });
 }
 
 /// The other process takes the reserve too, and keeps the disk full. So even a confirm may find no room.

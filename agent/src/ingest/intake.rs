@@ -633,20 +633,26 @@ impl Routes {
         commit: &Commit,
         pace: &mut CommitPace,
     ) -> Occasion {
-        let end_of_round = self.rounds.lock().join(since, self.patience.unawaited);
-        tokio::select! {
+        let Patience { unawaited, in_a_backlog } = self.patience;
+        let end_of_round = self.rounds.lock().join(since, unawaited);
+        let occasion = tokio::select! {
             biased;
-            () = commit.hurried() => {}
-            () = sleep_until(end_of_round) => return Occasion::EndOfRound,
+            () = commit.hurried() => Occasion::Urgent,
+            () = sleep_until(end_of_round) => Occasion::EndOfRound,
+        };
+        match occasion {
+            Occasion::Urgent => sleep_until(pace.next_commit(Instant::now())).await,
+            // A batch that has joined its round late does not miss the commit of the others.
+            Occasion::EndOfRound if in_a_backlog <= unawaited => return occasion,
+            Occasion::EndOfRound => {}
         }
-        sleep_until(pace.next_commit(Instant::now())).await;
         // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
         // again before it treats them as a backlog.
-        let latest = since + self.patience.in_a_backlog;
+        let latest = since + in_a_backlog;
         while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
             sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
         }
-        Occasion::Urgent
+        occasion
     }
 }
 

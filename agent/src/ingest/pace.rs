@@ -4,12 +4,14 @@
 //! |---|---|
 //! | nobody waits for them | with the next [`Rounds`], because each commit wears the disk |
 //! | a sender waits | at once, at the [`CommitPace`] |
-//! | a sender waits, and so does a backlog | when they are [`Patience::in_a_backlog`] old |
+//! | a backlog waits | not before they are [`Patience::in_a_backlog`] old |
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+/// The longest round. A crash loses the lines of the present one.
+const ROUND: Duration = Duration::from_millis(250);
 const COMMITS_PER_SECOND: f64 = 300.0;
 /// How many commits may start at once after a quiet time.
 const BURST: f64 = 20.0;
@@ -23,10 +25,10 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// A `commit_interval` that is set is the longest wait of all lines.
+    /// No line waits longer than a `commit_interval` that is set.
     pub(super) fn new(commit_interval: Option<Duration>) -> Self {
         Self {
-            unawaited: commit_interval.unwrap_or(Duration::from_millis(250)),
+            unawaited: commit_interval.map_or(ROUND, |interval| interval.min(ROUND)),
             in_a_backlog: commit_interval.unwrap_or(Duration::from_millis(20)),
         }
     }

@@ -35,6 +35,8 @@ const TABLE_BYTES_MAX: usize = 24 << 20;
 const GRANT_BYTES_MIN: usize = 64 * 1024;
 /// If that was too little, it grants this for each series of a frame that found no room. Many such frames are on their way.
 const GRANT_BYTES_PER_UNKEPT: usize = 2048;
+/// So many such grants fit into the free memory for tables.
+const GUESSES_OF_FREE_ROOM: usize = 64;
 /// The series of a full batch usually fit into this.
 const BATCH_TABLE_BYTES: usize = 2 * BATCH_RAW_BYTES_MAX;
 
@@ -150,6 +152,8 @@ impl FrameCode {
         } else {
             self.decoder.unkept().min(BATCH_LINES_MAX as usize) * GRANT_BYTES_PER_UNKEPT
         };
+        // That is a guess, and unused room stays granted. So it takes only a small part of what others may need.
+        let lacking = lacking.min(self.decoder_share.free() / GUESSES_OF_FREE_ROOM);
         let enough = (table / 2).max(GRANT_BYTES_MIN).max(lacking).min(TABLE_BYTES_MAX.saturating_sub(table));
         let more = self.decoder_share.hold(table + room, if room <= enough / 2 { enough - room } else { 0 });
         self.decoder.grant(more);

@@ -247,7 +247,13 @@ impl<W: Wire> Session<W> {
         if !checked.is_empty() {
             self.refused += checked.refused_count();
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
-            let pending = self.shared.intake.accept(&self.from, DEFAULT_QUEUE, checked).await;
+            // A reset after the wait would discard all that the client sends meanwhile.
+            tokio::select! {
+                biased;
+                () = self.shared.intake.room(DEFAULT_QUEUE) => {}
+                failure = self.outstanding.failure() => return Err(failure.into()),
+            }
+            let pending = self.shared.intake.take(&self.from, DEFAULT_QUEUE, checked).await;
             drop(guard);
             self.outstanding.add(pending)?;
         }

@@ -157,9 +157,13 @@ async fn a_batch_on_its_way_to_the_link_is_no_backlog() {
     }
 }
 
-/// Runs `test` beside an intake with default settings and a link for each letter of `links`, which gets the names that begin
+/// Runs `test` beside an intake with a link for each letter of `links`, which gets the names that begin
 /// with it. Returns how many commits there were.
-async fn commits_of(links: &str, test: impl AsyncFnOnce(&Intake, &SpoolHandle)) -> u64 {
+async fn commits_of(
+    links: &str,
+    commit_interval: Option<Duration>,
+    test: impl AsyncFnOnce(&Intake, &SpoolHandle),
+) -> u64 {
     let route = |(link, letter)| {
         let takes = LinkFilter::Matching(vec![Pattern::parse(&format!("{letter}.*")).unwrap()]);
         QueueLink { link, takes, ring: None }
@@ -174,7 +178,7 @@ async fn commits_of(links: &str, test: impl AsyncFnOnce(&Intake, &SpoolHandle)) 
     let (clock, metrics) = (Clock::system(), Arc::new(Metrics::new().unwrap()));
     let spool = Spool::open(config, clock.now()).unwrap();
     let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), clock.clone());
-    let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock, None);
+    let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock, commit_interval);
     tokio::select! {
         () = test(&intake, &spool) => {}
         () = intake.keep_sealing(CancellationToken::new()) => panic!("sealing ended before it was stopped"),
@@ -194,7 +198,7 @@ async fn send(intake: &Intake, letter: char) -> PendingCommit {
 #[tokio::test(start_paused = true)]
 async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
     for links in ["a", "abcdefghijkl"] {
-        let commits = commits_of(links, async |intake, spool| {
+        let commits = commits_of(links, None, async |intake, spool| {
             let observer = intake.metrics().link_observer("a", "agent");
             let subscribers = Subscribers::new(spool.clone(), 0, SUBSCRIBER_RESTS, observer, Clock::system());
             let link = async {
@@ -224,7 +228,7 @@ async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
 
 #[tokio::test(start_paused = true)]
 async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
-    commits_of("ab", async |intake, _| {
+    commits_of("ab", None, async |intake, _| {
         let start = Instant::now();
         assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
         assert_eq!(start.elapsed(), Duration::from_millis(250));
@@ -236,10 +240,23 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_long_commit_interval_counts_only_in_a_backlog() {
+    let interval = Duration::from_secs(5);
+    commits_of("a", Some(interval), async |intake, _| {
+        for expected in [Duration::from_millis(250), interval] {
+            let start = Instant::now();
+            assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
+            assert_eq!(start.elapsed(), expected);
+        }
+    })
+    .await;
+}
+
 /// The sealer was waiting for the end of the round when its batch became full.
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_round() {
-    commits_of("a", async |intake, _| {
+    commits_of("a", None, async |intake, _| {
         drop(send(intake, 'a').await);
         tokio::time::sleep(Duration::from_millis(10)).await;
         let start = Instant::now();

@@ -172,8 +172,7 @@ impl SpoolThread {
     fn work(&mut self, mut group: Group) -> Result<(), SpoolError> {
         group.acks.extend(self.pending.take_acks());
         if self.spool.is_disk_full() {
-            // The reserve is only for acks and deletes.
-            self.refuse(&mut group, &CommitError::Full);
+            self.refuse_but_rounds(&mut group, &CommitError::Full);
         }
         self.refuse_overtaking(&mut group);
         if !self.are_acks_due(&group) {
@@ -238,7 +237,7 @@ impl SpoolThread {
     }
 
     /// Writes a group and answers its callers. If that fails and the thread can recover, it refuses the new
-    /// batches. Then it writes the acks alone, with the room that the reserve gave.
+    /// batches. Then it writes the rest, with the room that the reserve gave.
     fn commit(&mut self, group: &mut Group) -> Result<(), SpoolError> {
         let error = match self.write(&group.appends, &group.acks) {
             Ok(()) => {
@@ -252,10 +251,12 @@ impl SpoolThread {
             other => CommitError::Failed(other.to_string()),
         };
         let recovered = self.recover(error);
-        self.refuse(group, &refusal);
+        self.refuse_but_rounds(group, &refusal);
+        self.refuse_overtaking(group);
         recovered?;
         match self.write(&group.appends, &group.acks) {
             Err(SpoolError::Full(_)) => {
+                self.refuse(group, &CommitError::Full);
                 group.answer(&Err(CommitError::Full));
                 self.left_over.append(&mut group.acks);
                 Ok(())
@@ -287,13 +288,28 @@ impl SpoolThread {
         })
     }
 
+    /// Refuses the new batches, except those of a round. Nobody would send their lines again, so they may use the reserve.
+    /// They are few, because no listener reads while the disk is full.
+    fn refuse_but_rounds(&self, group: &mut Group, refusal: &CommitError) {
+        let is_spared = |(entry, ..): &mut (Entry, _, _)| {
+            entry.occasion == Occasion::EndOfRound && entry.sealed.iter().any(|sealed| sealed.lines > 0)
+        };
+        let spared: Vec<_> = group.appends.extract_if(.., is_spared).collect();
+        self.refuse(group, refusal);
+        group.appends.extend(spared);
+    }
+
     fn refuse(&self, group: &mut Group, refusal: &CommitError) {
-        let appending = group.appends.iter().map(|(entry, ..)| entry).filter(|entry| entry.appends());
-        // UDP has no answers, so the loss is recorded here.
-        for sealed in appending.flat_map(Entry::all_sealed) {
-            let lines = sealed.inputs[Input::Udp as usize].into();
-            let reason = DropReason::SpoolFull;
-            self.pending.add_loss(InputLoss { reason, lines, came_at: sealed.accepted_at });
+        // Lines for which no sender waits are lost.
+        for (entry, ..) in &group.appends {
+            for sealed in entry.all_sealed() {
+                let lines = match entry.occasion {
+                    Occasion::EndOfRound => sealed.lines.into(),
+                    Occasion::Urgent => sealed.inputs[Input::Udp as usize].into(),
+                };
+                let reason = DropReason::SpoolFull;
+                self.pending.add_loss(InputLoss { reason, lines, came_at: sealed.accepted_at });
+            }
         }
         if group.answer_appending(refusal) {
             self.failures.send_replace(());

@@ -37,6 +37,11 @@ impl Budget {
 }
 
 impl Share {
+    /// The bytes that no share holds.
+    pub(super) fn free(&self) -> usize {
+        *self.budget.0.lock()
+    }
+
     /// Keeps the `used` bytes of the share, and takes up to `wanted` more. Returns how many more it got.
     pub(super) fn hold(&mut self, used: usize, wanted: usize) -> usize {
         let mut free = self.budget.0.lock();

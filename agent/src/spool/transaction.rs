@@ -169,6 +169,7 @@ impl<'a> SpoolTransaction<'a> {
     /// Deletes the blocks that have no batch any more. Writes the tallies and the records of numbers. The caller commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
         self.thinned.iter().try_for_each(|&block| segments::delete_if_empty(self.tx, block))?;
+        self.records.packer.thinned.extend(self.thinned.iter().map(|&block| (block, 0)));
         self.tallies.write(self.tx)?;
         let Records { names, next_seqs, .. } = &mut *self.records;
         for (series, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {

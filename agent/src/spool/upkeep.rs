@@ -69,6 +69,8 @@ pub(super) struct Upkeep {
     removed_nodes: records::RemovedNodes,
     /// Whether the set-aside batches were checked for damage since the start.
     has_checked_set_aside: bool,
+    /// Bytes beyond the limit that a move into a ring has taken. Nothing is dropped for them, because the stores will free them.
+    pub(super) lent_bytes: u64,
     /// Whether a transaction was committed since the last one.
     pub(super) was_used: bool,
     /// The file has accepted at least this many lines.
@@ -278,6 +280,7 @@ impl Spool {
             self.shrink_large()?;
         }
         self.measure();
+        self.upkeep.lent_bytes = self.upkeep.lent_bytes.min(self.excess_bytes());
         let is_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
         if is_idle && is_long || self.disk.limits.is_full_of_log(self.disk.usage) {
             self.cut_log()?;

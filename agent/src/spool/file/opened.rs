@@ -26,6 +26,9 @@ use crate::spool::{OpenError, Records, SpoolConfig, SpoolLink};
 pub(crate) fn draw_epoch() -> Result<Epoch, std::io::Error> {
     let mut epoch = [0; 16];
     getrandom::fill(&mut epoch).map_err(std::io::Error::from)?;
+    // The length of a coded frame depends on the epoch, and a seed of the simulation must repeat its run.
+    #[cfg(test)]
+    epoch.fill_with(|| fastrand::u8(..));
     Ok(Epoch(epoch))
 }
 

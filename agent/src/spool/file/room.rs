@@ -160,7 +160,7 @@ impl Spool {
         if self.disk.limits.when_full == WhenFull::Refuse {
             return 0;
         }
-        match self.excess_bytes() {
+        match self.excess_bytes().saturating_sub(self.upkeep.lent_bytes) {
             0 => 0,
             excess => excess + sealed.map(Sealed::stored_bytes).sum::<u64>(),
         }

@@ -60,11 +60,16 @@ impl Spool {
             return Ok(true);
         }
         let SpoolLink { row, leases, .. } = &self.links[link];
-        let rows = leases.next_span(lane).rows;
+        let span = leases.next_span(lane);
+        let rows = &span.rows;
         let mut next = self.db.prepare_cached(NEXT_BLOCK)?;
         let next = next.query_row([row, rows.start(), rows.end()], |row| row.try_into()).optional()?;
         let Some((id, Some(block))) = next else { return Ok(true) };
-        Ok(self.records.readers.of_lane(*row, lane).approach(&self.db, block, id)?)
+        Ok(self
+            .records
+            .readers
+            .of_lane(*row, lane, span.is_given_back().then_some(id))
+            .approach(&self.db, block, id)?)
     }
 
     /// Leases the oldest batches that wait in a lane of link number `link`. A set-aside batch that is due comes first,
@@ -122,7 +127,7 @@ impl Spool {
     fn read_waiting(&mut self, link: usize, span: &Span, reply: &mut LeaseReply) -> Result<(), SpoolError> {
         let mut statement = self.db.prepare_cached(schema::LEASE)?;
         let (row, first, last) = (self.links[link].row, span.rows.start(), span.rows.end());
-        let bodies = self.records.readers.of_lane(row, span.lane);
+        let bodies = self.records.readers.of_lane(row, span.lane, span.is_given_back().then_some(*first));
         let mut rows = statement.query(params![row, schema::WAITING, first, last])?;
         while let Some(found) = rows.next()? {
             if !span.is_free(found.get(0)?) {

@@ -15,6 +15,8 @@ use crate::spool::tables::{schema, segments};
 /// A reader keeps this many bytes of the bodies that it has passed. A link that gives back its latest leases then needs no
 /// second pass through their block.
 const PASSED_BYTES_MAX: usize = 512 * 1024;
+/// A reader keeps so many bodies of batches that were given back. Full ones take about 10 kB.
+const SERVED_MAX: usize = 512;
 /// One call of [`BodyReader::approach`] decodes this many segments. Each takes a few milliseconds.
 const SEGMENTS_OF_A_SLICE: usize = 2;
 /// A block that nobody has read or extended for this many ticks gives up its memory.
@@ -51,15 +53,21 @@ impl Body {
 /// The readers of a spool. Each lane has its own, because the links are at different places of a backlog.
 #[derive(Default)]
 pub(crate) struct BodyReaders {
-    /// By the row of the link.
-    lanes: HashMap<(i64, Lane), BodyReader>,
+    /// By the row of the link, and by whether the reader is that for leases that were given back.
+    lanes: HashMap<(i64, Lane, bool), BodyReader>,
     /// For set-aside batches, replays and upkeep.
     pub(crate) other: BodyReader,
 }
 
 impl BodyReaders {
-    pub(crate) fn of_lane(&mut self, link: i64, lane: Lane) -> &mut BodyReader {
-        self.lanes.entry((link, lane)).or_default()
+    /// The reader for a lane, or for the lease that it has `given_back` with this first batch. A batch that comes back again and
+    /// again must not take the lane's reader away from its place.
+    pub(crate) fn of_lane(&mut self, link: i64, lane: Lane, given_back: Option<i64>) -> &mut BodyReader {
+        let ahead = self.lanes.get(&(link, lane, false));
+        let is_behind = given_back.is_some_and(|id| !ahead.is_some_and(|reader| reader.has_decoded(id)));
+        let reader = self.lanes.entry((link, lane, is_behind)).or_default();
+        reader.keeps_served = is_behind;
+        reader
     }
 
     /// The memory of their tables of series.
@@ -73,6 +81,8 @@ impl BodyReaders {
         for reader in self.lanes.values_mut().chain([&mut self.other]) {
             reader.open.iter_mut().for_each(|open| open.idle_ticks += 1);
             reader.open.retain(|open| open.idle_ticks < IDLE_TICKS_MAX);
+            reader.served.values_mut().for_each(|(_, idle_ticks)| *idle_ticks += 1);
+            reader.served.retain(|_, (_, idle_ticks)| *idle_ticks < IDLE_TICKS_MAX);
         }
     }
 }
@@ -82,6 +92,10 @@ impl BodyReaders {
 pub(crate) struct BodyReader {
     /// The batches of several blocks interleave if they are for different sets of links.
     open: Vec<OpenBlock>,
+    /// Whether it keeps the bodies that it was asked for, because they may be asked for again.
+    keeps_served: bool,
+    /// These bodies by their batch, with the ticks since their last use.
+    served: HashMap<i64, (Bytes, u32)>,
     compressors: CompressorPool,
 }
 
@@ -129,13 +143,23 @@ impl BodyReader {
         own: Option<&[u8]>,
     ) -> Result<Option<Bytes>, rusqlite::Error> {
         let (None, Some(block)) = (own, block) else { return Ok(own.map(Bytes::copy_from_slice)) };
-        let OpenBlock { bodies, .. } = self.decode(db, block, id, usize::MAX)?;
-        Ok(bodies.binary_search_by_key(&id, |(id, _)| *id).ok().map(|place| bodies[place].1.clone()))
+        let body = match self.served.remove(&id) {
+            Some((body, _)) => Some(body),
+            None => self.decode(db, block, id, usize::MAX)?.body(id).cloned(),
+        };
+        if let Some(body) = body.clone().filter(|_| self.keeps_served && self.served.len() < SERVED_MAX) {
+            self.served.insert(id, (body, 0));
+        }
+        Ok(body)
+    }
+
+    fn has_decoded(&self, id: i64) -> bool {
+        self.open.iter().any(|open| open.body(id).is_some())
     }
 
     /// Decodes a slice of `block` on the way to batch `id`. Returns whether the batch can be read at once now.
     pub(crate) fn approach(&mut self, db: &Connection, block: i64, id: i64) -> Result<bool, rusqlite::Error> {
-        Ok(!self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?.is_before(id))
+        Ok(self.served.contains_key(&id) || !self.decode(db, block, id, SEGMENTS_OF_A_SLICE)?.is_before(id))
     }
 
     /// Decodes `block` up to the segment of batch `id`, but at most `segments_max` segments.
@@ -180,6 +204,10 @@ impl BodyReader {
 }
 
 impl OpenBlock {
+    fn body(&self, id: i64) -> Option<&Bytes> {
+        self.bodies.binary_search_by_key(&id, |(id, _)| *id).ok().map(|place| &self.bodies[place].1)
+    }
+
     /// Whether a further segment may have batch `id`.
     fn is_before(&self, id: i64) -> bool {
         self.reader.last < id && !self.is_damaged

@@ -69,7 +69,10 @@ pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<(), rusqlit
     let Some(last) = last_batch(tx, block)? else { return Ok(()) };
     // The oldest batches leave first, so the search begins with the newest one.
     let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
-    if !tx.prepare_cached(sql)?.exists([block, last])? {
+    // No checksum covers `last`.
+    let beyond =
+        "SELECT 1 FROM (SELECT block FROM batch WHERE id > ?2 ORDER BY id LIMIT 1024) WHERE block = ?1";
+    if !tx.prepare_cached(sql)?.exists([block, last])? && !tx.prepare_cached(beyond)?.exists([block, last])? {
         tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(ids(block))?;
     }
     Ok(())

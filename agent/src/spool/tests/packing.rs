@@ -245,6 +245,29 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
 }
 
 #[test]
+fn a_few_unanswered_batches_do_not_keep_their_block() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 5);
+    let last = i64::try_from(5 * ROUND).unwrap();
+    spool.transact(|transaction| transaction.settle(0, 3..=last, &Verdict::Delivered)).unwrap();
+    pass(&mut spool, 11);
+    assert_eq!((count(&spool, "body"), count(&spool, "segment")), (2, 0));
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), text(0..2));
+}
+
+#[test]
+fn damaged_columns_without_a_checksum_cost_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    add(&mut spool, 0..2 * ROUND);
+    spool.db.execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", []).unwrap();
+    spool.pack_all();
+    spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
+    spool.transact(|transaction| transaction.settle(0, 1..=3, &Verdict::Delivered)).unwrap();
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(3..2 * ROUND));
+}
+
+#[test]
 fn without_room_nothing_is_packed() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();

@@ -30,7 +30,7 @@ const TICK_COST_MAX: u64 = 16 * MIB;
 const BUSY_LINES: i64 = 500_000;
 /// A block ends at this cost. That is seven rounds of 200,000 series.
 const BLOCK_COST_MAX: u64 = 128 * MIB;
-/// A block ends at this size, or at the share of `max_size` below. Its room is free only after its last batch.
+/// A block ends at this size, or when the blocks of all groups have the share of `max_size` below. Its room is free only after its last batch.
 const BLOCK_BYTES_MAX: u64 = 8 * MIB;
 const BLOCKS_OF_A_SPOOL_MIN: u64 = 128;
 /// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
@@ -49,11 +49,9 @@ const WAITING: &str = "
     SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM batch JOIN body USING (id)
     WHERE id = ?1 AND EXISTS (SELECT 1 FROM link CROSS JOIN delivery
         WHERE delivery.link = link.id AND delivery.state = 0 AND delivery.batch = ?1)";
-/// The batches of a block up to its last one, with the length of their content, and whether they are set aside.
-const OF_BLOCK: &str = "
-    SELECT id, raw_bytes, EXISTS (SELECT 1 FROM link CROSS JOIN delivery
-        WHERE delivery.link = link.id AND delivery.state = 1 AND delivery.batch = batch.id)
-    FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
+/// The batches of a block up to its last one, with the length of their content.
+const OF_BLOCK: &str =
+    "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
 
 /// Knows how far the backlog is packed.
 #[derive(Default)]
@@ -73,6 +71,8 @@ pub(in crate::spool) struct Packer {
     groups: BTreeMap<String, Group>,
     /// The block that was last checked for set-aside batches.
     swept: i64,
+    /// The blocks of which batches have left lately, with the ticks since then.
+    pub(in crate::spool) thinned: BTreeMap<i64, usize>,
 }
 
 /// Batches that wait for the same links.
@@ -140,9 +140,9 @@ impl Packer {
     fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
         let (mut scan, mut last) = (db.prepare_cached(SCAN)?, self.until);
         for batch in scan.query_map([self.scanned, self.until], |row| row.try_into())? {
-            let (id, raw_bytes, links): (i64, u32, Option<String>) = batch?;
+            let (id, raw_bytes, links): (i64, i64, Option<String>) = batch?;
             if let Some(links) = links {
-                self.groups.entry(links).or_default().push(id, BATCH_COST + u64::from(raw_bytes));
+                self.groups.entry(links).or_default().push(id, BATCH_COST + estimate(raw_bytes));
             }
             (last, self.allowance) = (id, self.allowance.saturating_sub(BATCH_COST / 8));
         }
@@ -156,6 +156,11 @@ impl Packer {
         let links = self.groups.iter().find(|(_, group)| group.cost >= least)?.0.clone();
         self.groups.remove_entry(&links)
     }
+}
+
+/// The length of a batch's content by its column `raw_bytes`, which no checksum covers.
+fn estimate(raw_bytes: i64) -> u64 {
+    raw_bytes.unsigned_abs().min(SEGMENT_COST_MAX)
 }
 
 impl Group {
@@ -203,7 +208,10 @@ impl Spool {
         let moved_lines = self.db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
         self.records.packer.tick(self.records.next_id - 1, moved_lines);
         self.records.readers.tick();
-        self.unpack_set_aside()
+        if let Some(block) = self.next_to_inspect()? {
+            self.unpack_if_thin(block)?;
+        }
+        Ok(())
     }
 
     /// Packs one segment, or looks for its batches. Returns whether more can be done at once.
@@ -238,7 +246,9 @@ impl Spool {
             batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
             return Ok(());
         }
-        let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.max_size_bytes / BLOCKS_OF_A_SPOOL_MIN);
+        // A limit drops the blocks of all groups together. `group` is not among the others now.
+        let groups = packer.groups.len() as u64 + 1;
+        let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.max_size_bytes / BLOCKS_OF_A_SPOOL_MIN / groups);
         // The group gets its block back only after the commit.
         let mut block = match group.block.take() {
             Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
@@ -268,24 +278,38 @@ impl Spool {
         !self.disk.is_full && !is_log_long && self.claim_growth().is_ok()
     }
 
-    /// Looks at one block. If a few set-aside batches keep it for days, it unpacks the batches that are left.
-    fn unpack_set_aside(&mut self) -> Result<(), SpoolError> {
-        if self.disk.usage.set_aside_bytes == 0 || !self.records.salvages.is_empty() {
-            return Ok(());
+    /// A block that a few batches may keep for long: its others have stopped leaving, or the spool has set-aside batches.
+    fn next_to_inspect(&mut self) -> Result<Option<i64>, SpoolError> {
+        let Packer { thinned, swept, .. } = &mut self.records.packer;
+        if !self.records.salvages.is_empty() {
+            return Ok(None);
         }
-        let next = segments::next_block(&self.db, self.records.packer.swept)?;
-        self.records.packer.swept = next.unwrap_or(0);
-        let Some(block) = next else { return Ok(()) };
+        thinned.values_mut().for_each(|ticks| *ticks += 1);
+        while let Some((&block, _)) = thinned.iter().find(|(_, ticks)| **ticks > WAITS_TICKS) {
+            thinned.remove(&block);
+            if segments::last_batch(&self.db, block)?.is_some() {
+                return Ok(Some(block));
+            }
+        }
+        if self.disk.usage.set_aside_bytes == 0 {
+            return Ok(None);
+        }
+        let next = segments::next_block(&self.db, *swept)?;
+        *swept = next.unwrap_or(0);
+        Ok(next)
+    }
+
+    /// Unpacks the batches that are left of `block`, if that saves room.
+    fn unpack_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
         let bounds = params![block, segments::last_batch(&self.db, block)?];
-        let left: Vec<(i64, u32, bool)> = self
+        let left: Vec<(i64, i64)> = self
             .db
             .prepare_cached(OF_BLOCK)?
             .query_map(bounds, |row| row.try_into())?
             .collect::<Result<_, _>>()?;
         // A body has less than a quarter of the bytes of its content.
-        let bodies_bytes: i64 = left.iter().map(|&(_, raw_bytes, _)| i64::from(raw_bytes / 4)).sum();
-        let is_set_aside = left.iter().any(|&(.., is_set_aside)| is_set_aside);
-        if is_set_aside && bodies_bytes < segments::bytes(&self.db, block)? && self.has_room_to_swap() {
+        let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
+        if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() && self.has_room_to_swap() {
             let ids: Vec<i64> = left.iter().map(|&(id, ..)| id).collect();
             self.transact(|transaction| transaction.unpack(block, &ids))?;
             // A later block may get the same id.

@@ -1,8 +1,8 @@
 //! Builds the Debian package, and installs or unpacks it.
 //!
 //! The test installs the package into this system only as root, and only with `CI=true` or
-//! `PACKETBOAT_INSTALL=1`. Otherwise it unpacks the package into a temporary directory. It then runs no
-//! package scripts, and gives free ports to the shipped topology.
+//! `PACKETBOAT_INSTALL=1`. The system must have no trace of Packetboat, because the test would purge it. Otherwise it unpacks the
+//! package into a temporary directory. It then runs no package scripts, and gives free ports to the shipped topology.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl Place {
     /// Installs the package if that is allowed. Otherwise unpacks it.
     pub(crate) fn new(package: &Path) -> Result<Self> {
         let says_yes = |name| std::env::var(name).is_ok_and(|value| value == "1" || value == "true");
-        let asked = says_yes("CI") || says_yes("PACKETBOAT_INSTALL");
+        let asked = says_yes("PACKETBOAT_INSTALL") || says_yes("CI") && traces().is_empty();
         if asked && output(Command::new("id").arg("-u"))? == "0" {
             return Installed::new(package).map(Self::Installed);
         }

@@ -120,7 +120,9 @@ pub struct RawBatch {
     pub accepted_at: Period,
     /// Bounds of the lines' timestamps, in seconds since the Unix epoch.
     pub timestamps: (i64, i64),
-    /// Lines by [`Input`], for the counters.
+    /// How many of the lines count as accepted in another batch, such as replicas in a ring.
+    pub copies: u32,
+    /// The other lines by [`Input`], for the counters.
     pub inputs: [u32; Input::ALL.len()],
     /// Refused lines that came with them.
     pub dead_letters: Vec<NewDeadLetter>,
@@ -267,6 +269,14 @@ pub enum Verdict {
 }
 
 impl RawBatch {
+    /// Counts so many of its `lines` as those of `input`. The first ones are taken off `copies` instead.
+    pub(crate) fn count(&mut self, lines: u32, input: Input, copies: &mut u32) {
+        let copied = lines.min(*copies);
+        *copies -= copied;
+        self.copies += copied;
+        self.inputs[input as usize] += lines - copied;
+    }
+
     /// A piece of a request. One without samples gets the time at which it was accepted.
     pub(crate) fn of_piece(piece: Piece, accepted_at: Period) -> Self {
         let timestamps =

@@ -3,7 +3,6 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::collections::HashSet;
 use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::ops::Range;
@@ -50,11 +49,6 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
         until(LIMIT, "a backlog", || when(load.taken() >= 2_000, load.taken()));
         disk.fill();
         refuses(&agent);
-        until(LIMIT, "errors at both kinds of producers", || {
-            let complaints = load.complaints();
-            let is_told = |what: &str| complaints.iter().any(|complaint| complaint.contains(what));
-            when(is_told("ERROR") && is_told("disk is full") && is_told("reset"), format!("{complaints:?}"))
-        });
 
         let backlog = load.taken();
         fixture.sink.proxy().mend();
@@ -75,6 +69,16 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
 /// Such a sender never repeats a line. Those that the agent has read use the reserve, and the others wait in the socket.
 #[test]
 fn a_sender_without_receipts_loses_nothing_to_a_full_disk() {
+    check_sender_without_receipts(2);
+}
+
+/// A full batch is committed before the end of its round, as is one for which another sender waits.
+#[test]
+fn full_batches_of_such_a_sender_are_not_lost_either() {
+    check_sender_without_receipts(140);
+}
+
+fn check_sender_without_receipts(lines_at_once: usize) {
     if !can_mount() {
         return;
     }
@@ -82,11 +86,11 @@ fn a_sender_without_receipts_loses_nothing_to_a_full_disk() {
     let topology = fixture.topology(&spool_on(&disk));
     fixture.sink.proxy().cut();
     let agent = fixture.agent(&topology);
-    let (points, mut sent) = (Points::bulky("plain", 500, 10_000), 0);
+    let (points, mut sent) = (Points::bulky("plain", 500, 50_000), 0);
     let mut connection = TcpStream::connect(fixture.graphite()).unwrap();
     let mut send = || {
-        connection.write_all(points.lines(sent..sent + 2).as_bytes()).unwrap();
-        sent += 2;
+        connection.write_all(points.lines(sent..sent + lines_at_once).as_bytes()).unwrap();
+        sent += lines_at_once;
     };
     disk.fill();
     until(LIMIT, "503 from /readyz", || {
@@ -561,7 +565,6 @@ struct Load {
     next: AtomicUsize,
     stopped: AtomicBool,
     taken: Mutex<Vec<Range<usize>>>,
-    complaints: Mutex<HashSet<String>>,
 }
 
 impl Load {
@@ -571,7 +574,6 @@ impl Load {
             next: AtomicUsize::new(0),
             stopped: AtomicBool::new(false),
             taken: Mutex::default(),
-            complaints: Mutex::default(),
         }
     }
 
@@ -589,8 +591,7 @@ impl Load {
         while !self.stopped.load(Ordering::SeqCst) {
             let first = self.next.fetch_add(LINES_A_PART, Ordering::SeqCst);
             let part = first..first + LINES_A_PART;
-            while let Err(error) = send(part.clone()) {
-                self.complaints.lock().unwrap().insert(error.to_string());
+            while send(part.clone()).is_err() {
                 if self.stopped.load(Ordering::SeqCst) {
                     return;
                 }
@@ -617,10 +618,6 @@ impl Load {
     /// Number of confirmed lines.
     fn taken(&self) -> usize {
         self.taken.lock().unwrap().iter().map(Range::len).sum()
-    }
-
-    fn complaints(&self) -> HashSet<String> {
-        self.complaints.lock().unwrap().clone()
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
-use forwarder::remote_write::{self, MessageError, Piece};
+use forwarder::remote_write::{self, MessageError};
 use forwarder::{Batch, Clock, Period, Wall};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, watch};
@@ -23,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::dead_letters::DeadLetterLimit;
-use crate::ingest::open_batch::OpenBatch;
+use crate::ingest::open_batch::{Incoming, OpenBatch};
 use crate::ingest::pace::{CommitPace, Patience, Rounds};
-use crate::ingest::requests::{Sorter, Taken};
+use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
 use crate::ingest::route::Router;
 use crate::ingest::rules::Rules;
 use crate::ingest::transit::{RefusedLines, Transit};
@@ -267,21 +267,20 @@ impl Intake {
         let mut commits = Vec::new();
         for piece in router.pieces(routing.queue, &checked.lines) {
             let shared_batch = &shared_batches[piece.link_set];
-            let mut rest = &*piece.lines;
-            let mut filled = shared_batch.fill(rest, checked, from, chain, self.now());
+            let mut rest = Incoming::new(&piece, checked, from.input);
+            let mut filled = shared_batch.fill(&mut rest, chain, self.now());
             loop {
                 let Filled { bytes, commit, is_full } = filled;
-                rest = &rest[bytes..];
                 if bytes > 0 {
                     commits.push(Arc::clone(&commit));
                 }
-                if rest.is_empty() {
+                if rest.lines.is_empty() {
                     if is_full {
                         self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
                     }
                     break;
                 }
-                let fill = || shared_batch.fill(rest, checked, from, chain, self.now());
+                let fill = || shared_batch.fill(&mut rest, chain, self.now());
                 filled = self.fill_in_turn(shared_batch, fill).await;
             }
         }
@@ -317,11 +316,10 @@ impl Intake {
             let broken = router.rules().apply(checked);
             for piece in router.pieces(queue, &checked.lines) {
                 self.seal_waiting(&shared_batches[piece.link_set]).await;
-                let mut rest = &*piece.lines;
-                while !rest.is_empty() {
+                let mut rest = Incoming::new(&piece, checked, from.input);
+                while !rest.lines.is_empty() {
                     let mut open = OpenBatch::default();
-                    let taken = open.fill(rest, checked.timestamps, from.input, self.now());
-                    rest = &rest[taken..];
+                    open.fill(&mut rest, self.now());
                     entry.sealed.push(self.0.spool.seal(open.take().0, piece.link_set));
                 }
             }
@@ -375,14 +373,14 @@ impl Intake {
     }
 
     /// Applies the rules to a `piece` of a request that goes to only one link.
-    pub(crate) fn sort(&self, piece: &[u8]) -> Result<(Vec<(usize, Piece)>, Taken), MessageError> {
+    pub(crate) fn sort(&self, piece: &[u8]) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
         Sorter::sort(&self.routes().router, 0, &Rights::of_everybody(), piece)
     }
 
     /// Compresses a piece of a request that a sender has written now.
-    pub(crate) fn seal(&self, (link_set, piece): (usize, Piece)) -> Sealed {
+    pub(crate) fn seal(&self, RoutedPiece { link_set, piece, mut copies }: RoutedPiece) -> Sealed {
         let mut batch = RawBatch::of_piece(piece, Period::at(self.0.clock.now()));
-        batch.inputs[Input::RemoteWrite as usize] = batch.lines;
+        batch.count(batch.lines, Input::RemoteWrite, &mut copies);
         self.0.spool.seal(batch, link_set)
     }
 
@@ -502,7 +500,7 @@ impl Intake {
 
     /// Fills the next batch after a full one. All senders with more lines than fit wait in turn. So a sender that
     /// fills batch after batch does not keep the others waiting.
-    async fn fill_in_turn(&self, shared_batch: &SharedBatch, fill: impl Fn() -> Filled) -> Filled {
+    async fn fill_in_turn(&self, shared_batch: &SharedBatch, mut fill: impl FnMut() -> Filled) -> Filled {
         // Nobody closes the semaphore.
         let _turn = shared_batch.turn.acquire().await.ok();
         let filled = fill();
@@ -513,8 +511,7 @@ impl Intake {
         let Some(batch) = shared_batch.take_if_open(&filled.commit) else { return fill() };
         // Fill the new batch before the old one is compressed. Others could fill it meanwhile.
         let next = fill();
-        let sealed = self.0.spool.seal(batch, shared_batch.link_set);
-        self.0.spool.append(vec![sealed], filled.commit, slot);
+        self.0.spool.append(self.entry(batch, shared_batch, Occasion::Urgent), filled.commit, slot);
         next
     }
 
@@ -530,11 +527,15 @@ impl Intake {
         }
         let slot = self.0.spool.slot().await;
         if let Some(batch) = shared_batch.take_if_open(commit) {
-            let sealed = self.0.spool.seal(batch, shared_batch.link_set);
-            let mut entry = Entry::from(vec![sealed]);
-            entry.occasion = occasion;
-            self.0.spool.append(entry, Arc::clone(commit), slot);
+            self.0.spool.append(self.entry(batch, shared_batch, occasion), Arc::clone(commit), slot);
         }
+    }
+
+    /// Seals a `batch` that was the open one of `shared_batch`.
+    fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, occasion: Occasion) -> Entry {
+        let mut entry = Entry::from(vec![self.0.spool.seal(batch, shared_batch.link_set)]);
+        entry.occasion = occasion;
+        entry
     }
 
     /// Stores dead letters, even if some queues are at their limit. On a full disk it
@@ -641,7 +642,7 @@ impl Routes {
             () = sleep_until(end_of_round) => Occasion::EndOfRound,
         };
         match occasion {
-            Occasion::Urgent => sleep_until(pace.next_commit(Instant::now())).await,
+            Occasion::Request | Occasion::Urgent => sleep_until(pace.next_commit(Instant::now())).await,
             // A batch that has joined its round late does not miss the commit of the others.
             Occasion::EndOfRound if in_a_backlog <= unawaited => return occasion,
             Occasion::EndOfRound => {}
@@ -671,25 +672,18 @@ impl Paused<'_> {
 }
 
 impl SharedBatch {
-    /// Adds as many of `lines` as fit.
-    fn fill(
-        &self,
-        lines: &[u8],
-        checked: &Checked,
-        from: &Sender,
-        chain: Option<&CommitChain>,
-        now: (Instant, Wall),
-    ) -> Filled {
+    /// Takes as many lines off `incoming` as fit.
+    fn fill(&self, incoming: &mut Incoming<'_>, chain: Option<&CommitChain>, now: (Instant, Wall)) -> Filled {
         let mut open = self.open.lock();
         let first = open.is_empty();
-        let bytes = open.fill(lines, checked.timestamps, from.input, now);
+        let bytes = open.fill(incoming, now);
         if first {
             self.started.notify_one();
         }
         if let Some(chain) = chain.filter(|_| bytes > 0) {
             open.commit.join(chain);
         }
-        let is_full = bytes < lines.len() || open.is_full();
+        let is_full = !incoming.lines.is_empty() || open.is_full();
         Filled { bytes, commit: Arc::clone(&open.commit), is_full }
     }
 

@@ -6,7 +6,8 @@ use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use forwarder::{Period, Wall};
 use tokio::time::Instant;
 
-use crate::line::Input;
+use crate::ingest::route::Piece;
+use crate::line::{Checked, Input};
 use crate::spool::{Commit, NewDeadLetter, RawBatch};
 
 /// Lines of all connections that will share one row and one commit.
@@ -16,6 +17,22 @@ pub(super) struct OpenBatch {
     since: Option<Instant>,
     /// Settled once the batch is on disk, or once its commit has failed.
     pub(super) commit: Arc<Commit>,
+}
+
+/// The lines of one sender for one set of links, as far as no batch has them yet.
+pub(super) struct Incoming<'a> {
+    pub(super) lines: &'a [u8],
+    copies: u32,
+    /// Their smallest and their largest timestamp.
+    timestamps: Option<(i64, i64)>,
+    input: Input,
+}
+
+impl<'a> Incoming<'a> {
+    /// A `piece` of the lines in `checked`.
+    pub(super) fn new(piece: &'a Piece<'_>, checked: &Checked, input: Input) -> Self {
+        Self { lines: &piece.lines, copies: piece.copies, timestamps: checked.timestamps, input }
+    }
 }
 
 impl OpenBatch {
@@ -33,16 +50,10 @@ impl OpenBatch {
         self.batch.lines >= BATCH_LINES_MAX || self.batch.raw.len() >= BATCH_RAW_BYTES_MAX
     }
 
-    /// Adds as many of `lines` as fit, and returns how many bytes that was. The lines were accepted
-    /// at `now` (monotonic, and on the wall clock). `timestamps` are the smallest and the
-    /// largest timestamp of the lines.
-    pub(super) fn fill(
-        &mut self,
-        lines: &[u8],
-        timestamps: Option<(i64, i64)>,
-        input: Input,
-        (now, wall): (Instant, Wall),
-    ) -> usize {
+    /// Takes as many lines off `incoming` as fit, and returns how many bytes that was. The lines were accepted
+    /// at `now` (monotonic, and on the wall clock).
+    pub(super) fn fill(&mut self, incoming: &mut Incoming<'_>, (now, wall): (Instant, Wall)) -> usize {
+        let Incoming { lines, copies, timestamps, input } = incoming;
         let (bytes, count) = self.fitting(lines);
         if count == 0 {
             return 0;
@@ -57,7 +68,8 @@ impl OpenBatch {
         batch.timestamps = (batch.timestamps.0.min(earliest), batch.timestamps.1.max(latest));
         batch.raw.extend_from_slice(&lines[..bytes]);
         batch.lines += count;
-        batch.inputs[input as usize] += count;
+        batch.count(count, *input, copies);
+        *lines = &lines[bytes..];
         self.since.get_or_insert(now);
         bytes
     }

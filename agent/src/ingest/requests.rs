@@ -34,14 +34,22 @@ pub(crate) struct Taken {
     pub(crate) broken: u64,
 }
 
+/// A piece for one set of links.
+pub(crate) struct RoutedPiece {
+    pub(crate) link_set: usize,
+    pub(crate) piece: Piece,
+    /// How many of its samples count in another piece.
+    pub(crate) copies: u32,
+}
+
 /// Sorts the series of one request.
 pub(crate) struct Sorter<'a> {
     router: &'a Router,
     queue: usize,
     rights: &'a Rights,
     sender: Sender,
-    /// By the number of their link set.
-    cutters: BTreeMap<usize, Cutter>,
+    /// By the number of their link set, each with the number of copies in it.
+    cutters: BTreeMap<usize, (Cutter, u32)>,
     pub(crate) taken: Taken,
 }
 
@@ -50,13 +58,13 @@ impl<'a> Sorter<'a> {
         Self { router, queue, rights, sender, cutters: BTreeMap::new(), taken: Taken::default() }
     }
 
-    /// Sorts a `piece` that a node has made. Returns the pieces with their link sets.
+    /// Sorts a `piece` that a node has made.
     pub(crate) fn sort(
         router: &'a Router,
         queue: usize,
         rights: &'a Rights,
         piece: &[u8],
-    ) -> Result<(Vec<(usize, Piece)>, Taken), MessageError> {
+    ) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
         let (sender, message) = Sender::of(piece)?;
         let (mut sorter, mut message) =
             (Self::new(router, queue, rights, sender), Message::new(message, Version::One)?);
@@ -71,7 +79,9 @@ impl<'a> Sorter<'a> {
             Item::Series(series) => self.add_series(series),
             Item::Family { name, bytes } => {
                 if self.rights.allows_name(name) && self.router.rules().rule_on(name, 0) != Ruling::Dropped {
-                    self.cutter(name).add_family(bytes);
+                    self.router
+                        .sets_for(self.queue, name)
+                        .for_each(|set| self.cutter(set).0.add_family(bytes));
                 }
             }
         }
@@ -120,14 +130,18 @@ impl<'a> Sorter<'a> {
     }
 
     fn keep(&mut self, series: &Series<'_>, name: &str) {
-        let too_large = self.cutter(name.as_bytes()).add(series, name.len());
-        self.refuse(Reason::TooLong, name, &too_large);
+        for (place, link_set) in self.router.sets_for(self.queue, name.as_bytes()).enumerate() {
+            let (cutter, copies) = self.cutter(link_set);
+            let too_large = cutter.add(series, name.len());
+            match place {
+                0 => self.refuse(Reason::TooLong, name, &too_large),
+                _ => *copies += u32::try_from(series.points.len() - too_large.len()).unwrap_or(0),
+            }
+        }
     }
 
-    fn cutter(&mut self, name: &[u8]) -> &mut Cutter {
-        self.cutters
-            .entry(self.router.link_set(self.queue, name))
-            .or_insert_with(|| Cutter::new(&self.sender))
+    fn cutter(&mut self, link_set: usize) -> &mut (Cutter, u32) {
+        self.cutters.entry(link_set).or_insert_with(|| (Cutter::new(&self.sender), 0))
     }
 
     fn refuse(&mut self, reason: Reason, name: &str, points: &[Point<'_>]) {
@@ -141,14 +155,18 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Takes out the pieces that are full, each with its link set. At the end of the request, these are all.
-    pub(crate) fn pieces(&mut self, is_end: bool) -> Vec<(usize, Piece)> {
+    /// Takes out the pieces that are full. At the end of the request, these are all.
+    pub(crate) fn pieces(&mut self, is_end: bool) -> Vec<RoutedPiece> {
         let mut pieces = Vec::new();
-        for (&link_set, cutter) in &mut self.cutters {
+        for (&link_set, (cutter, copies_left)) in &mut self.cutters {
             if is_end {
                 cutter.close();
             }
-            pieces.extend(cutter.take().into_iter().map(|piece| (link_set, piece)));
+            for piece in cutter.take() {
+                let copies = piece.metrics().min(*copies_left);
+                *copies_left -= copies;
+                pieces.push(RoutedPiece { link_set, piece, copies });
+            }
         }
         pieces
     }

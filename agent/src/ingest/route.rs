@@ -2,7 +2,6 @@
 //! batch belongs to one queue and one set of links, and always travels whole. Pure.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forwarder::exporter_label;
@@ -36,6 +35,8 @@ pub struct Piece<'a> {
     pub link_set: usize,
     /// Whole lines.
     pub lines: Cow<'a, [u8]>,
+    /// How many of them count in another piece.
+    pub copies: u32,
 }
 
 impl Router {
@@ -73,34 +74,32 @@ impl Router {
         &self.link_sets
     }
 
-    /// The link set for a metric of a queue with this `name`.
-    pub(crate) fn link_set(&self, queue: usize, name: &[u8]) -> usize {
-        self.queues[queue].link_set(name)
+    /// The link sets for a metric of a queue with this `name`. All but the first get a copy.
+    pub(crate) fn sets_for(&self, queue: usize, name: &[u8]) -> impl Iterator<Item = usize> {
+        let QueueRoutes { routes, first_set } = &self.queues[queue];
+        routes.sets_for(name, exporter_label::for_graphite).map(move |set| first_set + set)
     }
 
     /// Sorts `lines` of a queue by their link sets.
     pub fn pieces<'a>(&self, queue: usize, lines: &'a [u8]) -> Vec<Piece<'a>> {
-        let routes = &self.queues[queue];
-        if lines.is_empty() {
-            return Vec::new();
+        let QueueRoutes { routes, first_set } = &self.queues[queue];
+        let empty = |set| Piece { link_set: first_set + set, lines: Cow::default(), copies: 0 };
+        let mut pieces: Vec<Piece<'a>> = (0..routes.link_sets().len()).map(empty).collect();
+        if let [only] = &mut pieces[..] {
+            only.lines = lines.into();
+        } else {
+            let mut start = 0;
+            for end in memchr_iter(b'\n', lines).map(|lf| lf + 1) {
+                let line = &lines[std::mem::replace(&mut start, end)..end];
+                let name = &line[..memchr(b' ', line).unwrap_or(line.len())];
+                for (place, set) in routes.sets_for(name, exporter_label::for_graphite).enumerate() {
+                    pieces[set].lines.to_mut().extend_from_slice(line);
+                    pieces[set].copies += u32::from(place > 0);
+                }
+            }
         }
-        if routes.routes.link_sets().len() == 1 {
-            return vec![Piece { link_set: routes.first_set, lines: lines.into() }];
-        }
-        let (mut sorted, mut start) = (BTreeMap::<usize, Vec<u8>>::new(), 0);
-        for end in memchr_iter(b'\n', lines).map(|lf| lf + 1) {
-            let line = &lines[start..end];
-            sorted.entry(routes.link_set(line)).or_default().extend_from_slice(line);
-            start = end;
-        }
-        sorted.into_iter().map(|(link_set, lines)| Piece { link_set, lines: lines.into() }).collect()
-    }
-}
-
-impl QueueRoutes {
-    fn link_set(&self, line: &[u8]) -> usize {
-        let name = &line[..memchr(b' ', line).unwrap_or(line.len())];
-        self.first_set + self.routes.link_set(name, exporter_label::for_graphite)
+        pieces.retain(|piece| !piece.lines.is_empty());
+        pieces
     }
 }
 
@@ -155,6 +154,20 @@ mod tests {
     fn subscribers_also_get_the_lines_that_links_take() {
         let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::Rest), way(2, LinkFilter::Everything)]];
         check(&ways, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
+    }
+
+    #[test]
+    fn a_ring_has_one_piece_for_each_store_and_each_line_counts_once() {
+        let stores = Vec::from_iter((0..48).map(|store| format!("store{store}"))).join(", ");
+        let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{stores}], replicas: 3 }} }} }} }}");
+        let mesh = topology::Topology::parse(&text).unwrap();
+        let links = mesh.agents[0].forward.iter().enumerate();
+        let links = links.map(|(link, it)| QueueLink { ring: it.ring.clone(), ..way(link, LinkFilter::Rest) });
+        let lines: String = (0..1000).map(|host| format!("web{host}.load 1 1\n")).collect();
+        let pieces = Router::new(&[links.collect()]).pieces(0, lines.as_bytes());
+        let sum = |count: fn(&Piece<'_>) -> u32| pieces.iter().map(count).sum::<u32>();
+        let all = sum(|piece| forwarder::batch::count_metrics(&piece.lines));
+        assert_eq!((pieces.len(), all, sum(|piece| piece.copies)), (48, 3000, 2000));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use memchr::memrchr;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::ingest::requests::Sorter;
+use crate::ingest::requests::{RoutedPiece, Sorter};
 use crate::ingest::route::Router;
 use crate::line;
 use crate::line::Input;
@@ -133,15 +133,16 @@ impl Transit<'_> {
         {
             return self.whole(part, piece.link_set, timestamps);
         }
-        let seal = |(link_set, raw): (usize, &[u8])| {
-            let (lines, accepted_at) = (count_metrics(raw), self.batch.accepted());
-            self.seal(
-                RawBatch { raw: raw.to_vec(), lines, accepted_at, timestamps, ..RawBatch::default() },
-                link_set,
-            )
-        };
-        let batches = pieces.iter().flat_map(|piece| batches(&piece.lines).map(|raw| (piece.link_set, raw)));
-        Sorted::Changed(batches.map(seal).collect())
+        let mut sealed = Vec::new();
+        for mut piece in pieces {
+            for raw in batches(&piece.lines) {
+                let (lines, accepted_at) = (count_metrics(raw), self.batch.accepted());
+                let batch =
+                    RawBatch { raw: raw.to_vec(), lines, accepted_at, timestamps, ..RawBatch::default() };
+                sealed.push(self.seal(batch, piece.link_set, &mut piece.copies));
+            }
+        }
+        Sorted::Changed(sealed)
     }
 
     fn sort_request(&self, part: &Part, content: &[u8], checked: &mut Checked) -> Sorted {
@@ -150,29 +151,28 @@ impl Transit<'_> {
             return Sorted::Changed(Vec::new());
         };
         *checked = taken.refused;
-        let is_whole = matches!(&pieces[..], [(_, piece)] if piece.content == content);
-        let mut batches = pieces
-            .into_iter()
-            .map(|(link_set, it)| (link_set, RawBatch::of_piece(it, self.batch.accepted())));
-        match is_whole.then(|| batches.next()).flatten() {
-            Some((link_set, batch)) => self.whole(part, link_set, batch.timestamps),
-            None => Sorted::Changed(batches.map(|(link_set, batch)| self.seal(batch, link_set)).collect()),
+        let is_whole = matches!(&pieces[..], [only] if only.piece.content == content);
+        let mut sealed = Vec::new();
+        for RoutedPiece { link_set, piece, mut copies } in pieces {
+            let batch = RawBatch::of_piece(piece, self.batch.accepted());
+            if is_whole {
+                return self.whole(part, link_set, batch.timestamps);
+            }
+            sealed.push(self.seal(batch, link_set, &mut copies));
         }
+        Sorted::Changed(sealed)
     }
 
     fn whole(&self, part: &Part, link_set: usize, timestamps: (i64, i64)) -> Sorted {
-        let (times, inputs) = ((self.batch.accepted(), timestamps), self.inputs(part.lines));
+        let mut inputs = [0; Input::ALL.len()];
+        inputs[self.input as usize] = part.lines;
+        let times = (self.batch.accepted(), timestamps);
         Sorted::Whole(Sealed::passed(part, self.batch.encoding, link_set, times, inputs))
     }
 
-    fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
-        self.spool.seal(RawBatch { inputs: self.inputs(batch.lines), ..batch }, link_set)
-    }
-
-    fn inputs(&self, lines: u32) -> [u32; Input::ALL.len()] {
-        let mut inputs = [0; Input::ALL.len()];
-        inputs[self.input as usize] = lines;
-        inputs
+    fn seal(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> Sealed {
+        batch.count(batch.lines, self.input, copies);
+        self.spool.seal(batch, link_set)
     }
 }
 

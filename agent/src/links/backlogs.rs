@@ -97,10 +97,14 @@ impl Backlogs {
             DrainedBy::Link { link, .. } => link,
             DrainedBy::Subscribers => forward.len(),
         };
-        let to_broker = forward.iter().map(|link| link.upstream.is_broker());
+        let far_ends = forward.iter().map(|link| match link.ring {
+            Some(_) => series::FarEnd::Store,
+            None if link.upstream.is_broker() => series::FarEnd::Broker,
+            None => series::FarEnd::Other,
+        });
         let sets = self.router.link_sets().iter();
         let sets = sets.map(|set| set.links.iter().map(|&backlog| link_of(&self.all[backlog])).collect());
-        let series = series::of_links(&Vec::from_iter(to_broker.chain([false])), sets);
+        let series = series::of_links(&Vec::from_iter(far_ends.chain([series::FarEnd::Other])), sets);
         self.all.iter_mut().for_each(|backlog| backlog.link.series = series[link_of(backlog)]);
     }
 

@@ -93,7 +93,7 @@ impl Inspect for Inspector {
             let bad_lines = self.keep_refused(sender, &mut taken.refused);
             self.intake.lose_broken(taken.broken, &taken.refused);
             return Inspected {
-                lines: remote_write::join(pieces.into_iter().map(|(_, piece)| piece)).into(),
+                lines: remote_write::join(pieces.into_iter().map(|routed| routed.piece)).into(),
                 bad_lines,
             };
         }

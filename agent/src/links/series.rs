@@ -3,15 +3,24 @@
 //! A broker pays for each message, and only batches with consecutive numbers can share one. So a link to a broker gets a
 //! series of its own. A batch has one number for all its links, so links that share a batch share a series. All queues of
 //! a link share one, too, because the next node remembers only a few series of each origin.
+//!
+//! The stores of all rings share a series that no other link has. Otherwise a node that gets all metrics would miss their numbers.
 
 /// Every node remembers at least four epochs of an origin: series 0 and these. Further links share them.
 const SERIES_MAX: u8 = 3;
 
-/// The series of each link. `to_broker` tells for each whether it leads to a broker. Each of `sets` has links that get the
-/// same batches.
-pub(super) fn of_links(to_broker: &[bool], sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
+/// The far end of a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FarEnd {
+    Broker,
+    Store,
+    Other,
+}
+
+/// The series of each link. Each of `sets` has links that get the same batches.
+pub(super) fn of_links(far_ends: &[FarEnd], sets: impl Iterator<Item = Vec<usize>>) -> Vec<u8> {
     // Links that share batches, also through other links, get the same group.
-    let mut groups = Vec::from_iter(0..to_broker.len());
+    let mut groups = Vec::from_iter(0..far_ends.len());
     for set in sets {
         for pair in set.windows(2) {
             let (kept, merged) = (groups[pair[0]], groups[pair[1]]);
@@ -19,10 +28,15 @@ pub(super) fn of_links(to_broker: &[bool], sets: impl Iterator<Item = Vec<usize>
         }
     }
     let (mut series, mut last) = (vec![0; groups.len()], 0);
-    for (&group, &to_broker) in groups.iter().zip(to_broker) {
-        if to_broker && series[group] == 0 {
-            last = last % SERIES_MAX + 1;
-            series[group] = last;
+    let of_brokers = SERIES_MAX - u8::from(far_ends.contains(&FarEnd::Store));
+    for (&group, far_end) in groups.iter().zip(far_ends) {
+        match far_end {
+            FarEnd::Store => series[group] = SERIES_MAX,
+            FarEnd::Broker if series[group] == 0 => {
+                last = last % of_brokers + 1;
+                series[group] = last;
+            }
+            FarEnd::Broker | FarEnd::Other => {}
         }
     }
     groups.iter().map(|&group| series[group]).collect()
@@ -32,9 +46,14 @@ pub(super) fn of_links(to_broker: &[bool], sets: impl Iterator<Item = Vec<usize>
 mod tests {
     use super::*;
 
-    /// Each letter of `links` is a link, and `b` leads to a broker.
+    /// Each letter of `links` is a link, `b` leads to a broker, and `s` to a store.
     fn series(links: &str, sets: &[&[usize]]) -> Vec<u8> {
-        of_links(&Vec::from_iter(links.chars().map(|kind| kind == 'b')), sets.iter().map(|set| set.to_vec()))
+        let far_end = |letter| match letter {
+            'b' => FarEnd::Broker,
+            's' => FarEnd::Store,
+            _ => FarEnd::Other,
+        };
+        of_links(&Vec::from_iter(links.chars().map(far_end)), sets.iter().map(|set| set.to_vec()))
     }
 
     #[test]
@@ -42,7 +61,7 @@ mod tests {
         assert_eq!(series("bb", &[&[0], &[1]]), [1, 2], "a link with `match`");
         assert_eq!(series("bb", &[&[0, 1]]), [1, 1], "two links that get everything");
         assert_eq!(series("bb-", &[&[0, 2], &[1, 2]]), [1, 1, 1], "subscribers get the batches of both");
-        assert_eq!(series("--b", &[&[0], &[1], &[2]]), [0, 0, 1], "a ring beside a broker");
+        assert_eq!(series("ss-bbb", &[]), [3, 3, 0, 1, 2, 1], "a ring beside other links");
         assert_eq!(series("b", &[&[0], &[0]]), [1], "two queues");
         assert_eq!(series("bbbbb", &[&[0], &[1], &[2], &[3], &[4]]), [1, 2, 3, 1, 2], "many brokers");
     }

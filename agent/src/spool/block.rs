@@ -115,12 +115,12 @@ impl BlockWriter {
         Self { encoder: Encoder::default(), ungranted: TABLE_BYTES_MAX, reader: BlockReader::new(block) }
     }
 
-    /// The memory that its two tables take or may take.
+    /// The memory that its table takes or may take, as a reader counts it.
     pub(super) fn table_bytes(&self) -> usize {
-        2 * (self.encoder.table_bytes() + self.encoder.room())
+        self.encoder.table_bytes() + self.encoder.room()
     }
 
-    /// Makes the next segment. The tables grow by at most `more_bytes`. `None` if the segment would not give `contents`
+    /// Makes the next segment. The table grows by at most `more_bytes`. `None` if the segment would not give `contents`
     /// back. Then the writer cannot be used any more.
     pub(super) fn write(&mut self, contents: &Contents, more_bytes: usize) -> Option<Segment> {
         let mut bytes = u32::try_from(contents.batches.len()).ok()?.to_le_bytes().to_vec();
@@ -128,7 +128,7 @@ impl BlockWriter {
             bytes.extend(u32::try_from(id - self.reader.block).ok()?.to_le_bytes());
             bytes.extend(u32::try_from(length).ok()?.to_le_bytes());
         }
-        let mut spare = self.ungranted.min(more_bytes / 2);
+        let mut spare = self.ungranted.min(more_bytes);
         for (_, content) in contents.iter() {
             // Other blocks cannot have granted memory. So the encoder gets only as much as this batch may need.
             let granted = (2 * content.len()).saturating_sub(self.encoder.room()).min(spare);

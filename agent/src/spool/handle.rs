@@ -83,8 +83,10 @@ pub struct Entry {
 /// Why an [`Entry`] is handed to the spool now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Occasion {
-    /// A sender waits, or a batch is full.
+    /// It has one sender, who waits, and who sends it again after a refusal.
     #[default]
+    Request,
+    /// A batch that all senders share is full, or one of them waits.
     Urgent,
     /// The time is over in which lines wait for others. The batches of other links and the pending acks share the commit.
     EndOfRound,

@@ -15,7 +15,7 @@ use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::LinkLeases;
 use crate::spool::tables::refusals::{self, Refusal};
 use crate::spool::tables::schema::{self, StoredLink};
-use crate::spool::tables::tally::{Account, NODE, amount};
+use crate::spool::tables::tally::{Account, Accounts, NODE};
 use crate::spool::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
 
 /// A summary of a spool.
@@ -166,7 +166,10 @@ impl Spool {
     /// A summary of the spool's contents.
     pub fn report(&self) -> Result<Report, SpoolError> {
         let Self { db, config, disk, records, .. } = self;
+        // Otherwise each query locks and unlocks the file.
+        let _read = db.unchecked_transaction()?;
         let usage = self.usage()?;
+        let own = Accounts::read(db, NODE)?;
         let file_bytes = disk.file.database_bytes();
         let mut links = links(db, Some(config))?;
         for (link, open) in config.links.iter().zip(&self.links) {
@@ -180,8 +183,8 @@ impl Spool {
         let full = config.queues.iter().zip(&*full).filter(|(_, is_full)| **is_full);
         let free_bytes = disk_free_bytes(&config.dir).ok();
         Ok(Report {
-            accepted: amount(db, NODE, Account::Accepted)?,
-            dropped: dropped(db, NODE, &DropReason::OF_NODE)?,
+            accepted: own.get(Account::Accepted),
+            dropped: dropped(&own, &DropReason::OF_NODE),
             rejects: rejects(db)?,
             rejects_trimmed: records.dead_letters.trimmed,
             missing: config.gathered.iter().map(missing).collect::<Result<_, rusqlite::Error>>()?,
@@ -223,7 +226,7 @@ fn used_bytes(usage: Usage, links: &[LinkReport]) -> u64 {
 /// highest and the lowest id.
 fn rejects(db: &Connection) -> Result<i64, rusqlite::Error> {
     let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
-    Ok(db.query_row(sql, [], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
+    Ok(db.prepare_cached(sql)?.query_row([], |row| row.get::<_, Option<i64>>(0))?.unwrap_or(0))
 }
 
 /// The tallies of every link that the file knows. Without a `config`, no link counts as configured.
@@ -233,15 +236,16 @@ pub(super) fn links(
 ) -> Result<Vec<LinkReport>, rusqlite::Error> {
     let mut links = Vec::new();
     for StoredLink { row, name, queue, confirmed_at, .. } in schema::links(db)? {
+        let accounts = Accounts::read(db, row)?;
         let mut report = LinkReport {
             name,
-            backlog: backlog(db, row)?,
+            backlog: backlog(&accounts),
             oldest_ms: accepted_at(db, schema::next_waiting(db, row, 0)?)?,
-            delivered: amount(db, row, Account::Delivered)?,
+            delivered: accounts.get(Account::Delivered),
             confirmed_ms: confirmed_at,
-            aside: amount(db, row, Account::Aside)?,
-            held: amount(db, row, Account::Held)?,
-            dropped: dropped(db, row, &DropReason::OF_LINKS)?,
+            aside: accounts.get(Account::Aside),
+            held: accounts.get(Account::Held),
+            dropped: dropped(&accounts, &DropReason::OF_LINKS),
             ..LinkReport::default()
         };
         if let Some(config) = config {
@@ -274,24 +278,20 @@ fn accepted_at(db: &Connection, batch: Option<i64>) -> Result<Option<Wall>, rusq
     read.query_row([id], |row| row.get(0).map(Wall)).optional()
 }
 
-fn dropped(
-    db: &Connection,
-    link: i64,
-    reasons: &[DropReason],
-) -> Result<BTreeMap<DropReason, Amount>, rusqlite::Error> {
-    reasons.iter().map(|&reason| Ok((reason, amount(db, link, Account::Dropped(reason))?))).collect()
+fn dropped(accounts: &Accounts, reasons: &[DropReason]) -> BTreeMap<DropReason, Amount> {
+    reasons.iter().map(|&reason| (reason, accounts.get(Account::Dropped(reason)))).collect()
 }
 
 /// The backlog of a link. It includes batches that are still in a corrupt file.
-fn backlog(db: &Connection, link: i64) -> Result<Amount, rusqlite::Error> {
-    let copied = amount(db, link, Account::Backlog)?;
-    let left = amount(db, link, Account::Salvage)?;
+fn backlog(accounts: &Accounts) -> Amount {
+    let copied = accounts.get(Account::Backlog);
+    let left = accounts.get(Account::Salvage);
     // If a batch had a damaged count of lines, the tallies still show lines after it has left.
     let copied_lines = if copied.batches == 0 { 0 } else { copied.lines };
     // Damaged tallies may have counted too little, so that the account `salvage` is negative.
-    Ok(Amount {
+    Amount {
         batches: copied.batches + left.batches.max(0),
         lines: copied_lines + left.lines.max(0),
         bytes: copied.bytes + left.bytes.max(0),
-    })
+    }
 }

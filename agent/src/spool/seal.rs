@@ -24,6 +24,8 @@ const ZSTD_HASH_LOG: u32 = 11;
 pub struct Sealed {
     pub(super) link_set: usize,
     pub(super) lines: u32,
+    /// The lines that are no copies.
+    pub(super) originals: u32,
     pub(super) raw_bytes: u32,
     pub(super) encoding: Encoding,
     pub(super) body: Bytes,
@@ -56,6 +58,7 @@ impl Sealed {
         Self {
             link_set,
             lines,
+            originals: lines,
             raw_bytes,
             encoding,
             body,
@@ -104,6 +107,7 @@ impl CompressorPool {
         Sealed {
             link_set,
             lines: batch.lines,
+            originals: batch.lines - batch.copies,
             raw_bytes: u32::try_from(raw.len()).unwrap_or(u32::MAX),
             encoding,
             checksum: crc32c(&body),

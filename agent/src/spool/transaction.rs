@@ -261,7 +261,8 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     fn append_batch(&mut self, sealed: &Sealed, label: RowLabel<'_>) -> Result<(), rusqlite::Error> {
-        self.tallies.add(NODE, &label.origin, Account::Accepted, sealed.amount());
+        let accepted = Amount { lines: sealed.originals.into(), ..sealed.amount() };
+        self.tallies.add(NODE, &label.origin, Account::Accepted, accepted);
         self.append_for(&self.config.link_sets[sealed.link_set].links, sealed, label)
     }
 

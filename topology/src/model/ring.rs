@@ -2,7 +2,7 @@
 //! cluster so far, so that each metric goes on in its old file. The relays differ in details, even with the same hash function.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -136,23 +136,6 @@ impl Ring {
         }
         let position = self.hash.position(name, self.relay);
         self.points[self.points.partition_point(|&(at, _)| at < position) % self.points.len()].1
-    }
-
-    /// Every answer that [`Self::stores_of`] may give. `None` if there are more than `most`.
-    pub fn choices(&self, most: usize) -> Option<BTreeSet<Stores>> {
-        if self.hash != RingHash::JumpFnv1a {
-            let all: BTreeSet<Stores> = self.points.iter().map(|&(_, stores)| stores).collect();
-            return (all.len() <= most).then_some(all);
-        }
-        let with_one_more = |fewer: BTreeSet<Stores>, _| {
-            let grown = |&stores: &Stores| {
-                (0..self.stores.len())
-                    .map(move |store| stores | 1 << store)
-                    .filter(move |more| *more != stores)
-            };
-            Some(fewer.iter().flat_map(grown).collect::<BTreeSet<_>>()).filter(|all| all.len() <= most)
-        };
-        (0..self.replicas).try_fold(BTreeSet::from([0]), with_one_more)
     }
 
     /// Each further replica goes to one of the remaining stores, by a hash of the hash. Bytes have a sign, as in C on x86.
@@ -291,8 +274,6 @@ mod tests {
             let all: Vec<Stores> =
                 (0..5000).map(|name| ring.stores_of(format!("web.{name}.load").as_bytes())).collect();
             assert!(all.iter().all(|stores| stores.count_ones() == 2), "{hash:?}");
-            assert_eq!(Some(all.iter().copied().collect()), ring.choices(10), "{hash:?}");
-            assert_eq!(ring.choices(9), None);
             for store in 0..5 {
                 let share = all.iter().filter(|stores| *stores & (1 << store) != 0).count();
                 assert!((1400..2600).contains(&share), "{hash:?}: {share}");
@@ -302,6 +283,7 @@ mod tests {
 
     #[test]
     fn diverse_replicas_are_on_different_hosts() {
-        assert_eq!(ring(&["a", "a", "b"], 2, RingHash::Carbon).choices(9), Some([0b101, 0b110].into()));
+        let ring = ring(&["a", "a", "b"], 2, RingHash::Carbon);
+        assert!(ring.points.iter().all(|(_, stores)| [0b101, 0b110].contains(stores)));
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! The first link whose `match` fits takes the metric alone. If none fits, every link without a `match` does. The links of a ring
 //! count as one, and share the names. Subscribers get every metric.
+//!
+//! Links that get the same names form a set, and share their batches. Each store of a ring is a set of its own, so a replica is a
+//! copy. With a set for each choice of stores, 12 stores would have 66 sets, and their batches only a few lines.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Pattern, Ring, RingPlace, Stores};
+use super::{Pattern, Ring, RingPlace};
 
 /// One link of a queue, and the metrics that it takes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,10 +52,11 @@ pub struct Routes {
 
 /// The link sets for the names of one `match`, or for all others.
 #[derive(Debug, Clone)]
-enum Choice {
-    One(usize),
-    /// One set for each answer of the ring.
-    ByRing(Arc<Ring>, BTreeMap<Stores, usize>),
+struct Choice {
+    /// The set of the links that get all these names. A ring that gets them alone has none.
+    whole: Option<usize>,
+    /// The ring that shares them, and the set of its first store. Those of the other stores follow.
+    ring: Option<(Arc<Ring>, usize)>,
 }
 
 /// Gives the name that Graphite stores for a metric. A ring hashes that name, as a relay in front of Graphite does.
@@ -88,38 +91,55 @@ impl Routes {
         &self.link_sets
     }
 
-    /// The number of the link set for the metric `name`.
+    /// The numbers of the link sets for the metric `name`. There is at least one.
     #[inline]
-    pub fn link_set(&self, name: &[u8], stored_name: impl StoredName) -> usize {
+    pub fn sets_for<S: StoredName>(
+        &self,
+        name: &[u8],
+        stored_name: S,
+    ) -> impl Iterator<Item = usize> + use<S> {
         let takes =
             |(patterns, _): &&(Vec<Pattern>, Choice)| patterns.iter().any(|pattern| pattern.matches(name));
-        match self.matching.iter().find(takes).map_or(&self.rest, |(_, choice)| choice) {
-            Choice::One(link_set) => *link_set,
-            Choice::ByRing(ring, link_sets) => link_sets[&ring.stores_of(&stored_name(name))],
-        }
+        let Choice { whole, ring } =
+            self.matching.iter().find(takes).map_or(&self.rest, |(_, choice)| choice);
+        let (mut stores, first_set) = ring
+            .as_ref()
+            .map_or((0, 0), |(ring, first_set)| (ring.stores_of(&stored_name(name)), *first_set));
+        (*whole).into_iter().chain(std::iter::from_fn(move || {
+            let store = stores.checked_ilog2()?;
+            stores ^= 1 << store;
+            Some(first_set + store as usize)
+        }))
     }
 
-    /// The links that get the metric `name`.
-    pub fn links_for(&self, name: &[u8], stored_name: impl StoredName) -> &[usize] {
-        &self.link_sets[self.link_set(name, stored_name)]
+    /// The links that get the metric `name`, sorted.
+    pub fn links_for(&self, name: &[u8], stored_name: impl StoredName) -> Vec<usize> {
+        let mut links: Vec<usize> =
+            self.sets_for(name, stored_name).flat_map(|set| &self.link_sets[set]).copied().collect();
+        links.sort_unstable();
+        links
     }
 }
 
 impl Choice {
     /// Adds the link sets for names that go to these `links`. At most one ring is among them.
     fn new(links: &[&QueueLink], link_sets: &mut Vec<Vec<usize>>) -> Self {
-        let mut add_set = |stores: Stores| {
-            let is_chosen =
-                |link: &&&QueueLink| link.ring.as_ref().is_none_or(|place| stores & (1 << place.store) != 0);
-            let mut set: Vec<usize> = links.iter().filter(is_chosen).map(|link| link.link).collect();
+        let set_of = |store: Option<usize>| {
+            let links = links.iter().filter(|link| link.ring.as_ref().map(|place| place.store) == store);
+            let mut set: Vec<usize> = links.map(|link| link.link).collect();
             set.sort_unstable();
-            link_sets.push(set);
+            set
+        };
+        let ring = links.iter().find_map(|link| link.ring.as_ref()).map(|RingPlace { ring, .. }| {
+            let first_set = link_sets.len();
+            link_sets.extend((0..ring.stores().len()).map(Some).map(set_of));
+            (Arc::clone(ring), first_set)
+        });
+        let others = set_of(None);
+        let whole = (ring.is_none() || !others.is_empty()).then(|| {
+            link_sets.push(others);
             link_sets.len() - 1
-        };
-        let Some(RingPlace { ring, .. }) = links.iter().find_map(|link| link.ring.as_ref()) else {
-            return Self::One(add_set(0));
-        };
-        let choices = ring.choices(usize::MAX).into_iter().flatten();
-        Self::ByRing(Arc::clone(ring), choices.map(|stores| (stores, add_set(stores))).collect())
+        });
+        Self { whole, ring }
     }
 }

@@ -58,6 +58,11 @@ impl Commit {
         self.awaited.set(()).ok();
     }
 
+    /// Whether a sender waits for the result, or will: a session with a chain confirms each of its lines.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.awaited.initialized() || !self.chains.lock().is_empty()
+    }
+
     /// Waits for [`Self::hurry`]. Cancel-safe.
     pub async fn hurried(&self) {
         self.awaited.wait().await;

@@ -40,6 +40,8 @@ const ENOUGH_BYTES: u64 = 128 * 1024;
 const ACKS_ALONE_AFTER: Duration = Duration::from_millis(600);
 /// The most commands that run after one transaction. The slots limit its appends.
 const AFTER_MAX: usize = 64;
+/// The inputs whose usual senders never repeat a line.
+const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
 
 /// Owns the spool. Call [`SpoolThread::run`] on a thread of its own.
 pub struct SpoolThread {
@@ -172,7 +174,7 @@ impl SpoolThread {
     fn work(&mut self, mut group: Group) -> Result<(), SpoolError> {
         group.acks.extend(self.pending.take_acks());
         if self.spool.is_disk_full() {
-            self.refuse_but_rounds(&mut group, &CommitError::Full);
+            self.refuse_requests(&mut group, &CommitError::Full);
         }
         self.refuse_overtaking(&mut group);
         if !self.are_acks_due(&group) {
@@ -251,7 +253,7 @@ impl SpoolThread {
             other => CommitError::Failed(other.to_string()),
         };
         let recovered = self.recover(error);
-        self.refuse_but_rounds(group, &refusal);
+        self.refuse_requests(group, &refusal);
         self.refuse_overtaking(group);
         recovered?;
         match self.write(&group.appends, &group.acks) {
@@ -288,11 +290,11 @@ impl SpoolThread {
         })
     }
 
-    /// Refuses the new batches, except those of a round. Nobody would send their lines again, so they may use the reserve.
-    /// They are few, because no listener reads while the disk is full.
-    fn refuse_but_rounds(&self, group: &mut Group, refusal: &CommitError) {
+    /// Refuses the new batches, except the shared ones. Nobody would send some of their lines again, so they may use the
+    /// reserve. They are few, because no listener reads while the disk is full.
+    fn refuse_requests(&self, group: &mut Group, refusal: &CommitError) {
         let is_spared = |(entry, ..): &mut (Entry, _, _)| {
-            entry.occasion == Occasion::EndOfRound && entry.sealed.iter().any(|sealed| sealed.lines > 0)
+            entry.occasion != Occasion::Request && entry.sealed.iter().any(|sealed| sealed.lines > 0)
         };
         let spared: Vec<_> = group.appends.extract_if(.., is_spared).collect();
         self.refuse(group, refusal);
@@ -301,11 +303,12 @@ impl SpoolThread {
 
     fn refuse(&self, group: &mut Group, refusal: &CommitError) {
         // Lines for which no sender waits are lost.
-        for (entry, ..) in &group.appends {
+        for (entry, owed, _) in &group.appends {
             for sealed in entry.all_sealed() {
-                let lines = match entry.occasion {
-                    Occasion::EndOfRound => sealed.lines.into(),
-                    Occasion::Urgent => sealed.inputs[Input::Udp as usize].into(),
+                let lines = if entry.occasion == Occasion::Request || owed.0.is_awaited() {
+                    MOSTLY_UNAWAITED.iter().map(|&input| u64::from(sealed.inputs[input as usize])).sum()
+                } else {
+                    sealed.originals.into()
                 };
                 let reason = DropReason::SpoolFull;
                 self.pending.add_loss(InputLoss { reason, lines, came_at: sealed.accepted_at });
@@ -383,7 +386,7 @@ impl SpoolThread {
             self.acked_at = Some(end);
         }
         self.metrics.committed((end - start).as_secs_f64());
-        self.spool.upkeep.accepted_lines += new.iter().map(|sealed| i64::from(sealed.lines)).sum::<i64>();
+        self.spool.upkeep.accepted_lines += new.iter().map(|sealed| i64::from(sealed.originals)).sum::<i64>();
         new.into_iter().for_each(|sealed| self.metrics.accepted(&sealed.inputs));
         duplicates.into_iter().for_each(|origin| self.metrics.duplicate(origin));
         Ok(())

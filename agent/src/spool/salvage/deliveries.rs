@@ -115,8 +115,10 @@ fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let names = lines
         .split_inclusive(|&byte| byte == b'\n')
         .filter_map(|line| line.split(|&byte| byte == b' ').next());
-    names
-        .flat_map(|name| routes.links_for(name, exporter_label::for_graphite))
-        .map(|&link| links[link].row)
-        .collect()
+    let of_names: Vec<_> = names.map(|name| routes.links_for(name, exporter_label::for_graphite)).collect();
+    let any: BTreeSet<usize> = of_names.iter().flatten().copied().collect();
+    // A store has batches of its own, so it takes all of their lines, unless the ring has changed.
+    let may_own = |link: &usize| links[*link].ring.is_none() || of_names.iter().all(|of| of.contains(link));
+    let has_owner = any.iter().any(may_own);
+    any.iter().filter(|link| !has_owner || may_own(link)).map(|&link| links[link].row).collect()
 }

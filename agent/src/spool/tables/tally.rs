@@ -71,6 +71,22 @@ pub(crate) fn amount(db: &Connection, link: i64, account: Account) -> Result<Amo
     db.prepare_cached(sql)?.query_row(params![link, account.as_str()], |row| Amount::read(row, 0))
 }
 
+/// All accounts of a link, summed over all origins. One query reads them.
+pub(crate) struct Accounts(Vec<(String, Amount)>);
+
+impl Accounts {
+    pub(crate) fn read(db: &Connection, link: i64) -> Result<Self, rusqlite::Error> {
+        let mut rows = db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
+        let rows = rows.query_map([link], |row| Ok((row.get(0)?, Amount::read(row, 1)?)))?;
+        rows.collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(crate) fn get(&self, account: Account) -> Amount {
+        let rows = self.0.iter().filter(|(name, _)| name == account.as_str());
+        rows.fold(Amount::default(), |sum, (_, amount)| sum.each(*amount, i64::saturating_add))
+    }
+}
+
 /// The changes that one transaction makes to the tallies.
 #[derive(Debug, Default)]
 pub(crate) struct Tallies(HashMap<(i64, Arc<str>, Account), Amount>);

@@ -371,9 +371,31 @@ fn a_request_moves_into_a_ring_and_a_damaged_batch_is_a_loss() {
 fn a_store_gets_no_copy_of_a_batch_that_it_has() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
+    // A released version lets a store share batches with other links.
+    spool.config.link_sets[0].links = vec![0, 1];
     append_many(&mut spool, 0..1, 0);
     change(&mut spool, move_all("a", "graphite"));
     assert_eq!([waiting(dir.path(), "a"), waiting(dir.path(), "graphite:x:1")], ["", "m0 1 1\n"]);
+}
+
+/// The replicas take more room than the batches that they replace.
+#[test]
+fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_with(dir.path(), "{ to: a }");
+    let mut batches = (0..).map(super::faults::noise);
+    while spool.disk.usage.pages_bytes + 100_000 < spool.disk.limits.close_at_bytes {
+        append_to(&mut spool, "a", raw(&batches.by_ref().take(4).collect::<String>()));
+        spool.measure();
+    }
+    drop(spool);
+    let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
+    spool.disk.limits.when_full = WhenFull::DropOldest;
+    let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
+    spool.change_slice(&mut progress, Wall(0)).unwrap();
+    let fresh = CompressorPool::default().seal(raw("a 1 1\n"), 0);
+    assert!(spool.excess_bytes() > 0);
+    assert_eq!(spool.bytes_to_drop([&fresh].into_iter()), 0);
 }
 
 #[test]

@@ -163,6 +163,23 @@ fn a_drain_decodes_each_block_once() {
     assert_eq!(count(&spool, "segment"), 0);
 }
 
+/// The first segment is taken away once both readers have it. So no batch arrives if one of them begins anew.
+#[test]
+fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 40);
+    let lease = |spool: &mut Spool, bytes_max| spool.lease(0, Lane::Backlog, bytes_max).unwrap();
+    let mut refused = lease(&mut spool, 1);
+    lease(&mut spool, 6_000_000);
+    for _ in 0..3 {
+        spool.take_back(0, &refused);
+        refused = lease(&mut spool, 1);
+        spool.db.execute("DELETE FROM segment WHERE id % 1024 = 0", []).unwrap();
+        assert_eq!(refused[0].first, 1);
+        assert!(!lease(&mut spool, 100_000).is_empty() && spool.in_memory.damaged.is_empty());
+    }
+}
+
 #[test]
 fn after_a_start_the_place_in_a_block_is_found_in_slices() {
     let dir = tempfile::tempdir().unwrap();
@@ -208,13 +225,24 @@ fn a_reload_begins_a_new_block() {
 /// A dropped batch frees no page before its whole block is dropped.
 #[test]
 fn drop_oldest_keeps_a_packed_spool_full_and_within_its_limit() {
+    check_drop_oldest("{ to: a }");
+}
+
+/// The blocks of all stores begin and end at the same times, so they are dropped together.
+#[test]
+fn drop_oldest_keeps_the_spool_of_a_ring_full() {
+    check_drop_oldest("{ graphite: { ring: [x:1, y:1, z:1, w:1] } }");
+}
+
+fn check_drop_oldest(link: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let small =
-        SpoolConfig { max_size_bytes: Some(2 << 20), when_full: WhenFull::DropOldest, ..config(dir.path()) };
+    let config = super::links::spool_of(dir.path(), "", &format!("forward: {link}"));
+    let sets = config.link_sets.len();
+    let small = SpoolConfig { max_size_bytes: Some(sets as u64 * (2 << 20)), when_full: WhenFull::DropOldest, ..config };
     let mut spool = Spool::open(small, Wall(0)).unwrap();
     let compressors = seal::CompressorPool::default();
-    for number in 0..1000 {
-        let sealed = compressors.seal(raw(&noise(number)), 0);
+    for number in 0..1000 * sets {
+        let sealed = compressors.seal(raw(&noise(number)), number % sets);
         let excess = spool.bytes_to_drop([&sealed].into_iter());
         spool.transact(|it| it.drop_excess(excess, Wall(0)).and_then(|()| it.append(&sealed))).unwrap();
         pass(&mut spool, 1);

@@ -36,7 +36,7 @@ const BLOCKS_OF_A_SPOOL_MIN: u64 = 128;
 /// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
 /// The memory for the tables of series of all open blocks. Packing gets the part that readers leave.
-const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
+const TABLES_BYTES_MAX: usize = 24 * 1024 * 1024;
 
 /// The next batches between two rows, with their cost. Those without a block have the rows of the links for which they wait.
 const SCAN: &str = "

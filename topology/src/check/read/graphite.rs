@@ -54,8 +54,6 @@ const RELAYS: [(&str, Relay); 4] = [
     ("carbon-relay-ng-v2", Relay::NgV2),
 ];
 const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
-/// An agent fills one batch for each choice of stores.
-const CHOICES_MAX: usize = 1024;
 
 /// Reads the pool of connections to `endpoints`. It has so many `connections` by default. `None` without endpoints.
 pub(crate) fn pool(section: &Section<'_>, endpoints: Vec<Endpoint>, connections: usize) -> Option<Database> {
@@ -88,13 +86,7 @@ pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {
         let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
         return Err(at.fault_at("replicas", "is more than the ring has hosts", fix));
     }
-    let ring = Ring::new(stores, replicas, hash?, relay?, is_diverse);
-    if ring.choices(CHOICES_MAX).is_none() {
-        let message =
-            format!("gives more than {CHOICES_MAX} choices of stores, and each needs batches of its own");
-        return Err(at.fault_at("replicas", message, "lower it, or split the cluster with `match`"));
-    }
-    Ok(Arc::new(ring))
+    Ok(Arc::new(Ring::new(stores, replicas, hash?, relay?, is_diverse)))
 }
 
 /// Only carbon-c-relay has the jump hash, so that needs no `relay`.

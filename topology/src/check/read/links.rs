@@ -257,7 +257,7 @@ pub(crate) fn check_names(links: &[LinkDraft<'_>]) {
     }
 }
 
-/// Reports two rings that would both get the same metrics. Each choice of stores in one would meet each choice in the other.
+/// Reports two rings that would both get the same metrics.
 pub(crate) fn check_rings(links: &[LinkDraft<'_>]) {
     let rings = links.iter().filter(|link| matches!(link.target, Ok(Target::Ring(_))));
     if let Some(second) = rings.filter(|link| !link.dial.section.has("match")).nth(1) {

@@ -3,17 +3,35 @@
 use super::columns::{Columns, take_columns, take_difference, take_length, take_text};
 use super::number::Number;
 use super::record::{Metric, Name, RECORD_BYTES_MAX, Value, Writer};
-use super::table::Table;
+use super::table::{Table, reserve};
 use super::{CHUNK_BYTES_MAX, SeriesError, op};
 
 /// Reads the chunks of one [`super::Encoder`], in their order.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    table: Table,
+    table: Table<NamePlace>,
+    /// The names of all series, in their order.
+    names: Vec<u8>,
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     writer: Writer,
     unkept: usize,
+}
+
+/// The place of a name in [`Decoder::names`].
+#[derive(Debug, Clone, Copy, Default)]
+struct NamePlace {
+    start: u32,
+    head_bytes: u16,
+    is_entry: bool,
+}
+
+impl NamePlace {
+    #[inline]
+    fn name(self, bytes: usize, names: &[u8]) -> Name<'_> {
+        let (head, tail) = names[self.start as usize..][..bytes].split_at(self.head_bytes.into());
+        Name { is_entry: self.is_entry, head, tail }
+    }
 }
 
 impl Decoder {
@@ -59,8 +77,23 @@ impl Decoder {
         if out.len() > end || columns.each().iter().any(|column| !column.is_empty()) {
             return Err(SeriesError::Damaged);
         }
-        self.table.sweep();
+        if self.table.sweep() {
+            self.close_gaps();
+        }
         Ok(())
+    }
+
+    /// Keeps only the names that the table still has.
+    #[expect(clippy::cast_possible_truncation, reason = "a name only moves to the front")]
+    fn close_gaps(&mut self) {
+        let mut end = 0;
+        for (place, bytes) in self.table.keys() {
+            self.names.copy_within(place.start as usize..place.start as usize + bytes, end);
+            place.start = end as u32;
+            end += bytes;
+        }
+        self.names.truncate(end);
+        self.names.shrink_to_fit();
     }
 
     #[inline]
@@ -77,7 +110,7 @@ impl Decoder {
             op::JUMP => u32::try_from(take_difference(&mut columns.jumps, self.table.next().into())?).ok(),
             op::NEW => {
                 let name = take_name(&mut columns.names, &mut self.spelled)?;
-                Some(self.table.add(name).ok_or(SeriesError::TableFull)?)
+                Some(add(name, &mut self.table, &mut self.names).ok_or(SeriesError::TableFull)?)
             }
             op::UNKEPT => {
                 self.unkept += 1;
@@ -86,8 +119,11 @@ impl Decoder {
             }
             _ => None,
         };
-        let name =
-            series.and_then(|series| self.table.name(series)).or(unkept).ok_or(SeriesError::Damaged)?;
+        let key = series.and_then(|series| self.table.key(series));
+        let name = key
+            .map(|(place, bytes)| place.name(bytes, &self.names))
+            .or(unkept)
+            .ok_or(SeriesError::Damaged)?;
         let (last, stepped_time) = self.table.expected(series);
         let Columns { scales, values, times, texts, .. } = columns;
         let value = match op & op::VALUE {
@@ -108,6 +144,21 @@ impl Decoder {
         self.table.note(series, if let Value::Number(value) = value { value } else { last }, time);
         Ok(())
     }
+}
+
+/// Adds a series and returns its number, unless there is no room for it.
+fn add(
+    Name { is_entry, head, tail }: Name<'_>,
+    table: &mut Table<NamePlace>,
+    names: &mut Vec<u8>,
+) -> Option<u32> {
+    let place =
+        NamePlace { start: names.len().try_into().ok()?, head_bytes: head.len().try_into().ok()?, is_entry };
+    let series = table.add(place, head.len() + tail.len())?;
+    reserve(names, head.len() + tail.len());
+    names.extend_from_slice(head);
+    names.extend_from_slice(tail);
+    Some(series)
 }
 
 /// Takes an edit of the name that was `spelled` out last.

@@ -1,4 +1,8 @@
 //! Makes chunks of text.
+//!
+//! The encoder keeps a hash of 64 bits in place of each name, which takes a third of the memory. Of a billion tables with 200,000
+//! series, one has two equal hashes. Its user notices that: a block is read back, and a coded frame has the checksum of its text.
+//! The next encoder has another seed.
 
 use std::hash::BuildHasher as _;
 
@@ -14,7 +18,7 @@ use super::{CHUNK_BYTES_MAX, op};
 /// Writes chunks. One [`super::Decoder`] must read all of them, in their order.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    table: Table,
+    table: Table<u64>,
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     /// The numbers of all series, by the hashes of their names.
@@ -72,8 +76,8 @@ impl Encoder {
         if self.table.sweep() {
             self.index = HashTable::new();
             for series in 0.. {
-                let Some(name) = self.table.name(series) else { break };
-                self.put_in_index(self.hasher.hash_one(Some(name)), series);
+                let Some((hash, _)) = self.table.key(series) else { break };
+                self.put_in_index(hash, series);
             }
         }
     }
@@ -91,11 +95,11 @@ impl Encoder {
     #[inline]
     fn put_series(&mut self, name: Name<'_>) -> (u8, Option<u32>) {
         let (follower, next) = (self.table.follower(), self.table.next());
-        let has_name = |series: &u32| self.table.name(*series) == Some(name);
+        let (hash, name_bytes) = (self.hasher.hash_one(name), name.head.len() + name.tail.len());
+        let has_name = |series: &u32| self.table.key(*series) == Some((hash, name_bytes));
         if has_name(&follower) {
             return (op::FOLLOWER, Some(follower));
         }
-        let hash = self.hasher.hash_one(Some(name));
         match self.index.find(hash, has_name).copied() {
             Some(series) if series == next => (op::NEXT, Some(series)),
             Some(series) => {
@@ -104,7 +108,7 @@ impl Encoder {
             }
             None => {
                 self.spell(name);
-                let Some(series) = self.table.add(name) else {
+                let Some(series) = self.table.add(hash, name_bytes) else {
                     return (op::UNKEPT, None);
                 };
                 self.put_in_index(hash, series);
@@ -114,7 +118,7 @@ impl Encoder {
     }
 
     fn put_in_index(&mut self, hash: u64, series: u32) {
-        self.index.insert_unique(hash, series, |&series| self.hasher.hash_one(self.table.name(series)));
+        self.index.insert_unique(hash, series, |&series| self.table.key(series).unwrap_or_default().0);
     }
 
     /// Writes a name as an edit of the last one that was spelled out. The edits of similar hosts are alike, so zstd finds

@@ -4,7 +4,6 @@
 //! room for each new one would never know any. Instead, it forgets those that have not come for many rounds.
 
 use super::number::Number;
-use super::record::Name;
 
 /// The bytes that a series counts besides its name: its row, and its place in the encoder's index.
 const ROW_BYTES: usize = 48;
@@ -19,26 +18,25 @@ const MAPPED_BYTES: usize = 32 << 20;
 
 /// One series. Its place in the table is its number.
 #[derive(Debug, Clone, Copy, Default)]
-struct Row {
+struct Row<K> {
     /// Its last value and time.
     digits: i64,
     time: i64,
     scale: u8,
     /// The series that came behind it last time.
     follower: u32,
-    name_at: u32,
-    head_bytes: u16,
-    tail_bytes: u16,
-    is_entry: bool,
+    key: K,
+    name_bytes: u16,
     /// Whether it has come since the last sweep.
     is_live: bool,
 }
 
-/// The known series, and the previous record.
+/// The known series, and the previous record. Each end knows the name of a series by a key `K` of its own.
 #[derive(Debug, Default)]
-pub(super) struct Table {
-    rows: Vec<Row>,
-    names: Vec<u8>,
+pub(super) struct Table<K> {
+    rows: Vec<Row<K>>,
+    /// The length of all names.
+    name_bytes: usize,
     /// The bytes that new series may still take. A sweep adds none.
     pub(super) room: usize,
     /// The last series that came and is in the table.
@@ -51,18 +49,21 @@ pub(super) struct Table {
     rows_after_sweep: usize,
 }
 
-impl Table {
+impl<K: Copy + Default> Table<K> {
     /// The memory that it counts as. Its vectors have up to an eighth more.
     pub(super) fn bytes(&self) -> usize {
-        self.names.len() + self.rows.len() * ROW_BYTES
+        self.name_bytes + self.rows.len() * ROW_BYTES
     }
 
-    /// The name of a series. `None` if there is none with this number.
+    /// The key of a series, and the length of its name. `None` if there is none with this number.
     #[inline]
-    pub(super) fn name(&self, series: u32) -> Option<Name<'_>> {
-        let row = self.rows.get(series as usize)?;
-        let (head, rest) = self.names[row.name_at as usize..].split_at(row.head_bytes.into());
-        Some(Name { is_entry: row.is_entry, head, tail: &rest[..row.tail_bytes.into()] })
+    pub(super) fn key(&self, series: u32) -> Option<(K, usize)> {
+        self.rows.get(series as usize).map(|row| (row.key, row.name_bytes.into()))
+    }
+
+    /// The same for all series, in their order.
+    pub(super) fn keys(&mut self) -> impl Iterator<Item = (&mut K, usize)> {
+        self.rows.iter_mut().map(|row| (&mut row.key, row.name_bytes.into()))
     }
 
     /// The series that came behind the previous one last time. It may not exist.
@@ -78,23 +79,14 @@ impl Table {
     }
 
     /// Adds a series and returns its number, unless there is no room for it.
-    pub(super) fn add(&mut self, name: Name<'_>) -> Option<u32> {
-        let name_bytes = name.head.len() + name.tail.len();
+    pub(super) fn add(&mut self, key: K, name_bytes: usize) -> Option<u32> {
         let series = u32::try_from(self.rows.len()).ok()?;
-        let row = Row {
-            follower: series + 1,
-            name_at: u32::try_from(self.names.len()).ok()?,
-            head_bytes: u16::try_from(name.head.len()).ok()?,
-            tail_bytes: u16::try_from(name.tail.len()).ok()?,
-            is_entry: name.is_entry,
-            ..Row::default()
-        };
+        let row =
+            Row { follower: series + 1, key, name_bytes: name_bytes.try_into().ok()?, ..Row::default() };
         self.room = self.room.checked_sub(name_bytes + ROW_BYTES)?;
         reserve(&mut self.rows, 1);
         self.rows.push(row);
-        reserve(&mut self.names, name_bytes);
-        self.names.extend_from_slice(name.head);
-        self.names.extend_from_slice(name.tail);
+        self.name_bytes += name_bytes;
         Some(series)
     }
 
@@ -139,15 +131,8 @@ impl Table {
     /// Keeps only the live series, in their order. Each is expected to be followed by the next.
     fn close_gaps(&mut self) {
         self.rows.retain(|row| row.is_live);
-        let mut end = 0;
-        for (follower, row) in (1..).zip(&mut self.rows) {
-            let (start, bytes) = (row.name_at, u32::from(row.head_bytes) + u32::from(row.tail_bytes));
-            self.names.copy_within(start as usize..start as usize + bytes as usize, end as usize);
-            (row.name_at, row.follower) = (end, follower);
-            end += bytes;
-        }
-        self.names.truncate(end as usize);
-        self.names.shrink_to_fit();
+        (1..).zip(&mut self.rows).for_each(|(follower, row)| row.follower = follower);
+        self.name_bytes = self.keys().map(|(_, name_bytes)| name_bytes).sum();
         self.rows.shrink_to_fit();
         self.previous = 0;
     }
@@ -157,7 +142,7 @@ impl Table {
 ///
 /// A large one gets so much address space that the allocator maps it apart. Only its used pages take memory, and they
 /// return to the system with it. Vectors that grow in turns on the heap leave holes of their own size.
-fn reserve<T>(vector: &mut Vec<T>, more: usize) {
+pub(super) fn reserve<T>(vector: &mut Vec<T>, more: usize) {
     if vector.capacity() - vector.len() < more {
         let is_large = vector.len() * size_of::<T>() >= LARGE_BYTES;
         let mapped = if is_large { MAPPED_BYTES / size_of::<T>() } else { 0 };

@@ -311,7 +311,7 @@ fn decode_zstd(part: &Part, encoding: Encoding, out: &mut Vec<u8>) -> Result<(),
 }
 
 /// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little room.
-fn decompress(body: &[u8], out: &mut Vec<u8>) -> io::Result<usize> {
+pub fn decompress(body: &[u8], out: &mut Vec<u8>) -> io::Result<usize> {
     thread_local! {
         /// Kept for the next part, because allocating a decompressor takes a fifth
         /// of the time that decoding takes.

@@ -14,6 +14,7 @@ pub(crate) mod protobuf;
 mod series;
 #[cfg(test)]
 pub(crate) mod tests;
+mod verbatim;
 mod writer;
 
 use std::ops::AddAssign;

@@ -8,7 +8,7 @@ mod head;
 mod repeats;
 
 use std::fmt::Display;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::BuildHasher as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use axum::extract::{Extension, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use foldhash::quality::RandomState;
 use forwarder::remote_write::{Item, Message, MessageError, Sender, TENANT_BYTES_MAX, Version};
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
@@ -49,6 +50,8 @@ const RATE_WAIT: Duration = Duration::from_secs(10);
 const BODY_TIME: Duration = Duration::from_secs(120);
 /// A larger message is decompressed and checked on another thread, because that takes more than a millisecond.
 const QUICK_BYTES: usize = 64 << 10;
+/// So many bytes of a request stay uncompressed in the place of its message, for a link that sends them at once.
+const PLAIN_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone)]
 struct Shared {
@@ -280,13 +283,18 @@ fn cut(
     let (id, is_version_2) = (shared.hasher.hash_one((sender, replica)), head.version == Version::Two);
     let mut sorter = routing.sorter(post.rights(), Sender { id, is_version_2, tenant: head.tenant.clone() });
     let (mut pieces, mut bytes) = (Vec::new(), 0);
+    let mut plain_bytes = PLAIN_BYTES_MAX.min(message.len());
     while let Some(mut item) = next {
         if let Item::Series(series) = &mut item {
             head.add_labels(&mut series.labels);
         }
         sorter.add(item);
+        if head.extra_labels.is_empty() {
+            sorter.copy_from(&mut items);
+        }
         next = items.next_item()?;
-        for sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| post.intake.seal(piece)) {
+        for mut sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| post.intake.seal(piece)) {
+            sealed.keep_plain_within(&mut plain_bytes);
             bytes += sealed.body_bytes();
             pieces.push(sealed);
         }

@@ -70,6 +70,7 @@ impl<'a> Sorter<'a> {
             (Self::new(router, queue, rights, sender), Message::new(message, Version::One)?);
         while let Some(item) = message.next_item()? {
             sorter.add(item);
+            sorter.copy_from(&mut message);
         }
         Ok((sorter.pieces(true), sorter.taken))
     }
@@ -84,6 +85,16 @@ impl<'a> Sorter<'a> {
                         .for_each(|set| self.cutter(set).0.add_family(bytes));
                 }
             }
+        }
+    }
+
+    /// Adds the next series of `message` that can be copied, unless rights, rules or routes need their names.
+    pub(crate) fn copy_from(&mut self, message: &mut Message<'_>) {
+        if let Some(link_set) = self.router.set_for_all(self.queue)
+            && self.rights.prefixes().is_none()
+        {
+            let copied = message.copy_into(&mut self.cutter(link_set).0, &(TIMESTAMP_MIN..=TIMESTAMP_MAX));
+            self.taken.floats += copied;
         }
     }
 

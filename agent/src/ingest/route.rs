@@ -12,6 +12,9 @@ pub use topology::model::{LinkFilter, QueueLink};
 use crate::ingest::rules::Rules;
 use crate::spool::LinkSet;
 
+/// A piece begins with this much memory, which holds its share of a usual read.
+const PIECE_BYTES: usize = 512;
+
 /// Routes lines to sets of links. The rules of the node come first.
 #[derive(Debug, Clone)]
 pub struct Router {
@@ -74,6 +77,12 @@ impl Router {
         &self.link_sets
     }
 
+    /// The link set that gets every metric of a queue unchanged, if there is one.
+    pub(crate) fn set_for_all(&self, queue: usize) -> Option<usize> {
+        let QueueRoutes { routes, first_set } = &self.queues[queue];
+        (self.rules.is_empty() && routes.link_sets().len() == 1).then_some(*first_set)
+    }
+
     /// The link sets for a metric of a queue with this `name`. All but the first get a copy.
     pub(crate) fn sets_for(&self, queue: usize, name: &[u8]) -> impl Iterator<Item = usize> {
         let QueueRoutes { routes, first_set } = &self.queues[queue];
@@ -93,7 +102,9 @@ impl Router {
                 let line = &lines[std::mem::replace(&mut start, end)..end];
                 let name = &line[..memchr(b' ', line).unwrap_or(line.len())];
                 for (place, set) in routes.sets_for(name, exporter_label::for_graphite).enumerate() {
-                    pieces[set].lines.to_mut().extend_from_slice(line);
+                    let own = pieces[set].lines.to_mut();
+                    own.reserve(if own.is_empty() { PIECE_BYTES.min(lines.len()) } else { 0 });
+                    own.extend_from_slice(line);
                     pieces[set].copies += u32::from(place > 0);
                 }
             }
@@ -159,10 +170,13 @@ mod tests {
     #[test]
     fn a_ring_has_one_piece_for_each_store_and_each_line_counts_once() {
         let stores = Vec::from_iter((0..48).map(|store| format!("store{store}"))).join(", ");
-        let text = format!("mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{stores}], replicas: 3 }} }} }} }}");
+        let text = format!(
+            "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{stores}], replicas: 3 }} }} }} }}"
+        );
         let mesh = topology::Topology::parse(&text).unwrap();
         let links = mesh.agents[0].forward.iter().enumerate();
-        let links = links.map(|(link, it)| QueueLink { ring: it.ring.clone(), ..way(link, LinkFilter::Rest) });
+        let links =
+            links.map(|(link, it)| QueueLink { ring: it.ring.clone(), ..way(link, LinkFilter::Rest) });
         let lines: String = (0..1000).map(|host| format!("web{host}.load 1 1\n")).collect();
         let pieces = Router::new(&[links.collect()]).pieces(0, lines.as_bytes());
         let sum = |count: fn(&Piece<'_>) -> u32| pieces.iter().map(count).sum::<u32>();

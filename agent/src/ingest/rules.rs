@@ -69,6 +69,10 @@ impl Rules {
         checked.refused_count() - refused_before
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state.is_none()
+    }
+
     /// Applies the rules to the `name` of a series with so many `metrics`.
     pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
         let Some(state) = &self.state else { return Ruling::Passed(name.into()) };

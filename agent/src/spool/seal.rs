@@ -82,6 +82,12 @@ impl Sealed {
         self.body.len()
     }
 
+    /// Keeps its uncompressed content only if that fits into `room_bytes`, and takes it off these.
+    pub(crate) fn keep_plain_within(&mut self, room_bytes: &mut usize) {
+        self.plain.take_if(|plain| plain.len() > *room_bytes);
+        *room_bytes -= self.plain.as_ref().map_or(0, Bytes::len);
+    }
+
     /// Roughly the disk space that the batch takes.
     pub(super) fn stored_bytes(&self) -> u64 {
         self.body.len() as u64
@@ -112,8 +118,7 @@ impl CompressorPool {
             encoding,
             checksum: crc32c(&body),
             body,
-            // A large request would hold all its pieces in memory until its commit.
-            plain: (encoding != Encoding::Request).then_some(raw),
+            plain: Some(raw),
             accepted_at: batch.accepted_at,
             timestamps: batch.timestamps,
             inputs: batch.inputs,

@@ -99,7 +99,7 @@ impl Rights {
     }
 
     /// The allowed prefixes, or `None` if any name is allowed.
-    fn prefixes(&self) -> Option<&[String]> {
+    pub(crate) fn prefixes(&self) -> Option<&[String]> {
         let prefixes = &self.0.as_ref()?.user.prefixes;
         (!prefixes.is_empty()).then_some(prefixes)
     }

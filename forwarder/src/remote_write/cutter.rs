@@ -2,6 +2,7 @@
 
 use super::lines::line_bytes_max;
 use super::protobuf::put_bytes;
+use super::verbatim::Verbatim;
 use super::{Kind, Malformed, Point, Sender, Series, entries};
 use crate::sizes::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 
@@ -77,6 +78,19 @@ impl Cutter {
             }
         }
         too_large
+    }
+
+    pub(super) fn add_verbatim(&mut self, series: Verbatim<'_>) {
+        self.entry.clear();
+        put_bytes(1, series.bytes, &mut self.entry);
+        if self.put(line_bytes_max(series.name_bytes)) {
+            self.open.count(series.time_ms);
+        }
+    }
+
+    /// Whether a piece has ended.
+    pub(super) fn has_full(&self) -> bool {
+        !self.full.is_empty()
     }
 
     /// Adds the metadata of a family, unless it is too large for any piece.

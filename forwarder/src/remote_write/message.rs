@@ -1,7 +1,10 @@
 //! Reads a message of remote write 1.0 or 2.0.
 
+use std::ops::RangeInclusive;
+
 use super::protobuf::{Fields, Malformed};
-use super::{ENTRIES_BYTES_MAX, MessageError, Series, Version};
+use super::verbatim::Verbatim;
+use super::{Cutter, ENTRIES_BYTES_MAX, MessageError, Series, Version};
 
 /// The most symbols in a message of version 2.
 const SYMBOLS_MAX: usize = 1 << 19;
@@ -63,6 +66,23 @@ impl<'a> Message<'a> {
             }
         }
         Ok(Self { symbols, rest: Fields(bytes), entries_bytes: 0 })
+    }
+
+    /// Gives the next series to `cutter`, for as long as they can be copied and their times are within `seconds`. Stops when a piece
+    /// is full. Each has one float. Returns their number.
+    pub fn copy_into(&mut self, cutter: &mut Cutter, seconds: &RangeInclusive<i64>) -> u64 {
+        let (mut rest, mut copied) = (self.rest.clone(), 0);
+        while self.symbols.is_none()
+            && !cutter.has_full()
+            && let Some(series) = Verbatim::read(&mut rest)
+            && seconds.contains(&series.time_ms.div_euclid(1000))
+        {
+            cutter.add_verbatim(series);
+            self.entries_bytes += series.bytes.len();
+            self.rest = rest.clone();
+            copied += 1;
+        }
+        copied
     }
 
     /// Reads the next part. `None` at the end.

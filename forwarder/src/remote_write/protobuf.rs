@@ -21,6 +21,7 @@ pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Fields<'a> {
     /// The number and the value of the next field.
+    #[inline(always)]
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Value<'a>)>, Malformed> {
         if self.0.is_empty() {
             return Ok(None);
@@ -39,6 +40,7 @@ impl<'a> Fields<'a> {
         Ok(Some((key >> 3, value)))
     }
 
+    #[inline]
     fn take(&mut self, bytes: u64) -> Result<&'a [u8], Malformed> {
         self.0.split_off(..usize::try_from(bytes).map_err(|_| Malformed)?).ok_or(Malformed)
     }
@@ -52,7 +54,12 @@ impl<'a> Value<'a> {
 }
 
 /// Takes a number off the front of `bytes`.
+#[inline]
 pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
+    if let [short @ ..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return Ok((*short).into());
+    }
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
         let byte = *bytes.split_off_first().ok_or(Malformed)?;
@@ -64,6 +71,7 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     Err(Malformed)
 }
 
+#[inline]
 pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number.to_le_bytes()[0] | 0x80);
@@ -85,6 +93,7 @@ pub(crate) fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
     out.extend(bits.to_le_bytes());
 }
 
+#[inline(always)]
 pub(crate) fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.push(field << 3 | 2);
     put_varint(bytes.len() as u64, out);
@@ -92,12 +101,20 @@ pub(crate) fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Appends a field with the bytes that `write` appends.
+#[inline]
 pub(crate) fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(field << 3 | 2);
+    // Most lengths take one byte. Then nothing has to move.
+    out.push(0);
     let start = out.len();
     write(out);
     let end = out.len();
-    put_varint((end - start) as u64, out);
-    let length_bytes = out.len() - end;
-    out[start..].rotate_right(length_bytes);
+    let length = end - start;
+    out[start - 1] = length.to_le_bytes()[0];
+    if length >= 0x80 {
+        out[start - 1] |= 0x80;
+        put_varint(length as u64 >> 7, out);
+        let further_bytes = out.len() - end;
+        out[start..].rotate_right(further_bytes);
+    }
 }

@@ -237,3 +237,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
+    const TEXTS: &str = "a,a2,a_b,b,c,d,e,id,A,,name,__name__,--name--,1,a:b,a.b,~a,a b,a;,a%,|a=,ü";
+    let (texts, mut rng, mut copied) = (Vec::from_iter(TEXTS.split(',')), fastrand::Rng::with_seed(1), 0);
+    for number in 0..50_000 {
+        let mut text = || rng.choice(&texts).unwrap().as_bytes();
+        let mut labels = vec![(NAME, text())];
+        labels.extend((0..number % 4).map(|_| (text(), text())));
+        let mut message = series(&labels, &sample(1.5, TIME_MS).repeat(rng.choice([0, 1, 1, 2]).unwrap()));
+        if rng.bool() {
+            let at = rng.usize(2..message.len());
+            message[at] = rng.u8(..);
+        }
+        let mut cutter = Cutter::new(&Sender::default());
+        if Message::new(&message, Version::One).unwrap().copy_into(&mut cutter, &(0..=i64::MAX)) == 1 {
+            cutter.close();
+            assert_eq!(cutter.take(), cut(&message, Version::One).unwrap(), "{}", message.escape_ascii());
+            copied += 1;
+        }
+    }
+    assert!(copied > 1000, "{copied}");
+}

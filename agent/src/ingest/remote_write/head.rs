@@ -22,7 +22,7 @@ pub(super) struct Head {
     /// See [`forwarder::remote_write::Sender::tenant`].
     pub(super) tenant: Vec<Vec<u8>>,
     /// Labels for all series, from `extra_label=NAME=VALUE` in the address, as VictoriaMetrics takes them.
-    extra_labels: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) extra_labels: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Head {

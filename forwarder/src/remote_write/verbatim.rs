@@ -1,0 +1,78 @@
+//! Finds the series of a message that are already entries of a piece, so that they can be copied.
+//!
+//! Nearly all series of version 1.0 are: they have sorted labels that need no escape, and one float. To take such a series
+//! apart and write it again would give the same bytes, in several times as long.
+
+use super::protobuf::{Fields, Value};
+use super::{NAME, Point};
+
+const IN_A_NAME: u8 = 1;
+const IN_A_VALUE: u8 = 2;
+/// The places at which each byte needs no escape in a line.
+const PLACES: [u8; 256] = {
+    let (mut places, mut byte) = ([0; 256], b'!');
+    while byte <= b'~' {
+        places[byte as usize] = match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' => IN_A_NAME | IN_A_VALUE,
+            b';' | b'~' => 0,
+            _ => IN_A_VALUE,
+        };
+        byte += 1;
+    }
+    places
+};
+/// No limit refuses a series of this size.
+const BYTES_MAX: usize = 4096;
+
+/// A valid series with one float.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Verbatim<'a> {
+    /// Its fields.
+    pub(super) bytes: &'a [u8],
+    /// The length of its [name](super::Series::name).
+    pub(super) name_bytes: usize,
+    pub(super) time_ms: i64,
+}
+
+impl<'a> Verbatim<'a> {
+    /// Reads the next of the `fields` of a message, if that is such a series.
+    pub(super) fn read(fields: &mut Fields<'a>) -> Option<Self> {
+        let (1, Value::Bytes(bytes)) = fields.next().ok()?? else { return None };
+        let mut rest = bytes;
+        let (mut before, name) =
+            take_label(&mut rest).filter(|&(label, name)| label == NAME && is_name(name))?;
+        let mut name_bytes = name.len();
+        while rest.first() == Some(&0x0a) {
+            let (label, value) = take_label(&mut rest)?;
+            // Graphite has a tag `name` of its own.
+            let is_plain = is_name(label) && label != b"name" && !value.is_empty() && fits(value, IN_A_VALUE);
+            before = (is_plain && before.iter().lt(label)).then_some(label)?;
+            name_bytes += label.len() + value.len() + ";=".len();
+        }
+        let time_ms = Point::read(false, take_short(2, &mut rest)?).ok()?.time_ms;
+        (rest.is_empty() && bytes.len() <= BYTES_MAX).then_some(Self { bytes, name_bytes, time_ms })
+    }
+}
+
+#[inline]
+fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let mut fields = take_short(1, rest)?;
+    let label = (take_short(1, &mut fields)?, take_short(2, &mut fields)?);
+    fields.is_empty().then_some(label)
+}
+
+/// Takes the content of field `number` off the front, if its length has one byte.
+#[inline]
+fn take_short<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let &[key, length @ ..0x80] = rest.split_off(..2)? else { return None };
+    rest.split_off(..length.into()).filter(|_| key == number << 3 | 2)
+}
+
+fn is_name(text: &[u8]) -> bool {
+    matches!(text, [b'a'..=b'z', ..]) && fits(text, IN_A_NAME)
+}
+
+/// Whether each byte of `text` may stand at this `place` as it is.
+fn fits(text: &[u8], place: u8) -> bool {
+    text.iter().fold(place, |places, &byte| places & PLACES[usize::from(byte)]) != 0
+}

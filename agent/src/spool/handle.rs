@@ -240,6 +240,10 @@ impl SpoolHandle {
     }
 
     async fn wait_until(&self, has_room: impl Fn(&FullQueues) -> bool) {
+        // Each read of a listener asks, and nearly always there is room.
+        if has_room(&self.full.borrow()) {
+            return;
+        }
         // Once the thread has ended, the spool takes nothing more. Wait until the process ends.
         if self.full.clone().wait_for(has_room).await.is_err() {
             std::future::pending().await

@@ -335,8 +335,8 @@ impl Inspection {
         faults: &mut Vec<String>,
     ) -> Result<Option<i64>, rusqlite::Error> {
         let mut statement = self.db.prepare_cached(
-            "SELECT batch.id, encoding, checksum, block, bytes FROM batch LEFT JOIN body ON body.id = batch.id
-             WHERE batch.id > ?1 ORDER BY batch.id LIMIT ?2",
+            "SELECT batch.id, encoding, checksum, block, coalesce(bytes, inline)
+             FROM batch LEFT JOIN body ON body.id = batch.id WHERE batch.id > ?1 ORDER BY batch.id LIMIT ?2",
         )?;
         let mut rows = statement.query(params![after, SLICE])?;
         let mut last = None;
@@ -404,7 +404,7 @@ impl Inspection {
     }
 
     fn stored_batch(&self, id: i64, bodies: &mut BodyReader) -> Result<Option<StoredBatch>, rusqlite::Error> {
-        let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, bytes, block
+        let sql = "SELECT queue.name, origin, epoch, seq, raw_bytes, encoding, hops, part_of, coalesce(bytes, inline), block
                    FROM batch JOIN queue ON queue.id = batch.queue JOIN identity ON identity.id = batch.identity
                    LEFT JOIN body ON body.id = batch.id WHERE batch.id = ?1";
         self.db

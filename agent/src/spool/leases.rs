@@ -25,8 +25,9 @@ use tokio::time::Instant;
 use self::passing::Passing;
 use crate::spool::LeasedBatch;
 
-/// With fewer batches ready than this, a source requests more. The spool thread may be busy with an fsync.
-const READY_MIN: usize = 16;
+/// With fewer batches ready than this, a source requests more. At full speed they last for 5 to 10 ms, in which
+/// the spool thread writes and fsyncs the confirmations.
+const READY_MIN: usize = 48;
 /// The number of leases that belong to no link any more.
 const RETIRED: usize = usize::MAX;
 

@@ -30,6 +30,10 @@ use ends::BatchEnds;
 
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
 
+/// So many batches from the oldest one on may keep their body in their row, if it has at most this size.
+const INLINE_BATCHES: i64 = 8;
+const INLINE_BYTES_MAX: usize = 1800;
+
 /// The hops of the first batch between two rows, and its number, or the one that it had before.
 const READ_FIRST: &str = "
     SELECT hops, coalesce(part_of, (
@@ -47,6 +51,8 @@ pub struct SpoolTransaction<'a> {
     ends: BatchEnds,
     /// The blocks that may have lost their last batch.
     thinned: BTreeSet<i64>,
+    /// Small batches before this row keep their body in it.
+    inline_before: i64,
     written: Written,
 }
 
@@ -162,6 +168,7 @@ impl<'a> SpoolTransaction<'a> {
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
             thinned: BTreeSet::new(),
+            inline_before: 0,
             written,
         }
     }
@@ -184,6 +191,14 @@ impl<'a> SpoolTransaction<'a> {
             self.records.seen.trim(self.tx)?;
         }
         Ok(self.written)
+    }
+
+    /// Lets small batches keep their body in their row while the spool is nearly empty. A commit of a trickle then writes four
+    /// pages: those of `batch`, `delivery`, `tally` and `seen`. The rows of a backlog stay narrow.
+    pub(super) fn spare_pages(&mut self) -> Result<(), rusqlite::Error> {
+        let oldest = schema::next_batch(self.tx, 0)?.unwrap_or(self.written.next_id);
+        self.inline_before = oldest.saturating_add(INLINE_BATCHES);
+        Ok(())
     }
 
     /// Appends a sealed batch for its link set, under the next number of this node. Also stores the lines
@@ -274,6 +289,7 @@ impl<'a> SpoolTransaction<'a> {
         label: RowLabel<'_>,
     ) -> Result<(), rusqlite::Error> {
         let id = self.written.next_id;
+        let is_inline = id < self.inline_before && sealed.body.len() <= INLINE_BYTES_MAX;
         self.tx.prepare_cached(schema::INSERT_BATCH)?.execute(params![
             id,
             self.records.names.queues[self.config.link_sets[sealed.link_set].queue],
@@ -290,8 +306,11 @@ impl<'a> SpoolTransaction<'a> {
             sealed.timestamps.1,
             label.hops,
             label.part_of,
+            is_inline.then_some(&sealed.body[..]),
         ])?;
-        self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &sealed.body[..]])?;
+        if !is_inline {
+            self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &sealed.body[..]])?;
+        }
         let amount = sealed.amount();
         self.written.appended_bytes += (sealed.body.len() as u64).next_multiple_of(PAGE_BYTES);
         for &link in links {

@@ -25,6 +25,8 @@ pub struct Ring {
     relay: Relay,
     /// By position on the circle: the stores of the names up to that position. Empty for the jump hash.
     points: Vec<(u32, Stores)>,
+    /// The first point in each 256th of the circle. A binary search among all points costs more than the hash.
+    sectors: Vec<u16>,
     /// The numbers of the stores, in the order of the jump hash.
     buckets: Vec<usize>,
 }
@@ -104,7 +106,9 @@ impl Ring {
             (circle[at].0, chosen.iter().map(|store| 1 << store).sum())
         };
         let points = (0..circle.len()).map(point).collect();
-        Self { stores, replicas, hash, relay, points, buckets }
+        let first_of =
+            |sector: u32| circle.partition_point(|&(at, _)| at < sector << 8).try_into().unwrap_or(0);
+        Self { stores, replicas, hash, relay, points, sectors: (0..256).map(first_of).collect(), buckets }
     }
 
     /// The stores, in the order of the file.
@@ -135,7 +139,8 @@ impl Ring {
             return self.jump(name);
         }
         let position = self.hash.position(name, self.relay);
-        self.points[self.points.partition_point(|&(at, _)| at < position) % self.points.len()].1
+        let later = &self.points[self.sectors[position as usize >> 8].into()..];
+        later.iter().find(|&&(at, _)| at >= position).unwrap_or(&self.points[0]).1
     }
 
     /// Each further replica goes to one of the remaining stores, by a hash of the hash. Bytes have a sign, as in C on x86.

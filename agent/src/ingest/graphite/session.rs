@@ -160,6 +160,7 @@ impl<W: Wire> Session<W> {
 
     /// Reads until the client has ended its stream, then waits for the commits.
     async fn carry_until_end(&mut self, stop: &CancellationToken) -> Result<(), Reset> {
+        let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
             tokio::select! {
                 readable = readable(self.slowed_until, &self.shared.intake, &mut self.wire) => {
@@ -169,7 +170,7 @@ impl<W: Wire> Session<W> {
                     }
                 }
                 failure = self.outstanding.failure() => return Err(failure.into()),
-                () = stop.cancelled() => break,
+                () = &mut stopped => break,
             }
             if self.carry_some().await? {
                 return Ok(self.outstanding.all_committed().await?);

@@ -362,6 +362,10 @@ impl SpoolThread {
                 }
                 transaction.settle(link, rows, &verdict)?;
             }
+            // While a next hop confirms batches, the new ones will soon be gone, too.
+            if appends_any && confirmed.is_some() {
+                transaction.spare_pages()?;
+            }
             if let Some((excess, incoming)) = &excess {
                 transaction.drop_held_excess(held_excess)?;
                 transaction.drop_excess(*excess, now)?;

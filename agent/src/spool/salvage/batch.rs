@@ -17,7 +17,7 @@ use crate::spool::tables::tally::{Account, Tallies};
 use crate::spool::{Amount, DropReason, tables::seen};
 
 /// The columns of the table `batch`, and the places of two of them.
-const COLUMNS: usize = 16;
+const COLUMNS: usize = 17;
 const QUEUE_AT: usize = 1;
 const IDENTITY_AT: usize = 2;
 
@@ -101,10 +101,10 @@ pub(super) fn read(
             stored_bytes: row.get("stored_bytes")?,
             accepted_at: Period::from_ms(row.get("accepted_first_ms")?, row.get("accepted_last_ms")?),
         };
-        Ok((found, row.get::<_, u32>("checksum")?))
+        Ok((found, row.get::<_, u32>("checksum")?, row.get("inline").unwrap_or_default()))
     });
-    let Some((mut row, checksum)) = read.optional()? else { return Ok(None) };
-    let own = read_body(from, id).filter(|bytes| crc32c(bytes) == checksum);
+    let Some((mut row, checksum, inline)) = read.optional()? else { return Ok(None) };
+    let own = read_body(from, id).or(inline).filter(|bytes| crc32c(bytes) == checksum);
     row.block = row.block.filter(|_| own.is_none());
     let packed = || bodies.unchecked(from, id, row.block, None).ok()?.map(Vec::from);
     Ok(Some(match own.or_else(packed) {
@@ -178,7 +178,7 @@ impl Row {
             self.columns[QUEUE_AT] = tx.prepare_cached(sql)?.query_row([link], |row| row.get(0))?;
         }
         self.columns.resize(COLUMNS, Value::Null);
-        self.columns[COLUMNS - 1] = self.block.into();
+        self.columns[COLUMNS - 2..].clone_from_slice(&[self.block.into(), Value::Null]);
         let places = ["?"; COLUMNS].join(", ");
         tx.prepare_cached(&format!("INSERT INTO batch VALUES ({places})"))?
             .execute(rusqlite::params_from_iter(&self.columns))?;

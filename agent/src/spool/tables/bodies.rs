@@ -114,7 +114,7 @@ struct OpenBlock {
 }
 
 impl BodyReader {
-    /// Reads the body for a row that begins with `id`, `encoding`, `checksum`, `block` and `body.bytes`. `None` if it is
+    /// Reads the body for a row that begins with `id`, `encoding`, `checksum`, `block` and its own bytes. `None` if it is
     /// missing or damaged.
     pub(crate) fn of_row(&mut self, db: &Connection, row: &Row<'_>) -> Result<Option<Body>, rusqlite::Error> {
         let own = row.get_ref(4)?.as_blob_or_null()?;
@@ -129,8 +129,8 @@ impl BodyReader {
 
     /// Reads the body of batch `id`. `None` if it is missing or damaged.
     pub(crate) fn of_batch(&mut self, db: &Connection, id: i64) -> Result<Option<Body>, rusqlite::Error> {
-        let sql =
-            "SELECT id, encoding, checksum, block, bytes FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
+        let sql = "SELECT id, encoding, checksum, block, coalesce(bytes, inline)
+                   FROM batch LEFT JOIN body USING (id) WHERE id = ?1";
         Ok(db.prepare_cached(sql)?.query_row([id], |row| self.of_row(db, row)).optional()?.flatten())
     }
 

@@ -50,7 +50,7 @@ const EARLY_DELIVERIES: &str =
 const UNPACKED_BATCHES: &str = "
     CREATE TEMP VIEW batch AS
         SELECT id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum, accepted_first_ms,
-               accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, NULL AS block FROM main.batch";
+               accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, NULL AS block, NULL AS inline FROM main.batch";
 
 impl Form {
     /// The form of `db`. A file of no known form is damaged. SQLite does not notice if damage has renamed a column.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
+use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics, decompress};
 use forwarder::remote_write::{is_request, to_lines};
 use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, Wall};
 use rusqlite::config::DbConfig;
@@ -38,7 +38,7 @@ pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite
     db.pragma_update(None, "synchronous", "FULL")?;
     durable::checkpoint_at(db, log_bytes / PAGE_BYTES)?;
     db.pragma_update(None, "journal_size_limit", log_bytes)?;
-    db.pragma_update(None, "cache_size", -4096)?;
+    db.pragma_update(None, "cache_size", -2048)?;
     // VACUUM rewrites little data here, and the directory for temporary files may be on any disk.
     db.pragma_update(None, "temp_store", "MEMORY")?;
     // Without this setting SQLite plans most statements again for each value that is bound to them.
@@ -49,8 +49,8 @@ pub(crate) fn set_up(db: &mut Connection, log_bytes: u64) -> Result<(), rusqlite
 
 pub(crate) const INSERT_BATCH: &str = "
     INSERT INTO batch (id, queue, identity, seq, lines, raw_bytes, stored_bytes, encoding, checksum,
-                       accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max, hops, part_of)
-    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15)";
+                       accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max, hops, part_of, inline)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?15, ?16)";
 pub(crate) const INSERT_BODY: &str = "INSERT INTO body (id, bytes) VALUES (?1, ?2)";
 pub(crate) const INSERT_DELIVERY: &str =
     "INSERT INTO delivery (link, state, batch, reason) VALUES (?1, ?2, ?3, ?4)";
@@ -97,11 +97,11 @@ pub(crate) const DELETE_BODIES: &str = "
 
 /// The deliveries of a link within a range of batches, oldest first. The first columns are those of [`BodyReader::of_row`].
 pub(crate) const LEASE: &str = "
-    SELECT batch.id, batch.encoding, batch.checksum, batch.block, body.bytes,
+    SELECT batch.id, batch.encoding, batch.checksum, batch.block, coalesce(body.bytes, batch.inline),
            batch.identity, batch.seq, batch.lines, batch.accepted_first_ms, batch.accepted_last_ms, batch.hops
     FROM delivery JOIN batch ON batch.id = delivery.batch LEFT JOIN body ON body.id = delivery.batch
     WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
-        AND coalesce(body.id, batch.block) IS NOT NULL
+        AND coalesce(body.id, batch.block, batch.inline) IS NOT NULL
     ORDER BY delivery.batch";
 
 /// Reads a row of [`LEASE`]. Returns the id, and the batch unless its bytes are damaged.
@@ -124,7 +124,9 @@ pub(crate) fn read_batch(
 /// Counts the lines in the bodies of `rows`, and corrects the column `lines`. No checksum covers it. Packed batches are left
 /// out, because a commit must not wait for their block.
 pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Result<(), rusqlite::Error> {
-    let sql = "SELECT id, encoding, checksum, block, bytes FROM batch JOIN body USING (id) WHERE id BETWEEN ?1 AND ?2";
+    let sql =
+        "SELECT id, encoding, checksum, block, coalesce(bytes, inline) FROM batch LEFT JOIN body USING (id)
+               WHERE id BETWEEN ?1 AND ?2 AND block IS NULL";
     let count = |row: &Row<'_>| {
         let content = BodyReader::default().of_row(db, row)?.and_then(|body| body.content());
         Ok((row.get(0)?, content.map(|content| count_metrics(&content))))
@@ -139,8 +141,14 @@ pub(crate) fn recount_lines(db: &Connection, rows: &RangeInclusive<i64>) -> Resu
 pub(crate) fn decode(body: &[u8], encoding: Encoding) -> Option<Vec<u8>> {
     match encoding.frame(body) {
         None => Some(body.to_vec()),
-        // A piece of a request that a consumer keeps may have grown, for example by a rule.
-        Some(frame) => zstd::bulk::decompress(frame, 4 * BATCH_RAW_BYTES_MAX).ok(),
+        Some(frame) => {
+            // A piece of a request that a consumer keeps may have grown, for example by a rule.
+            let bytes_max = 4 * BATCH_RAW_BYTES_MAX;
+            let stated =
+                zstd::zstd_safe::get_frame_content_size(frame).ok()?.and_then(|it| it.try_into().ok());
+            let mut content = Vec::with_capacity(bytes_max.min(stated.unwrap_or(bytes_max)));
+            decompress(frame, &mut content).ok().map(|_| content)
+        }
     }
 }
 

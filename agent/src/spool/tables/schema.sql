@@ -1,6 +1,6 @@
 -- The tables of a spool's file, version 4. The rows of `batch` are narrow. The bytes of a batch are in
--- `body` or in `segment`, so that counting never reads them. A change needs a new version and a step in
--- `migration.rs`. A new table goes to the end.
+-- `body` or in `segment`, so that counting never reads them. Only a few small ones are in their row.
+-- A change needs a new version and a step in `migration.rs`. A new table goes to the end.
 
 CREATE TABLE queue (
     id   INTEGER PRIMARY KEY,
@@ -32,7 +32,8 @@ CREATE TABLE batch (
     timestamp_max     INTEGER NOT NULL,
     hops              TEXT,             -- names of the nodes passed before this one
     part_of           TEXT,             -- the number it had before it was split or sent again
-    block             INTEGER           -- the block that has its content, in place of a body
+    block             INTEGER,          -- the block that has its content, in place of a body
+    inline            BLOB              -- its body, in place of a row of `body`: see `spare_pages`
 ) STRICT;
 
 CREATE TABLE body (

@@ -76,7 +76,8 @@ pub(crate) struct Accounts(Vec<(String, Amount)>);
 
 impl Accounts {
     pub(crate) fn read(db: &Connection, link: i64) -> Result<Self, rusqlite::Error> {
-        let mut rows = db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
+        let mut rows =
+            db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
         let rows = rows.query_map([link], |row| Ok((row.get(0)?, Amount::read(row, 1)?)))?;
         rows.collect::<Result<_, _>>().map(Self)
     }

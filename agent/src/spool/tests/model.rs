@@ -176,7 +176,13 @@ impl Model {
         let number = self.lines.len();
         let body: String = (0..lines).map(|line| format!("m{number}.{line} 1 1\n")).collect();
         let sealed = self.compressors.seal(raw(&body), link_set);
-        self.spool().transact(|transaction| transaction.append(&sealed)).unwrap();
+        let append = |transaction: &mut SpoolTransaction<'_>| {
+            if lines.is_multiple_of(3) {
+                transaction.spare_pages()?;
+            }
+            transaction.append(&sealed)
+        };
+        self.spool().transact(append).unwrap();
         let links: &[usize] = if link_set == 0 { &[0, 1] } else { &[1] };
         for &link in links {
             self.links[link].waiting.insert(number, body.clone());

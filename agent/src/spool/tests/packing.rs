@@ -92,6 +92,27 @@ fn an_outage_of_ten_minutes_takes_few_bytes_a_metric() {
 }
 
 #[test]
+fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
+    spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    for (id, number) in (0..).zip(0..20) {
+        let sealed = seal::CompressorPool::default().seal(raw(&batch(number)), 0);
+        let commit = |transaction: &mut SpoolTransaction<'_>| {
+            transaction.settle(0, id..=id, &Verdict::Delivered)?;
+            transaction.spare_pages()?;
+            transaction.append(&sealed)
+        };
+        spool.transact(commit).unwrap();
+    }
+    assert_eq!(spool.disk.file.wal_bytes() / PAGE_BYTES, 4 * 20);
+    verify(dir.path());
+    begin_to_replace(&mut spool);
+    finish_salvage(&mut spool);
+    assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), batch(19));
+}
+
+#[test]
 fn young_few_and_delivered_batches_keep_their_bodies() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(holding(config(dir.path())), Wall(0)).unwrap();
@@ -238,7 +259,11 @@ fn check_drop_oldest(link: &str) {
     let dir = tempfile::tempdir().unwrap();
     let config = super::links::spool_of(dir.path(), "", &format!("forward: {link}"));
     let sets = config.link_sets.len();
-    let small = SpoolConfig { max_size_bytes: Some(sets as u64 * (2 << 20)), when_full: WhenFull::DropOldest, ..config };
+    let small = SpoolConfig {
+        max_size_bytes: Some(sets as u64 * (2 << 20)),
+        when_full: WhenFull::DropOldest,
+        ..config
+    };
     let mut spool = Spool::open(small, Wall(0)).unwrap();
     let compressors = seal::CompressorPool::default();
     for number in 0..1000 * sets {

@@ -23,7 +23,7 @@ const BATCH_COST: u64 = 1024;
 /// The least cost of a segment. A smaller one would leave much of its page empty.
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment ends at this cost, so that commits wait only a few milliseconds for it.
-const SEGMENT_COST_MAX: u64 = MIB;
+const SEGMENT_COST_MAX: u64 = MIB / 2;
 /// The cost that is packed after one tick at most: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
 /// Nothing is packed after a tick in which more metrics have come or left. The spool's thread is needed for these.

@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+use std::collections::HashSet;
 use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::ops::Range;

@@ -70,7 +70,11 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
         *places = places.iter().flat_map(|&store| [store; ROUNDS]).collect();
     }
     assert!(moved == wanted, "each store gets each of its metrics once");
-    assert_eq!(agent.status()["spool"]["accepted"]["lines"], (ROUNDS + 1) * NAMES, "a replica does not count");
+    assert_eq!(
+        agent.status()["spool"]["accepted"]["lines"],
+        (ROUNDS + 1) * NAMES,
+        "a replica does not count"
+    );
     until(LIMIT, "the end of the problem", || {
         let problems = agent.status()["problems"].to_string();
         when(!problems.contains("spool move"), problems)

@@ -157,7 +157,7 @@ impl Feed {
         pending
     }
 
-    /// Does the same, and waits until they are on disk.
+    /// Does the same, and asks for an early commit, because more lines wait behind these.
     async fn commit(&self, lines: &mut String) -> Result<(), CommitError> {
         self.hand_over(lines).await.committed().await
     }

@@ -15,7 +15,7 @@ use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, kee
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
 
@@ -28,8 +28,6 @@ mod stomp;
 
 pub(crate) use stomp::StompUplink;
 
-/// How soon a link checks for the first time whether it needs a connection for its backlog.
-const FIRST_POLL: Duration = Duration::from_millis(5);
 /// How often a link checks whether it has a backlog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection for the backlog is closed after this many checks without one.
@@ -207,12 +205,14 @@ impl BacklogNeeds {
         self.spool.strand_backlog(self.backlog, self.refused >= REFUSED_MAX);
     }
 
-    /// Completes once there is a backlog and the first connection is up, which takes only some ms after a start.
+    /// Completes once there is a backlog and the first connection is up.
     async fn begin(&self) {
-        let mut interval = FIRST_POLL;
-        while !(self.link.has_session() && self.spool.has_backlog(self.backlog)) {
-            sleep(interval).await;
-            interval = POLL_INTERVAL.min(interval * 2);
+        loop {
+            self.link.session().await;
+            if self.spool.has_backlog(self.backlog) {
+                return;
+            }
+            drop(timeout(POLL_INTERVAL, self.spool.batches_aged(self.backlog)).await);
         }
     }
 

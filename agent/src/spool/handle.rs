@@ -429,6 +429,11 @@ impl SpoolHandle {
         self.links.leases[link].has_backlog()
     }
 
+    /// Waits until fresh batches of link number `link` may have become backlog. Only the task of its backlog lane may call this.
+    pub async fn batches_aged(&self, link: usize) {
+        self.links.leases[link].given_back(Lane::Backlog).await;
+    }
+
     /// Notes whether the next hop of link number `link` refuses a connection for the backlog. Then the connection for
     /// fresh batches carries the backlog, too.
     pub fn strand_backlog(&self, link: usize, is_stranded: bool) {

@@ -6,7 +6,7 @@ mod held;
 mod packed;
 mod ring;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -49,8 +49,8 @@ pub struct SpoolTransaction<'a> {
     dropped_while_leased: &'a DroppedWhileLeased,
     tallies: Tallies,
     ends: BatchEnds,
-    /// The blocks that may have lost their last batch.
-    thinned: BTreeSet<i64>,
+    /// The blocks that may have lost their last batch, with the bytes of the batches that they have lost.
+    thinned: BTreeMap<i64, i64>,
     /// Small batches before this row keep their body in it.
     inline_before: i64,
     written: Written,
@@ -167,7 +167,7 @@ impl<'a> SpoolTransaction<'a> {
             dropped_while_leased,
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
-            thinned: BTreeSet::new(),
+            thinned: BTreeMap::new(),
             inline_before: 0,
             written,
         }
@@ -175,8 +175,10 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Deletes the blocks that have no batch any more. Writes the tallies and the records of numbers. The caller commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
-        self.thinned.iter().try_for_each(|&block| segments::delete_if_empty(self.tx, block))?;
-        self.records.packer.thinned.extend(self.thinned.iter().map(|&block| (block, 0)));
+        for (&block, &bytes) in &self.thinned {
+            let is_gone = segments::delete_if_empty(self.tx, block)?;
+            self.records.packer.note_thinned(block, (!is_gone).then_some(bytes.unsigned_abs()));
+        }
         self.tallies.write(self.tx)?;
         let Records { names, next_seqs, .. } = &mut *self.records;
         for (series, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
@@ -475,10 +477,18 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Deletes the batches between two rows that no link needs or holds any more.
     fn release_batches(&mut self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
-        self.thinned.extend(segments::blocks_of(self.tx, first, last)?);
+        let packed = segments::shares(self.tx, first, last)?;
         let last_state = if self.records.may_hold { HELD } else { ASIDE };
         self.tx.prepare_cached(schema::DELETE_UNNEEDED)?.execute([first, last, last_state])?;
         self.tx.prepare_cached(schema::DELETE_BODIES)?.execute([first, last])?;
+        if !packed.is_empty() {
+            let staying = segments::shares(self.tx, first, last)?.into_iter();
+            for (block, bytes) in staying.map(|(block, bytes)| (block, bytes.saturating_neg())).chain(packed)
+            {
+                let lost = self.thinned.entry(block).or_default();
+                *lost = lost.saturating_add(bytes);
+            }
+        }
         Ok(())
     }
 

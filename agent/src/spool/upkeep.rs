@@ -69,7 +69,7 @@ pub(super) struct Upkeep {
     removed_nodes: records::RemovedNodes,
     /// Whether the set-aside batches were checked for damage since the start.
     has_checked_set_aside: bool,
-    /// Bytes beyond the limit that a move into a ring has taken. Nothing is dropped for them, because the stores will free them.
+    /// Bytes beyond the limit that a move into a ring may take. Nothing is dropped for them, because the stores will free them.
     pub(super) lent_bytes: u64,
     /// Whether a transaction was committed since the last one.
     pub(super) was_used: bool,
@@ -107,6 +107,7 @@ impl Spool {
             set_aside_bytes: schema::file_bytes(&self.db, Account::Aside)?,
             held_bytes: schema::file_bytes(&self.db, Account::Held)?,
             records_bytes: self.records.seen.file_bytes(),
+            spent_bytes: self.records.packer.spent_bytes(),
         })
     }
 
@@ -280,7 +281,9 @@ impl Spool {
             self.shrink_large()?;
         }
         self.measure();
-        self.upkeep.lent_bytes = self.upkeep.lent_bytes.min(self.excess_bytes());
+        if self.excess_bytes() == 0 && !self.links.iter().any(|link| link.leases.has_backlog()) {
+            self.upkeep.lent_bytes = 0;
+        }
         let is_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
         if is_idle && is_long || self.disk.limits.is_full_of_log(self.disk.usage) {
             self.cut_log()?;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::batch::{Batch, Lane};
@@ -121,6 +122,7 @@ struct Inner {
     observer: Arc<dyn LinkObserver>,
     flight: Flight,
     data: Mutex<WatchData>,
+    session_began: Notify,
 }
 
 #[derive(Default)]
@@ -150,8 +152,14 @@ impl LinkWatch {
     /// A link that has not been dialled yet.
     pub fn new(name: &str, clock: Clock, observer: Arc<dyn LinkObserver>) -> Self {
         let data = Mutex::new(WatchData { since: clock.steady(), ..WatchData::default() });
-        let inner =
-            Arc::new(Inner { name: name.to_owned(), clock, observer, flight: Flight::default(), data });
+        let inner = Arc::new(Inner {
+            name: name.to_owned(),
+            clock,
+            observer,
+            flight: Flight::default(),
+            data,
+            session_began: Notify::new(),
+        });
         Self { inner, lane: Lane::Fresh }
     }
 
@@ -197,6 +205,14 @@ impl LinkWatch {
     /// Whether a session is established, even if the next hop has taken no batch lately.
     pub fn has_session(&self) -> bool {
         self.data().stands
+    }
+
+    /// Waits until [`Self::has_session`]. Cancel-safe.
+    pub async fn session(&self) {
+        let began = self.inner.session_began.notified();
+        if !self.has_session() {
+            began.await;
+        }
     }
 
     /// The current status of the link.
@@ -259,6 +275,7 @@ impl LinkWatch {
         }
         data.stood_before = true;
         data.stands = true;
+        self.inner.session_began.notify_waiters();
         if refused {
             self.change(&mut data, LinkState::Refused);
         } else if self.is_silent() {

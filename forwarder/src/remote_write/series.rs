@@ -60,6 +60,7 @@ pub(super) struct Metadata<'a> {
 }
 
 impl<'a> Point<'a> {
+    #[inline]
     pub(super) fn read(is_histogram: bool, bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut point = Self { float: (!is_histogram).then_some(0), time_ms: 0, bytes };
         let mut fields = Fields(bytes);

@@ -129,9 +129,9 @@ impl Encoder {
         spelled.extend_from_slice(name.head);
         spelled.extend_from_slice(name.tail);
         let (last, new) = spelled.split_at(last_bytes);
-        let front = last.iter().zip(new).take_while(|(one, other)| one == other).count();
+        let front = equal_front(last, new);
         let (last, new) = (&last[front..], &new[front..]);
-        let back = last.iter().rev().zip(new.iter().rev()).take_while(|(one, other)| one == other).count();
+        let back = equal_back(last, new);
         put_length(name.tail.len() << 1 | usize::from(name.is_entry), names);
         put_length(back, names);
         put_length(last.len() - back, names);
@@ -173,6 +173,22 @@ impl Encoder {
             op::TIME_DIFFERS
         }
     }
+}
+
+/// The number of equal bytes at the front. It compares eight at a time.
+fn equal_front(one: &[u8], other: &[u8]) -> usize {
+    let bytes = 8 * count_equal(one.as_chunks::<8>().0.iter(), other.as_chunks().0.iter());
+    bytes + count_equal(one[bytes..].iter(), other[bytes..].iter())
+}
+
+/// The same at the back.
+fn equal_back(one: &[u8], other: &[u8]) -> usize {
+    let bytes = 8 * count_equal(one.as_rchunks::<8>().1.iter().rev(), other.as_rchunks().1.iter().rev());
+    bytes + count_equal(one.iter().rev().skip(bytes), other.iter().rev().skip(bytes))
+}
+
+fn count_equal<I: Iterator<Item: PartialEq>>(one: I, other: I) -> usize {
+    one.zip(other).take_while(|(one, other)| one == other).count()
 }
 
 /// Writes the difference of `number` to `base`. Returns whether it has also written a scale.

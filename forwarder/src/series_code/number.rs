@@ -68,7 +68,10 @@ impl Number {
         let scaled = FLOAT_POWERS.iter().map(|power| f64::from_bits(bits) * power);
         (0..)
             .zip(scaled.take_while(|scaled| scaled.abs() < FLOAT_DIGITS_END))
-            .map(|(scale, scaled)| Self { digits: (scaled + 0.5f64.copysign(scaled)) as i64, scale })
+            .map(|(scale, scaled)| (Self { digits: (scaled + 0.5f64.copysign(scaled)) as i64, scale }, scaled))
+            // This saves most divisions.
+            .filter(|(number, scaled)| (number.digits as f64 - scaled).abs() * FLOAT_DIGITS_END <= scaled.abs())
+            .map(|(number, _)| number)
             .find(|number| number.float() == Some(bits))
             .unwrap_or(Self { digits: bits.cast_signed(), scale: BITS })
     }

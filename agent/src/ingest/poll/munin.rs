@@ -155,7 +155,7 @@ impl MuninNode {
             }
         };
         // After an error, too: the agent leaves these values out when they come again.
-        feed.commit(answers.lines()).await?;
+        feed.hand_over(answers.lines()).await.settled().await?;
         asked
     }
 }

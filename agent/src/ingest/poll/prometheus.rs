@@ -94,7 +94,8 @@ impl Ask for Scraper {
     async fn ask(&mut self, due_seconds: i64, feed: &Feed) -> Answer {
         let began = Instant::now();
         let mut samples = Samples::new(&self.exporter, due_seconds, &feed.memory);
-        let scraped = self.scrape(&mut samples, feed).await;
+        let mut pending = PendingCommit::default();
+        let scraped = self.scrape(&mut samples, feed, &mut pending).await;
         let own = [
             ("up", f64::from(u8::from(scraped.is_ok()))),
             ("scrape_duration_seconds", began.elapsed().as_secs_f64()),
@@ -112,7 +113,8 @@ impl Ask for Scraper {
         }
         let left_out = samples.left_out();
         self.present = Some(samples.mark_stale(self.present.take(), &mut lines));
-        let told = feed.commit(&mut lines).await;
+        pending.add(feed.hand_over(&mut lines).await);
+        let told = pending.settled().await;
         match scraped.and_then(|()| Ok(told?)) {
             Ok(()) => left_out.map_or(Answer::Complete, Answer::Partial),
             Err(error) => Answer::Failed(error.to_string()),
@@ -126,10 +128,14 @@ impl Scraper {
         Self { exporter, limit, present: None }
     }
 
-    /// Hands the samples of the page to `feed`.
-    async fn scrape(&self, samples: &mut Samples<'_>, feed: &Feed) -> Result<(), ScrapeError> {
+    /// Hands the samples of the page to `feed`, and adds their commits to `pending`.
+    async fn scrape(
+        &self,
+        samples: &mut Samples<'_>,
+        feed: &Feed,
+        pending: &mut PendingCommit,
+    ) -> Result<(), ScrapeError> {
         let mut page = open(&self.exporter, self.limit).await?;
-        let mut pending = PendingCommit::default();
         let mut turn = Turn::default();
         while let Some(piece) = page.next().await? {
             // Names may be much longer than the lines of the page.
@@ -143,6 +149,6 @@ impl Scraper {
         }
         samples.end();
         pending.add(feed.hand_over(samples.lines()?).await);
-        Ok(pending.committed().await?)
+        Ok(())
     }
 }

@@ -58,7 +58,7 @@ impl Spool {
         ring.numbers = numbers;
         // The next slice depends on the room that this one has left.
         self.measure();
-        self.upkeep.lent_bytes = self.excess_bytes().min(self.disk.limits.margin_bytes());
+        self.upkeep.lent_bytes = self.disk.limits.margin_bytes();
         Ok(())
     }
 }

@@ -34,6 +34,9 @@ pub(crate) struct Usage {
     pub(crate) held_bytes: u64,
     /// The part of `pages_bytes` that the records of numbers take. They have room of their own.
     pub(crate) records_bytes: u64,
+    /// The part of `pages_bytes` that blocks take for batches that have left. The margin lends this room, because a full spool
+    /// would otherwise take nothing until a whole block has crossed a slow link.
+    pub(crate) spent_bytes: u64,
 }
 
 impl SpoolLimits {
@@ -93,7 +96,8 @@ impl SpoolLimits {
             // The next tick drops those that have no room.
             WhenFull::DropOldest => usage.set_aside_bytes,
         };
-        usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes)
+        let lent = usage.spent_bytes.min(self.margin_bytes() / 3);
+        usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes + lent)
     }
 
     /// Bytes of held batches to delete. An eighth of the limit stays free of them, so that they are gone before

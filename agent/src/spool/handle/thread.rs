@@ -305,11 +305,14 @@ impl SpoolThread {
         // Lines for which no sender waits are lost.
         for (entry, owed, _) in &group.appends {
             for sealed in entry.all_sealed() {
-                let lines = if entry.occasion == Occasion::Request || owed.0.is_awaited() {
-                    MOSTLY_UNAWAITED.iter().map(|&input| u64::from(sealed.inputs[input as usize])).sum()
-                } else {
-                    sealed.originals.into()
-                };
+                let unawaited: u32 =
+                    MOSTLY_UNAWAITED.iter().map(|&input| sealed.inputs[input as usize]).sum();
+                let lines = u64::from(match entry.occasion {
+                    Occasion::Request => 0,
+                    // The inputs of copies are unknown.
+                    _ if owed.0.is_awaited() => unawaited + sealed.lines - sealed.originals,
+                    _ => sealed.lines,
+                });
                 let reason = DropReason::SpoolFull;
                 self.pending.add_loss(InputLoss { reason, lines, came_at: sealed.accepted_at });
             }
@@ -345,7 +348,8 @@ impl SpoolThread {
         let sealed = || entries().flat_map(Entry::all_sealed);
         let excess =
             appends_any.then(|| (self.spool.bytes_to_drop(sealed()), self.spool.incoming_bytes(sealed())));
-        if excess.is_some() {
+        // The few batches that a full disk takes fit into the last claim.
+        if appends_any && !self.spool.is_disk_full() {
             self.spool.claim_growth()?;
         }
         let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());

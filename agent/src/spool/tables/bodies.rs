@@ -2,6 +2,7 @@
 //! it for a duplicate, because it compares the content (I23).
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use forwarder::crc::crc32c;
@@ -14,13 +15,16 @@ use crate::spool::tables::{schema, segments};
 
 /// A reader keeps this many bytes of the bodies that it has passed. A link that gives back its latest leases then needs no
 /// second pass through their block.
-const PASSED_BYTES_MAX: usize = 512 * 1024;
+const PASSED_BYTES_MAX: usize = 256 * 1024;
 /// A reader keeps so many bodies of batches that were given back. Full ones take about 10 kB.
 const SERVED_MAX: usize = 512;
 /// One call of [`BodyReader::approach`] decodes this many segments. Each takes a few milliseconds.
 const SEGMENTS_OF_A_SLICE: usize = 2;
 /// A block that nobody has read or extended for this many ticks gives up its memory.
 pub(crate) const IDLE_TICKS_MAX: u32 = 60;
+
+/// All readers share them, because a ring has a reader for each store.
+static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(CompressorPool::default);
 
 /// The intact body of a batch.
 pub(crate) struct Body {
@@ -96,7 +100,6 @@ pub(crate) struct BodyReader {
     keeps_served: bool,
     /// These bodies by their batch, with the ticks since their last use.
     served: HashMap<i64, (Bytes, u32)>,
-    compressors: CompressorPool,
 }
 
 /// A block that is read up to some segment.
@@ -179,7 +182,7 @@ impl BodyReader {
                 break;
             }
             open.forget_beyond(passed_bytes_max);
-            open.read_segment(db, id, &self.compressors)?;
+            open.read_segment(db, id)?;
         }
         Ok(open)
     }
@@ -214,12 +217,7 @@ impl OpenBlock {
     }
 
     /// Reads the next segment. Makes bodies of its batches, unless all of them are before `wanted`.
-    fn read_segment(
-        &mut self,
-        db: &Connection,
-        wanted: i64,
-        compressors: &CompressorPool,
-    ) -> Result<(), rusqlite::Error> {
+    fn read_segment(&mut self, db: &Connection, wanted: i64) -> Result<(), rusqlite::Error> {
         let segment = segments::read(db, self.reader.block, self.reader.segments)?;
         match segment.and_then(|segment| self.reader.read(&segment)) {
             None => self.is_damaged = true,
@@ -230,7 +228,7 @@ impl OpenBlock {
             Some(contents) => {
                 // zstd fails only if memory runs out.
                 let body = |content| {
-                    compressors.compress(content).map_or_else(|_| Bytes::copy_from_slice(content), |it| it.1)
+                    COMPRESSORS.compress(content).map_or_else(|_| Bytes::copy_from_slice(content), |it| it.1)
                 };
                 self.bodies.extend(contents.iter().map(|(id, content)| (id, body(content))));
             }

@@ -58,24 +58,24 @@ pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error>
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0))
 }
 
-/// The blocks of the batches between two rows.
-pub(crate) fn blocks_of(db: &Connection, first: i64, last: i64) -> Result<Vec<i64>, rusqlite::Error> {
-    let sql = "SELECT block FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";
-    db.prepare_cached(sql)?.query_map([first, last], |row| row.get(0))?.collect()
+/// The block of each packed batch between two rows, and its share of the block's bytes.
+pub(crate) fn shares(db: &Connection, first: i64, last: i64) -> Result<Vec<(i64, i64)>, rusqlite::Error> {
+    let sql = "SELECT block, stored_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";
+    db.prepare_cached(sql)?.query_map([first, last], |row| row.try_into())?.collect()
 }
 
-/// Deletes a block if no batch names it.
-pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<(), rusqlite::Error> {
-    let Some(last) = last_batch(tx, block)? else { return Ok(()) };
+/// Deletes a block if no batch names it. Returns whether it is gone.
+pub(crate) fn delete_if_empty(tx: &Connection, block: i64) -> Result<bool, rusqlite::Error> {
+    let Some(last) = last_batch(tx, block)? else { return Ok(true) };
     // The oldest batches leave first, so the search begins with the newest one.
     let sql = "SELECT 1 FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id DESC";
     // No checksum covers `last`.
     let beyond =
         "SELECT 1 FROM (SELECT block FROM batch WHERE id > ?2 ORDER BY id LIMIT 1024) WHERE block = ?1";
-    if !tx.prepare_cached(sql)?.exists([block, last])? && !tx.prepare_cached(beyond)?.exists([block, last])? {
-        tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(ids(block))?;
+    if tx.prepare_cached(sql)?.exists([block, last])? || tx.prepare_cached(beyond)?.exists([block, last])? {
+        return Ok(false);
     }
-    Ok(())
+    tx.prepare_cached("DELETE FROM segment WHERE id BETWEEN ?1 AND ?2")?.execute(ids(block)).map(|_| true)
 }
 
 /// Copies a block from a corrupt file up to the first segment that cannot be read, unless `tx` has it already.

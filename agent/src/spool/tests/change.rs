@@ -394,6 +394,8 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
     spool.change_slice(&mut progress, Wall(0)).unwrap();
     let fresh = CompressorPool::default().seal(raw("a 1 1\n"), 0);
+    append_many(&mut spool, 0..500, 0);
+    spool.tick(at(0), || false).unwrap();
     assert!(spool.excess_bytes() > 0);
     assert_eq!(spool.bytes_to_drop([&fresh].into_iter()), 0);
 }

@@ -243,7 +243,6 @@ fn a_reload_begins_a_new_block() {
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..5 * ROUND));
 }
 
-/// A dropped batch frees no page before its whole block is dropped.
 #[test]
 fn drop_oldest_keeps_a_packed_spool_full_and_within_its_limit() {
     check_drop_oldest("{ to: a }");
@@ -278,6 +277,20 @@ fn check_drop_oldest(link: &str) {
     }
     assert!(blocks(&spool) > 5 && spool.report().unwrap().links[0].dropped_lines() > 0);
     verify(dir.path());
+}
+
+/// A block may need many minutes on a slow link.
+#[test]
+fn a_full_spool_has_room_before_a_whole_block_has_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = packed(config(dir.path()), 1);
+    let Usage { pages_bytes, records_bytes, .. } = spool.disk.usage;
+    spool.disk.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
+    assert!(spool.is_full());
+    spool.transact(|transaction| transaction.settle(0, 1..=20, &Verdict::Delivered)).unwrap();
+    assert_eq!((spool.is_full(), spool.disk.usage.pages_bytes), (false, pages_bytes));
+    deliver(&mut spool, 0, Lane::Backlog, 0);
+    assert_eq!(spool.usage().unwrap().spent_bytes, 0);
 }
 
 #[test]

@@ -44,7 +44,7 @@ impl SpoolTransaction<'_> {
             self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &body.bytes[..]])?;
             self.store(id, body.bytes.len() as u64, crc32c(&body.bytes), None)?;
         }
-        self.thinned.insert(block);
+        self.thinned.entry(block).or_default();
         Ok(())
     }
 

@@ -17,7 +17,7 @@ struct Share(Vec<RawBatch>);
 
 impl SpoolTransaction<'_> {
     /// Takes `batches`, which are in `state`, from the link in row `from`. Their lines then wait for the links of a
-    /// ring, whose numbers are `stores`. A store gets no copy from a batch that it has already. A damaged batch is lost.
+    /// ring, whose numbers are `stores`. A store gets no copy from a batch that it shares. A damaged batch is lost.
     pub(in crate::spool) fn move_into_ring(
         &mut self,
         (from, state): (i64, i64),

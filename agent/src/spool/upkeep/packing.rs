@@ -30,7 +30,7 @@ const TICK_COST_MAX: u64 = 16 * MIB;
 const BUSY_LINES: i64 = 500_000;
 /// A block ends at this cost. That is seven rounds of 200,000 series.
 const BLOCK_COST_MAX: u64 = 128 * MIB;
-/// A block ends at this size, or when the blocks of all groups have the share of `max_size` below. Its room is free only after its last batch.
+/// A block ends at this size, or when the blocks of all groups have the share of `max_size` below. Its pages are free only after its last batch.
 const BLOCK_BYTES_MAX: u64 = 8 * MIB;
 const BLOCKS_OF_A_SPOOL_MIN: u64 = 128;
 /// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
@@ -72,7 +72,9 @@ pub(in crate::spool) struct Packer {
     /// The block that was last checked for set-aside batches.
     swept: i64,
     /// The blocks of which batches have left lately, with the ticks since then.
-    pub(in crate::spool) thinned: BTreeMap<i64, usize>,
+    thinned: BTreeMap<i64, usize>,
+    /// By block, the bytes of its batches that have left.
+    spent: BTreeMap<i64, u64>,
 }
 
 /// Batches that wait for the same links.
@@ -109,6 +111,21 @@ impl Packer {
     /// Goes on behind the newest block of `db`.
     pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
         Ok(Self { scanned: segments::last_block(db)?, segment_cost_min: SEGMENT_COST_MIN, ..Self::default() })
+    }
+
+    /// Notes that batches with so many `bytes` have left `block`. `None`: the block is gone with them.
+    pub(in crate::spool) fn note_thinned(&mut self, block: i64, bytes: Option<u64>) {
+        self.thinned.remove(&block);
+        let before = self.spent.remove(&block).unwrap_or(0);
+        if let Some(bytes) = bytes {
+            self.thinned.insert(block, 0);
+            self.spent.insert(block, before.saturating_add(bytes).min(BLOCK_BYTES_MAX));
+        }
+    }
+
+    /// The bytes that blocks still take for batches that have left since the start or the last reload.
+    pub(in crate::spool) fn spent_bytes(&self) -> u64 {
+        self.spent.values().sum()
     }
 
     /// Notes a tick at which batch `last` is the newest one, and `moved_lines` have ever come or left.
@@ -285,11 +302,9 @@ impl Spool {
             return Ok(None);
         }
         thinned.values_mut().for_each(|ticks| *ticks += 1);
-        while let Some((&block, _)) = thinned.iter().find(|(_, ticks)| **ticks > WAITS_TICKS) {
+        if let Some((&block, _)) = thinned.iter().find(|(_, ticks)| **ticks > WAITS_TICKS) {
             thinned.remove(&block);
-            if segments::last_batch(&self.db, block)?.is_some() {
-                return Ok(Some(block));
-            }
+            return Ok(Some(block));
         }
         if self.disk.usage.set_aside_bytes == 0 {
             return Ok(None);

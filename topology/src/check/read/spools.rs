@@ -14,7 +14,7 @@ keys! { SpoolSettings:
     Key::new(
         "commit_interval",
         Shape::Text,
-        "The longest time that metrics wait for others before they are written, such as 250ms.",
+        "The longest time that metrics wait for others before they are written, such as 20ms.",
     ) => commit_interval = |at| at.parse(measures::interval),
 }
 pub(crate) const HOLD_KEYS: &[Key] = &[

@@ -103,6 +103,8 @@ pub(super) struct SessionReader<R> {
     buffer: ReadBuffer,
     timeouts: ReadTimeouts,
     turn: Turn,
+    /// Whether the next wait prefers data from the client to a batch for it.
+    reads_first: bool,
     /// When the CONNECT frame must be complete.
     connect_due: Instant,
     /// Limits the bytes of commands that the writing side has not written yet.
@@ -139,6 +141,7 @@ impl<R: Reader> SessionReader<R> {
             buffer: ReadBuffer::new(limits.header_bytes + limits.body_bytes + 1, share()),
             timeouts: ReadTimeouts::new(limits.frame_time),
             turn: Turn::default(),
+            reads_first: false,
             connect_due: Instant::now() + limits.connect_time,
             outstanding: Arc::new(Semaphore::new(limits.outstanding_bytes)),
             stop_due: None,
@@ -563,12 +566,23 @@ impl<R: Reader> SessionReader<R> {
         }
         let mid_frame = self.decoder.is_mid_frame();
         let (buffer, reader, dispatcher) = (self.buffer.ready()?, &mut self.reader, &mut self.dispatcher);
-        // `select!` tries them in random order, so a client that sends without a
-        // pause still gets its messages.
-        let either = async {
-            tokio::select! {
-                read = reader.read_buf(buffer) => Waited::Read(read),
-                dispatched = dispatcher.next() => Waited::Dispatched(dispatched),
+        // They take turns, so a client that sends without a pause still gets its messages. With the random order of
+        // `select!`, a seed of the simulation would not repeat its run.
+        self.reads_first = !self.reads_first;
+        let reads_first = self.reads_first;
+        let either = async move {
+            if reads_first {
+                tokio::select! {
+                    biased;
+                    read = reader.read_buf(buffer) => Waited::Read(read),
+                    dispatched = dispatcher.next() => Waited::Dispatched(dispatched),
+                }
+            } else {
+                tokio::select! {
+                    biased;
+                    dispatched = dispatcher.next() => Waited::Dispatched(dispatched),
+                    read = reader.read_buf(buffer) => Waited::Read(read),
+                }
             }
         };
         let waited = tokio::select! {

@@ -162,6 +162,7 @@ pub async fn keep_fetching<O, C, S, F>(
     let mut sources = Redial::new(subscribe, subscribe_retry);
     while let Some(mut sink) = stop.run_until_cancelled(sinks.redial.session(watch)).await {
         let subscribed = tokio::select! {
+            biased;
             subscription = sources.session(watch) => Ok(subscription),
             end = ended(&mut sink) => Err(End::Sink(end)),
             () = stop.cancelled() => Err(End::Stopped),
@@ -201,6 +202,7 @@ async fn leaving_for_better<T, C: Connect>(
 ) -> T {
     let mut session = pin!(session);
     tokio::select! {
+        biased;
         ended = &mut session => return ended,
         () = connect.better() => leave.cancel(),
     }
@@ -265,6 +267,7 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
         let mut next = pin!(self.redial.session(self.watch));
         let Some(source) = source else { return next.await };
         tokio::select! {
+            biased;
             next = &mut next => return next,
             () = sleep_until(hands_over_at) => {}
         }
@@ -283,6 +286,7 @@ async fn consume(
 ) -> End {
     let mut driver = pin!(driver);
     let end = tokio::select! {
+        biased;
         end = pumping => end,
         lost = &mut driver => return End::Source(lost.into()),
     };

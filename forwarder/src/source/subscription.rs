@@ -258,6 +258,7 @@ impl<I: Inspect> Source for Subscription<I> {
             }
             let next_due = self.batches.next_due();
             tokio::select! {
+                biased;
                 () = sleep_until(next_due.unwrap_or_else(Instant::now)), if next_due.is_some() => {}
                 () = self.batches.returned() => {}
                 checked = self.checked.recv(), if !has_given_back => match checked {

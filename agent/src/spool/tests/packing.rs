@@ -237,10 +237,10 @@ fn a_reload_begins_a_new_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = packed(config(dir.path()), 2);
     spool.reconfigure(config(dir.path()), &["eu".to_owned()]).unwrap();
-    add(&mut spool, 2 * ROUND..5 * ROUND);
+    add(&mut spool, 2 * ROUND..4 * ROUND);
     pass(&mut spool, 11);
     assert_eq!((blocks(&spool), count(&spool, "body")), (2, 0));
-    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..5 * ROUND));
+    assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..4 * ROUND));
 }
 
 #[test]
@@ -286,6 +286,7 @@ fn a_full_spool_has_room_before_a_whole_block_has_left() {
     let mut spool = packed(config(dir.path()), 1);
     let Usage { pages_bytes, records_bytes, .. } = spool.disk.usage;
     spool.disk.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
+    spool.disk.limits.max_size_bytes = 7 * pages_bytes;
     assert!(spool.is_full());
     spool.transact(|transaction| transaction.settle(0, 1..=20, &Verdict::Delivered)).unwrap();
     assert_eq!((spool.is_full(), spool.disk.usage.pages_bytes), (false, pages_bytes));

@@ -325,6 +325,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             let mut answers = Vec::new();
             let has_memory = self.unacked_bytes < UNANSWERED_BYTES_MAX;
             tokio::select! {
+                biased;
                 () = self.shared.closing.cancelled() => return DriverEnd::Closed,
                 () = self.shared.hands_over.cancelled() => return DriverEnd::HandedOver,
                 1.. = self.answers.recv_many(&mut answers, ANSWERS_AT_ONCE) => {
@@ -339,6 +340,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                     }
                     self.acknowledge_if_done(key);
                 }
+                () = sleep_until(gives_back_at.unwrap_or_else(Instant::now)), if gives_back_at.is_some() => {
+                    return DriverEnd::Overdue(self.settings.unacked_max);
+                }
                 incoming = next_frame(&mut self.connection, &self.checked, has_memory) => match incoming {
                     Ok(Incoming::Message(message)) => self.deliver(&message),
                     Ok(Incoming::Receipt(_)) => {}
@@ -346,9 +350,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 },
                 () = sleep(TICK), if !is_idle => {}
                 () = sleep(RENEW_AFTER), if is_idle && is_rabbitmq_3 => return DriverEnd::Idle,
-                () = sleep_until(gives_back_at.unwrap_or_else(Instant::now)), if gives_back_at.is_some() => {
-                    return DriverEnd::Overdue(self.settings.unacked_max);
-                }
             }
         }
     }

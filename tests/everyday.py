@@ -43,7 +43,7 @@ CONNECTIONS_MAX = 2000
 # collectd's write_graphite sends at most this much at once. Its plugins fill that buffer in a few milliseconds.
 WRITE_BYTES, WRITE_PAUSE = 1428, 0.003
 SLOW_BYTES_A_SECOND = 1_000_000 / 8
-STORES, REPLICAS = 12, 2
+STORES = 12
 WAIT_SECONDS = 120
 HELD_PORTS = []
 
@@ -218,8 +218,9 @@ async def relays_of(traffic, rate, folder):
         graphite = await FarEnd().open()
         relays.append(agent("graphite-up", graphite, {"name": "graphite", "to": f"graphite://{graphite}"}))
         up, down = [await FarEnd().open() for _ in range(STORES)], [FarEnd() for _ in range(STORES)]
-        for name, stores in ("ring-up", up), ("ring-down", down):
-            ring = {"ring": [f"{store}:{place}" for place, store in enumerate(stores)], "replicas": REPLICAS}
+        for replicas, (link, stores) in itertools.product((1, 2), (("up", up), ("down", down))):
+            name = f"ring{replicas}-{link}"
+            ring = {"ring": [f"{store}:{place}" for place, store in enumerate(stores)], "replicas": replicas}
             relays.append(agent(name, stores[0], {"graphite": ring | {"diverse_replicas": False}}))
     return {hub.program: hub for hub in (ours, theirs)}, relays
 
@@ -274,9 +275,13 @@ class Requests:
             head += f"Content-Encoding: snappy\r\nContent-Length: {len(body)}\r\n\r\n"
             for _, writer in self.connections:
                 writer.write(head.encode() + body)
-            for reader, _ in self.connections:
+            for place, (reader, writer) in enumerate(self.connections):
                 answer = await reader.readuntil(b"\r\n\r\n")
                 assert answer.startswith(b"HTTP/1.1 204"), answer
+                # vmagent ends each connection after two minutes.
+                if b"connection: close" in answer.lower():
+                    self.connections[place] = await asyncio.open_connection(*writer.get_extra_info("peername"))
+                    writer.close()
 
 
 async def play(senders, way_in, began, rounds):

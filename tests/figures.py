@@ -35,12 +35,12 @@ SPEEDS = {
 OTHERS = {
     "% of a core, idle": ("idle", "% of a core"),
     "MiB, idle": ("idle", "RSS MiB"),
+    "the same without the program's file": ("idle", "own MiB"),
     "MiB, draining 20 million metrics": ("with a backlog of 20 M lines", "peak RSS MiB, draining"),
     "seconds from a start to the first of these": ("with a backlog of 20 M lines", "s from start to first line"),
-    "ms of latency at 10,000 a second, median": ("latency at 10,000 lines/s", "p50 ms"),
+    "ms of latency with receipts at 10,000 a second, median": ("latency at 10,000 lines/s", "p50 ms"),
     "the same, 99th percentile": ("latency at 10,000 lines/s", "p99 ms"),
     "ms for fresh metrics beside a backlog, 99th percentile": ("10,000 fresh lines/s beside a backlog of 6 M", "p99 ms"),
-    "the same through RabbitMQ": ("fresh lines to rabbitmq after 20 s", "p99 ms"),
 }
 RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
 # The figures of `tests/bench rivals`.
@@ -51,7 +51,7 @@ COMPARED = {
     "CPU seconds for a million, link down": ("way out down", "CPU s/M lines"),
     "metrics a second drained": ("drain", "lines/s"),
     "CPU seconds for a million drained": ("drain", "CPU s/M lines"),
-    "ms of latency, 99th percentile": ("latency", "p99 ms"),
+    "ms of latency, 99th percentile; only RabbitMQ is asked for receipts": ("latency", "p99 ms"),
     "bytes on disk for a metric": ("way out down", "B/line on disk"),
     "peak memory, MiB": ("memory", "peak RSS MiB"),
     "seconds from a start to the first metric of a backlog": ("start with a backlog", "s to the first out"),
@@ -162,7 +162,7 @@ def everyday(lines):
         [name, "bytes a metric, `plain`", "`zstd` or `remote_write`"],
         [[it.name, it.ours["broker-plain"]["wire"], it.ours["broker-packed"]["wire"]] for it in full],
     )
-    return text + "".join(ring(it) for it in rows if "ring-up" in it.ours)
+    return text + "".join(ring(it) for it in rows if "ring1-up" in it.ours)
 
 
 def outage(rate, rows):
@@ -178,7 +178,11 @@ def ring(row):
     return table(
         "A ring",
         [row.name, "% of a core, up", "% of a core, down", "bytes a metric in the spool", "written to the disk, up"],
-        [figures("one link", "graphite-up", "down"), figures("12 stores, 2 replicas", "ring-up", "ring-down")],
+        [
+            figures("one link", "graphite-up", "down"),
+            figures("12 stores", "ring1-up", "ring1-down"),
+            figures("12 stores, 2 replicas", "ring2-up", "ring2-down"),
+        ],
     )
 
 

@@ -62,7 +62,7 @@ pub(crate) const ALL: [Row; 19] = [
     Row::new("producers", producers::measure),
     Row::new("returning producers", returning::measure),
     Row::new("agent to agent", agents::measure),
-    Row::new("after an outage", recovery::measure).at_most(1),
+    Row::new("after an outage, fresh beside a backlog", recovery::measure).at_most(1),
     Row::new("after an outage, slow receiver", recovery::measure_slowdown).at_most(1),
     Row::new("after an outage, carbon", broker_recovery::measure).at_most(1),
     Row::new("short and long outages", outage_lengths::measure).at_most(1),

@@ -2,7 +2,7 @@
 //! value of a line is its number, so that the stub can identify it.
 
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use ::tests::wait::{until, when};
 use anyhow::{Context as _, Result};
 
-use crate::producer::connect;
+use crate::lines::QUEUE;
+use crate::producer::{connect, open_session};
 
 const RATE: usize = 10_000;
 const TICK: Duration = Duration::from_millis(1);
@@ -33,11 +34,26 @@ impl TimedLines {
         self.lock().len()
     }
 
-    /// Writes all lines at the fixed rate. Returns when each one was written.
+    /// Writes all lines as plaintext. Returns when each one was written.
     pub(crate) fn send(&self, to: SocketAddr) -> Result<Vec<Instant>> {
+        let mut stream = connect(to)?;
+        self.pace(|text| stream.write_all(text.as_bytes()))
+    }
+
+    /// Does the same in SENDs that ask for a receipt.
+    pub(crate) fn send_for_receipts(&self, to: SocketAddr) -> Result<Vec<Instant>> {
+        let mut stream = connect(to)?;
+        open_session(&mut stream)?;
+        let mut receipts = stream.try_clone()?;
+        thread::spawn(move || io::copy(&mut receipts, &mut io::sink()));
+        self.pace(|text| {
+            stream.write_all(format!("SEND\ndestination:{QUEUE}\nreceipt:1\n\n{text}\0").as_bytes())
+        })
+    }
+
+    fn pace(&self, mut write: impl FnMut(&str) -> io::Result<()>) -> Result<Vec<Instant>> {
         let count = self.count();
         let mut departures = Vec::with_capacity(count);
-        let mut stream = connect(to)?;
         let (start, mut text) = (Instant::now(), String::new());
         while departures.len() < count {
             let due = usize::try_from(start.elapsed().as_micros())? * RATE / 1_000_000;
@@ -46,7 +62,7 @@ impl TimedLines {
                 writeln!(text, "bench.host{:04}.timed {number} {TIMESTAMP}", number % 500)?;
             }
             let now = Instant::now();
-            stream.write_all(text.as_bytes())?;
+            write(&text)?;
             departures.resize(due.min(count).max(departures.len()), now);
             thread::sleep(TICK);
         }

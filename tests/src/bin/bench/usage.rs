@@ -71,6 +71,11 @@ pub(crate) fn rss_mib(id: u32) -> Result<f64> {
     status_mib(id, "VmRSS:")
 }
 
+/// The part of it that is no page of the program's file.
+pub(crate) fn own_mib(id: u32) -> Result<f64> {
+    status_mib(id, "RssAnon:")
+}
+
 /// Resets the peak of the resident memory.
 pub(crate) fn forget_peak_rss(id: u32) -> Result<()> {
     let path = format!("/proc/{id}/clear_refs");

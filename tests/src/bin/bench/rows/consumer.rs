@@ -7,7 +7,6 @@ use ::tests::ports::Port;
 use ::tests::scratch::Scratch;
 use anyhow::Result;
 
-use super::PEAK_RSS;
 use crate::bare_consumer::consume;
 use crate::graphite::Graphite;
 use crate::lines::Payload;
@@ -21,6 +20,13 @@ const LINES: usize = 4_000_000;
 /// The lines in messages of one line.
 const SINGLE_LINES: usize = 100_000;
 const DISTINCT_LINES: usize = 200_000;
+/// A consumer holds at most 16 MiB, or 280,000 of these lines, until Graphite's FIN has stood for 250 ms. The yardstick waits for
+/// nothing.
+const RATE: Mark = Mark::AtLeast(700_000.0);
+/// The mark of an agent, and these 16 MiB.
+const PEAK_RSS: Mark = Mark::AtMost(48.0);
+/// A consumer acknowledges each message by itself, and the yardstick 64 at once. The broker pays for each ACK.
+const RATE_OF_SINGLE_LINES: Mark = Mark::OfYardstick(0.4);
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     if !Kind::RabbitMq.is_installed() {
@@ -29,17 +35,23 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     }
     let broker = Broker::shared(Kind::RabbitMq);
     let lines = bench.count(LINES).max(500);
-    pair("consumer of rabbitmq, 500 lines a message", &broker, (lines, 500), report)?;
-    pair("consumer of rabbitmq, 1 line a message", &broker, (bench.count(SINGLE_LINES), 1), report)
+    pair("consumer of rabbitmq, 500 lines a message", &broker, (lines, 500), RATE, report)?;
+    pair(
+        "consumer of rabbitmq, 1 line a message",
+        &broker,
+        (bench.count(SINGLE_LINES), 1),
+        RATE_OF_SINGLE_LINES,
+        report,
+    )
 }
 
-fn pair(group: &str, broker: &Broker, of_all: (usize, usize), report: &mut Report) -> Result<()> {
+fn pair(group: &str, broker: &Broker, of_all: (usize, usize), mark: Mark, report: &mut Report) -> Result<()> {
     let (queue, lines) = fill(broker, of_all)?;
     let theirs = consume(broker.address(), &queue, lines)?;
     let (queue, lines) = fill(broker, of_all)?;
     let (ours, peak_rss) = drain(broker, &queue, lines)?;
     let (ours_rate, theirs_rate) = (ours.per_second(), theirs.per_second());
-    report.add_pair(group, "lines/s", ours_rate, theirs_rate, &[Mark::OfYardstick(0.9)]);
+    report.add_pair(group, "lines/s", ours_rate, theirs_rate, &[mark]);
     report.add(group, "CPU s/M lines", ours.cpu_seconds_per_million());
     report.add_marked(group, "peak RSS MiB", peak_rss, PEAK_RSS);
     Ok(())

@@ -11,7 +11,7 @@ use crate::settings::Bench;
 use crate::spool::Spool as _;
 use crate::subject::Subject;
 use crate::upstream::Upstream;
-use crate::usage::{cpu_seconds_at_rest, fine_cpu_seconds, rss_mib};
+use crate::usage::{cpu_seconds_at_rest, fine_cpu_seconds, own_mib, rss_mib};
 
 const TIME: Duration = Duration::from_secs(10);
 const IDLE: &str = "idle";
@@ -28,6 +28,8 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let used = fine_cpu_seconds(process)? - before;
     let percent = 100.0 * used / start.elapsed().as_secs_f64();
     report.add_marked(IDLE, "% of a core", percent, Mark::AtMost(0.1));
-    report.add_marked(IDLE, "RSS MiB", rss_mib(process)?, Mark::AtMost(12.0));
+    // Most of this is the program's file. The kernel decides how much of it is mapped.
+    report.add(IDLE, "RSS MiB", rss_mib(process)?);
+    report.add_marked(IDLE, "own MiB", own_mib(process)?, Mark::AtMost(4.0));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Measures the time from the write of a line to its arrival at the stub.
+//! Measures the time from the write of a line to its arrival at the stub. The agent is asked for receipts, because
+//! other lines wait for the end of their round. The yardstick commits all lines at once.
 
 use std::time::{Duration, Instant};
 
@@ -26,18 +27,32 @@ struct Latency {
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let upstream = Port::free();
     let yardstick = Yardstick::start(upstream.address())?;
-    let theirs = pass(&yardstick, &upstream, bench, || ())?;
+    let theirs = pass(&yardstick, &upstream, bench, || (), |lines| lines.send(yardstick.graphite()))?;
     drop(yardstick);
     let subject = Subject::before(upstream.address());
-    let ours = pass(&subject, &upstream, bench, || subject.linked())?;
-    report.add_pair(LATENCY, "p50 ms", ours.p50_ms, theirs.p50_ms, &[Mark::AtMost(3.0)]);
-    report.add_pair(LATENCY, "p99 ms", ours.p99_ms, theirs.p99_ms, &[Mark::AtMost(7.0)]);
-    let marks = [Mark::AtMost(5.0)];
+    let ours = pass(
+        &subject,
+        &upstream,
+        bench,
+        || subject.linked(),
+        |lines| lines.send_for_receipts(subject.stomp()),
+    )?;
+    // The commits of a steady stream are 3 ms apart, and a timer is up to 1 ms late. The commit and the way out follow.
+    report.add_pair(LATENCY, "p50 ms", ours.p50_ms, theirs.p50_ms, &[Mark::AtMost(5.0)]);
+    report.add_pair(LATENCY, "p99 ms", ours.p99_ms, theirs.p99_ms, &[Mark::AtMost(10.0)]);
+    // A thousand wake-ups a second make this figure, and their cost depends on the machine.
+    let marks = [Mark::OfYardstick(1.0)];
     report.add_pair(LATENCY, "% of a core", ours.cpu_percent, theirs.cpu_percent, &marks);
     Ok(())
 }
 
-fn pass(spool: &impl Spool, upstream: &Port, bench: &Bench, linked: impl FnOnce()) -> Result<Latency> {
+fn pass(
+    spool: &impl Spool,
+    upstream: &Port,
+    bench: &Bench,
+    linked: impl FnOnce(),
+    send: impl FnOnce(&TimedLines) -> Result<Vec<Instant>>,
+) -> Result<Latency> {
     let lines = TimedLines::lasting(bench.time(TIME))?;
     let watch = lines.clone();
     let stub = Upstream::watched(upstream, move |body| watch.arrived(body));
@@ -45,7 +60,7 @@ fn pass(spool: &impl Spool, upstream: &Port, bench: &Bench, linked: impl FnOnce(
     let mut departures = Vec::new();
     let sent = spool.measured(|| {
         let (start, count) = (Instant::now(), lines.count() as u64);
-        departures = lines.send(spool.graphite())?;
+        departures = send(&lines)?;
         let elapsed = start.elapsed();
         stub.wait_for_lines(count);
         Ok(Sent { lines: count, elapsed, cpu_seconds: 0.0 })

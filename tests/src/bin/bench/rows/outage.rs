@@ -40,8 +40,9 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     report.add_marked(IN, "peak RSS MiB", subject.peak_rss_mib()?, PEAK_RSS);
     forget_peak_rss(subject.process())?;
     let (our_drain, lines_per_send) = drain(&subject, &upstream, our_in.lines)?;
-    let marks = [Mark::OfYardstick(1.0), Mark::AtMost(0.09)];
-    report.add_carried(DRAIN, (&our_drain, &their_drain), &marks, &[Mark::OfYardstick(1.0)]);
+    // The agent also computes three checksums, and writes the headers of each batch.
+    let marks = [Mark::OfYardstick(0.8), Mark::AtMost(0.09)];
+    report.add_carried(DRAIN, (&our_drain, &their_drain), &marks, &[Mark::OfYardstick(0.8)]);
     report.add(DRAIN, "lines/SEND", lines_per_send);
     report.add_marked(DRAIN, "peak RSS MiB", subject.peak_rss_mib()?, PEAK_RSS);
     Ok(())

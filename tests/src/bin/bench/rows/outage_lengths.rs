@@ -28,7 +28,7 @@ const STEP: Duration = Duration::from_millis(100);
 /// How long fresh lines are timed.
 const TIME: Duration = Duration::from_secs(15);
 /// Bytes per second, of all connections together.
-const TO_AGENT: u64 = 500_000;
+const TO_AGENT: u64 = 100_000;
 /// A broker gets the lines without compression.
 const TO_BROKER: u64 = 2_000_000;
 

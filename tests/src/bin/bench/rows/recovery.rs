@@ -18,8 +18,8 @@ use crate::upstream::Upstream;
 
 /// Ten minutes of 10,000 lines a second.
 const BACKLOG: usize = 6_000_000;
-/// A link that carries about 20,000 lines a second, because small batches take 18 bytes a line.
-const SLOW: u64 = 360_000;
+/// A link that carries about 20,000 lines a second, because a line takes about 3 bytes.
+const SLOW: u64 = 60_000;
 const TIME: Duration = Duration::from_secs(60);
 /// Ten times as fast as [`SLOW`].
 const USUAL: u64 = 10 * SLOW;

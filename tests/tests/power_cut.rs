@@ -83,17 +83,18 @@ fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
     let mut random = seeded();
     for file_system in short_or_full(vec![random.choice(FILE_SYSTEMS).unwrap()], FILE_SYSTEMS.repeat(5)) {
         let mut site = Site::on(file_system);
+        // A block of this small spool must hold several rounds of the long names.
+        site.points = Points::bulky("power", 100, site.points.count());
         site.next_hop.link.cut();
         for (round, forget) in FORGETS.into_iter().enumerate() {
             let mut agent = site.start();
             assert!(site.send(3 * LINES_OF_A_LOG));
             if round == FORGETS.len() - 1 {
-                // A block of this small spool has hardly more than one round of these long names, so it saves little.
                 until(LIMIT, "a packed backlog", || {
                     let spool = &agent.status()["spool"];
                     let bytes = |amount: &serde_json::Value| amount["bytes"].as_i64().unwrap();
                     when(
-                        bytes(&spool["links"][0]["backlog"]) < bytes(&spool["accepted"]) / 20 * 19,
+                        bytes(&spool["links"][0]["backlog"]) < bytes(&spool["accepted"]) / 4 * 3,
                         spool.clone(),
                     )
                 });

@@ -10,6 +10,7 @@
 mod columns;
 mod decoder;
 mod encoder;
+mod names;
 mod number;
 mod record;
 mod table;

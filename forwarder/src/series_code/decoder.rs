@@ -1,35 +1,38 @@
 //! Makes text of chunks. It trusts no number in them.
 
 use super::columns::{Columns, take_columns, take_difference, take_length, take_text};
+use super::names::Names;
 use super::number::Number;
 use super::record::{Metric, Name, RECORD_BYTES_MAX, Value, Writer};
-use super::table::{Table, reserve};
+use super::table::Table;
 use super::{CHUNK_BYTES_MAX, SeriesError, op};
 
 /// Reads the chunks of one [`super::Encoder`], in their order.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    table: Table<NamePlace>,
-    /// The names of all series, in their order.
-    names: Vec<u8>,
+    table: Table<NameKey>,
+    names: Names,
+    /// The head and the tail of the name that was read from `names` last.
+    name: Vec<u8>,
     /// The head and the tail of the last name that was spelled out.
     spelled: Vec<u8>,
     writer: Writer,
     unkept: usize,
 }
 
-/// The place of a name in [`Decoder::names`].
+/// Finds a name in [`Decoder::names`], and tells its form.
 #[derive(Debug, Clone, Copy, Default)]
-struct NamePlace {
-    start: u32,
+struct NameKey {
+    first: u32,
     head_bytes: u16,
     is_entry: bool,
 }
 
-impl NamePlace {
+impl NameKey {
     #[inline]
-    fn name(self, bytes: usize, names: &[u8]) -> Name<'_> {
-        let (head, tail) = names[self.start as usize..][..bytes].split_at(self.head_bytes.into());
+    fn name<'a>(self, bytes: usize, names: &Names, buffer: &'a mut Vec<u8>) -> Name<'a> {
+        names.read(self.first, bytes, buffer);
+        let (head, tail) = buffer.split_at(self.head_bytes.into());
         Name { is_entry: self.is_entry, head, tail }
     }
 }
@@ -78,22 +81,29 @@ impl Decoder {
             return Err(SeriesError::Damaged);
         }
         if self.table.sweep() {
-            self.close_gaps();
+            self.close_gaps().ok_or(SeriesError::TableFull)?;
         }
         Ok(())
     }
 
     /// Keeps only the names that the table still has.
-    #[expect(clippy::cast_possible_truncation, reason = "a name only moves to the front")]
-    fn close_gaps(&mut self) {
-        let mut end = 0;
-        for (place, bytes) in self.table.keys() {
-            self.names.copy_within(place.start as usize..place.start as usize + bytes, end);
-            place.start = end as u32;
-            end += bytes;
+    fn close_gaps(&mut self) -> Option<()> {
+        let all = std::mem::take(&mut self.names);
+        for (key, bytes) in self.table.keys() {
+            all.read(key.first, bytes, &mut self.name);
+            key.first = self.names.add(&self.name)?;
         }
-        self.names.truncate(end);
-        self.names.shrink_to_fit();
+        Some(())
+    }
+
+    /// Adds the series whose name was spelled out last. Returns its number, unless there is no room for it.
+    fn add_spelled(&mut self, head_bytes: usize, is_entry: bool) -> Option<u32> {
+        let key = NameKey {
+            first: self.names.add(&self.spelled)?,
+            head_bytes: head_bytes.try_into().ok()?,
+            is_entry,
+        };
+        self.table.add(key, self.spelled.len())
     }
 
     #[inline]
@@ -110,7 +120,8 @@ impl Decoder {
             op::JUMP => u32::try_from(take_difference(&mut columns.jumps, self.table.next().into())?).ok(),
             op::NEW => {
                 let name = take_name(&mut columns.names, &mut self.spelled)?;
-                Some(add(name, &mut self.table, &mut self.names).ok_or(SeriesError::TableFull)?)
+                let (head_bytes, is_entry) = (name.head.len(), name.is_entry);
+                Some(self.add_spelled(head_bytes, is_entry).ok_or(SeriesError::TableFull)?)
             }
             op::UNKEPT => {
                 self.unkept += 1;
@@ -121,7 +132,7 @@ impl Decoder {
         };
         let key = series.and_then(|series| self.table.key(series));
         let name = key
-            .map(|(place, bytes)| place.name(bytes, &self.names))
+            .map(|(key, bytes)| key.name(bytes, &self.names, &mut self.name))
             .or(unkept)
             .ok_or(SeriesError::Damaged)?;
         let (last, stepped_time) = self.table.expected(series);
@@ -144,21 +155,6 @@ impl Decoder {
         self.table.note(series, if let Value::Number(value) = value { value } else { last }, time);
         Ok(())
     }
-}
-
-/// Adds a series and returns its number, unless there is no room for it.
-fn add(
-    Name { is_entry, head, tail }: Name<'_>,
-    table: &mut Table<NamePlace>,
-    names: &mut Vec<u8>,
-) -> Option<u32> {
-    let place =
-        NamePlace { start: names.len().try_into().ok()?, head_bytes: head.len().try_into().ok()?, is_entry };
-    let series = table.add(place, head.len() + tail.len())?;
-    reserve(names, head.len() + tail.len());
-    names.extend_from_slice(head);
-    names.extend_from_slice(tail);
-    Some(series)
 }
 
 /// Takes an edit of the name that was `spelled` out last.

@@ -22,8 +22,8 @@ use topology::model;
 use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, DecodeError, Encoding, Label, Lane};
 use crate::remote_write::{self, LeftOut, Sender};
-use crate::stomp::code;
 
+mod coding_time;
 mod decode;
 mod knows;
 mod news;
@@ -143,7 +143,7 @@ pub fn encode(batch: &Batch, mesh: &str, node: &str, form: model::Encoding) -> R
 
 /// Encodes `batch` for a node that takes coded frames. It goes as it is stored if the process has no time to code it.
 pub fn encode_for_code(batch: &Batch, mesh: &str, node: &str) -> Result<Encoded, DecodeError> {
-    let Some(label) = batch.label.as_ref().filter(|_| code::has_time_for(batch)) else {
+    let Some(label) = batch.label.as_ref().filter(|_| coding_time::has_time_for(batch)) else {
         return encode(batch, mesh, node, model::Encoding::RemoteWrite);
     };
     let mut content = Vec::new();

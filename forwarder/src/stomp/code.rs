@@ -5,7 +5,7 @@
 //! in step, whatever a session does with the frame.
 //!
 //! No ordinary frame begins as a coded one does, so the sender chooses for each frame. It sends stored batches as they are if
-//! it has no [time to code](has_time_for) them.
+//! it has no time to code them.
 //!
 //! A receiver grants memory for its table step by step, in the frames that it sends back. `budget` bounds the tables of all
 //! connections of the process.
@@ -18,8 +18,6 @@ use self::heads::Heads;
 use crate::batch::crc::crc32c;
 use crate::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use crate::series_code::{Decoder, Encoder, SeriesError, put_length, put_text, take_length, take_text};
-
-pub use self::budget::has_time_for;
 
 /// The first byte of a coded frame.
 const MARK: u8 = 0xc5;

@@ -123,9 +123,17 @@ pub struct Label {
     pub hops: Vec<Arc<str>>,
     /// The lane in which the batch travels.
     pub lane: Lane,
+    /// Whether no producer waited for its lines. Then the next node lets it wait for others, as its origin did. Only a batch
+    /// that leaves from memory says so.
+    pub is_unawaited: bool,
 }
 
 impl Label {
+    /// The label of a fresh batch that has passed no node.
+    pub fn new(origin: impl Into<Arc<str>>, epoch: Epoch) -> Self {
+        Self { origin: origin.into(), epoch, hops: Vec::new(), lane: Lane::Fresh, is_unawaited: false }
+    }
+
     /// The first agent that the batch has passed. Unlike the origin, it stays the same if a later one renumbers the batch.
     pub fn site(&self) -> &str {
         self.hops.first().unwrap_or(&self.origin)

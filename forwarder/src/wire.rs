@@ -59,6 +59,8 @@ pub const FRESH: &str = "fresh";
 pub const BACKLOG: &str = "backlog";
 /// A node subscribes with this header to limit its unacknowledged messages by their [`Batch::weight`], not by their number.
 pub const PREFETCH_BYTES: &str = "packetboat-prefetch-bytes";
+const UNAWAITED: &str = "packetboat-unawaited";
+const YES: &str = "1";
 const CRC: &str = "packetboat-crc";
 const PARTS: &str = "packetboat-parts";
 const CONTENT_ENCODING: &str = "content-encoding";
@@ -67,7 +69,7 @@ pub const ZSTD: &str = "zstd";
 /// The name of the encoding of a body in a coded frame. A node that knows such frames says so with the same name.
 pub const SERIES: &str = "series";
 
-/// The eight headers of a batch's identity, and [`LANE`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`] and that of
+/// The eight headers of a batch's identity, and [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`] and that of
 /// [`NewsFeed`].
 const HEADERS_MAX: usize = 8 + 5;
 
@@ -193,7 +195,11 @@ fn identity(
         (ACCEPTED, accepted(&batch.accepted_ms)),
         (HOPS, hops(label, node)),
     ];
-    always.into_iter().chain((label.lane == Lane::Backlog).then(|| (LANE, BACKLOG.to_owned())))
+    let urgency = match label.lane {
+        Lane::Backlog => Some((LANE, BACKLOG)),
+        Lane::Fresh => label.is_unawaited.then_some((UNAWAITED, YES)),
+    };
+    always.into_iter().chain(urgency.map(|(name, value)| (name, value.to_owned())))
 }
 
 /// Times before 1970 are written as 0, because a minus sign would look like the dash between the two times.

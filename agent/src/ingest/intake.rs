@@ -53,6 +53,8 @@ struct Shared {
     routing: RwLock<()>,
     dead_letter_limit: Mutex<DeadLetterLimit>,
     refused_of_nodes: RefusedLines,
+    /// Notified when the spool has got a batch of another node that waits for the end of the round.
+    deferred: Notify,
     troubled_clients: Arc<TroubledClients>,
     producers: Arc<Producers>,
     spool: SpoolHandle,
@@ -176,6 +178,7 @@ impl Intake {
             routing: RwLock::default(),
             dead_letter_limit: Mutex::default(),
             refused_of_nodes: RefusedLines::default(),
+            deferred: Notify::new(),
             troubled_clients: TroubledClients::new(clock.clone()),
             producers: Arc::new(Producers::new(clock.steady())),
             spool,
@@ -368,7 +371,12 @@ impl Intake {
         let commit = Arc::<Commit>::default();
         commit.join(chain);
         let slot = spool.slot_for(lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES).await;
-        spool.append(peer_batches, Arc::clone(&commit), slot);
+        let entry = Entry::from(peer_batches);
+        let may_wait = entry.may_wait();
+        spool.append(entry, Arc::clone(&commit), slot);
+        if may_wait {
+            self.0.deferred.notify_one();
+        }
         PendingCommit(vec![commit])
     }
 
@@ -464,9 +472,26 @@ impl Intake {
                 stop.run_until_cancelled(changes.changed()).await;
                 end.cancel();
             };
-            tokio::join!(futures_util::future::join_all(sealers), replaced);
+            let rounds = end.run_until_cancelled(self.keep_ending_rounds());
+            tokio::join!(futures_util::future::join_all(sealers), rounds, replaced);
+            self.0.spool.end_round().await;
         }
         self.pause().await;
+    }
+
+    /// Ends the rounds in which the spool has got batches of other nodes.
+    async fn keep_ending_rounds(&self) {
+        loop {
+            self.0.deferred.notified().await;
+            sleep_until(self.end_of_round()).await;
+            self.0.spool.end_round().await;
+        }
+    }
+
+    /// When lines that come now are committed, if nobody waits for them.
+    pub(crate) fn end_of_round(&self) -> Instant {
+        let routes = self.0.routes.borrow();
+        routes.rounds.lock().join(Instant::now(), routes.patience.unawaited)
     }
 
     async fn keep_sealing_batch(
@@ -533,7 +558,9 @@ impl Intake {
 
     /// Seals a `batch` that was the open one of `shared_batch`.
     fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, occasion: Occasion) -> Entry {
-        let mut entry = Entry::from(vec![self.0.spool.seal(batch, shared_batch.link_set)]);
+        let mut sealed = self.0.spool.seal(batch, shared_batch.link_set);
+        sealed.is_unawaited = occasion == Occasion::EndOfRound;
+        let mut entry = Entry::from(vec![sealed]);
         entry.occasion = occasion;
         entry
     }

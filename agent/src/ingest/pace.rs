@@ -3,6 +3,7 @@
 //! | the lines | are committed |
 //! |---|---|
 //! | nobody waits for them | with the next [`Rounds`], because each commit wears the disk |
+//! | they come from another node, and nobody waited for them there | the same, so that a hub commits as seldom as one site |
 //! | a sender waits | at once, at the [`CommitPace`] |
 //! | a backlog waits | not before they are [`Patience::in_a_backlog`] old |
 

@@ -19,6 +19,8 @@ const PIECE_BYTES: usize = 512;
 #[derive(Debug, Clone)]
 pub struct Router {
     link_sets: Vec<LinkSet>,
+    /// The links that lead to the stores of rings.
+    stores: Vec<usize>,
     queues: Vec<QueueRoutes>,
     rules: Arc<Rules>,
 }
@@ -45,7 +47,8 @@ pub struct Piece<'a> {
 impl Router {
     /// A router for these queues, without rules. The links of each queue are in the order of the topology file.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
-        let mut router = Self { link_sets: Vec::new(), queues: Vec::new(), rules: Arc::default() };
+        let stores = queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| it.link).collect();
+        let mut router = Self { link_sets: Vec::new(), stores, queues: Vec::new(), rules: Arc::default() };
         for (queue, links) in queues.iter().enumerate() {
             let routes = Routes::new(links);
             let first_set = router.link_sets.len();
@@ -75,6 +78,11 @@ impl Router {
     /// Every set that a line can be routed to.
     pub fn link_sets(&self) -> &[LinkSet] {
         &self.link_sets
+    }
+
+    /// Whether a link set is a store of a ring.
+    pub(crate) fn is_store(&self, link_set: usize) -> bool {
+        self.link_sets[link_set].links.first().is_some_and(|link| self.stores.contains(link))
     }
 
     /// The link set that gets every metric of a queue unchanged, if there is one.

@@ -2,7 +2,7 @@
 //!
 //! The batch goes on unchanged under three conditions: all its lines pass the line rule and the `rules` unchanged, all go to the same
 //! links, and the topology places its origin behind the node that sent it. Otherwise this node gives the good
-//! lines numbers of its own, and keeps the bad lines as dead letters.
+//! lines numbers of its own, and keeps the bad lines as dead letters. Lines for the stores of a ring always get new numbers.
 
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
@@ -130,6 +130,7 @@ impl Transit<'_> {
         let pieces = self.router.pieces(self.queue, &checked.lines);
         if let [piece] = &pieces[..]
             && piece.lines == content
+            && !self.router.is_store(piece.link_set)
         {
             return self.whole(part, piece.link_set, timestamps);
         }
@@ -167,12 +168,21 @@ impl Transit<'_> {
         let mut inputs = [0; Input::ALL.len()];
         inputs[self.input as usize] = part.lines;
         let times = (self.batch.accepted(), timestamps);
-        Sorted::Whole(Sealed::passed(part, self.batch.encoding, link_set, times, inputs))
+        Sorted::Whole(self.marked(Sealed::passed(part, self.batch.encoding, link_set, times, inputs)))
     }
 
     fn seal(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> Sealed {
         batch.count(batch.lines, self.input, copies);
-        self.spool.seal(batch, link_set)
+        self.marked(if self.router.is_store(link_set) && self.batch.encoding != Encoding::Request {
+            Sealed::to_be_joined(batch, link_set)
+        } else {
+            self.spool.seal(batch, link_set)
+        })
+    }
+
+    fn marked(&self, mut sealed: Sealed) -> Sealed {
+        sealed.is_unawaited = self.batch.label.as_ref().is_some_and(|label| label.is_unawaited);
+        sealed
     }
 }
 

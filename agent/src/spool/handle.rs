@@ -117,6 +117,11 @@ impl Entry {
         self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
     }
 
+    /// Whether it has batches of another node that may wait for [`SpoolHandle::end_round`].
+    pub(crate) fn may_wait(&self) -> bool {
+        self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
+    }
+
     fn appends(&self) -> bool {
         self.all_sealed().next().is_some()
     }
@@ -176,6 +181,8 @@ enum Command {
     },
     /// Wakes the thread, because there are acks to write or a lease request can be answered.
     Nudge,
+    /// Entries may not wait for others any longer.
+    EndRound,
     Work(Work, Currency),
     /// Time for the upkeep of the file.
     Tick,
@@ -203,6 +210,7 @@ impl SpoolHandle {
             inbox,
             pending: Arc::clone(&handle.pending),
             left_over: Vec::new(),
+            deferred: Vec::new(),
             has_slices: true,
             committed_at: None,
             acked_at: None,
@@ -300,6 +308,12 @@ impl SpoolHandle {
             }
             None => drop(CommitGuard(commit)),
         }
+    }
+
+    /// Lets the spool commit the entries that wait for others.
+    pub(crate) async fn end_round(&self) {
+        // If the thread has ended, their senders know it already.
+        self.send(Command::EndRound).await.ok();
     }
 
     /// Counts `lines` that were lost without the knowledge of their sender. They came at `now`.

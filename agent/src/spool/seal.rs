@@ -1,6 +1,7 @@
 //! Compresses each batch. All later hops store and send it in this form, unless they pack it.
 
 use std::io;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use forwarder::crc::crc32c;
@@ -18,6 +19,9 @@ const ZSTD_LEVEL: i32 = 1;
 /// lines before. A smaller table forgets older text and finds nearer matches, which saves 3 % of the bytes.
 /// It also stays in the fastest CPU cache.
 const ZSTD_HASH_LOG: u32 = 11;
+
+/// The compressors of the spool's thread.
+pub(super) static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(CompressorPool::default);
 
 /// A batch in the form in which it is stored and sent.
 #[derive(Debug)]
@@ -37,6 +41,9 @@ pub struct Sealed {
     pub(super) timestamps: (i64, i64),
     pub(super) inputs: [u32; Input::ALL.len()],
     pub(super) dead_letters: Vec<NewDeadLetter>,
+    /// See [`forwarder::Label::is_unawaited`].
+    pub(crate) is_unawaited: bool,
+    pub(super) is_to_be_joined: bool,
 }
 
 impl Sealed {
@@ -68,6 +75,33 @@ impl Sealed {
             timestamps,
             inputs,
             dead_letters,
+            is_unawaited: false,
+            is_to_be_joined: false,
+        }
+    }
+
+    /// Lines of another node for a store of a ring. They stay plain, because their commit joins them with others.
+    pub fn to_be_joined(mut batch: RawBatch, link_set: usize) -> Self {
+        let raw = Bytes::from(std::mem::take(&mut batch.raw));
+        Self { is_to_be_joined: true, ..Self::new(batch, link_set, raw.clone(), (Encoding::Plain, raw)) }
+    }
+
+    fn new(batch: RawBatch, link_set: usize, raw: Bytes, (encoding, body): (Encoding, Bytes)) -> Self {
+        Self {
+            link_set,
+            lines: batch.lines,
+            originals: batch.lines - batch.copies,
+            raw_bytes: u32::try_from(raw.len()).unwrap_or(u32::MAX),
+            encoding,
+            checksum: crc32c(&body),
+            body,
+            plain: Some(raw),
+            accepted_at: batch.accepted_at,
+            timestamps: batch.timestamps,
+            inputs: batch.inputs,
+            dead_letters: batch.dead_letters,
+            is_unawaited: false,
+            is_to_be_joined: false,
         }
     }
 
@@ -106,24 +140,11 @@ struct BatchCompressor {
 
 impl CompressorPool {
     /// Compresses `batch` for `link_set`.
-    pub(super) fn seal(&self, batch: RawBatch, link_set: usize) -> Sealed {
+    pub(super) fn seal(&self, mut batch: RawBatch, link_set: usize) -> Sealed {
+        let raw = Bytes::from(std::mem::take(&mut batch.raw));
         // Here zstd fails only if memory runs out. Then the lines are stored uncompressed.
-        let raw = Bytes::from(batch.raw);
-        let (encoding, body) = self.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
-        Sealed {
-            link_set,
-            lines: batch.lines,
-            originals: batch.lines - batch.copies,
-            raw_bytes: u32::try_from(raw.len()).unwrap_or(u32::MAX),
-            encoding,
-            checksum: crc32c(&body),
-            body,
-            plain: Some(raw),
-            accepted_at: batch.accepted_at,
-            timestamps: batch.timestamps,
-            inputs: batch.inputs,
-            dead_letters: batch.dead_letters,
-        }
+        let body = self.compress(&raw).unwrap_or_else(|_| (Encoding::Plain, raw.clone()));
+        Sealed::new(batch, link_set, raw, body)
     }
 
     /// Compresses `raw`. The result takes no more memory than it needs, because it may wait for its commit.

@@ -15,7 +15,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::file::limits::PAGE_BYTES;
 use crate::spool::leases::recent::RecentBatch;
-use crate::spool::seal::CompressorPool;
+use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::dead_letters::DeadLetters;
 use crate::spool::tables::losses::{self, Dropped};
 use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
@@ -27,6 +27,7 @@ use crate::spool::{
     Verdict, tables::schema,
 };
 use ends::BatchEnds;
+use ring::Joined;
 
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
 
@@ -49,6 +50,7 @@ pub struct SpoolTransaction<'a> {
     dropped_while_leased: &'a DroppedWhileLeased,
     tallies: Tallies,
     ends: BatchEnds,
+    joined: Joined,
     /// The blocks that may have lost their last batch, with the bytes of the batches that they have lost.
     thinned: BTreeMap<i64, i64>,
     /// Small batches before this row keep their body in it.
@@ -167,14 +169,16 @@ impl<'a> SpoolTransaction<'a> {
             dropped_while_leased,
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
+            joined: Joined::default(),
             thinned: BTreeMap::new(),
             inline_before: 0,
             written,
         }
     }
 
-    /// Deletes the blocks that have no batch any more. Writes the tallies and the records of numbers. The caller commits.
+    /// Appends the joined batches. Deletes the blocks that have no batch any more. Writes the tallies and the records of numbers. The caller commits.
     pub(super) fn finish(mut self) -> Result<Written, rusqlite::Error> {
+        self.append_joined()?;
         for (&block, &bytes) in &self.thinned {
             let is_gone = segments::delete_if_empty(self.tx, block)?;
             self.records.packer.note_thinned(block, (!is_gone).then_some(bytes.unsigned_abs()));
@@ -219,6 +223,7 @@ impl<'a> SpoolTransaction<'a> {
         if arrival == Arrival::Duplicate {
             return Ok(InsertOutcome::Duplicate);
         }
+        self.join_in(peer_batch.lane)?;
         let (first, hops) = (self.written.next_id, Some(hops.as_str()));
         match &peer_batch.kept {
             StoredAs::Whole(sealed) if arrival == Arrival::New => {
@@ -232,7 +237,11 @@ impl<'a> SpoolTransaction<'a> {
                 self.ends.add(Record::Renumbered, number.epoch, [number.seq]);
                 let part_of = number.to_string();
                 for sealed in peer_batch.sealed() {
-                    self.append_own(sealed, hops, Some(&part_of), peer_batch.lane)?;
+                    if sealed.is_to_be_joined {
+                        self.joined.add(sealed);
+                    } else {
+                        self.append_own(sealed, hops, Some(&part_of), peer_batch.lane)?;
+                    }
                 }
                 if peer_batch.lost_lines > 0 {
                     let came_at = Period::at(peer_batch.came_at);
@@ -244,10 +253,15 @@ impl<'a> SpoolTransaction<'a> {
                 }
             }
         }
-        if peer_batch.lane == Lane::Backlog && first < self.written.next_id {
+        self.note_lane(first, peer_batch.lane);
+        Ok(InsertOutcome::New)
+    }
+
+    /// Notes that the rows from `first` on came from other nodes in `lane`.
+    fn note_lane(&mut self, first: i64, lane: Lane) {
+        if lane == Lane::Backlog && first < self.written.next_id {
             self.written.late.push(first..=self.written.next_id - 1);
         }
-        Ok(InsertOutcome::New)
     }
 
     /// Appends a batch under the next number of this node. Also stores the lines that were refused beside it.
@@ -530,7 +544,7 @@ impl<'a> SpoolTransaction<'a> {
         }
         // The batches in memory would include the new one, which does not wait.
         self.written.recent = None;
-        let sealed = CompressorPool::default().seal(batch, self.config.set_of(link));
+        let sealed = COMPRESSORS.seal(batch, self.config.set_of(link));
         let id = self.written.next_id;
         let label = self.next_label(sealed.link_set)?;
         let (hops, part_of, lane) = (first_of.0.as_deref(), Some(&*first_of.1), Lane::Backlog);
@@ -770,7 +784,8 @@ impl<'a> SpoolTransaction<'a> {
 
 /// The batch to send for a row.
 fn batch(sealed: &Sealed, row: RowLabel<'_>) -> Batch {
-    let label = Label { origin: row.origin, epoch: row.epoch, hops: schema::hops(row.hops), lane: row.lane };
+    let (hops, is_unawaited) = (schema::hops(row.hops), sealed.is_unawaited);
+    let label = Label { origin: row.origin, epoch: row.epoch, hops, lane: row.lane, is_unawaited };
     let part = Part {
         seq: row.seq,
         lines: sealed.lines,

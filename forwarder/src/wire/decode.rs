@@ -144,6 +144,7 @@ impl<'h, F: Fn(&'static str) -> Option<&'h str>> RequiredHeaders<F> {
             epoch: self.read(EPOCH, Epoch::parse)?,
             hops: self.read(HOPS, hops)?,
             lane: if (self.0)(LANE) == Some(BACKLOG) { Lane::Backlog } else { Lane::Fresh },
+            is_unawaited: (self.0)(UNAWAITED) == Some(YES),
         })
     }
 

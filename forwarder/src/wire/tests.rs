@@ -5,7 +5,7 @@ use crate::batch::{BATCH_PARTS_MAX, Epoch, Part};
 use proptest::prelude::*;
 
 fn label() -> Label {
-    Label { origin: "us-east".into(), epoch: Epoch([7; 16]), hops: Vec::new(), lane: Lane::Fresh }
+    Label::new("us-east", Epoch([7; 16]))
 }
 
 fn part(seq: u64, lines: &[String], encoding: Encoding) -> Part {
@@ -90,6 +90,16 @@ fn a_batch_has_the_documented_headers() {
     let headers: Vec<_> = encoded.headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     assert_eq!(headers, expected);
     assert_eq!(zstd::stream::decode_all(&encoded.body[..]).unwrap(), b"a 1 1\nb 2 2\nc 3 3\n");
+}
+
+#[test]
+fn only_a_fresh_batch_says_that_nobody_waited_for_it() {
+    for (lane, is_said) in [(Lane::Fresh, true), (Lane::Backlog, false)] {
+        let label = Some(Label { lane, is_unawaited: true, ..label() });
+        let encoded = sent(&Batch { label, ..two_parts(Encoding::Zstd) }, model::Encoding::Zstd);
+        assert_eq!(encoded.headers.contains(&("packetboat-unawaited", "1".into())), is_said);
+        assert_eq!(taken(&encoded).unwrap().unwrap().label.unwrap().is_unawaited, is_said);
+    }
 }
 
 /// The smallest limit that is known of a broker is 8 kB for the whole head.

@@ -1,7 +1,7 @@
 //! Messages with one line or many, with bad lines among good ones, with nothing but garbage, or with the
 //! batches of an agent.
 
-use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, wire};
+use forwarder::{Batch, Encoding, Epoch, Label, Part, wire};
 use tests::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
 use tests::disk::{Disk, can_mount};
 use tests::edge::Edge;
@@ -185,7 +185,7 @@ fn on_a_full_disk_good_lines_are_delivered_and_bad_ones_wait_for_room() {
 }
 
 fn of_another_mesh(lines: String) -> wire::Encoded {
-    let label = Label { origin: "web".into(), epoch: Epoch([7; 16]), hops: Vec::new(), lane: Lane::Fresh };
+    let label = Label::new("web", Epoch([7; 16]));
     let part = Part {
         seq: 1,
         lines: u32::try_from(lines.lines().count()).unwrap(),

@@ -1,10 +1,10 @@
 //! Tests of the intake on a real spool, whose thread starts when the test says so.
 
-use forwarder::Source as _;
+use forwarder::{Encoding, Epoch, Label, Part, Source as _};
 use futures_util::FutureExt;
 use tempfile::TempDir;
 use tokio::time::timeout;
-use topology::model::Pattern;
+use topology::model::{Pattern, Peer};
 
 use super::*;
 use crate::ingest::route::{LinkFilter, QueueLink};
@@ -236,6 +236,55 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
         let start = Instant::now();
         assert_eq!(send(intake, 'b').await.committed().await, Ok(()));
         assert_eq!(start.elapsed(), Duration::ZERO);
+    })
+    .await;
+}
+
+/// Takes batch `seq` of a site, which has so many `lines`.
+async fn of_a_site(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) -> PendingCommit {
+    let peer = TrustedPeer::dialled(&Peer { name: "site".into(), origins: vec!["site".into()] });
+    let body = bytes::Bytes::from("a.load 1 1700000001\n".repeat(lines as usize));
+    let part =
+        Part { seq, lines, raw_bytes: body.len().try_into().unwrap(), body: body.clone(), plain: None };
+    let label = Some(Label { is_unawaited, ..Label::new("site", Epoch([7; 16])) });
+    let batch = Batch { label, encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=1 };
+    intake
+        .accept_peer_batch(&CommitChain::default(), &sender("site"), DEFAULT_QUEUE, &peer, &batch, &body)
+        .await
+}
+
+/// A batch comes every 25 ms, for ten seconds.
+#[tokio::test(start_paused = true)]
+async fn a_hub_commits_as_seldom_as_one_of_its_sites() {
+    let commits = commits_of("a", None, async |intake, spool| {
+        for seq in 1..=400 {
+            drop(of_a_site(intake, seq, 10, true).await);
+            tokio::time::sleep(Duration::from_millis(25)).await;
+            if seq % 40 == 0 {
+                spool.tick().await.unwrap();
+            }
+        }
+    });
+    let commits = commits.await;
+    assert!((38..=41).contains(&commits), "{commits}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hub_holds_up_neither_a_producer_that_waited_nor_a_busy_link() {
+    commits_of("a", None, async |intake, _| {
+        let mut numbers = 1..;
+        let mut wait_of_first = async |batches: &[(u32, bool)]| {
+            let (start, mut commits) = (Instant::now(), Vec::new());
+            for (&(lines, is_unawaited), seq) in batches.iter().zip(&mut numbers) {
+                commits.push(of_a_site(intake, seq, lines, is_unawaited).await);
+            }
+            assert_eq!(commits.remove(0).committed().await, Ok(()));
+            start.elapsed()
+        };
+        assert_eq!(wait_of_first(&[(1, true)]).await, Duration::from_millis(250));
+        assert_eq!(wait_of_first(&[(1, true), (1, false)]).await, Duration::ZERO);
+        assert_eq!(wait_of_first(&[(1, true); 32]).await, Duration::ZERO);
+        assert_eq!(wait_of_first(&[(1000, true); 4]).await, Duration::ZERO);
     })
     .await;
 }

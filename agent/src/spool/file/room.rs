@@ -155,14 +155,15 @@ impl Spool {
         self.disk.is_full
     }
 
-    /// Bytes of the oldest batches to drop before `sealed` is appended.
+    /// Bytes of the oldest batches to drop before `sealed` is appended. Lines that are yet to be joined have no stored size,
+    /// so they count as excess of the next commit.
     pub(in crate::spool) fn bytes_to_drop<'a>(&self, sealed: impl Iterator<Item = &'a Sealed>) -> u64 {
         if self.disk.limits.when_full == WhenFull::Refuse {
             return 0;
         }
         match self.excess_bytes().saturating_sub(self.upkeep.lent_bytes) {
             0 => 0,
-            excess => excess + sealed.map(Sealed::stored_bytes).sum::<u64>(),
+            excess => excess + sealed.filter(|it| !it.is_to_be_joined).map(Sealed::stored_bytes).sum::<u64>(),
         }
     }
 

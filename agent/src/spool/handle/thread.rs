@@ -1,5 +1,6 @@
 //! The spool thread is the only one that works on the spool. It takes the first command, gathers the others
-//! that wait, runs one transaction, and answers all of them. So many small senders share one fsync.
+//! that wait, runs one transaction, and answers all of them. So many small senders share one fsync. Batches of other
+//! nodes that no producer has waited for share the next commit.
 //!
 //! The thread also decides what to do after an error:
 //!
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
+use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -40,8 +42,14 @@ const ENOUGH_BYTES: u64 = 128 * 1024;
 const ACKS_ALONE_AFTER: Duration = Duration::from_millis(600);
 /// The most commands that run after one transaction. The slots limit its appends.
 const AFTER_MAX: usize = 64;
+/// Entries wait for the end of their round only while they are fewer and lighter than this. So they fill no sender's
+/// window, and no prefetch at a broker.
+const DEFERRED_MAX: usize = 32;
+const DEFERRED_WEIGHT_MAX: usize = BATCH_RAW_BYTES_MAX;
 /// The inputs whose usual senders never repeat a line.
 const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
+
+type Append = (Entry, CommitGuard, Uncommitted);
 
 /// Owns the spool. Call [`SpoolThread::run`] on a thread of its own.
 pub struct SpoolThread {
@@ -50,6 +58,8 @@ pub struct SpoolThread {
     pub(super) pending: Arc<Pending>,
     /// Acks that were taken out of [`Pending`] and are not written yet.
     pub(super) left_over: Vec<Ack>,
+    /// Entries that wait for the next commit.
+    pub(super) deferred: Vec<Append>,
     /// Whether a salvage or the packing can do more at once.
     pub(super) has_slices: bool,
     /// When the last commit ended.
@@ -97,10 +107,19 @@ impl SpoolThread {
 
     /// The group of `first`, and of the commands that wait behind it.
     fn begin_group(&mut self, first: Command) -> Group {
-        let mut group = Group { acks: std::mem::take(&mut self.left_over), ..Group::default() };
+        let mut group = self.carried_over();
         group.take(first);
         self.take_waiting(&mut group);
+        if group.may_wait() {
+            self.deferred = std::mem::take(&mut group.appends);
+        }
         group
+    }
+
+    /// The entries and the acks that earlier groups have left.
+    fn carried_over(&mut self) -> Group {
+        let (appends, acks) = (std::mem::take(&mut self.deferred), std::mem::take(&mut self.left_over));
+        Group { appends, acks, ..Group::default() }
     }
 
     /// Serves one group, and works on one slice of a salvage or of the packing.
@@ -109,13 +128,14 @@ impl SpoolThread {
         self.work_a_slice()
     }
 
-    /// Writes the losses and acks that are still in memory.
+    /// Writes the losses, entries and acks that are still in memory.
     fn finish(mut self) -> Result<(), SpoolError> {
         self.write_pending_losses()?;
-        let mut acks = std::mem::take(&mut self.left_over);
-        acks.extend(self.pending.take_acks());
-        if !acks.is_empty() {
-            self.commit(&mut Group { acks, ..Group::default() })?;
+        let mut group = self.carried_over();
+        group.acks.extend(self.pending.take_acks());
+        self.refuse_overtaking(&mut group);
+        if !group.appends.is_empty() || !group.acks.is_empty() {
+            self.commit(&mut group)?;
         }
         // If there is no room for the file, the log says so.
         self.spool.put_back_if_gone(self.clock.now())
@@ -203,7 +223,7 @@ impl SpoolThread {
                     self.inbox.close();
                     Ok(())
                 }
-                Command::Append { .. } | Command::Nudge => Ok(()),
+                Command::Append { .. } | Command::Nudge | Command::EndRound => Ok(()),
             };
             if let Err(error) = done {
                 self.recover(error)?;
@@ -223,7 +243,7 @@ impl SpoolThread {
             Command::Tick | Command::Work(_, Currency::Recent) => {
                 self.acked_at.is_none_or(|last| last.elapsed() >= ACKS_ALONE_AFTER)
             }
-            Command::Append { .. } | Command::Nudge | Command::Close => false,
+            Command::Append { .. } | Command::Nudge | Command::EndRound | Command::Close => false,
         });
         let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
         // If room is scarce, delivered batches are deleted first.
@@ -335,11 +355,7 @@ impl SpoolThread {
         }
     }
 
-    fn write(
-        &mut self,
-        appends: &[(Entry, CommitGuard, Uncommitted)],
-        acks: &[Ack],
-    ) -> Result<(), SpoolError> {
+    fn write(&mut self, appends: &[Append], acks: &[Ack]) -> Result<(), SpoolError> {
         let start = Instant::now();
         let entries = || appends.iter().map(|(entry, ..)| entry);
         // A group that only deletes makes room by itself, although the write-ahead log grows for a moment. So
@@ -446,7 +462,9 @@ impl Drop for SpoolThread {
 /// The commands that one transaction serves, until they are answered.
 #[derive(Default)]
 struct Group {
-    appends: Vec<(Entry, CommitGuard, Uncommitted)>,
+    appends: Vec<Append>,
+    /// Whether it has got [`Command::EndRound`].
+    is_round_over: bool,
     acks: Vec<Ack>,
     /// Commands that run after the commit, so that they see its result.
     after: Vec<Command>,
@@ -460,7 +478,23 @@ impl Group {
 
     fn ends_a_round(&self) -> bool {
         !self.appends.is_empty()
-            && self.appends.iter().all(|(entry, ..)| entry.occasion == Occasion::EndOfRound)
+            && self
+                .appends
+                .iter()
+                .all(|(entry, ..)| entry.occasion == Occasion::EndOfRound || entry.may_wait())
+    }
+
+    /// Whether its entries may wait for a later commit. A command that must see all of them ends the wait.
+    fn may_wait(&self) -> bool {
+        let entries = || self.appends.iter().map(|(entry, ..)| entry);
+        let raw_bytes = entries().flat_map(Entry::all_sealed).map(|sealed| sealed.raw_bytes as usize);
+        let is_routine =
+            |command: &Command| matches!(command, Command::Tick | Command::Work(_, Currency::Recent));
+        !self.is_round_over
+            && entries().all(Entry::may_wait)
+            && self.appends.len() < DEFERRED_MAX
+            && raw_bytes.sum::<usize>() + self.appends.len() * BATCH_OVERHEAD_BYTES < DEFERRED_WEIGHT_MAX
+            && self.after.iter().all(is_routine)
     }
 
     /// The stored bytes of the batches that the entries append.
@@ -474,6 +508,7 @@ impl Group {
             Command::Append { entry, owed, uncommitted } => self.appends.push((entry, owed, uncommitted)),
             // A nudge carries no data. Pending acks and lease requests are read once the group is complete.
             Command::Nudge => {}
+            Command::EndRound => self.is_round_over = true,
             later => self.after.push(later),
         }
     }

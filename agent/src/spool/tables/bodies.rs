@@ -2,7 +2,6 @@
 //! it for a duplicate, because it compares the content (I23).
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::LazyLock;
 
 use bytes::Bytes;
 use forwarder::crc::crc32c;
@@ -10,7 +9,7 @@ use forwarder::{Encoding, Lane};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use crate::spool::block::BlockReader;
-use crate::spool::seal::CompressorPool;
+use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::{schema, segments};
 
 /// A reader keeps this many bytes of the bodies that it has passed. A link that gives back its latest leases then needs no
@@ -22,9 +21,6 @@ const SERVED_MAX: usize = 512;
 const SEGMENTS_OF_A_SLICE: usize = 2;
 /// A block that nobody has read or extended for this many ticks gives up its memory.
 pub(crate) const IDLE_TICKS_MAX: u32 = 60;
-
-/// All readers share them, because a ring has a reader for each store.
-static COMPRESSORS: LazyLock<CompressorPool> = LazyLock::new(CompressorPool::default);
 
 /// The intact body of a batch.
 pub(crate) struct Body {

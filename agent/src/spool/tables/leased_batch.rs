@@ -59,12 +59,7 @@ mod tests {
 
     /// The batch of row `seq`.
     fn batch(seq: u64, raw_bytes: u32) -> Batch {
-        let label = Label {
-            origin: "us".into(),
-            epoch: Epoch([7; 16]),
-            hops: Vec::new(),
-            lane: forwarder::Lane::Fresh,
-        };
+        let label = Label::new("us", Epoch([7; 16]));
         let parts = vec![Part { seq, lines: 1, raw_bytes, body: Bytes::new(), plain: None }];
         Batch { label: Some(label), encoding: Encoding::Zstd, parts, accepted_ms: 1..=1 }
     }

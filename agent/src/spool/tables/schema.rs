@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics, decompress};
 use forwarder::remote_write::{is_request, to_lines};
-use forwarder::{Batch, Encoding, Epoch, Label, Lane, Part, Wall};
+use forwarder::{Batch, Encoding, Epoch, Label, Part, Wall};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
@@ -116,7 +116,7 @@ pub(crate) fn read_batch(
     let Some(Body { bytes, encoding, raw_bytes }) = bodies.of_row(db, row)? else { return Ok((id, None)) };
     let hops = hops(row.get_ref(10)?.as_str_or_null()?);
     let part = Part { seq: row.get(6)?, lines: row.get(7)?, raw_bytes, body: bytes, plain: None };
-    let label = Label { origin: identity.origin, epoch: identity.epoch, hops, lane: Lane::Fresh };
+    let label = Label { hops, ..Label::new(identity.origin, identity.epoch) };
     let accepted_ms = row.get(8)?..=row.get(9)?;
     Ok((id, Some(Batch { label: Some(label), encoding, parts: vec![part], accepted_ms })))
 }

@@ -160,6 +160,19 @@ fn a_spool_that_is_full_only_of_its_log_empties_the_log() {
     assert!(!spool.is_full());
 }
 
+#[test]
+fn lines_that_are_yet_to_be_joined_drop_nothing_for_their_plain_size() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = SpoolConfig { when_full: WhenFull::DropOldest, ..small(dir.path()) };
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let mut numbers = 0..;
+    while spool.bytes_to_drop([].into_iter()) == 0 {
+        append_now(&mut spool, &noise(numbers.next().unwrap()));
+    }
+    let piece = Sealed::to_be_joined(raw(&"a 1 1\n".repeat(1000)), 0);
+    assert_eq!(spool.bytes_to_drop([&piece].into_iter()), spool.bytes_to_drop([].into_iter()));
+}
+
 /// The log grows while a reader has the file open. Dropping batches would not make it shorter.
 #[test]
 fn a_reader_of_the_file_causes_refusals_and_no_drops() {

@@ -1,23 +1,67 @@
-//! Sorts the lines of batches by the stores of a ring.
+//! Makes batches for the stores of a ring out of other batches: those of a backlog that moves, and those of other nodes.
 //!
-//! The new batches are numbered like those of a replay, so that no next hop of another link misses their numbers.
+//! A store gets only a few lines of each batch. So the lines of successive ones are joined.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use forwarder::{Lane, Period, Wall, exporter_label, remote_write};
 use topology::model::{Ring, RingPlace, Stores};
 
 use super::{Counted, ReplayNumbers, RowLabel, SpoolTransaction};
-use crate::spool::seal::CompressorPool;
+use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::seen::Record;
-use crate::spool::{DropReason, RawBatch};
+use crate::spool::{DropReason, RawBatch, Sealed};
 
-/// The new batches of one store. The lines of successive old batches share them, so that they compress well.
+/// `max_age` and `--older-than` look at the newest line of a batch. So lines join only others of about their age.
+const AGES_APART_MAX: Duration = Duration::from_secs(10);
+
+/// The new batches of one store.
 #[derive(Default)]
 struct Share(Vec<RawBatch>);
 
+/// The lines of other nodes that a transaction has taken and not appended yet. All came in one lane.
+#[derive(Default)]
+pub(super) struct Joined {
+    lane: Lane,
+    /// By link set.
+    shares: BTreeMap<usize, Share>,
+}
+
+impl Joined {
+    pub(super) fn add(&mut self, sealed: &Sealed) {
+        let share = self.shares.entry(sealed.link_set).or_default();
+        let batch = share.add(&sealed.body, sealed.lines, sealed.accepted_at, sealed.timestamps);
+        batch.copies += sealed.lines - sealed.originals;
+    }
+}
+
 impl SpoolTransaction<'_> {
+    /// Prepares to join lines that came in `lane`.
+    pub(super) fn join_in(&mut self, lane: Lane) -> Result<(), rusqlite::Error> {
+        if self.joined.lane != lane {
+            self.append_joined()?;
+            self.joined.lane = lane;
+        }
+        Ok(())
+    }
+
+    pub(super) fn append_joined(&mut self) -> Result<(), rusqlite::Error> {
+        let (first, lane) = (self.written.next_id, self.joined.lane);
+        for (link_set, Share(batches)) in std::mem::take(&mut self.joined.shares) {
+            for batch in batches {
+                self.append_own(&COMPRESSORS.seal(batch, link_set), None, None, lane)?;
+            }
+        }
+        self.note_lane(first, lane);
+        Ok(())
+    }
+
     /// Takes `batches`, which are in `state`, from the link in row `from`. Their lines then wait for the links of a
     /// ring, whose numbers are `stores`. A store gets no copy from a batch that it shares. A damaged batch is lost.
+    ///
+    /// The new batches are numbered like those of a replay, so that no next hop of another link misses their numbers.
     pub(in crate::spool) fn move_into_ring(
         &mut self,
         (from, state): (i64, i64),
@@ -45,10 +89,9 @@ impl SpoolTransaction<'_> {
             sort(&content, accepted_at, (ring, wanted), &mut shares);
             self.release_batches(id, id)?;
         }
-        let compressors = CompressorPool::default();
         for (&link, Share(batches)) in stores.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {
-                let sealed = compressors.seal(RawBatch::of_content(raw, accepted_at), config.set_of(link));
+                let sealed = COMPRESSORS.seal(RawBatch::of_content(raw, accepted_at), config.set_of(link));
                 let (origin, identity, seq) = self.take_number(numbers)?;
                 let (epoch, lane, id) = (numbers.epoch, Lane::Backlog, self.written.next_id);
                 let label = RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane };
@@ -73,26 +116,44 @@ fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Stores), sh
     for line in content.split_inclusive(|&byte| byte == b'\n') {
         let stores = stores_of(&line[..memchr::memchr(b' ', line).unwrap_or(line.len())]);
         let shares = shares.iter_mut().enumerate().filter(|(store, _)| stores & (1 << store) != 0);
-        shares.for_each(|(_, share)| share.add_line(line, accepted_at));
+        shares.for_each(|(_, share)| _ = share.add(line, 1, accepted_at, (0, 0)));
     }
 }
 
 impl Share {
-    fn add_line(&mut self, line: &[u8], accepted_at: Period) {
-        let has_room = |last: &&mut RawBatch| {
-            last.lines < BATCH_LINES_MAX
-                && last.raw.len() + line.len() <= BATCH_RAW_BYTES_MAX
+    /// Adds so many `lines` to the last batch, or to a new one. Returns that batch.
+    fn add(&mut self, raw: &[u8], lines: u32, accepted_at: Period, timestamps: (i64, i64)) -> &mut RawBatch {
+        let length = |period: Period| period.last.since(period.first);
+        let fits = |last: &mut RawBatch| {
+            length(last.accepted_at.join(accepted_at)) <= length(accepted_at) + AGES_APART_MAX
+                && last.lines + lines <= BATCH_LINES_MAX
+                && last.raw.len() + raw.len() <= BATCH_RAW_BYTES_MAX
                 && !remote_write::is_request(&last.raw)
         };
-        match self.0.last_mut().filter(has_room) {
-            Some(last) => {
-                last.raw.extend_from_slice(line);
-                last.lines += 1;
-                last.accepted_at = last.accepted_at.join(accepted_at);
-            }
-            None => {
-                self.0.push(RawBatch { raw: line.to_vec(), lines: 1, accepted_at, ..RawBatch::default() })
-            }
+        let mut batch =
+            self.0.pop_if(fits).unwrap_or(RawBatch { accepted_at, timestamps, ..RawBatch::default() });
+        batch.raw.extend_from_slice(raw);
+        batch.lines += lines;
+        batch.accepted_at = batch.accepted_at.join(accepted_at);
+        batch.timestamps = (batch.timestamps.0.min(timestamps.0), batch.timestamps.1.max(timestamps.1));
+        self.0.push(batch);
+        let last = self.0.len() - 1;
+        &mut self.0[last]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_of_about_the_same_age_share_a_batch() {
+        let mut share = Share::default();
+        for (first, last) in
+            [(0, 250), (100, 9000), (60_000, 60_000), (0, 0), (70_000, 130_000), (70_000, 130_000)]
+        {
+            share.add(b"a 1 1\n", 1, Period::from_ms(first, last), (1, 1));
         }
+        assert_eq!(Vec::from_iter(share.0.iter().map(|batch| batch.lines)), [2, 1, 1, 2]);
     }
 }

@@ -21,12 +21,7 @@ impl LeaseOwner for ReleasedLeases {
 fn lease_of(key: u64, body: Vec<u8>, released: &Arc<ReleasedLeases>) -> Lease {
     let raw_bytes = u32::try_from(body.len()).unwrap();
     let part = Part { seq: key, lines: 1, raw_bytes, body: body.into(), plain: None };
-    let label = Label {
-        origin: "us-east".into(),
-        epoch: Epoch([7; 16]),
-        hops: vec!["us-east".into()],
-        lane: Lane::Fresh,
-    };
+    let label = Label { hops: vec!["us-east".into()], ..Label::new("us-east", Epoch([7; 16])) };
     let batch =
         Batch { label: Some(label), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=2 };
     Lease::new(LeaseKey(key), batch, released.clone())

@@ -8,12 +8,8 @@ use super::*;
 use crate::clients::neighbours::Neighbours;
 
 pub(super) fn batch(origin: &str, seq: u64, hops: &[&str], lines: &str) -> Batch {
-    let label = Label {
-        origin: origin.into(),
-        epoch: Epoch([7; 16]),
-        hops: hops.iter().map(|&hop| hop.into()).collect(),
-        lane: Lane::Fresh,
-    };
+    let label =
+        Label { hops: hops.iter().map(|&hop| hop.into()).collect(), ..Label::new(origin, Epoch([7; 16])) };
     let part = Part {
         seq,
         lines: u32::try_from(lines.lines().count()).unwrap(),

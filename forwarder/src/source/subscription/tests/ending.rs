@@ -148,7 +148,7 @@ async fn a_batch_of_a_later_version_stays_at_the_broker_and_the_others_pass() {
 
 #[tokio::test]
 async fn a_batch_of_another_mesh_is_taken_like_lines_of_a_producer() {
-    let label = Label { origin: "web".into(), epoch: Epoch([7; 16]), hops: Vec::new(), lane: Lane::Fresh };
+    let label = Label::new("web", Epoch([7; 16]));
     let part = Part { seq: 1, lines: 2, raw_bytes: 12, body: "a 1 1\nbad 2\n".into(), plain: None };
     let batch =
         Batch { label: Some(label), encoding: Encoding::Plain, parts: vec![part], accepted_ms: 1..=1 };

@@ -136,13 +136,12 @@ fn wire_message_with(
     parts: Vec<Part>,
     spoil: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
-    let label =
-        Label { origin: "us-east".into(), epoch: Epoch([7; 16]), hops: Vec::new(), lane: Lane::Fresh };
+    let label = Label::new("us-east", Epoch([7; 16]));
     wire_message_of_batch(id, mesh, &Batch { label: Some(label), encoding, parts, accepted_ms: 1..=2 }, spoil)
 }
 
 fn wire_message_in(lane: Lane, id: u32, lines: usize) -> Vec<u8> {
-    let label = Label { origin: "us-east".into(), epoch: Epoch([7; 16]), hops: Vec::new(), lane };
+    let label = Label { lane, ..Label::new("us-east", Epoch([7; 16])) };
     let part = part(id.into(), &"a 1 1\n".repeat(lines), Encoding::Plain);
     let parts = vec![Part { lines: u32::try_from(lines).unwrap(), ..part }];
     let batch = Batch { label: Some(label), encoding: Encoding::Plain, parts, accepted_ms: 1..=2 };

@@ -19,6 +19,7 @@
 //!
 //! This module knows the line rule and the intake, not the spool.
 
+mod doze;
 mod outstanding;
 mod pickle;
 mod scratch;

@@ -3,12 +3,14 @@
 
 use std::fmt::Display;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
+use futures_util::future::OptionFuture;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use topology::model::Listen;
 
@@ -16,6 +18,7 @@ use crate::clients::ConnectionPermit;
 use crate::clients::network::Peer;
 use crate::clients::sessions::Ended;
 use crate::clients::turn::Turn;
+use crate::ingest::graphite::doze::{Doze, WAKING_BYTES};
 use crate::ingest::graphite::outstanding::Outstanding;
 use crate::ingest::graphite::pickle::decode::Refusal;
 use crate::ingest::graphite::scratch::{READ_BYTES, Scratch, Scratches};
@@ -59,6 +62,9 @@ pub(super) struct Session<W> {
     fresh: bool,
     /// The client was too fast, and is not read until then.
     slowed_until: Option<Instant>,
+    doze: Doze,
+    /// Ends the doze. Boxed, because few of the sessions doze at a time.
+    alarm: Option<Pin<Box<Sleep>>>,
     from: Sender,
     /// How many lines were refused.
     refused: u64,
@@ -126,6 +132,8 @@ impl<W: Wire> Session<W> {
             wire,
             fresh: true,
             slowed_until: permit.sent(0, Instant::now()),
+            doze: Doze::default(),
+            alarm: None,
             from: Sender { input: permit.input(), peer: peer.to_string().into() },
             refused: 0,
             permit,
@@ -169,6 +177,10 @@ impl<W: Wire> Session<W> {
                         return Err(error.into());
                     }
                 }
+                Some(()) = OptionFuture::from(self.alarm.as_mut()) => {
+                    self.wake_up();
+                    continue;
+                }
                 failure = self.outstanding.failure() => return Err(failure.into()),
                 () = &mut stopped => break,
             }
@@ -176,7 +188,25 @@ impl<W: Wire> Session<W> {
                 return Ok(self.outstanding.all_committed().await?);
             }
         }
+        self.wake_up();
         self.carry_what_arrived().await
+    }
+
+    /// Dozes after a read of so many `bytes`, if that saves wake-ups. A stopping agent would miss the last lines.
+    fn doze_after(&mut self, bytes: usize) {
+        if self.alarm.is_none()
+            && !self.shared.stop.is_cancelled()
+            && let Some(until) = self.doze.after(bytes, Instant::now(), self.shared.intake.end_of_round())
+            && self.wire.wake_at(WAKING_BYTES)
+        {
+            self.alarm = Some(Box::pin(sleep_until(until)));
+        }
+    }
+
+    fn wake_up(&mut self) {
+        if self.alarm.take().is_some() {
+            self.wire.wake_at(1);
+        }
     }
 
     /// Counts the unread lines of a connection that ends while the spool is full.
@@ -257,6 +287,7 @@ impl<W: Wire> Session<W> {
             let pending = self.shared.intake.take(&self.from, DEFAULT_QUEUE, checked).await;
             drop(guard);
             self.outstanding.add(pending)?;
+            self.doze_after(read);
         }
         self.turn.processed(read).await;
         Ok(end)

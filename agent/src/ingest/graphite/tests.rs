@@ -324,6 +324,44 @@ async fn when_the_agent_stops_only_half_closed_connections_get_a_receipt() {
     );
 }
 
+/// The first piece lets the session doze, so the kernel does not tell it of the second one.
+#[tokio::test]
+async fn the_last_piece_of_a_report_is_taken_however_the_doze_ends() {
+    for end in ["the round", "a half-close", "a stop"] {
+        let mut agent = Agent::new().await;
+        let mut client = agent.connect().await;
+        client.set_nodelay(true).unwrap();
+        client.write_all("a 1 1700000001\n".repeat(90).as_bytes()).await.unwrap();
+        assert_no_answer(&mut client).await;
+        client.write_all(b"b 2 1700000002\n").await.unwrap();
+        match end {
+            "a half-close" => client.shutdown().await.unwrap(),
+            "a stop" => agent.stop.cancel(),
+            _ => {}
+        }
+        agent.commit();
+        assert!(agent.until_committed(91).await.ends_with("b 2 1700000002\n"), "{end}");
+    }
+}
+
+#[tokio::test]
+async fn a_stopping_agent_does_not_doze() {
+    let mut agent = Agent::new().await;
+    let mut client = agent.connect().await;
+    client.set_nodelay(true).unwrap();
+    assert_no_answer(&mut client).await;
+    client.try_write("a 1 1700000001\n".repeat(90).as_bytes()).unwrap();
+    agent.stop.cancel();
+    // The paused clock moves only when the session has read the piece and waits. It is too early for the session to give up.
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    client.try_write(b"b 2 1700000002\n").unwrap();
+    tokio::time::resume();
+    agent.commit();
+    assert_eq!(answer(&mut client).await, Answer::Reset);
+    assert_eq!(agent.committed().await.lines().count(), 91);
+}
+
 #[tokio::test]
 async fn a_stopping_agent_takes_lines_that_have_arrived() {
     let mut agent = Agent::new().await;

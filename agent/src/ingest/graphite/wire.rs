@@ -2,6 +2,8 @@
 //! buffer. The receipt for the client is a FIN over TCP, `close_notify` over TLS, and `ok` over a Unix socket.
 
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -27,6 +29,11 @@ pub(super) trait Wire: Send {
     /// Reads available bytes into the spare capacity of `into`, which must not be zero. Returns whether the
     /// client has ended its stream.
     fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool>;
+
+    /// Lets only so many `bytes`, or the end of the stream, make it readable. Returns whether it can do that.
+    fn wake_at(&self, _bytes: usize) -> bool {
+        false
+    }
 
     /// Gives the client its receipt: everything is committed, apart from `refused` lines.
     fn confirm(&mut self, refused: u64) -> impl Future<Output = io::Result<()>> + Send;
@@ -70,6 +77,29 @@ async fn broken(socket: &TcpStream) -> io::Error {
     }
 }
 
+/// The numbers with which the kernel's release begins.
+fn linux_version() -> Vec<u32> {
+    let name = rustix::system::uname();
+    name.release().to_string_lossy().split(['.', '-']).map_while(|number| number.parse().ok()).collect()
+}
+
+#[expect(unsafe_code, reason = "neither socket2 nor rustix wraps SO_RCVLOWAT")]
+fn set_low_water_mark(socket: &TcpStream, bytes: usize) -> io::Result<()> {
+    let bytes = libc::c_int::try_from(bytes).map_err(io::Error::other)?;
+    let length = libc::c_int::BITS / 8;
+    // SAFETY: the kernel reads `length` bytes, which is the size of `bytes`.
+    let failed = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVLOWAT,
+            (&raw const bytes).cast(),
+            length,
+        )
+    };
+    if failed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 impl Wire for TcpStream {
     fn broken(&self) -> impl Future<Output = io::Error> + Send {
         broken(self)
@@ -81,6 +111,12 @@ impl Wire for TcpStream {
 
     fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
         read_some(self, into)
+    }
+
+    fn wake_at(&self, bytes: usize) -> bool {
+        /// An earlier Linux does not tell of bytes that have come before the number is lowered.
+        static IS_RELIABLE: LazyLock<bool> = LazyLock::new(|| linux_version() >= vec![4, 18]);
+        *IS_RELIABLE && set_low_water_mark(self, bytes).is_ok()
     }
 
     async fn confirm(&mut self, _refused: u64) -> io::Result<()> {

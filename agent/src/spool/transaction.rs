@@ -53,8 +53,8 @@ pub struct SpoolTransaction<'a> {
     joined: Joined,
     /// The blocks that may have lost their last batch, with the bytes of the batches that they have lost.
     thinned: BTreeMap<i64, i64>,
-    /// Small batches before this row keep their body in it.
-    inline_before: i64,
+    /// The oldest batch, if small batches may keep their body in their row.
+    inline_from: Option<i64>,
     written: Written,
 }
 
@@ -171,7 +171,7 @@ impl<'a> SpoolTransaction<'a> {
             ends: BatchEnds::default(),
             joined: Joined::default(),
             thinned: BTreeMap::new(),
-            inline_before: 0,
+            inline_from: None,
             written,
         }
     }
@@ -202,8 +202,7 @@ impl<'a> SpoolTransaction<'a> {
     /// Lets small batches keep their body in their row while the spool is nearly empty. A commit of a trickle then writes four
     /// pages: those of `batch`, `delivery`, `tally` and `seen`. The rows of a backlog stay narrow.
     pub(super) fn spare_pages(&mut self) -> Result<(), rusqlite::Error> {
-        let oldest = schema::next_batch(self.tx, 0)?.unwrap_or(self.written.next_id);
-        self.inline_before = oldest.saturating_add(INLINE_BATCHES);
+        self.inline_from = Some(schema::next_batch(self.tx, 0)?.unwrap_or(self.written.next_id));
         Ok(())
     }
 
@@ -305,7 +304,11 @@ impl<'a> SpoolTransaction<'a> {
         label: RowLabel<'_>,
     ) -> Result<(), rusqlite::Error> {
         let id = self.written.next_id;
-        let is_inline = id < self.inline_before && sealed.body.len() <= INLINE_BYTES_MAX;
+        let is_inline = match self.inline_from.map(|oldest| id - oldest) {
+            Some(0) => sealed.body.len() <= 2 * INLINE_BYTES_MAX,
+            Some(1..INLINE_BATCHES) => sealed.body.len() <= INLINE_BYTES_MAX,
+            _ => false,
+        };
         self.tx.prepare_cached(schema::INSERT_BATCH)?.execute(params![
             id,
             self.records.names.queues[self.config.link_sets[sealed.link_set].queue],

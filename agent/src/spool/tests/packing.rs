@@ -96,8 +96,12 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
+    // Its body takes most of a page.
+    let mut random = fastrand::Rng::with_seed(1);
+    let large = format!("{} 1 1\n", String::from_iter((0..4000).map(|_| random.alphanumeric())));
     for (id, number) in (0..).zip(0..20) {
-        let sealed = seal::CompressorPool::default().seal(raw(&batch(number)), 0);
+        let lines = if number % 2 == 0 { &large } else { &batch(number) };
+        let sealed = seal::CompressorPool::default().seal(raw(lines), 0);
         let commit = |transaction: &mut SpoolTransaction<'_>| {
             transaction.settle(0, id..=id, &Verdict::Delivered)?;
             transaction.spare_pages()?;

@@ -1,6 +1,6 @@
 //! The changes that one transaction can make to a spool. Each change of rows also changes the tallies.
-//! Each drop also enters the list of losses.
 
+mod drops;
 mod ends;
 mod held;
 mod packed;
@@ -11,13 +11,13 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, params};
 
 use crate::spool::file::limits::PAGE_BYTES;
 use crate::spool::leases::recent::RecentBatch;
 use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::dead_letters::DeadLetters;
-use crate::spool::tables::losses::{self, Dropped};
+use crate::spool::tables::losses::Dropped;
 use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
 use crate::spool::tables::seen::{Arrival, Record};
 use crate::spool::tables::segments;
@@ -31,7 +31,8 @@ use ring::Joined;
 
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
 
-/// So many batches from the oldest one on may keep their body in their row, if it has at most this size.
+/// So many batches from the oldest one on may keep their body in their row, if it has at most half a page.
+/// The oldest one may have twice as much.
 const INLINE_BATCHES: i64 = 8;
 const INLINE_BYTES_MAX: usize = 1800;
 
@@ -589,199 +590,15 @@ impl<'a> SpoolTransaction<'a> {
         Ok(Some(counted))
     }
 
-    /// Whether batch `id` waits for the link in row `link`, or is set aside there.
-    fn is_needed_by(&self, link: i64, id: i64) -> Result<bool, rusqlite::Error> {
-        let sql = "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
-        self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))
-    }
-
-    /// Drops the oldest batches of each link that exceeds its own limit. `incoming` has the bytes that come for each link now,
-    /// and a link drops twice as much at most. So it keeps the batches that an operator returns or moves to it.
-    pub fn drop_excess_of_links(&mut self, incoming: &[u64], now: Wall) -> Result<(), rusqlite::Error> {
-        for (number, link) in self.config.links.iter().enumerate() {
-            let Some(max) = link.max_size_bytes else { continue };
-            let backlog = schema::backlog_bytes(self.tx, self.links[number].row)?;
-            let excess = backlog.saturating_sub(i64::try_from(max).unwrap_or(i64::MAX));
-            let excess = excess.min(2 * incoming[number].cast_signed());
-            if excess > 0 {
-                self.drop_oldest_of(number, excess, now)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Drops the oldest batches of all links until `excess_bytes` stored bytes are free. Held batches go first, which is no
-    /// loss. Then go batches that wait, then leased ones. Batches that are only set aside go last, because they have room of
-    /// their own.
-    pub fn drop_excess(&mut self, excess_bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
-        let bytes @ 1.. = i64::try_from(excess_bytes).unwrap_or(i64::MAX) else { return Ok(()) };
-        // Links that are no longer configured have backlogs, too.
-        let links = schema::link_rows(self.tx)?;
-        let mut freed = self.drop_held(&links, |dropped, _| dropped.bytes < bytes)?.bytes;
-        for (leased_too, aside_too) in [(false, false), (true, false), (true, true)] {
-            let mut after = 0;
-            while freed < bytes {
-                let next = if aside_too {
-                    schema::next_batch(self.tx, after)?
-                } else {
-                    self.next_waiting_of_any(&links, after)?
-                };
-                let Some(id) = next else { break };
-                after = id;
-                let is_leased = self.links.iter().any(|link| link.leases.is_out(id));
-                if leased_too || !is_leased {
-                    for &link in &links {
-                        self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
-                    }
-                    freed += schema::stored_bytes(self.tx, id)?;
-                    self.release_batches(id, id)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// The first batch after `after` that waits for one of `links`.
-    fn next_waiting_of_any(&self, links: &[i64], after: i64) -> Result<Option<i64>, rusqlite::Error> {
-        let mut next: Option<i64> = None;
-        for &link in links {
-            next = next.into_iter().chain(schema::next_waiting(self.tx, link, after)?).min();
-        }
-        Ok(next)
-    }
-
-    /// Drops the oldest batches of one link until its backlog takes `bytes` less in the file. Drops leased batches
-    /// only if nothing else is left. A batch stays in the file while another link needs it.
-    fn drop_oldest_of(&mut self, link: usize, bytes: i64, now: Wall) -> Result<(), rusqlite::Error> {
-        let SpoolLink { row, leases, .. } = &self.links[link];
-        let mut freed = 0;
-        for leased_too in [false, true] {
-            let mut after = 0;
-            while freed < bytes {
-                let Some(id) = schema::next_waiting(self.tx, *row, after)? else {
-                    break;
-                };
-                after = id;
-                if leased_too || !leases.is_out(id) {
-                    freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs())
-                        .cast_signed();
-                    self.drop_batch(*row, id, DropReason::LinkLimit, now)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Drops batch `id`, whose bytes are damaged, for each link that needs it. A link that has its lines in memory
-    /// keeps it, because that link can still deliver them.
-    pub(super) fn drop_damaged(&mut self, id: i64, now: Wall) -> Result<(), rusqlite::Error> {
-        for link in schema::link_rows(self.tx)? {
-            if !self.links.iter().any(|known| known.row == link && known.leases.has_lines_of(id)) {
-                self.drop_delivery(link, id, DropReason::Corrupt, now)?;
-            }
-        }
-        self.release_batches(id, id)
-    }
-
-    /// Drops batch `id` for the link in row `link`, whether it waits or is set aside. Every drop of accepted
-    /// metrics goes through here, so that the tallies and the list of losses are complete. The caller then
-    /// calls [`Self::release_batches`].
-    fn drop_delivery(
-        &mut self,
-        link: i64,
-        id: i64,
-        reason: DropReason,
-        at: Wall,
-    ) -> Result<(), rusqlite::Error> {
-        for (state, account) in [(WAITING, Account::Backlog), (ASIDE, Account::Aside)] {
-            let deleted =
-                self.tx.prepare_cached(schema::DELETE_DELIVERY)?.execute(params![link, state, id])?;
-            if deleted > 0 {
-                self.written.recent = None;
-                let dropped = self.read_dropped(id, reason, at)?;
-                let Dropped { origin, amount, .. } = &dropped;
-                self.tallies.transfer(link, origin, account, Account::Dropped(reason), *amount);
-                losses::add(self.tx, link, &dropped)?;
-                if !self.recall(link, id) {
-                    self.written.dropped.insert((link, id), dropped);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Drops batch `id` for the link in row `link`, and deletes it unless another link needs it.
-    pub(super) fn drop_batch(
-        &mut self,
-        link: i64,
-        id: i64,
-        reason: DropReason,
-        at: Wall,
-    ) -> Result<(), rusqlite::Error> {
-        self.drop_delivery(link, id, reason, at)?;
-        self.release_batches(id, id)
-    }
-
     /// Keeps batch `id` from leaving over the link in row `link`, even if it is in memory. Returns false if it has left already.
     fn recall(&self, link: i64, id: i64) -> bool {
         self.links.iter().find(|known| known.row == link).is_none_or(|known| known.leases.recall(id))
     }
 
-    /// Records metrics that were not taken, in the node's own tallies and in the list of losses.
-    pub(super) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
-        let &InputLoss { reason, lines, came_at } = loss;
-        let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
-        let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
-        self.tallies.add(NODE, &origin, Account::Dropped(reason), amount);
-        losses::add(
-            self.tx,
-            NODE,
-            &Dropped { origin, reason, amount, accepted_at: came_at, at: came_at.last },
-        )
-    }
-
-    /// Drops the oldest set-aside batches until `bytes` are free, counted as in `schema::file_bytes`.
-    pub fn drop_set_aside(&mut self, bytes: u64, now: Wall) -> Result<(), rusqlite::Error> {
-        let links = schema::link_rows(self.tx)?;
-        let mut freed = 0;
-        while freed < bytes {
-            let mut oldest = None;
-            for &link in &links {
-                let mut first = self.tx.prepare_cached(schema::FIND_SET_ASIDE)?;
-                let first =
-                    first.query_row(params![link, None::<&str>, 0, 1], |row| row.get(0)).optional()?;
-                oldest = oldest.into_iter().chain(first.map(|id: i64| (id, link))).min();
-            }
-            let Some((id, link)) = oldest else { break };
-            freed += schema::file_bytes_of(1, schema::stored_bytes(self.tx, id)?.unsigned_abs());
-            self.drop_batch(link, id, DropReason::SetAsideLimit, now)?;
-        }
-        Ok(())
-    }
-
-    /// Notes the answer of the next hop to a batch that may have been dropped while it was leased. If the next hop has the
-    /// batch, it is not lost.
-    fn settle_dropped(&mut self, link: i64, id: i64, is_delivered: bool) -> Result<(), rusqlite::Error> {
-        let key = (link, id);
-        let dropped = self.written.dropped.get(&key).or_else(|| self.dropped_while_leased.get(&key));
-        let Some(dropped) = dropped else { return Ok(()) };
-        if self.written.settled_dropped.insert(key) && is_delivered {
-            let Dropped { origin, reason, amount, .. } = dropped;
-            self.tallies.transfer(link, origin, Account::Dropped(*reason), Account::Delivered, *amount);
-            losses::take_back(self.tx, link, dropped)?;
-        }
-        Ok(())
-    }
-
-    fn read_dropped(&mut self, id: i64, reason: DropReason, at: Wall) -> Result<Dropped, rusqlite::Error> {
-        let mut statement = self.tx.prepare_cached(schema::READ_BATCH)?;
-        let (identity, amount, accepted_at, seq) = statement.query_row([id], |row| {
-            let amount = Amount { batches: 1, lines: row.get(1)?, bytes: row.get(2)? };
-            Ok((row.get(0)?, amount, Period::from_ms(row.get(3)?, row.get(4)?), row.get(5)?))
-        })?;
-        let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-        self.ends.add(Record::Dropped, epoch, [seq]);
-        Ok(Dropped { origin, reason, amount, accepted_at, at })
+    /// Whether batch `id` waits for the link in row `link`, or is set aside there.
+    fn is_needed_by(&self, link: i64, id: i64) -> Result<bool, rusqlite::Error> {
+        let sql = "SELECT EXISTS (SELECT 1 FROM delivery WHERE link = ?1 AND state IN (0, 1) AND batch = ?2)";
+        self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))
     }
 }
 

@@ -34,7 +34,7 @@ TURNS = [
     [("collectd", 20_000), ("node_exporter", 20_000)],
     [("small senders", 20_000)],
 ]
-# Rows of this rate also measure the way to a broker and a backlog on a slow link. That of collectd measures a ring.
+# Rows of this rate also measure the way to a broker and a backlog on a slow link. That of collectd measures rings and hubs.
 FULL_RATE = 2000
 # These first rounds count only for the spool, because each name is new in them.
 WARM_UP_ROUNDS = 2
@@ -44,6 +44,7 @@ CONNECTIONS_MAX = 2000
 WRITE_BYTES, WRITE_PAUSE = 1428, 0.003
 SLOW_BYTES_A_SECOND = 1_000_000 / 8
 STORES = 12
+SITES = 10
 WAIT_SECONDS = 120
 HELD_PORTS = []
 
@@ -186,6 +187,19 @@ class Agent(Relay):
         self.command = [PACKETBOAT, "agent", node, "-t", topology]
 
 
+class Member(Relay):
+    """An agent of the mesh of sites and hubs. Senders write to those that have an `input`."""
+
+    program, counter, input = Agent.program, Agent.counter, None
+
+    def __init__(self, folder, name, far_end, listener, link):
+        super().__init__(folder, name, far_end)
+        self.port, self.topology = Port(), folder / "sites.yaml"
+        listen = {listener: str(self.port), "http": str(self.page)}
+        self.keys = {"listen": listen, "spool": {"dir": str(self.data)}, "forward": link}
+        self.command = [PACKETBOAT, "agent", name, "-t", self.topology]
+
+
 class Vmagent(Relay):
     program, counter = "vmagent", "vmagent_rows_inserted_total"
 
@@ -197,15 +211,37 @@ class Vmagent(Relay):
         self.command += [f"-graphiteListenAddr={self.input}"] if listener == "graphite" else []
 
 
+async def ways_to_graphite(with_replicas):
+    """Returns the name, the far end and the link of each way. Those whose name ends in `down` lead nowhere."""
+    ways = []
+    for state in "up", "down":
+        stores = [await FarEnd().open() if state == "up" else FarEnd() for _ in range(STORES)]
+        ways.append((f"graphite-{state}", stores[0], {"name": "graphite", "to": f"graphite://{stores[0]}"}))
+        for replicas in with_replicas:
+            ring = {"ring": [f"{store}:{place}" for place, store in enumerate(stores)], "replicas": replicas}
+            ways.append((f"ring{replicas}-{state}", stores[0], {"graphite": ring | {"diverse_replicas": False}}))
+    return ways
+
+
+async def sites_and_hubs(folder):
+    """The sites share the senders. Each site forwards to all hubs, so that each hub gets the whole traffic."""
+    hubs = [Member(folder, f"hub-{name}", far_end, "stomp", link) for name, far_end, link in await ways_to_graphite([1])]
+    links = [{"to": hub.name} for hub in hubs]
+    sites = [Member(folder, f"site{number}", None, "graphite", links) for number in range(SITES)]
+    mesh = {"mesh": "everyday", "agents": {member.name: member.keys for member in sites + hubs}}
+    hubs[0].topology.write_text(json.dumps(mesh))
+    return sites, hubs
+
+
 async def relays_of(traffic, rate, folder):
-    """Returns the hubs by their program, and the relays that get the traffic. A hub keeps what it takes."""
+    """Returns the next hops by their program, the relays that are measured, and the sites. A next hop keeps what it takes."""
     listener, packed = ("remote_write",) * 2 if traffic == "node_exporter" else ("graphite", "zstd")
     ours, theirs = Agent(folder, "hub", FarEnd(), "stomp", None), Vmagent(folder, "hub", FarEnd(), "remote_write")
 
     def agent(name, far_end, link):
         return Agent(folder, name, far_end, listener, link)
 
-    relays = [
+    sites, relays = [], [
         agent("up", await Proxy(ours.input).open(), "hub"),
         agent("down", Proxy(ours.input, SLOW_BYTES_A_SECOND), "hub"),
         Vmagent(folder, "up", await Proxy(theirs.input).open(), listener),
@@ -215,25 +251,24 @@ async def relays_of(traffic, rate, folder):
         relays.append(agent("broker-plain", await Broker().open(), {"to": "mq", "encoding": "plain"}))
         relays.append(agent("broker-packed", await Broker().open(), {"to": "mq", "encoding": packed}))
     if (traffic, rate) == ("collectd", FULL_RATE):
-        graphite = await FarEnd().open()
-        relays.append(agent("graphite-up", graphite, {"name": "graphite", "to": f"graphite://{graphite}"}))
-        up, down = [await FarEnd().open() for _ in range(STORES)], [FarEnd() for _ in range(STORES)]
-        for replicas, (link, stores) in itertools.product((1, 2), (("up", up), ("down", down))):
-            name = f"ring{replicas}-{link}"
-            ring = {"ring": [f"{store}:{place}" for place, store in enumerate(stores)], "replicas": replicas}
-            relays.append(agent(name, stores[0], {"graphite": ring | {"diverse_replicas": False}}))
-    return {hub.program: hub for hub in (ours, theirs)}, relays
+        sites, hubs = await sites_and_hubs(folder)
+        relays += [*hubs, *itertools.starmap(agent, await ways_to_graphite([1, 2]))]
+    if traffic == "collectd" and rate > FULL_RATE:
+        relays += [agent(*way) for way in await ways_to_graphite([1]) if way[0] == "ring1-down"]
+    return {hub.program: hub for hub in (ours, theirs)}, relays, sites
 
 
 class Lines:
     """Writes plaintext as collectd does: each sender keeps its connection, and waits for no receipt."""
 
-    async def open(self, relays, senders):
-        self.connections = [list(map(self.connect, relays)) for _ in senders[:CONNECTIONS_MAX]]
+    async def open(self, relays, sites, senders):
+        ports = [relay.input for relay in relays if relay.input]
+        of_sites = itertools.cycle([[site.port] for site in sites] or [[]])
+        self.connections = [list(map(self.connect, ports + next(of_sites))) for _ in senders[:CONNECTIONS_MAX]]
 
     @staticmethod
-    def connect(relay):
-        connection = socket.create_connection((HOST, relay.input.number))
+    def connect(port):
+        connection = socket.create_connection((HOST, port.number))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return connection
 
@@ -258,7 +293,7 @@ class Lines:
 class Requests:
     """Writes as one shard of a Prometheus does: full requests, each after the answer to the last."""
 
-    async def open(self, relays, _):
+    async def open(self, relays, *_):
         self.connections = [await asyncio.open_connection(HOST, relay.input.number) for relay in relays]
         self.entries = []
 
@@ -308,16 +343,16 @@ async def drain(relay, hub, backlog, seconds):
 async def measure(traffic, rate, seconds, stack):
     """Returns the figures of each relay of one row."""
     senders = fleet.senders(traffic, rate)
-    hubs, relays = await relays_of(traffic, rate, Path(stack.enter_context(tempfile.TemporaryDirectory())))
+    hubs, relays, sites = await relays_of(traffic, rate, Path(stack.enter_context(tempfile.TemporaryDirectory())))
     empty = {}
-    for relay in [*hubs.values(), *relays]:
+    for relay in [*hubs.values(), *relays, *sites]:
         stack.callback(relay.kill)
         await relay.start()
         if relay.name.endswith("down"):
             empty[relay] = await relay.stop()
             await relay.start()
     way_in = Requests() if traffic == "node_exporter" else Lines()
-    await way_in.open(relays, senders)
+    await way_in.open(relays, sites, senders)
     # Otherwise the senders would pause while Python searches all their series for garbage.
     gc.freeze()
 
@@ -338,6 +373,8 @@ async def measure(traffic, rate, seconds, stack):
         found[relay]["reached_rate"] = metrics / took
         found[relay] |= {"cpu": 100 * cpu / took, "written": written / metrics, "wire": wire / metrics}
         found[relay]["memory"] = relay.proc("status", "VmHWM") / 1024
+        if relay.name == "up":
+            found[relay]["memory of next hop"] = hubs[relay.program].proc("status", "VmHWM") / 1024
     for relay, stored in zip(relays, await asyncio.gather(*(relay.stop() for relay in relays)), strict=True):
         if relay in empty:
             found[relay]["spool"] = (stored - empty[relay]) / sent

@@ -106,6 +106,7 @@ class Row:
         self.ours, self.theirs = ({it["relay"]: it for it in own if it["program"] == name} for name in ("Packetboat", "vmagent"))
         for relays in self.ours, self.theirs:
             relays["both"] = {"memory": max(relays[link]["memory"] for link in ("up", "down"))}
+            relays["next hop"] = {"memory": relays["up"]["memory of next hop"]}
 
     @classmethod
     def all(cls, lines):
@@ -135,8 +136,11 @@ def everyday(lines):
             text += f"**The machine was too busy for {it.name}: the senders reached only {short(reached)} a second.**\n\n"
     text += table(
         "Ordinary traffic: CPU and memory",
-        [name, "% of a core, link up", "% of a core, link down", "peak memory, MiB"],
-        [[it.name, it.compared("up", "cpu"), it.compared("down", "cpu"), it.pair("both", "memory")] for it in rows],
+        [name, "% of a core, link up", "% of a core, link down", "peak memory, MiB", "that of the next hop"],
+        [
+            [it.name, *(it.compared(link, "cpu") for link in ("up", "down")), *(it.pair(who, "memory") for who in ("both", "next hop"))]
+            for it in rows
+        ],
     )
     text += table(
         "Ordinary traffic: bytes a metric",
@@ -171,17 +175,19 @@ def outage(rate, rows):
 
 
 def ring(row):
-    def figures(name, up, down):
-        up, down = row.ours[up], row.ours[down]
+    def figures(name, way):
+        up, down = row.ours[f"{way}-up"], row.ours[f"{way}-down"]
         return [name, up["cpu"], down["cpu"], down["spool"], up["written"]]
 
     return table(
-        "A ring",
+        "Rings and hubs",
         [row.name, "% of a core, up", "% of a core, down", "bytes a metric in the spool", "written to the disk, up"],
         [
-            figures("one link", "graphite-up", "down"),
-            figures("12 stores", "ring1-up", "ring1-down"),
-            figures("12 stores, 2 replicas", "ring2-up", "ring2-down"),
+            figures("one link", "graphite"),
+            figures("12 stores", "ring1"),
+            figures("12 stores, 2 replicas", "ring2"),
+            figures("a hub of 10 sites, one link", "hub-graphite"),
+            figures("a hub of 10 sites, 12 stores", "hub-ring1"),
         ],
     )
 
@@ -198,7 +204,7 @@ def marks(lines):
             ("bytes on the link, × vmagent", it.ratio("up", "wire"), 0.4, 0.25),
             ("bytes in the spool, × vmagent", it.ratio("down", "spool"), 0.4, 0.25),
             ("bytes written for a metric", it.ours["up"]["written"], written, 115 if it.rate == 2000 else written),
-            ("MiB of memory", it.ours["both"]["memory"], 64, 64),
+            ("MiB of memory, also at a hub or with a ring", max(relay["memory"] for relay in it.ours.values()), 64, 64),
         ]
         if drain := it.ours["down"].get("drain"):
             found.append(("time of a backlog, × older nodes", PLAIN_DRAIN[it.traffic] / drain, 1 / 3, 1 / 5))

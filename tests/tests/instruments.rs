@@ -89,14 +89,18 @@ fn keeps_a_receipted_message_over_kill_and_stop(kind: Kind) {
     }
     let mut broker = Broker::start(kind);
     let queue = fresh_queue("instruments");
-    // Each end has a message of its own. RabbitMQ 4 takes connections before it has recovered from a kill, and may lose a
-    // message if it is stopped at that time.
+    // Each end has a message of its own.
     for (how, end) in [("kill -9", Broker::kill as fn(&mut Broker)), ("its stop", Broker::stop)] {
         broker.connect().send(&queue, how.as_bytes()).unwrap();
         broker.has_on_disk(&queue);
         end(&mut broker);
         assert!(TcpStream::connect(broker.address()).is_err(), "{kind} listens after {how}");
         broker.restart();
+        // RabbitMQ takes connections before it has recovered its queues. A subscription of that time gets nothing, and a stop
+        // may lose a message.
+        if matches!(kind, Kind::RabbitMq | Kind::RabbitMq4) {
+            broker.control(&["await_startup"]);
+        }
         assert_eq!(drain_one(&broker, &queue).text(), how);
     }
 }

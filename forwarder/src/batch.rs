@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use zstd::bulk::Decompressor;
+use zstd::zstd_safe::DParameter;
 
 use crate::clock::Period;
 use crate::remote_write::{self, LeftOut, Malformed, Piece};
@@ -245,11 +246,16 @@ impl Batch {
     /// Appends the content of all parts to `out`, and decodes it where needed: lines that each end in LF, or a piece of a
     /// request. Fails if a part does not decode to its announced size. Never decodes more than `out` has room for.
     pub fn append_content(&self, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+        self.append_content_with(Trust::Checked, out)
+    }
+
+    /// Does the same with so much `trust` in the bodies.
+    pub(crate) fn append_content_with(&self, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
         out.reserve(self.raw_bytes());
         for part in &self.parts {
             match part.plain_content(self.encoding) {
                 Some(content) => out.extend_from_slice(content),
-                None => decode_zstd(part, self.encoding, out)?,
+                None => decode_zstd(part, self.encoding, trust, out)?,
             }
         }
         Ok(())
@@ -303,12 +309,12 @@ impl Part {
 
 /// Decodes `part` and appends its lines to `out`, which must have room for them.
 /// Leaves `out` unchanged on failure.
-fn decode_zstd(part: &Part, encoding: Encoding, out: &mut Vec<u8>) -> Result<(), DecodeError> {
+fn decode_zstd(part: &Part, encoding: Encoding, trust: Trust, out: &mut Vec<u8>) -> Result<(), DecodeError> {
     let seq = part.seq;
     let raw_bytes = part.raw_bytes;
     let start = out.len();
     let wanted = raw_bytes as usize;
-    match decompress(encoding.frame(&part.body).unwrap_or_default(), out) {
+    match decompress(encoding.frame(&part.body).unwrap_or_default(), trust, out) {
         Ok(found) if found == wanted => Ok(()),
         Ok(found) => {
             out.truncate(start);
@@ -318,8 +324,17 @@ fn decode_zstd(part: &Part, encoding: Encoding, out: &mut Vec<u8>) -> Result<(),
     }
 }
 
+/// Tells whether the checksum inside a zstd frame must be verified. That takes a tenth of the time of decoding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trust {
+    /// The frame comes from another node or from a damaged file.
+    Unchecked,
+    /// This node has made or verified the frame, and a CRC32C has guarded it on the disk.
+    Checked,
+}
+
 /// Decodes `body`, appends the result to `out`, and returns its size. Fails if `out` has too little room.
-pub fn decompress(body: &[u8], out: &mut Vec<u8>) -> io::Result<usize> {
+pub fn decompress(body: &[u8], trust: Trust, out: &mut Vec<u8>) -> io::Result<usize> {
     thread_local! {
         /// Kept for the next part, because allocating a decompressor takes a fifth
         /// of the time that decoding takes.
@@ -330,6 +345,7 @@ pub fn decompress(body: &[u8], out: &mut Vec<u8>) -> io::Result<usize> {
             Some(decompressor) => decompressor,
             None => kept.insert(Decompressor::new()?),
         };
+        decompressor.set_parameter(DParameter::ForceIgnoreChecksum(trust == Trust::Checked))?;
         let mut end = Cursor::new(&mut *out);
         end.set_position(end.get_ref().len() as u64);
         decompressor.decompress_to_buffer(body, &mut end)

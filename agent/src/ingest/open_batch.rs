@@ -83,6 +83,8 @@ impl OpenBatch {
     /// Returns the filled batch with its commit, and starts a new batch.
     pub(super) fn take(&mut self) -> (RawBatch, Arc<Commit>) {
         let full = std::mem::take(self);
+        // The next one will have about as many lines.
+        self.batch.raw.reserve_exact(BATCH_RAW_BYTES_MAX.min(full.batch.raw.len() * 5 / 4));
         (full.batch, full.commit)
     }
 

@@ -34,9 +34,15 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    pub(super) fn push(&mut self, id: i64, content: &[u8]) {
-        self.batches.push((id, content.len()));
-        self.bytes.extend_from_slice(content);
+    /// Adds a batch whose content `append` writes, unless that fails. Returns the length of the content.
+    pub(super) fn push(&mut self, id: i64, append: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<usize> {
+        let start = self.bytes.len();
+        if append(&mut self.bytes).is_none() {
+            self.bytes.truncate(start);
+            return None;
+        }
+        self.batches.push((id, self.bytes.len() - start));
+        Some(self.bytes.len() - start)
     }
 
     /// The id and the content of each batch.
@@ -145,11 +151,13 @@ impl BlockWriter {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     fn contents(id: i64, lines: &str) -> Contents {
         let mut contents = Contents::default();
-        contents.push(id, lines.as_bytes());
+        contents.push(id, |content| content.write_all(lines.as_bytes()).ok());
         contents
     }
 

@@ -1,11 +1,11 @@
-//! Sorts SQLite's errors by their meaning for a spool, opens a database for readers, reads times, and names the files beside a database.
+//! Sorts SQLite's errors by their meaning for a spool, opens a database for readers, reads rows and times, and names the files beside a database.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forwarder::{Period, Wall};
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, OpenFlags, Row, ffi};
+use rusqlite::{Connection, ErrorCode, OpenFlags, Params, Row, ffi};
 
 /// SQLite waits this long for another writer. Then the error is fatal.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,6 +81,14 @@ pub(super) fn open_to_read(path: &Path) -> Result<Connection, rusqlite::Error> {
         db.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
     }
     Ok(db)
+}
+
+/// Reads all rows of a query as tuples.
+pub(super) fn all_rows<T>(db: &Connection, sql: &str, values: impl Params) -> Result<Vec<T>, rusqlite::Error>
+where
+    T: for<'a> TryFrom<&'a Row<'a>, Error = rusqlite::Error>,
+{
+    db.prepare_cached(sql)?.query_map(values, |row| row.try_into())?.collect()
 }
 
 /// Reads a time that may be NULL.

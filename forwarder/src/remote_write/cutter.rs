@@ -80,10 +80,14 @@ impl Cutter {
         too_large
     }
 
-    pub(super) fn add_verbatim(&mut self, series: Verbatim<'_>) {
-        self.entry.clear();
-        put_bytes(1, series.bytes, &mut self.entry);
-        if self.put(line_bytes_max(series.name_bytes)) {
+    /// Adds a series of a message, of which so many bytes are `left`.
+    pub(super) fn add_verbatim(&mut self, series: Verbatim<'_>, left: usize) {
+        if self.make_room(series.field.len(), line_bytes_max(series.name_bytes)) {
+            let content = &mut self.open.content;
+            if content.capacity() - content.len() < series.field.len() {
+                content.reserve_exact((series.field.len() + left).min(BATCH_RAW_BYTES_MAX - content.len()));
+            }
+            content.extend_from_slice(series.field);
             self.open.count(series.time_ms);
         }
     }
@@ -101,14 +105,20 @@ impl Cutter {
     }
 
     fn put(&mut self, line_bytes: usize) -> bool {
-        if self.head.len() + self.entry.len() > BATCH_RAW_BYTES_MAX {
+        let fits = self.make_room(self.entry.len(), line_bytes);
+        self.open.content.extend_from_slice(if fits { &self.entry } else { &[] });
+        fits
+    }
+
+    /// Makes room in the open piece for an entry of so many `bytes`, unless it is too large for any piece.
+    fn make_room(&mut self, bytes: usize, line_bytes: usize) -> bool {
+        if self.head.len() + bytes > BATCH_RAW_BYTES_MAX {
             return false;
         }
-        let bytes = (self.open.content.len() + self.entry.len()).max(self.open.lines_bytes + line_bytes);
+        let bytes = (self.open.content.len() + bytes).max(self.open.lines_bytes + line_bytes);
         if bytes > BATCH_RAW_BYTES_MAX || self.open.samples == BATCH_LINES_MAX {
             self.close();
         }
-        self.open.content.extend_from_slice(&self.entry);
         self.open.lines_bytes += line_bytes;
         true
     }

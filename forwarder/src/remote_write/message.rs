@@ -77,8 +77,8 @@ impl<'a> Message<'a> {
             && let Some(series) = Verbatim::read(&mut rest)
             && seconds.contains(&series.time_ms.div_euclid(1000))
         {
-            cutter.add_verbatim(series);
-            self.entries_bytes += series.bytes.len();
+            cutter.add_verbatim(series, rest.0.len());
+            self.entries_bytes += series.field.len();
             self.rest = rest.clone();
             copied += 1;
         }

@@ -3,8 +3,8 @@
 //! Nearly all series of version 1.0 are: they have sorted labels that need no escape, and one float. To take such a series
 //! apart and write it again would give the same bytes, in several times as long.
 
-use super::protobuf::{Fields, Value};
-use super::{NAME, Point};
+use super::NAME;
+use super::protobuf::{Fields, varint};
 
 const IN_A_NAME: u8 = 1;
 const IN_A_VALUE: u8 = 2;
@@ -27,8 +27,8 @@ const BYTES_MAX: usize = 4096;
 /// A valid series with one float.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Verbatim<'a> {
-    /// Its fields.
-    pub(super) bytes: &'a [u8],
+    /// Its field in the message.
+    pub(super) field: &'a [u8],
     /// The length of its [name](super::Series::name).
     pub(super) name_bytes: usize,
     pub(super) time_ms: i64,
@@ -37,8 +37,11 @@ pub(super) struct Verbatim<'a> {
 impl<'a> Verbatim<'a> {
     /// Reads the next of the `fields` of a message, if that is such a series.
     pub(super) fn read(fields: &mut Fields<'a>) -> Option<Self> {
-        let (1, Value::Bytes(bytes)) = fields.next().ok()?? else { return None };
-        let mut rest = bytes;
+        // The length must be in its shortest form.
+        let (&[0x0a, ..0x80, ..] | &[0x0a, _, 1..0x80, ..]) = fields.0 else { return None };
+        let before = fields.0;
+        let mut rest = fields.next().ok()??.1.bytes().ok()?;
+        let field = &before[..before.len() - fields.0.len()];
         let (mut before, name) =
             take_label(&mut rest).filter(|&(label, name)| label == NAME && is_name(name))?;
         let mut name_bytes = name.len();
@@ -49,9 +52,17 @@ impl<'a> Verbatim<'a> {
             before = (is_plain && before.iter().lt(label)).then_some(label)?;
             name_bytes += label.len() + value.len() + ";=".len();
         }
-        let time_ms = Point::read(false, take_short(2, &mut rest)?).ok()?.time_ms;
-        (rest.is_empty() && bytes.len() <= BYTES_MAX).then_some(Self { bytes, name_bytes, time_ms })
+        let time_ms = time_of(take_short(2, &mut rest)?)?;
+        (rest.is_empty() && field.len() <= BYTES_MAX).then_some(Self { field, name_bytes, time_ms })
     }
+}
+
+/// The time of a sample that has only a float and a time, in this order. The float 0 may be left out.
+#[inline]
+fn time_of(sample: &[u8]) -> Option<i64> {
+    let ([0x09, _, _, _, _, _, _, _, _, 0x10, time @ ..] | [0x10, time @ ..]) = sample else { return None };
+    let mut rest = time;
+    varint(&mut rest).ok().filter(|_| rest.is_empty()).map(u64::cast_signed)
 }
 
 #[inline]

@@ -151,8 +151,13 @@ impl Decoder {
             op::TIME_DIFFERS => take_number(self.table.time, None, times)?,
             _ => take_number(self.table.time, Some(scales), times)?,
         };
+        let (value, kept) = match value {
+            Value::Number(number) if name.is_entry => (Value::Float(number.float()), number),
+            Value::Number(number) => (value, number),
+            _ => (value, last),
+        };
         self.writer.write(Metric { name, value, time }, out);
-        self.table.note(series, if let Value::Number(value) = value { value } else { last }, time);
+        self.table.note(series, kept, time);
         Ok(())
     }
 }

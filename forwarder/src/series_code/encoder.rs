@@ -144,6 +144,9 @@ impl Encoder {
     fn put_value(&mut self, value: Value<'_>, last: Number) -> (u8, Number) {
         let value = match value {
             Value::Number(value) => value,
+            // Most floats repeat, and this check costs less than the search for their digits.
+            Value::Float(bits) if bits == last.float() => last,
+            Value::Float(bits) => Number::of_float(bits),
             Value::Text(text) => {
                 put_text(text, &mut self.columns.texts);
                 return (op::VALUE_TEXT, last);

@@ -36,6 +36,8 @@ pub(super) struct Name<'a> {
 pub(super) enum Value<'a> {
     Number(Number),
     Text(&'a [u8]),
+    /// That of an entry, as [`Number::of_float`] takes it.
+    Float(Option<u64>),
 }
 
 /// A record that belongs to a series.
@@ -126,7 +128,7 @@ fn entry(content: &[u8]) -> Option<Metric<'_>> {
     let digits = shortest_varint(&mut time)?.cast_signed();
     (time.is_empty() && tail.first() != Some(&THIRD_FIELD)).then(|| Metric {
         name: Name { is_entry: true, head, tail },
-        value: Value::Number(Number::of_float(bits)),
+        value: Value::Float(bits),
         time: Number { digits, scale: 0 },
     })
 }
@@ -161,9 +163,21 @@ pub(super) struct Writer {
 impl Writer {
     #[inline]
     pub(super) fn write(&mut self, Metric { name, value, time }: Metric<'_>, out: &mut Vec<u8>) {
-        if let (true, Value::Number(value)) = (name.is_entry, value) {
-            return write_entry(name, value.float(), time.digits.cast_unsigned(), out);
+        match value {
+            Value::Number(number) => self.write_line(name, |out| number.write(out), time, out),
+            Value::Text(text) => self.write_line(name, |out| out.extend_from_slice(text), time, out),
+            Value::Float(bits) => write_entry(name, bits, time.digits.cast_unsigned(), out),
         }
+    }
+
+    #[inline]
+    fn write_line(
+        &mut self,
+        name: Name<'_>,
+        value: impl FnOnce(&mut Vec<u8>),
+        time: Number,
+        out: &mut Vec<u8>,
+    ) {
         if self.last_time.replace(time) != Some(time) {
             self.line_end.clear();
             self.line_end.push(b' ');
@@ -172,10 +186,7 @@ impl Writer {
         }
         out.extend_from_slice(name.head);
         out.push(b' ');
-        match value {
-            Value::Number(number) => number.write(out),
-            Value::Text(text) => out.extend_from_slice(text),
-        }
+        value(out);
         out.extend_from_slice(name.tail);
         out.extend_from_slice(&self.line_end);
     }

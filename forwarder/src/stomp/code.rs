@@ -27,8 +27,8 @@ const HEAD_BYTES_MAX: usize = 16 * 1024;
 const CODE_BYTES_MAX: usize = 10 * (HEAD_BYTES_MAX + BATCH_RAW_BYTES_MAX);
 /// The most bytes of its length.
 const LENGTH_BYTES_MAX: usize = 3;
-/// The largest table of one connection. It holds 200,000 series with names of 75 bytes.
-const TABLE_BYTES_MAX: usize = 24 << 20;
+/// The largest table of one connection. It holds 200,000 series with the labels of node_exporter, which take about 110 bytes.
+const TABLE_BYTES_MAX: usize = 32 << 20;
 /// A receiver grants half as much as its table has, and at least this.
 const GRANT_BYTES_MIN: usize = 64 * 1024;
 /// If that was too little, it grants this for each series of a frame that found no room. Many such frames are on their way.

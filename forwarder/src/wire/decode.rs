@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::parts::{self, Announced};
 use super::*;
-use crate::batch::{Epoch, Part};
+use crate::batch::{Epoch, Part, Trust};
 
 /// Maximum length of a name.
 const NAME_BYTES_MAX: usize = 255;
@@ -67,7 +67,7 @@ pub fn decode<'h>(
         accepted_ms: headers.read(ACCEPTED, times)?,
     };
     let mut lines = Vec::new();
-    batch.append_content(&mut lines)?;
+    batch.append_content_with(Trust::Unchecked, &mut lines)?;
     match (encoding, remote_write::is_request(&lines)) {
         (Encoding::Request, true) => check_request(&lines, &batch)?,
         (Encoding::Plain | Encoding::Zstd, false) => parts::check_lines(&lines, &batch.parts)?,

@@ -133,7 +133,7 @@ impl Ring {
 
     /// The stores that keep the metric `name`, with its tags.
     pub fn stores_of(&self, name: &[u8]) -> Stores {
-        let tags = name.iter().position(|&byte| self.relay == Relay::C && byte == b';');
+        let tags = (self.relay == Relay::C).then(|| name.iter().position(|&byte| byte == b';')).flatten();
         let name = &name[..tags.unwrap_or(name.len())];
         if self.hash == RingHash::JumpFnv1a {
             return self.jump(name);

@@ -4,6 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
+use forwarder::batch::{Trust, decompress};
 use forwarder::crc::crc32c;
 use forwarder::{Encoding, Lane};
 use rusqlite::{Connection, OptionalExtension, Row};
@@ -18,7 +19,7 @@ const PASSED_BYTES_MAX: usize = 256 * 1024;
 /// A reader keeps so many bodies of batches that were given back. Full ones take about 10 kB.
 const SERVED_MAX: usize = 512;
 /// One call of [`BodyReader::approach`] decodes this many segments. Each takes a few milliseconds.
-const SEGMENTS_OF_A_SLICE: usize = 2;
+const SEGMENTS_OF_A_SLICE: usize = 1;
 /// A block that nobody has read or extended for this many ticks gives up its memory.
 pub(crate) const IDLE_TICKS_MAX: u32 = 60;
 
@@ -46,7 +47,18 @@ impl Body {
 
     /// Its content; `None` if that cannot be decoded.
     pub(crate) fn content(&self) -> Option<Vec<u8>> {
-        schema::decode(&self.bytes, self.encoding)
+        let mut content = Vec::new();
+        self.append_content(&mut content).map(|()| content)
+    }
+
+    /// Appends that content to `out`.
+    pub(crate) fn append_content(&self, out: &mut Vec<u8>) -> Option<()> {
+        out.reserve(schema::CONTENT_BYTES_MAX.min(self.raw_bytes as usize));
+        match self.encoding.frame(&self.bytes) {
+            None => out.extend_from_slice(&self.bytes),
+            Some(frame) => _ = decompress(frame, Trust::Checked, out).ok()?,
+        }
+        Some(())
     }
 }
 

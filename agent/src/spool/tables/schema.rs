@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics, decompress};
+use forwarder::batch::{BATCH_RAW_BYTES_MAX, Trust, count_metrics, decompress};
 use forwarder::remote_write::{is_request, to_lines};
 use forwarder::{Batch, Encoding, Epoch, Label, Part, Wall};
 use rusqlite::config::DbConfig;
@@ -23,6 +23,9 @@ pub(crate) const APPLICATION_ID: i32 = 0x504b_5442;
 pub(crate) const MARK: [u8; 16] = 0xb7f0_4be1_6c1d_4f5e_9a31_d8c7_025f_e6a9_u128.to_be_bytes();
 /// The version that this release writes.
 pub(crate) const VERSION: i32 = 4;
+
+/// The most content of a body. A piece of a request that a consumer keeps may have grown, for example by a rule.
+pub(crate) const CONTENT_BYTES_MAX: usize = 4 * BATCH_RAW_BYTES_MAX;
 
 /// A delivery that waits for its link.
 pub(crate) const WAITING: i64 = 0;
@@ -142,12 +145,10 @@ pub(crate) fn decode(body: &[u8], encoding: Encoding) -> Option<Vec<u8>> {
     match encoding.frame(body) {
         None => Some(body.to_vec()),
         Some(frame) => {
-            // A piece of a request that a consumer keeps may have grown, for example by a rule.
-            let bytes_max = 4 * BATCH_RAW_BYTES_MAX;
             let stated =
                 zstd::zstd_safe::get_frame_content_size(frame).ok()?.and_then(|it| it.try_into().ok());
-            let mut content = Vec::with_capacity(bytes_max.min(stated.unwrap_or(bytes_max)));
-            decompress(frame, &mut content).ok().map(|_| content)
+            let mut content = Vec::with_capacity(CONTENT_BYTES_MAX.min(stated.unwrap_or(usize::MAX)));
+            decompress(frame, Trust::Unchecked, &mut content).ok().map(|_| content)
         }
     }
 }

@@ -3,6 +3,7 @@
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::block::{SEGMENTS_MAX, Segment};
+use crate::spool::sqlite::all_rows;
 
 /// The first and the last id that the segments of a block can have.
 fn ids(block: i64) -> [i64; 2] {
@@ -61,7 +62,7 @@ pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error>
 /// The block of each packed batch between two rows, and its share of the block's bytes.
 pub(crate) fn shares(db: &Connection, first: i64, last: i64) -> Result<Vec<(i64, i64)>, rusqlite::Error> {
     let sql = "SELECT block, stored_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";
-    db.prepare_cached(sql)?.query_map([first, last], |row| row.try_into())?.collect()
+    all_rows(db, sql, [first, last])
 }
 
 /// Deletes a block if no batch names it. Returns whether it is gone.

@@ -1,9 +1,9 @@
 //! The tallies count metrics per link and origin: accepted, waiting, delivered, dropped, set aside and held. The
 //! transaction that changes rows also changes the tallies that count them.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use rusqlite::{Connection, Row, params};
 
 use crate::spool::{Amount, DropReason};

@@ -216,7 +216,7 @@ fn after_a_start_the_place_in_a_block_is_found_in_slices() {
         spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
         take_ready(&spool) == [391]
     });
-    assert_eq!(reads, Some(5));
+    assert_eq!(reads, Some(10));
 }
 
 #[test]

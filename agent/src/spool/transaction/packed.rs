@@ -6,14 +6,19 @@ use rusqlite::params;
 use super::SpoolTransaction;
 use crate::spool::Amount;
 use crate::spool::block::{BlockReader, Contents, Segment};
-use crate::spool::tables::schema::{self, ASIDE, OriginEpoch, WAITING};
+use crate::spool::sqlite::all_rows;
+use crate::spool::tables::schema::{self, ASIDE, HELD, OriginEpoch, WAITING};
 use crate::spool::tables::segments;
 use crate::spool::tables::tally::Account;
 
-/// The link and the state of each delivery of a batch, with the identity and the stored bytes of the batch.
+/// The states of the deliveries between two rows. Mostly there is only one, which saves lookups for each batch.
+const STATES: &str = "
+    SELECT column1 FROM (VALUES (0), (1), (2)) WHERE EXISTS (
+        SELECT 1 FROM link CROSS JOIN delivery WHERE link = link.id AND state = column1 AND batch BETWEEN ?1 AND ?2)";
+/// The link of each delivery of a batch in one state, with the identity and the stored bytes of the batch.
 const DELIVERIES: &str = "
-    SELECT link.id, state, identity, stored_bytes FROM batch CROSS JOIN link CROSS JOIN delivery
-    WHERE batch.id = ?1 AND delivery.link = link.id AND delivery.state IN (0, 1, 2) AND delivery.batch = ?1";
+    SELECT link.id, identity, stored_bytes FROM batch CROSS JOIN link CROSS JOIN delivery
+    WHERE batch.id = ?1 AND delivery.link = link.id AND delivery.state = ?2 AND delivery.batch = ?1";
 
 impl SpoolTransaction<'_> {
     /// Replaces the bodies of `contents` by `segment`, which `reader` has just read back. The batches share its bytes by the
@@ -26,11 +31,14 @@ impl SpoolTransaction<'_> {
     ) -> Result<(), rusqlite::Error> {
         let mut bytes = segment.bytes.len() as u64;
         let mut raw_bytes: u64 = contents.iter().map(|(_, content)| content.len() as u64).sum();
+        let first = contents.iter().next().map_or(0, |(id, _)| id);
+        let states: Vec<(i64,)> = all_rows(self.tx, STATES, [first, segment.last])?;
+        let states = Vec::from_iter(states.into_iter().map(|(state,)| state));
         for (id, content) in contents.iter() {
             let share = bytes * content.len() as u64 / raw_bytes.max(1);
             (bytes, raw_bytes) = (bytes - share, raw_bytes - content.len() as u64);
             // The block takes the room of the checksum. A row that grew would split its page.
-            self.store(id, share.max(1), 0, Some(reader.block))?;
+            self.store((id, &states), share.max(1), 0, Some(reader.block))?;
             self.tx.prepare_cached("DELETE FROM body WHERE id = ?1")?.execute([id])?;
         }
         // The segment comes last, so that it gets the pages of the bodies.
@@ -42,31 +50,31 @@ impl SpoolTransaction<'_> {
         for &id in ids {
             let Some(body) = self.records.readers.other.of_batch(self.tx, id)? else { continue };
             self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &body.bytes[..]])?;
-            self.store(id, body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            self.store((id, &[WAITING, ASIDE, HELD]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
         }
         self.thinned.entry(block).or_default();
         Ok(())
     }
 
-    /// Notes how batch `id` is stored now. A link that still needs it has accepted it with this size.
+    /// Notes how batch `id` is stored now. Its deliveries are in these `states`. A link that still needs it has accepted it with this size.
     fn store(
         &mut self,
-        id: i64,
+        (id, states): (i64, &[i64]),
         bytes: u64,
         checksum: u32,
         block: Option<i64>,
     ) -> Result<(), rusqlite::Error> {
-        let mut deliveries = self.tx.prepare_cached(DELIVERIES)?;
-        for delivery in deliveries.query_map([id], |row| row.try_into())? {
-            let (link, state, identity, before): (i64, i64, i64, i64) = delivery?;
-            let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, identity)?;
-            let change = Amount { bytes: bytes.cast_signed() - before, ..Amount::default() };
+        for &state in states {
             let accounts: &[Account] = match state {
                 WAITING => &[Account::Accepted, Account::Backlog],
                 ASIDE => &[Account::Accepted, Account::Aside],
                 _ => &[Account::Held],
             };
-            accounts.iter().for_each(|&account| self.tallies.add(link, &origin, account, change));
+            for (link, identity, before) in all_rows::<(i64, i64, i64)>(self.tx, DELIVERIES, [id, state])? {
+                let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, identity)?;
+                let change = Amount { bytes: bytes.cast_signed() - before, ..Amount::default() };
+                accounts.iter().for_each(|&account| self.tallies.add(link, &origin, account, change));
+            }
         }
         let sql = "UPDATE batch SET stored_bytes = ?2, checksum = ?3, block = ?4 WHERE id = ?1";
         self.tx.prepare_cached(sql)?.execute(params![id, bytes, checksum, block]).map(drop)

@@ -14,6 +14,7 @@ use forwarder::{Reading, Wall};
 use rusqlite::params;
 use tokio::time::Instant;
 
+use crate::spool::sqlite::all_rows;
 use crate::spool::{DropReason, LeasedBatch, Spool, SpoolError, tables::schema};
 
 /// A step of the clock by more than this is a jump.
@@ -117,7 +118,7 @@ impl Spool {
         let young = young_timestamps(before, now);
         let values =
             params![row, rows.start() - 1, before.0, young.start(), young.end(), SLICE, state, rows.end()];
-        self.db.prepare_cached(FIND)?.query_map(values, |row| row.try_into())?.collect()
+        all_rows(&self.db, FIND, values)
     }
 
     fn expire(&mut self, link: usize, ids: &[i64], now: Wall) -> Result<(), SpoolError> {

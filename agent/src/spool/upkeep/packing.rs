@@ -11,6 +11,7 @@ use forwarder::Wall;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::block::{BlockWriter, Contents, SEGMENTS_MAX};
+use crate::spool::sqlite::all_rows;
 use crate::spool::tables::bodies::{BodyReaders, IDLE_TICKS_MAX};
 use crate::spool::tables::segments;
 use crate::spool::{Spool, SpoolError};
@@ -23,35 +24,38 @@ const BATCH_COST: u64 = 1024;
 /// The least cost of a segment. A smaller one would leave much of its page empty.
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment ends at this cost, so that commits wait only a few milliseconds for it.
-const SEGMENT_COST_MAX: u64 = MIB / 2;
+const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
 /// The cost that is packed after one tick at most: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
 /// Nothing is packed after a tick in which more metrics have come or left. The spool's thread is needed for these.
 const BUSY_LINES: i64 = 500_000;
-/// A block ends at this cost. That is seven rounds of 200,000 series.
-const BLOCK_COST_MAX: u64 = 128 * MIB;
+/// A block ends at this cost. That is eight rounds of 200,000 series of remote write.
+const BLOCK_COST_MAX: u64 = 192 * MIB;
 /// A block ends at this size, or when the blocks of all groups have the share of `max_size` below. Its pages are free only after its last batch.
 const BLOCK_BYTES_MAX: u64 = 8 * MIB;
 const BLOCKS_OF_A_SPOOL_MIN: u64 = 128;
 /// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
 /// The memory for the tables of series of all open blocks. Packing gets the part that readers leave.
-const TABLES_BYTES_MAX: usize = 24 * 1024 * 1024;
+const TABLES_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The next batches between two rows, with their cost. Those without a block have the rows of the links for which they wait.
-const SCAN: &str = "
-    SELECT id, raw_bytes, iif(block IS NULL, (
-        SELECT group_concat(link.id) FROM link CROSS JOIN delivery
-        WHERE delivery.link = link.id AND delivery.state = 0 AND delivery.batch = batch.id), NULL)
-    FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
-/// A batch that still waits for a link. The first columns are those of `BodyReader::of_row`.
+/// The next batches between two rows, with the length of their content. The last column tells whether one has no block.
+const SCAN: &str =
+    "SELECT id, raw_bytes, block IS NULL FROM batch WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT 256";
+/// The batches that wait between two rows, each with the row of its link.
 const WAITING: &str = "
-    SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM batch JOIN body USING (id)
-    WHERE id = ?1 AND EXISTS (SELECT 1 FROM link CROSS JOIN delivery
-        WHERE delivery.link = link.id AND delivery.state = 0 AND delivery.batch = ?1)";
+    SELECT batch, link.id FROM link CROSS JOIN delivery
+    WHERE delivery.link = link.id AND state = 0 AND batch > ?1 AND batch <= ?2 ORDER BY link.id";
+/// A batch that still waits for a link. The first columns are those of `BodyReader::of_row`.
+const STILL_WAITING: &str = "
+    SELECT id, encoding, checksum, block, bytes, accepted_last_ms FROM delivery CROSS JOIN batch CROSS JOIN body USING (id)
+    WHERE link = ?1 AND state = 0 AND delivery.batch = ?2 AND id = ?2";
 /// The batches of a block up to its last one, with the length of their content.
 const OF_BLOCK: &str =
     "SELECT id, raw_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1 ORDER BY id";
+
+/// The rows of some links, in ascending order.
+type Links = Vec<i64>;
 
 /// Knows how far the backlog is packed.
 #[derive(Default)]
@@ -67,8 +71,7 @@ pub(in crate::spool) struct Packer {
     segment_cost_min: u64,
     /// The lines that had come or left until the last tick.
     moved_lines: i64,
-    /// By the rows of their links.
-    groups: BTreeMap<String, Group>,
+    groups: BTreeMap<Links, Group>,
     /// The block that was last checked for set-aside batches.
     swept: i64,
     /// The blocks of which batches have left lately, with the ticks since then.
@@ -155,20 +158,24 @@ impl Packer {
 
     /// Sorts the next batches into their groups.
     fn scan(&mut self, db: &Connection) -> Result<(), rusqlite::Error> {
-        let (mut scan, mut last) = (db.prepare_cached(SCAN)?, self.until);
-        for batch in scan.query_map([self.scanned, self.until], |row| row.try_into())? {
-            let (id, raw_bytes, links): (i64, i64, Option<String>) = batch?;
-            if let Some(links) = links {
+        let batches: Vec<(i64, i64, bool)> = all_rows(db, SCAN, [self.scanned, self.until])?;
+        let last = batches.last().map_or(self.until, |&(id, ..)| id);
+        let mut waiting = BTreeMap::<i64, Links>::new();
+        for (id, link) in all_rows(db, WAITING, [self.scanned, last])? {
+            waiting.entry(id).or_default().push(link);
+        }
+        for (id, raw_bytes, is_unpacked) in batches {
+            if let Some(links) = waiting.remove(&id).filter(|_| is_unpacked) {
                 self.groups.entry(links).or_default().push(id, BATCH_COST + estimate(raw_bytes));
             }
-            (last, self.allowance) = (id, self.allowance.saturating_sub(BATCH_COST / 8));
+            self.allowance = self.allowance.saturating_sub(BATCH_COST / 8);
         }
         self.scanned = last;
         Ok(())
     }
 
     /// Takes out a group that has enough batches for a segment. Segments are as large as the waiting batches allow.
-    fn take_due(&mut self) -> Option<(String, Group)> {
+    fn take_due(&mut self) -> Option<(Links, Group)> {
         let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
         let links = self.groups.iter().find(|(_, group)| group.cost >= least)?.0.clone();
         self.groups.remove_entry(&links)
@@ -186,18 +193,28 @@ impl Group {
         self.cost += cost;
     }
 
-    /// Takes the batches for a segment. Leaves out those that have left meanwhile, and damaged ones.
-    fn take(&mut self, db: &Connection, readers: &mut BodyReaders) -> Result<Taken, rusqlite::Error> {
-        let (mut waiting, mut taken) = (db.prepare_cached(WAITING)?, Taken::default());
+    /// Takes the batches for a segment. Leaves out damaged ones, and those that wait for none of the `links` any more.
+    fn take(
+        &mut self,
+        db: &Connection,
+        links: &[i64],
+        readers: &mut BodyReaders,
+    ) -> Result<Taken, rusqlite::Error> {
+        let (mut waiting, mut taken) = (db.prepare_cached(STILL_WAITING)?, Taken::default());
         while taken.cost < SEGMENT_COST_MAX
             && let Some((id, cost)) = self.next.pop_front()
         {
             self.cost -= cost;
-            let read = waiting.query_row([id], |row| Ok((readers.other.of_row(db, row)?, row.get(5)?)));
-            let Some((Some(body), accepted_ms)) = read.optional()? else { continue };
-            let Some(content) = body.content() else { continue };
-            let cost = BATCH_COST + content.len() as u64;
-            taken.contents.push(id, &content);
+            let read = links.iter().find_map(|&link| {
+                let read =
+                    waiting.query_row([link, id], |row| Ok((readers.other.of_row(db, row)?, row.get(5)?)));
+                read.optional().transpose()
+            });
+            let Some((Some(body), accepted_ms)) = read.transpose()? else { continue };
+            let Some(bytes) = taken.contents.push(id, |content| body.append_content(content)) else {
+                continue;
+            };
+            let cost = BATCH_COST + bytes as u64;
             taken.batches.push((id, cost));
             (taken.cost, taken.accepted) = (taken.cost + cost, taken.accepted.max(Wall(accepted_ms)));
         }
@@ -239,7 +256,7 @@ impl Spool {
             return Ok(false);
         }
         if let Some((links, mut group)) = packer.take_due() {
-            let packed = self.pack_group(&mut group, spare_bytes);
+            let packed = self.pack_group(&links, &mut group, spare_bytes);
             self.records.packer.groups.insert(links, group);
             packed?;
         } else if packer.scanned < packer.until {
@@ -250,13 +267,19 @@ impl Spool {
         Ok(self.records.packer.allowance > 0)
     }
 
-    /// Packs the next batches of `group`. The tables of series grow by at most `spare_bytes`.
-    fn pack_group(&mut self, group: &mut Group, mut spare_bytes: usize) -> Result<(), SpoolError> {
+    /// Packs the next batches of the `group` of `links`. The tables of series grow by at most `spare_bytes`.
+    fn pack_group(
+        &mut self,
+        links: &[i64],
+        group: &mut Group,
+        mut spare_bytes: usize,
+    ) -> Result<(), SpoolError> {
         if !self.has_room_to_swap() {
             self.records.packer.allowance = 0;
             return Ok(());
         }
-        let Taken { contents, batches, cost, accepted } = group.take(&self.db, &mut self.records.readers)?;
+        let Taken { contents, batches, cost, accepted } =
+            group.take(&self.db, links, &mut self.records.readers)?;
         let packer = &mut self.records.packer;
         packer.allowance = packer.allowance.saturating_sub(cost);
         if cost < packer.segment_cost_min {
@@ -317,11 +340,7 @@ impl Spool {
     /// Unpacks the batches that are left of `block`, if that saves room.
     fn unpack_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
         let bounds = params![block, segments::last_batch(&self.db, block)?];
-        let left: Vec<(i64, i64)> = self
-            .db
-            .prepare_cached(OF_BLOCK)?
-            .query_map(bounds, |row| row.try_into())?
-            .collect::<Result<_, _>>()?;
+        let left: Vec<(i64, i64)> = all_rows(&self.db, OF_BLOCK, bounds)?;
         // A body has less than a quarter of the bytes of its content.
         let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
         if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() && self.has_room_to_swap() {

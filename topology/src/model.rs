@@ -37,7 +37,7 @@ pub use pattern::{Pattern, PatternError, takes_metrics_of};
 pub use pattern_list::PatternList;
 pub(crate) use ring::Relay;
 pub use ring::{Ring, RingHash, RingPlace, Store, Stores};
-pub use roster::{ListedBroker, Member, Roster};
+pub use roster::{ListedBroker, ListedDatabase, Member, Roster};
 pub(crate) use routes::untagged;
 pub use routes::{LinkFilter, QueueLink, Routes, StoredName};
 pub use rule::{Action, Rule, Ruling, apply_rules, try_rules};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use topology::model::{Collect, Consumer, Database, Link, StompUpstream, Upstream};
+use topology::model::{Collect, Consumer, Database, Encoding, Link, ListedDatabase, StompUpstream, Upstream};
 
 /// A node at the far end of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,6 +12,8 @@ pub(crate) struct NextHop {
     pub(crate) kind: NextHopKind,
     /// The name of the node in the topology. Empty for a database.
     pub(crate) name: String,
+    /// The name of a database in the view of the mesh.
+    pub(crate) database: Option<String>,
     /// `HOST:PORT`, in failover order.
     pub(crate) addresses: Vec<String>,
     /// The most lines that the link sends in a second.
@@ -19,6 +21,12 @@ pub(crate) struct NextHop {
     /// Whether the link reaches it only through a proxy.
     #[serde(skip)]
     pub(crate) is_behind_proxy: bool,
+    /// Whether the topology lets the link send uncompressed lines to a broker or an agent.
+    #[serde(skip)]
+    pub(crate) is_plain: bool,
+    /// The file with the certificate that the link shows.
+    #[serde(skip)]
+    pub(crate) certificate: Option<PathBuf>,
     /// Whether the link uses TLS.
     #[serde(skip)]
     pub(crate) has_tls: bool,
@@ -45,7 +53,9 @@ impl NextHop {
             Upstream::Stomp(upstream) => Self::over_stomp(&link.to.join(","), upstream),
             Upstream::Database(database) => Self::database(database),
         };
-        Self { max_rate: link.pacing.max_rate, ..next_hop }
+        let database = ListedDatabase::of_link(link).map(|database| database.name);
+        let is_plain = database.is_none() && link.encoding == Encoding::Plain;
+        Self { max_rate: link.pacing.max_rate, database, is_plain, ..next_hop }
     }
 
     /// The node that an agent collects from.
@@ -64,9 +74,10 @@ impl NextHop {
             name: name.to_owned(),
             addresses: upstream.endpoints.iter().map(ToString::to_string).collect(),
             passcode_file: upstream.passcode_file.clone(),
-            max_rate: None,
             is_behind_proxy: upstream.proxy.is_some(),
             has_tls: upstream.tls.is_some(),
+            certificate: upstream.tls.as_ref().and_then(|tls| Some(tls.identity.as_ref()?.cert.clone())),
+            ..Self::default()
         }
     }
 
@@ -77,6 +88,7 @@ impl NextHop {
         };
         Self {
             kind,
+            database: Some(ListedDatabase::of(database).name),
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
             has_tls: matches!(database, Database::Prometheus(upstream) if upstream.url.is_tls),

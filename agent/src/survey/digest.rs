@@ -50,6 +50,8 @@ pub(crate) struct LinkFigures {
     pub(crate) node: String,
     /// The kind of the database that it writes to.
     pub(crate) database: Option<&'static str>,
+    /// The name of that database. Releases before 0.2.0 tell only its addresses.
+    pub(crate) database_name: Option<String>,
     /// Whether it fetches the metrics from there.
     pub(crate) fetches: bool,
     pub(crate) metrics_per_second: f64,
@@ -136,12 +138,21 @@ impl LinkFigures {
                 NextHopKind::Prometheus => Some("Prometheus"),
                 NextHopKind::Agent | NextHopKind::Broker => None,
             }),
+            database_name: database_name(link),
             fetches: backlog.is_none(),
             metrics_per_second: link.confirmed_per_second,
             waiting_metrics: backlog.map(|report| report.backlog.lines),
             drain_seconds: link.drain_seconds,
         }
     }
+}
+
+fn database_name(link: &LinkShown) -> Option<String> {
+    let database = link
+        .next_hops
+        .iter()
+        .find(|it| matches!(it.kind, NextHopKind::Graphite | NextHopKind::Prometheus))?;
+    Some(cut(&database.database.clone().unwrap_or_else(|| database.addresses.join(", ")), TEXT_CHARS_MAX))
 }
 
 /// The first `chars_max` characters of `text`.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use forwarder::{Rounded, Wall};
 use serde::Serialize;
+use topology::model::ListedDatabase;
 
 use super::digest::{Figures, PRODUCERS_MAX, Producer};
 use super::fetch::Cause;
@@ -81,6 +82,8 @@ pub(crate) struct NodeShown {
     /// The nodes that it sends to and that it fetches from, by the topology.
     sends_to: Vec<String>,
     fetches_from: Vec<String>,
+    /// The databases that it writes to, by the topology.
+    writes_to: Vec<ListedDatabase>,
     #[serde(flatten)]
     pub(crate) figures: Figures,
     /// The queues of a broker.
@@ -193,6 +196,7 @@ impl NodeShown {
             what: String::new(),
             sends_to: Vec::new(),
             fetches_from: Vec::new(),
+            writes_to: Vec::new(),
             figures: Figures::default(),
             queues: Vec::new(),
         }

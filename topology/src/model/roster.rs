@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Broker, Entry, Machine, Management, Mesh, Node, Protocol};
+use super::{Broker, Database, Entry, Link, Machine, Management, Mesh, Node, Protocol, Upstream};
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -35,6 +35,35 @@ pub struct Member {
     pub sends_to: Box<[String]>,
     /// The queues that it fetches, each after the name of its agent or broker.
     pub fetches: Box<[(String, String)]>,
+    /// The databases that it writes to, sorted.
+    pub writes_to: Box<[ListedDatabase]>,
+}
+
+/// A database. A ring counts as one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+pub struct ListedDatabase {
+    /// See [`Database::kind`].
+    pub kind: &'static str,
+    /// Its address. It is the same for all nodes that write there.
+    pub name: String,
+}
+
+impl ListedDatabase {
+    /// A database without a ring.
+    pub fn of(database: &Database) -> Self {
+        let addresses: BTreeSet<_> = database.endpoints().iter().map(ToString::to_string).collect();
+        Self { kind: database.kind(), name: Vec::from_iter(addresses).join(", ") }
+    }
+
+    /// The database of a link, if it leads to one.
+    pub fn of_link(link: &Link) -> Option<Self> {
+        let Upstream::Database(database) = &link.upstream else { return None };
+        let Some(stores) = link.ring.as_ref().map(|place| place.ring.stores()) else {
+            return Some(Self::of(database));
+        };
+        let name = format!("{}, in a ring of {}", stores.first()?.endpoint, stores.len());
+        Some(Self { kind: database.kind(), name })
+    }
 }
 
 /// A broker.
@@ -97,6 +126,10 @@ impl Member {
                 (BTreeSet::new(), Box::from([(consumer.from.clone(), consumer.queue.clone())]))
             }
         };
+        let writes_to: BTreeSet<_> = match node.entry {
+            Entry::Agent(agent) => agent.forward.iter().filter_map(ListedDatabase::of_link).collect(),
+            Entry::Consumer(consumer) => [ListedDatabase::of(&consumer.database)].into(),
+        };
         Self {
             name: node.name.to_owned(),
             is_consumer: matches!(node.entry, Entry::Consumer(_)),
@@ -107,6 +140,7 @@ impl Member {
             wants_certificate: node.tls.is_some_and(|tls| tls.client_ca.is_some()),
             sends_to: sends_to.into_iter().cloned().collect(),
             fetches,
+            writes_to: writes_to.into_iter().collect(),
         }
     }
 }
@@ -128,6 +162,7 @@ consumers: { c: { from: mq, graphite: [g] } }";
         assert_eq!(*us.sends_to, ["mq"]);
         assert_eq!(*consumer.fetches, [("mq".to_owned(), "/queue/graphite".to_owned())]);
         assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
+        assert_eq!((us.writes_to.len(), &*consumer.writes_to[0].name), (0, "g:2003"));
         assert!(roster.brokers[1].queues.is_empty());
     }
 }

@@ -27,6 +27,7 @@ pub(super) fn judge(seen: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProb
             region: member.region.clone(),
             sends_to: member.sends_to.to_vec(),
             fetches_from: member.fetches.iter().map(|(from, _)| from.clone()).collect(),
+            writes_to: member.writes_to.to_vec(),
             ..NodeShown::unknown(
                 &member.name,
                 if member.is_consumer { NodeKind::Consumer } else { NodeKind::Agent },

@@ -16,6 +16,8 @@ mod sink;
 mod spool;
 mod status;
 mod steer;
+mod support;
+mod tap;
 mod tls;
 mod topology;
 
@@ -33,6 +35,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::one_line::OneLine;
+use crate::cli::status::check::{State, Verdict};
 use crate::status::RELEASE;
 
 /// `EX_CONFIG` of sysexits.h. After this exit code systemd does not restart the service.
@@ -77,6 +80,10 @@ enum Command {
     Status(status::StatusArguments),
     /// List when links were down or stalled, and every loss of metrics
     Outages(outages::OutagesArguments),
+    /// Print the metrics that pass the agent on this host, with their senders
+    Tap(tap::TapArguments),
+    /// Write one file for a bug report, without secrets and without values of metrics
+    Support(support::SupportArguments),
     /// Compare what each agent of a mesh has sent with what the next one took
     Audit(audit::AuditArguments),
     /// Print the metrics that arrive, as a tiny Graphite for a first look
@@ -185,7 +192,15 @@ pub fn check_arguments(words: &[String]) -> Result<(), String> {
 
 /// Reads the arguments, runs the command, and reports an error.
 pub fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    let arguments = match Arguments::try_parse() {
+        Ok(arguments) => arguments,
+        // Nagios would take the usual exit status of wrong usage for a critical problem.
+        Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--check") => {
+            return Verdict::new(State::Unknown, error.to_string().lines().next().unwrap_or_default())
+                .print();
+        }
+        Err(error) => error.exit(),
+    };
     allow_all_files();
     if !arguments.command.has_own_log() {
         log::to_stderr("info");
@@ -202,6 +217,9 @@ pub fn main() -> ExitCode {
         Command::Drain(arguments) => steer::drain(&arguments),
         Command::Pause(arguments) => steer::pause(&arguments),
         Command::Resume(arguments) => steer::resume(&arguments),
+        Command::Status(arguments) if arguments.check => return status::check(&arguments).print(),
+        Command::Tap(arguments) => ignore_broken_pipe(tap::run(&arguments)),
+        Command::Support(arguments) => support::run(&arguments),
         Command::Status(arguments) => ignore_broken_pipe(status::run(&arguments)),
         Command::Outages(arguments) => ignore_broken_pipe(outages::run(&arguments)),
         Command::Audit(arguments) => ignore_broken_pipe(audit::run(&arguments)),

@@ -14,4 +14,5 @@ pub(crate) mod requests;
 pub mod route;
 pub mod rules;
 pub(crate) mod self_metrics;
+pub(crate) mod taps;
 pub(crate) mod transit;

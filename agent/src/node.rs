@@ -196,14 +196,21 @@ impl Node {
     fn start_upkeep(&self) -> (TaskGroup, TaskGroup) {
         let Parts { spool, intake, orders, clock, .. } = self.parts.clone();
         let mut sealing = TaskGroup::default();
-        sealing.start("sealing batches", |stop| async move { intake.keep_sealing(stop).await });
+        let sealer = intake.clone();
+        sealing.start("sealing batches", |stop| async move { sealer.keep_sealing(stop).await });
         let monitor = || self.monitor.clone();
         let mut upkeep = TaskGroup::default();
         upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
         upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
         if self.setup.is_agent() {
-            let agent =
-                Controlled { spool, monitor: monitor(), orders, listen: self.setup.listen.clone(), clock };
+            let agent = Controlled {
+                spool,
+                intake,
+                monitor: monitor(),
+                orders,
+                listen: self.setup.listen.clone(),
+                clock,
+            };
             // Commands must reach the agent as soon as its pages say that it is ready.
             let control = control::serve(self.setup.spool.dir.clone(), agent);
             upkeep.start(

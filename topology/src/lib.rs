@@ -65,6 +65,7 @@ mod invisible;
 pub mod model;
 mod names;
 pub mod plan;
+pub mod redact;
 mod roads;
 pub mod route;
 pub mod schema;
@@ -95,10 +96,16 @@ impl Topology {
     /// Returns every fault of the file, each with its key path, how to fix it and, if known, its line. A file
     /// that cannot be read, is larger than [`FILE_SIZE_BYTES_MAX`] or is not UTF-8 gives one fault.
     pub fn load(path: &Path) -> Result<Mesh, Faults> {
-        read_text(path)
-            .map_err(|fault| Faults::from(vec![fault]))
-            .and_then(|text| Topology::parse(&text))
-            .map_err(|faults| faults.in_file(path))
+        Topology::parse(&Topology::read(path)?).map_err(|faults| faults.in_file(path))
+    }
+
+    /// Reads the file at `path`, and does not check its content.
+    ///
+    /// # Errors
+    ///
+    /// One fault, as for [`Topology::load`].
+    pub fn read(path: &Path) -> Result<String, Faults> {
+        read_text(path).map_err(|fault| Faults::from(vec![fault]).in_file(path))
     }
 
     /// Checks a topology that is already in memory.

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{anyhow, ensure};
 use clap::Args;
 use forwarder::{Clock, Rounded};
 use serde::Serialize;
@@ -15,8 +16,8 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
 use crate::figures::grouped;
 use crate::spool::{Inspection, LinkReport, Loss, Refusal};
-use crate::status::OutageShown;
 use crate::status::losses::{accepted, began, cause, count, day, minute, range};
+use crate::status::{OutageShown, Status};
 
 /// Where the package keeps its spools.
 const SPOOLS: &str = "/var/lib/packetboat";
@@ -42,7 +43,7 @@ pub(super) struct OutagesArguments {
 
 /// Everything that a node remembers, the newest first.
 #[derive(Debug, Default)]
-struct History {
+pub(super) struct History {
     outages: Vec<OutageShown>,
     losses: Vec<Loss>,
     refused: Vec<Refused>,
@@ -76,7 +77,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
     let since = Clock::system().now() - arguments.since.unwrap_or(Duration::MAX);
     let mut history = match (&arguments.dir, &arguments.url) {
         (Some(dir), _) => History::of_spool(dir)?,
-        (None, Some(url)) => History::of_node(url, &arguments.tls)?,
+        (None, Some(url)) => History::of(status::status(url, &arguments.tls)?),
         (None, None) => History::of_this_host(&arguments.tls)?,
     };
     history.losses.retain(|loss| loss.ended_ms >= since);
@@ -96,7 +97,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
 }
 
 impl History {
-    fn of_spool(dir: &Path) -> Result<Self, Failure> {
+    fn of_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = Inspection::open(dir)?;
         let losses = spool.losses()?;
         Ok(Self {
@@ -106,24 +107,22 @@ impl History {
         })
     }
 
-    fn of_node(url: &str, tls: &TlsArguments) -> Result<Self, Failure> {
-        let status = status::status(url, tls)?;
-        Ok(Self { outages: status.outages, losses: status.losses, refused: refused(status.spool.links) })
+    pub(super) fn of(status: Status) -> Self {
+        Self { outages: status.outages, losses: status.losses, refused: refused(status.spool.links) }
     }
 
     /// Asks the node that runs on this host. If none answers, reads the spools in [`SPOOLS`].
-    fn of_this_host(tls: &TlsArguments) -> Result<Self, Failure> {
-        let no_answer = match Self::of_node(status::DEFAULT_URL, tls) {
-            Err(no_answer) => no_answer,
-            history => return history,
-        };
+    fn of_this_host(tls: &TlsArguments) -> anyhow::Result<Self> {
+        status::status(status::DEFAULT_URL, tls).map(Self::of).or_else(|no_answer| {
+            Self::of_stopped().map_err(|error| anyhow!("{no_answer:#}; {error:#}: name one with --dir"))
+        })
+    }
+
+    /// Reads the spools in [`SPOOLS`].
+    pub(super) fn of_stopped() -> anyhow::Result<Self> {
         let folders = fs::read_dir(SPOOLS).into_iter().flatten().flatten().map(|entry| entry.path());
         let spools: Vec<PathBuf> = folders.filter(|dir| dir.join("spool.db").exists()).collect();
-        if spools.is_empty() {
-            let Failure::Other(error) = no_answer else { return Err(no_answer) };
-            let remedy = format!("{SPOOLS} holds no spool that can be read either: name one with --dir");
-            return Err(anyhow::anyhow!("{error:#}; {remedy}").into());
-        }
+        ensure!(!spools.is_empty(), "{SPOOLS} holds no spool that can be read either");
         let mut all = Self::default();
         for dir in spools {
             let history = Self::of_spool(&dir)?;
@@ -136,7 +135,7 @@ impl History {
         Ok(all)
     }
 
-    fn page(&self, screen: &Screen) -> String {
+    pub(super) fn page(&self, screen: &Screen) -> String {
         let outages: Vec<Vec<Cell>> = self.outages.iter().map(outage_row).collect();
         let losses: Vec<Vec<Cell>> = self.losses.iter().map(loss_row).collect();
         let outages = match outages.is_empty() {

@@ -12,8 +12,8 @@ use forwarder::{Clock, Wall};
 
 use crate::cli::Failure;
 use crate::cli::one_line::OneLine;
-pub(super) use crate::cli::spool::change::ask_agent;
 use crate::cli::spool::change::{DiscardArguments, MoveArguments, RetryArguments};
+pub(super) use crate::cli::spool::change::{answer_of, ask_agent};
 use crate::cli::spool::replay::ReplayArguments;
 use crate::figures::grouped;
 use crate::node::control::Request;

@@ -1,6 +1,7 @@
 //! `packetboat status`: what is wrong with a node or a mesh, worst first, and what helps. The nodes themselves find
 //! that out. This command shows their `/status.json`.
 
+pub(super) mod check;
 mod mesh_page;
 pub(super) mod node_page;
 pub(super) mod screen;
@@ -22,9 +23,10 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, load};
 use crate::status::Status;
 use crate::survey;
-use crate::survey::fetch::{Fetcher, Patience};
+use crate::survey::fetch::{Fetcher, NoAnswer, Patience};
 use crate::survey::overview::Overview;
 use crate::survey::seen::Seen;
+use check::{State, Verdict};
 use mesh_page::MeshStatus;
 use node_page::node_page;
 use screen::Screen;
@@ -56,6 +58,48 @@ pub(super) struct StatusArguments {
     /// Print the node's `/status.json` as it is; with `-t`, those of all nodes
     #[arg(long)]
     json: bool,
+    /// Answer as a Nagios plugin: exit with 0 if all is well, 1 for a warning, 2 for a critical problem or a node that
+    /// does not answer, and 3 if the check itself fails
+    #[arg(long, conflicts_with_all = ["json", "watch"])]
+    pub(super) check: bool,
+}
+
+/// The answer for `--check`.
+pub(super) fn check(arguments: &StatusArguments) -> Verdict {
+    let Some(topology) = &arguments.topology else {
+        return match status(arguments.only_url(), &arguments.tls) {
+            Ok(node) => Verdict::of(
+                &format!("{} {}", node.kind, node.name),
+                node.problems.iter(),
+                node.spool.waiting_lines(),
+            ),
+            Err(error) if error.is::<NoAnswer>() => Verdict::new(State::Critical, format_args!("{error:#}")),
+            Err(error) => Verdict::new(State::Unknown, format_args!("{error:#}")),
+        };
+    };
+    match mesh(topology, arguments).map(|mesh| mesh.overview) {
+        Ok(Overview { problems, nodes, .. })
+            if problems.is_empty() && nodes.iter().all(|node| !node.answers) =>
+        {
+            Verdict::new(State::Unknown, "no node can be asked from here")
+        }
+        Ok(Overview { mesh, problems, nodes, .. }) => {
+            let waiting =
+                nodes.iter().filter_map(|node| node.figures.waiting_metrics).fold(0, i64::saturating_add);
+            Verdict::of(&format!("mesh {mesh}"), problems.iter().map(|it| &it.problem), waiting)
+        }
+        Err(Failure::Topology(faults)) => {
+            Verdict::new(State::Unknown, faults.lines().next().unwrap_or_default())
+        }
+        Err(Failure::Other(error)) => Verdict::new(State::Unknown, format_args!("{error:#}")),
+    }
+}
+
+impl StatusArguments {
+    /// The node to ask without a topology.
+    fn only_url(&self) -> &str {
+        self.url.last().map_or(DEFAULT_URL, String::as_str)
+    }
 }
 
 pub(super) fn run(arguments: &StatusArguments) -> Result<(), Failure> {
@@ -87,22 +131,23 @@ fn page(arguments: &StatusArguments, screen: &Screen) -> Result<String, Failure>
             false => mesh.page(screen),
         });
     }
-    let url = arguments.url.last().map_or(DEFAULT_URL, String::as_str);
+    let url = arguments.only_url();
     match arguments.json {
-        true => Ok(status_json(url, &arguments.tls)?),
+        true => Ok(fetch(url, &arguments.tls, "status.json")?),
         false => Ok(node_page(&status(url, &arguments.tls)?, screen)),
     }
 }
 
 /// The state of the node that serves HTTP at `url`.
-pub(super) fn status(url: &str, tls: &TlsArguments) -> Result<Status, Failure> {
-    let page = status_json(url, tls)?;
-    Ok(serde_json::from_str(&page).with_context(|| format!("{url} does not answer like packetboat"))?)
+pub(super) fn status(url: &str, tls: &TlsArguments) -> anyhow::Result<Status> {
+    let page = fetch(url, tls, "status.json")?;
+    serde_json::from_str(&page).with_context(|| format!("{url} does not answer like packetboat"))
 }
 
-fn status_json(url: &str, tls: &TlsArguments) -> anyhow::Result<String> {
+/// A `page` of that node.
+pub(super) fn fetch(url: &str, tls: &TlsArguments, page: &str) -> anyhow::Result<String> {
     let fetcher = Fetcher::new(Patience { silence: TIMEOUT, work: TIMEOUT }, TlsOnce::new(tls.client()));
-    Ok(reach::block_on(fetcher.page(&tls.only_url(url)?, "status.json"))??)
+    Ok(reach::block_on(fetcher.page(&tls.only_url(url)?, page))??)
 }
 
 /// Asks all nodes of a mesh.

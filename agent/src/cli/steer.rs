@@ -52,7 +52,7 @@ pub(super) struct LinkArguments {
 
 /// Without an option, the command finds the only agent that runs on this host.
 #[derive(Debug, Args)]
-struct AgentArguments {
+pub(super) struct AgentArguments {
     /// The name of the agent, if several run on this host
     #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     node: Option<String>,
@@ -102,7 +102,7 @@ fn run(command: impl Future<Output = Result<()>>) -> Result<(), Failure> {
 
 impl AgentArguments {
     /// The directory of the agent's spool.
-    fn dir(&self) -> Result<PathBuf, Failure> {
+    pub(super) fn dir(&self) -> Result<PathBuf, Failure> {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
         }

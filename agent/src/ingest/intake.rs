@@ -28,6 +28,7 @@ use crate::ingest::pace::{CommitPace, Patience, Rounds};
 use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
 use crate::ingest::route::Router;
 use crate::ingest::rules::Rules;
+use crate::ingest::taps::Taps;
 use crate::ingest::transit::{RefusedLines, Transit};
 use crate::line::{Checked, Reason, Refused};
 use crate::line::{Input, Sender};
@@ -57,6 +58,7 @@ struct Shared {
     deferred: Notify,
     troubled_clients: Arc<TroubledClients>,
     producers: Arc<Producers>,
+    taps: Taps,
     spool: SpoolHandle,
     metrics: Arc<Metrics>,
     clock: Clock,
@@ -181,6 +183,7 @@ impl Intake {
             deferred: Notify::new(),
             troubled_clients: TroubledClients::new(clock.clone()),
             producers: Arc::new(Producers::new(clock.steady())),
+            taps: Taps::default(),
             spool,
             metrics,
             clock,
@@ -265,8 +268,7 @@ impl Intake {
             }
         };
         let Routes { router, shared_batches, .. } = &*routing.routes;
-        self.0.producers.sent(from, checked.line_count(), &checked.lines);
-        let broken = if from.input == Input::Own { 0 } else { router.rules().apply(checked) };
+        let broken = self.admit(from, router, checked);
         let mut commits = Vec::new();
         for piece in router.pieces(routing.queue, &checked.lines) {
             let shared_batch = &shared_batches[piece.link_set];
@@ -296,6 +298,14 @@ impl Intake {
         PendingCommit(commits)
     }
 
+    /// Counts the lines of a producer, and applies the rules. Returns how many lines a rule has broken.
+    fn admit(&self, from: &Sender, router: &Router, checked: &mut Checked) -> u64 {
+        self.0.producers.sent(from, checked.line_count(), &checked.lines);
+        let broken = if from.input == Input::Own { 0 } else { router.rules().apply(checked) };
+        self.0.taps.copy(from, &checked.lines);
+        broken
+    }
+
     /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
     /// together or not at all. Lines that wait in the open batches of the same links are sealed first, so
     /// that the transaction does not overtake them. `lines` has those of each of `queues`. Does not wait for room, like
@@ -315,8 +325,7 @@ impl Intake {
                 Ok(queue) => queue,
                 Err(error) => return PendingCommit::failed(error),
             };
-            self.0.producers.sent(from, checked.line_count(), &checked.lines);
-            let broken = router.rules().apply(checked);
+            let broken = self.admit(from, router, checked);
             for piece in router.pieces(queue, &checked.lines) {
                 self.seal_waiting(&shared_batches[piece.link_set]).await;
                 let mut rest = Incoming::new(&piece, checked, from.input);
@@ -344,22 +353,20 @@ impl Intake {
         batch: &Batch,
         lines: &[u8],
     ) -> PendingCommit {
-        let Shared { spool, clock, refused_of_nodes, producers, .. } = &*self.0;
+        let Shared { spool, clock, refused_of_nodes, producers, taps, .. } = &*self.0;
         let routing = match self.routing(queue).await {
             Ok(routing) => routing,
             Err(error) => return PendingCommit::failed(error),
         };
         let origin = Arc::clone(batch.label.as_ref().map_or(&from.peer, |label| &label.origin));
         let example = remote_write::first_name(lines);
-        producers.sent(
-            &Sender { input: from.input, peer: origin },
-            batch.lines(),
-            example.as_ref().map_or(lines, |it| it.as_bytes()),
-        );
+        let origin = Sender { input: from.input, peer: origin };
+        producers.sent(&origin, batch.lines(), example.as_ref().map_or(lines, |it| it.as_bytes()));
         let transit = Transit {
             router: &routing.routes.router,
             spool,
-            input: from.input,
+            taps,
+            from: &origin,
             queue: routing.queue,
             peer,
             batch,
@@ -605,6 +612,11 @@ impl Intake {
     /// The rules of the node. The intake applies them to all lines that it takes.
     pub(crate) fn rules(&self) -> Arc<Rules> {
         Arc::clone(self.0.routes.borrow().router.rules())
+    }
+
+    /// The commands that watch the metrics.
+    pub(crate) fn taps(&self) -> &Taps {
+        &self.0.taps
     }
 
     /// The clients that send most.

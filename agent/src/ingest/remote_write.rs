@@ -293,7 +293,9 @@ fn cut(
             sorter.copy_from(&mut items);
         }
         next = items.next_item()?;
-        for mut sealed in sorter.pieces(next.is_none()).into_iter().map(|piece| post.intake.seal(piece)) {
+        for routed in sorter.pieces(next.is_none()) {
+            post.intake.taps().copy(&post.from, &routed.piece.content);
+            let mut sealed = post.intake.seal(routed);
             sealed.keep_plain_within(&mut plain_bytes);
             bytes += sealed.body_bytes();
             pieces.push(sealed);

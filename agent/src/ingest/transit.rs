@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 use crate::ingest::requests::{RoutedPiece, Sorter};
 use crate::ingest::route::Router;
+use crate::ingest::taps::Taps;
 use crate::line;
-use crate::line::Input;
-use crate::line::{Checked, Reason, Refused};
+use crate::line::{Checked, Input, Reason, Refused, Sender};
 use crate::spool::{Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
 use crate::users::TrustedPeer;
 
@@ -58,7 +58,9 @@ impl RefusedLines {
 pub(super) struct Transit<'a> {
     pub(super) router: &'a Router,
     pub(super) spool: &'a SpoolHandle,
-    pub(super) input: Input,
+    pub(super) taps: &'a Taps,
+    /// The origin of the batch.
+    pub(super) from: &'a Sender,
     pub(super) queue: usize,
     pub(super) peer: &'a TrustedPeer,
     pub(super) batch: &'a Batch,
@@ -126,6 +128,7 @@ impl Transit<'_> {
         line::check_accepted(content, now_seconds, checked);
         self.peer.rights().refuse_names(checked, 0);
         self.router.rules().apply(checked);
+        self.taps.copy(self.from, &checked.lines);
         let timestamps = checked.timestamps.unwrap_or_default();
         let pieces = self.router.pieces(self.queue, &checked.lines);
         if let [piece] = &pieces[..]
@@ -155,6 +158,7 @@ impl Transit<'_> {
         let is_whole = matches!(&pieces[..], [only] if only.piece.content == content);
         let mut sealed = Vec::new();
         for RoutedPiece { link_set, piece, mut copies } in pieces {
+            self.taps.copy(self.from, &piece.content);
             let batch = RawBatch::of_piece(piece, self.batch.accepted());
             if is_whole {
                 return self.whole(part, link_set, batch.timestamps);
@@ -166,13 +170,13 @@ impl Transit<'_> {
 
     fn whole(&self, part: &Part, link_set: usize, timestamps: (i64, i64)) -> Sorted {
         let mut inputs = [0; Input::ALL.len()];
-        inputs[self.input as usize] = part.lines;
+        inputs[self.from.input as usize] = part.lines;
         let times = (self.batch.accepted(), timestamps);
         Sorted::Whole(self.marked(Sealed::passed(part, self.batch.encoding, link_set, times, inputs)))
     }
 
     fn seal(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> Sealed {
-        batch.count(batch.lines, self.input, copies);
+        batch.count(batch.lines, self.from.input, copies);
         self.marked(if self.router.is_store(link_set) && self.batch.encoding != Encoding::Request {
             Sealed::to_be_joined(batch, link_set)
         } else {

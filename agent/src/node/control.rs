@@ -1,7 +1,7 @@
 //! The control socket of an agent. Commands use it to change the spool, and to steer the agent, while the agent runs. HTTP can only
 //! read.
 //!
-//! The socket lies in the spool's directory. A request is one line of JSON, and so is its answer. The agent
+//! The socket lies in the spool's directory. A request is one line of JSON, and so is its answer. Only a tap goes on after that. The agent
 //! accepts requests only from root and from its own user.
 
 use std::fs::{self, File};
@@ -9,6 +9,7 @@ use std::io::{self, BufRead, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
@@ -18,9 +19,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
+use crate::ingest::intake::Intake;
+use crate::ingest::taps::{TAPS_MAX, Tap};
 use crate::node::listeners::Sockets;
 use crate::node::steering::{Order, Orders, covers};
 use crate::spool::{CONTROL_SOCKET, Change, Currency, SpoolHandle, Touched};
@@ -48,11 +52,14 @@ pub(crate) enum Request {
     Steer(Order),
     /// The answer is the [`crate::status::Status`].
     Status,
+    /// The stream of a [tap](crate::ingest::taps) follows the empty answer.
+    Tap,
 }
 
 /// The parts of an agent that requests need.
 pub(super) struct Controlled {
     pub(super) spool: SpoolHandle,
+    pub(super) intake: Intake,
     pub(super) monitor: Monitor,
     pub(super) orders: Orders,
     pub(super) listen: Listen,
@@ -81,15 +88,19 @@ pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()>
 }
 
 async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Controlled) {
+    let mut taps = JoinSet::new();
     // The spool makes a deleted directory again.
     while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
         let Ok(accepted) = timeout(POLL_INTERVAL, listener.accept()).await else { continue };
         match accepted {
-            Ok((stream, _)) => {
-                if let Err(error) = converse(stream, agent).await {
-                    tracing::debug!(%error, "a control connection failed");
+            Ok((mut stream, _)) => match converse(&mut stream, agent).await {
+                Ok(None) => {}
+                Ok(Some(tap)) => {
+                    while taps.try_join_next().is_some() {}
+                    taps.spawn(pass_on(tap, stream));
                 }
-            }
+                Err(error) => tracing::debug!(%error, "a control connection failed"),
+            },
             Err(error) => {
                 tracing::warn!(%error, "cannot accept on the control socket, retrying in a minute");
                 sleep(RETRY).await;
@@ -120,22 +131,35 @@ fn at_socket<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Res
     act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(CONTROL_SOCKET))
 }
 
-async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> {
+/// Answers one request. Returns the tap that it has opened.
+async fn converse(stream: &mut UnixStream, agent: &Controlled) -> io::Result<Option<Arc<Tap>>> {
     let mut line = String::new();
-    let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
+    let mut reader = BufReader::new((&mut *stream).take(REQUEST_BYTES_MAX));
     timeout(CLIENT_TIME, reader.read_line(&mut line)).await??;
     let user = stream.peer_cred()?.uid();
+    let mut tap = None;
     let answer = if user == 0 || user == geteuid().as_raw() {
-        carry_out(&line, agent).await
+        carry_out(&line, agent, &mut tap).await
     } else {
-        Err("only root and the agent's own user may change its spool".to_owned())
+        Err("only root and the agent's own user may use its control socket".to_owned())
     };
     let mut line = serde_json::to_vec(&answer)?;
     line.push(b'\n');
-    timeout(CLIENT_TIME, stream.write_all(&line)).await?
+    timeout(CLIENT_TIME, stream.write_all(&line)).await??;
+    Ok(tap)
 }
 
-async fn carry_out(request: &str, agent: &Controlled) -> Result<Value, String> {
+/// Writes the stream of a tap until its command ends.
+async fn pass_on(tap: Arc<Tap>, mut stream: UnixStream) -> io::Result<()> {
+    loop {
+        tokio::select! {
+            copies = tap.next() => stream.write_all(&copies).await?,
+            _ = stream.read_u8() => return Ok(()),
+        }
+    }
+}
+
+async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>) -> Result<Value, String> {
     let request = serde_json::from_str(request).map_err(|error| {
         format!("the agent has another version and does not understand the command: {error}")
     })?;
@@ -149,6 +173,11 @@ async fn carry_out(request: &str, agent: &Controlled) -> Result<Value, String> {
         Request::Status => serde_json::to_value(
             agent.monitor.status(Currency::Exact).await.map_err(|error| error.to_string())?,
         ),
+        Request::Tap => {
+            let opened = agent.intake.taps().open();
+            *tap = Some(opened.ok_or(format!("the agent has {TAPS_MAX} taps already: end one of them"))?);
+            Ok(Value::Null)
+        }
     };
     answer.map_err(|error| error.to_string())
 }
@@ -192,14 +221,21 @@ async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String
     Ok(touched)
 }
 
-/// Sends a request to the agent that owns the spool in `dir`. Returns its answer or its error text, or `None`
-/// if no agent runs there.
-pub(crate) fn ask<T: DeserializeOwned>(
+/// The answer of an agent or its error text. `None` if no agent runs.
+pub(crate) type Asked<T> = io::Result<Option<Result<T, String>>>;
+
+/// Sends a request to the agent that owns the spool in `dir`.
+pub(crate) fn ask<T: DeserializeOwned>(dir: &Path, request: &Request) -> Asked<T> {
+    Ok(open(dir, request)?.map(|answer| answer.map(|(answer, _)| answer)))
+}
+
+/// Does the same, and also returns the stream behind the answer.
+pub(crate) fn open<T: DeserializeOwned>(
     dir: &Path,
     request: &Request,
-) -> io::Result<Option<Result<T, String>>> {
+) -> Asked<(T, io::BufReader<net::UnixStream>)> {
     let mut stream = match at_socket(dir, |path| net::UnixStream::connect(path)) {
-        Ok(stream) => stream,
+        Ok(stream) => io::BufReader::new(stream),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
             return Ok(None);
         }
@@ -208,8 +244,10 @@ pub(crate) fn ask<T: DeserializeOwned>(
     let mut line = serde_json::to_vec(request)?;
     line.push(b'\n');
     let mut answer = String::new();
-    match stream.write_all(&line).and_then(|()| io::BufReader::new(stream).read_line(&mut answer)) {
-        Ok(1..) => Ok(Some(serde_json::from_str(&answer)?)),
+    match stream.get_mut().write_all(&line).and_then(|()| stream.read_line(&mut answer)) {
+        Ok(1..) => {
+            Ok(Some(serde_json::from_str::<Result<T, String>>(&answer)?.map(|answer| (answer, stream))))
+        }
         // The caller treats a broken pipe as a closed standard output, so this error must be of another kind.
         Ok(0) | Err(_) => {
             Err(io::Error::other("the agent stopped before it answered: run the command again"))

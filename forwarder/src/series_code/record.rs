@@ -126,7 +126,7 @@ fn entry(content: &[u8]) -> Option<Metric<'_>> {
     };
     let mut time = time.strip_prefix(&[TIME])?;
     let digits = shortest_varint(&mut time)?.cast_signed();
-    (time.is_empty() && tail.first() != Some(&THIRD_FIELD)).then(|| Metric {
+    (time.is_empty() && tail.first() != Some(&THIRD_FIELD)).then_some(Metric {
         name: Name { is_entry: true, head, tail },
         value: Value::Float(bits),
         time: Number { digits, scale: 0 },

@@ -172,7 +172,12 @@ pub(super) fn ask(dir: &Path, change: &Change) -> Result<Vec<Touched>> {
 
 /// Returns the answer of the running agent, or `None` if no agent runs.
 pub(in crate::cli) fn ask_agent<T: DeserializeOwned>(dir: &Path, request: &Request) -> Result<Option<T>> {
-    match control::ask(dir, request) {
+    answer_of(dir, control::ask(dir, request))
+}
+
+/// Says in words why the agent of `dir` was `asked` in vain.
+pub(in crate::cli) fn answer_of<T>(dir: &Path, asked: control::Asked<T>) -> Result<Option<T>> {
+    match asked {
         Ok(answer) => answer.transpose().map_err(anyhow::Error::msg),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             bail!("only root and the agent's own user may ask the agent of {}", dir.display())

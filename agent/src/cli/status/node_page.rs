@@ -28,7 +28,7 @@ const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
 type Table = (&'static [&'static str], Vec<Vec<Cell>>);
 
 /// Formats everything that a node knows about itself.
-pub(super) fn node_page(status: &Status, screen: &Screen) -> String {
+pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
     let Status { kind, name, mesh, version, revision, now_ms: now, .. } = status;
     let revision = revision.as_ref().map(|revision| format!(" ({revision})")).unwrap_or_default();
     let title =

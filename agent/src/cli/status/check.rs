@@ -1,0 +1,91 @@
+//! `packetboat status --check`: the worst problem in one line, and the exit status of a Nagios plugin.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use crate::cli::one_line::OneLine;
+use crate::status::problems::{Problem, Severity};
+
+/// The states of a plugin, with their exit status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "UPPERCASE")]
+pub(in crate::cli) enum State {
+    Ok = 0,
+    Warning = 1,
+    Critical = 2,
+    /// The check itself has failed.
+    Unknown = 3,
+}
+
+/// The output of a plugin.
+#[derive(Debug)]
+pub(in crate::cli) struct Verdict {
+    state: State,
+    text: String,
+}
+
+impl Verdict {
+    /// A verdict without figures.
+    pub(in crate::cli) fn new(state: State, text: impl Display) -> Self {
+        Self { state, text: format!("PACKETBOAT {state} - {}\n", plain(text)) }
+    }
+
+    /// The verdict on `what`, which has these `problems`, worst first. They follow the first line with their remedies.
+    pub(super) fn of<'a>(
+        what: &str,
+        problems: impl Iterator<Item = &'a Problem>,
+        waiting_metrics: i64,
+    ) -> Self {
+        let urgent = Vec::from_iter(problems.filter(|problem| problem.severity != Severity::Info));
+        let (state, summary) = match urgent.first() {
+            None => (State::Ok, "no problem".to_owned()),
+            Some(Problem { severity, subject, text, .. }) => (
+                if *severity == Severity::Critical { State::Critical } else { State::Warning },
+                format!("{subject}: {text}"),
+            ),
+        };
+        let figures = format!("problems={};;;0 waiting={waiting_metrics};;;0", urgent.len());
+        let mut text =
+            format!("PACKETBOAT {state} - {} | {figures}\n", plain(format_args!("{what}: {summary}")));
+        for Problem { subject, text: words, remedy, .. } in urgent {
+            text += &(plain(format_args!("{subject}: {words}. Remedy: {remedy}")) + "\n");
+        }
+        Self { state, text }
+    }
+
+    pub(in crate::cli) fn print(&self) -> ExitCode {
+        // If standard output is closed, the exit status still tells the state.
+        drop(io::stdout().write_all(self.text.as_bytes()));
+        ExitCode::from(self.state as u8)
+    }
+}
+
+/// Nagios reads figures behind each bar.
+fn plain(text: impl Display) -> String {
+    OneLine(text).to_string().replace('|', "¦")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(severities: &[Severity]) -> Verdict {
+        let problem =
+            |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "mend\nit".to_owned());
+        Verdict::of("agent edge", Vec::from_iter(severities.iter().map(problem)).iter(), 7)
+    }
+
+    #[test]
+    fn the_worst_problem_decides() {
+        assert_eq!(
+            verdict(&[Severity::Info]).text,
+            "PACKETBOAT OK - agent edge: no problem | problems=0;;;0 waiting=7;;;0\n"
+        );
+        assert_eq!(verdict(&[Severity::Critical, Severity::Warning]).state, State::Critical);
+        assert_eq!(
+            verdict(&[Severity::Warning, Severity::Info]).text,
+            "PACKETBOAT WARNING - agent edge: link eu: a¦b | problems=1;;;0 waiting=7;;;0\nlink eu: a¦b. Remedy: mend\\nit\n"
+        );
+    }
+}

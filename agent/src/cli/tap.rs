@@ -1,0 +1,77 @@
+//! `packetboat tap`: prints the metrics that pass the running agent.
+
+use std::io::{self, BufRead, BufWriter, Read as _, Write};
+
+use anyhow::{Result, anyhow};
+use clap::Args;
+use forwarder::remote_write::{is_request, to_lines};
+use topology::model::Pattern;
+
+use crate::cli::Failure;
+use crate::cli::one_line::OneLine;
+use crate::cli::spool::answer_of;
+use crate::cli::steer::AgentArguments;
+use crate::figures::grouped;
+use crate::ingest::taps::CopyHead;
+use crate::node::control::{self, Request};
+
+#[derive(Debug, Args)]
+pub(super) struct TapArguments {
+    /// The names to show, after the rules, such as 'web.*.load'; `**` also matches dots
+    #[arg(value_parser = Pattern::parse)]
+    pattern: Pattern,
+    /// Show only the metrics of this sender, as the first column names it
+    #[arg(long, value_name = "SENDER")]
+    from: Option<String>,
+    #[command(flatten)]
+    agent: AgentArguments,
+}
+
+pub(super) fn run(arguments: &TapArguments) -> Result<(), Failure> {
+    let dir = arguments.agent.dir()?;
+    let opened = answer_of(&dir, control::open::<()>(&dir, &Request::Tap))?;
+    let ((), mut stream) = opened.ok_or_else(|| anyhow!("no agent runs with the spool {}", dir.display()))?;
+    writeln!(io::stderr(), "waiting for metrics that match {}; Ctrl-C ends this", arguments.pattern)?;
+    let mut out = BufWriter::new(io::stdout().lock());
+    while let Some((head, content)) = next_copy(&mut stream) {
+        if head.missed_metrics > 0 {
+            let missed = grouped(head.missed_metrics);
+            writeln!(
+                io::stderr(),
+                "this output is too slow, and skips {missed} metrics; the agent has kept them"
+            )?;
+        }
+        arguments.print(&head, content, &mut out)?;
+        out.flush()?;
+    }
+    Err(anyhow!("the agent has stopped").into())
+}
+
+/// `None` at the end of the stream.
+fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
+    let (mut line, mut content) = (String::new(), Vec::new());
+    stream.read_line(&mut line).ok()?;
+    let head: CopyHead = serde_json::from_str(&line).ok()?;
+    let bytes = stream.take(head.bytes).read_to_end(&mut content).ok()?;
+    (bytes as u64 == head.bytes).then_some((head, content))
+}
+
+impl TapArguments {
+    fn print(
+        &self,
+        CopyHead { sender, input, .. }: &CopyHead,
+        content: Vec<u8>,
+        out: &mut impl Write,
+    ) -> Result<()> {
+        if self.from.as_ref().is_some_and(|from| from != sender) {
+            return Ok(());
+        }
+        let lines = if is_request(&content) { to_lines(&content)?.0 } else { content };
+        for line in String::from_utf8_lossy(&lines).lines() {
+            if self.pattern.matches(line.split_once(' ').map_or(line, |(name, _)| name)) {
+                writeln!(out, "{}\t{}\t{}", OneLine(sender), OneLine(input), OneLine(line))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,138 @@
+//! Copies the metrics that pass the intake for `packetboat tap`.
+//!
+//! The agent only copies bytes, and the command selects the lines. A tap that is read too slowly misses metrics, so it never
+//! holds a producer back. Its stream is a sequence of copies: a [`CopyHead`] as one line of JSON, then the content of a batch.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use forwarder::batch::count_metrics;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use crate::line::Sender;
+
+/// The most taps at a time.
+pub(crate) const TAPS_MAX: usize = 8;
+/// A tap misses metrics while so many bytes wait for its reader.
+const WAITING_BYTES_MAX: usize = 2 << 20;
+
+/// The taps of an agent.
+#[derive(Debug, Default)]
+pub(crate) struct Taps {
+    /// Saves the lock while nobody looks.
+    has_any: AtomicBool,
+    open: Mutex<Vec<Weak<Tap>>>,
+}
+
+/// The copies for one command. It closes when it is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct Tap {
+    waiting: Mutex<Waiting>,
+    filled: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    stream: Vec<u8>,
+    missed_metrics: u64,
+}
+
+/// Stands before each copy.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CopyHead {
+    pub(crate) sender: String,
+    pub(crate) input: String,
+    /// The length of the content.
+    pub(crate) bytes: u64,
+    /// The metrics that the tap has missed at this place of its stream.
+    pub(crate) missed_metrics: u64,
+}
+
+impl Taps {
+    /// Opens a tap, unless there are too many.
+    pub(crate) fn open(&self) -> Option<Arc<Tap>> {
+        let mut open = self.open.lock();
+        open.retain(|tap| tap.strong_count() > 0);
+        let tap = (open.len() < TAPS_MAX).then(Arc::default)?;
+        open.push(Arc::downgrade(&tap));
+        self.has_any.store(true, Ordering::Relaxed);
+        Some(tap)
+    }
+
+    /// Gives all taps a copy of `content`: whole lines, or a piece of a request.
+    pub(crate) fn copy(&self, from: &Sender, content: &[u8]) {
+        if !self.has_any.load(Ordering::Relaxed) || content.is_empty() {
+            return;
+        }
+        let mut open = self.open.lock();
+        open.retain(|tap| tap.upgrade().inspect(|tap| tap.add(from, content)).is_some());
+        self.has_any.store(!open.is_empty(), Ordering::Relaxed);
+    }
+}
+
+impl Tap {
+    fn add(&self, from: &Sender, content: &[u8]) {
+        let mut waiting = self.waiting.lock();
+        if waiting.stream.len() >= WAITING_BYTES_MAX {
+            waiting.missed_metrics += u64::from(count_metrics(content));
+            return;
+        }
+        let (sender, input) = (from.peer.to_string(), from.input.as_str().to_owned());
+        CopyHead { sender, input, bytes: content.len() as u64, missed_metrics: 0 }.write(&mut waiting.stream);
+        waiting.stream.extend_from_slice(content);
+        self.filled.notify_one();
+    }
+
+    /// Waits for the next part of the stream. Cancel-safe.
+    pub(crate) async fn next(&self) -> Vec<u8> {
+        self.filled.notified().await;
+        let Waiting { mut stream, missed_metrics } = std::mem::take(&mut *self.waiting.lock());
+        if missed_metrics > 0 {
+            CopyHead { missed_metrics, ..CopyHead::default() }.write(&mut stream);
+        }
+        stream
+    }
+}
+
+impl CopyHead {
+    fn write(&self, stream: &mut Vec<u8>) {
+        // Texts and numbers always become JSON.
+        drop(serde_json::to_writer(&mut *stream, self));
+        stream.push(b'\n');
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::line::Input;
+
+    fn web() -> Sender {
+        Sender { input: Input::Graphite, peer: "web".into() }
+    }
+
+    #[tokio::test]
+    async fn a_tap_that_nobody_reads_counts_what_it_misses() {
+        let (taps, lines) = (Taps::default(), "a 1 1\n".repeat(WAITING_BYTES_MAX / 6 + 1));
+        let tap = taps.open().unwrap();
+        taps.copy(&web(), lines.as_bytes());
+        taps.copy(&web(), b"b 1 1\nc 1 1\n");
+        let stream = String::from_utf8(tap.next().await).unwrap();
+        assert!(stream.contains(&lines) && stream.ends_with("\"missed_metrics\":2}\n"));
+        taps.copy(&web(), b"d 1 1\n");
+        assert!(tap.next().await.ends_with(b"\"missed_metrics\":0}\nd 1 1\n"));
+    }
+
+    #[test]
+    fn closed_taps_make_room_and_cost_nothing() {
+        let taps = Taps::default();
+        let mut open = Vec::from_iter(std::iter::from_fn(|| taps.open()));
+        assert_eq!(open.len(), TAPS_MAX);
+        open.clear();
+        taps.copy(&web(), b"a 1 1\n");
+        assert!(!taps.has_any.load(Ordering::Relaxed) && taps.open().is_some());
+    }
+}

@@ -102,8 +102,8 @@ agents:
 
     # Limits for clients. `connections` is for each listener. One address or local user gets a quarter of them by default,
     # and loopback all. A node needs two for each queue: one for fresh metrics, one for its backlog. A client over
-    # `lines_per_second` is read more slowly and loses nothing.
-    #limits: { connections: 16384, connections_per_client: 1000, lines_per_second: 50000 }
+    # `lines_per_second` is read more slowly and loses nothing. One with `series_per_client` gets no new series.
+    #limits: { connections: 16384, connections_per_client: 1000, lines_per_second: 50000, series_per_client: 100000 }
 
     # Metrics wait here, on disk, until the next hop has confirmed them. `max_size` is 4GiB by default, and at most half of
     # the free space. A full spool lets producers wait (`refuse`) or drops its oldest metrics (`drop_oldest`).

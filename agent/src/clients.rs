@@ -9,9 +9,11 @@ pub(crate) mod bind;
 pub(crate) mod budget;
 pub(crate) mod clocks;
 pub(crate) mod files;
+pub(crate) mod habits;
 pub mod neighbours;
 pub(crate) mod network;
 pub(crate) mod producers;
+mod rhythm;
 pub(crate) mod session_errors;
 pub(crate) mod sessions;
 mod silent;
@@ -240,7 +242,12 @@ mod tests {
 
     fn clients(connections_per_client: usize, lines_per_second: Option<u32>) -> Clients {
         let connections_per_client = Some(connections_per_client);
-        Clients::new(model::Limits { connections: 100, connections_per_client, lines_per_second })
+        Clients::new(model::Limits {
+            connections: 100,
+            connections_per_client,
+            lines_per_second,
+            series_per_client: None,
+        })
     }
 
     /// Connects from these addresses in turn, and returns how many connections were admitted.
@@ -256,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_client_gets_a_quarter_of_the_connections_and_loopback_all() {
-        let limits = model::Limits { connections: 100, connections_per_client: None, lines_per_second: None };
+        let limits = model::Limits { connections: 100, ..model::Limits::default() };
         let usual = Clients::new(limits);
         assert_eq!(let_in(&usual, &["192.0.2.1"]), 25);
         assert_eq!(

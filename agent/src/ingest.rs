@@ -1,9 +1,11 @@
 //! Takes metrics in. Listeners read lines, `line` checks them, and `intake` seals them
 //! into batches for the spool.
 
+pub(crate) mod census;
 mod dead_letters;
 pub mod graphite;
 pub mod intake;
+mod name_list;
 mod open_batch;
 mod pace;
 pub(crate) mod poll;

@@ -85,6 +85,8 @@ pub enum Reason {
     Unfinished,
     /// Its sender may not send a metric of that name.
     NotAllowed,
+    /// It would begin a new series, and its sender has as many as it may have.
+    TooManySeries,
     /// The database at the end of a link has a later value of this metric.
     OutOfOrder,
     /// It is older than that database takes.

@@ -121,6 +121,9 @@ impl Node {
         let router = setup.router.clone().with_rules(Arc::clone(&rules));
         let intake =
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
+        let has_accepted =
+            spool.read(|spool| spool.report()).await?.is_ok_and(|report| report.accepted.lines > 0);
+        intake.census().load(&setup.spool.dir, has_accepted, clock.read()).await;
         let clients = Clients::new(setup.limits);
         let neighbours = Neighbours::none();
         let monitor = Monitor::new(
@@ -203,6 +206,10 @@ impl Node {
         upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
         upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
         if self.setup.is_agent() {
+            let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
+            upkeep.start("saving the known series", |stop| async move {
+                counting.census().keep_saving(&dir, || counting.full().any(), stop).await
+            });
             let agent = Controlled {
                 spool,
                 intake,
@@ -225,6 +232,7 @@ impl Node {
     async fn start_jobs(&mut self) -> Result<()> {
         let Self { setup, parts, draining_since_ms, .. } = self;
         self.clients.limit(setup.limits);
+        parts.intake.census().limit(setup.limits.series_per_client);
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, parts.clock.steady());
         parts.orders.forget_other_links(&setup.link_names()).await;

@@ -21,9 +21,11 @@ use forwarder::{LinkState, LinkWatch, Reading, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::clients::clocks::ClockShown;
+use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
+use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
 use crate::spool::{Loss, Outage, Report};
@@ -73,6 +75,9 @@ pub(crate) struct Status {
     pub(crate) inputs: Vec<InputShown>,
     /// The producers that have sent most in the last minutes, the largest first.
     pub(crate) producers: Vec<ProducerShown>,
+    /// The producers that have stopped, or whose timestamps are off. The latest come first.
+    pub(crate) odd_producers: Vec<OddProducer>,
+    pub(crate) series: CensusShown,
     /// The ten rules that have dropped or renamed most metrics, in their order.
     pub(crate) rules: Vec<RuleShown>,
     /// Since when the agent takes no new metrics, because of `packetboat drain`.

@@ -251,6 +251,8 @@ pub struct Limits {
     /// Maximum number of lines per second and client. The agent reads more slowly from a client that
     /// sends more.
     pub lines_per_second: Option<u32>,
+    /// Maximum number of series per client. The agent refuses the new series of a client that has so many.
+    pub series_per_client: Option<u32>,
 }
 
 /// How fast a link or a consumer may send, and in which order.

@@ -1,18 +1,20 @@
-//! Knows which producers have sent the most lines in the last minutes. The memory is bounded.
+//! Knows which producers have sent the most lines in the last minutes, and the habits of each. The memory is bounded.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::Steady;
+use forwarder::{Reading, Steady};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::clients::habits::{Habits, OddProducer};
 use crate::line::{Input, Sender};
 
 const SHOWN_MAX: usize = 10;
+const ODD_SHOWN_MAX: usize = 100;
 /// Beyond this many producers, the smaller half is forgotten.
-const KNOWN_MAX: usize = 4096;
+const KNOWN_MAX: usize = 16_384;
 /// The lines of the present period and of the one before it count.
 const PERIOD: Duration = Duration::from_secs(150);
 const EXAMPLE_BYTES_MAX: usize = 100;
@@ -27,12 +29,16 @@ struct Known {
     counts: HashMap<Sender, Count>,
     lines: [u64; 2],
     began: [Steady; 2],
+    started: Steady,
+    /// The time of the last tick. A read of the clock for each read of a socket would cost more.
+    now: Reading,
 }
 
 #[derive(Debug)]
 struct Count {
     lines: [u64; 2],
     example: String,
+    habits: Habits,
 }
 
 /// A producer in `/status.json`.
@@ -50,45 +56,77 @@ pub(crate) struct ProducerShown {
 }
 
 impl Producers {
-    pub(crate) fn new(now: Steady) -> Self {
-        Self(Mutex::new(Known { counts: HashMap::new(), lines: [0; 2], began: [now; 2] }))
+    pub(crate) fn new(now: Reading) -> Self {
+        let started = now.steady();
+        Self(Mutex::new(Known { counts: HashMap::new(), lines: [0; 2], began: [started; 2], started, now }))
     }
 
-    /// Counts `lines` of `from`. `text` has the good ones among them.
-    pub(crate) fn sent(&self, from: &Sender, lines: u64, text: &[u8]) {
-        if lines == 0 || from.input == Input::Own {
+    /// Counts `lines` of `from`. `text` has the good ones among them, whose smallest and largest `timestamps` are these.
+    pub(crate) fn sent(&self, from: &Sender, lines: u64, text: &[u8], timestamps: Option<(i64, i64)>) {
+        if lines == 0 {
             return;
         }
         let mut known = self.0.lock();
         known.lines[0] += lines;
-        match known.counts.get_mut(from) {
-            Some(count) => {
-                if count.lines[0] == 0 {
-                    count.example = first_name(text);
-                }
-                count.lines[0] += lines;
-            }
-            None => known.add(from.clone(), Count { lines: [lines, 0], example: first_name(text) }),
+        let now = known.now;
+        let count = match known.counts.get_mut(from) {
+            Some(count) => count,
+            None => known.add(from.clone()),
+        };
+        if count.lines[0] == 0 {
+            count.example = first_name(text);
         }
+        count.lines[0] += lines;
+        count.habits.sent(timestamps, now);
     }
 
     /// Begins the next period when it is due. Call this about once a second.
-    pub(crate) fn tick(&self, now: Steady) {
-        let mut known = self.0.lock();
+    pub(crate) fn tick(&self, reading: Reading) {
+        let (mut known, now) = (self.0.lock(), reading.steady());
+        known.now = reading;
         if now.since(known.began[0]) >= PERIOD {
             (known.lines, known.began) = ([0, known.lines[0]], [now, known.began[0]]);
             known.counts.retain(|_, count| {
                 count.lines = [0, count.lines[0]];
-                count.sum() > 0
+                count.habits.are_worth_keeping(now)
             });
         }
+    }
+
+    /// The producers that have stopped or whose timestamps are off, the latest first.
+    pub(crate) fn odd(&self, now: Reading) -> Vec<OddProducer> {
+        let known = self.0.lock();
+        // Nodes and polls have problems of their own.
+        let clients = || {
+            known
+                .counts
+                .iter()
+                .filter(|(from, _)| from.input.listener().is_some() || from.input == Input::Udp)
+        };
+        let regular_after =
+            Habits::regular_after(clients().map(|(_, it)| &it.habits), known.started, now.steady());
+        let oddity = |(from, count): (&'_ Sender, &Count)| {
+            let (since, ahead_seconds) = count.habits.oddity(regular_after, now.steady())?;
+            let (client, input) = (from.peer.to_string(), from.input.as_str().to_owned());
+            Some(OddProducer {
+                client,
+                input,
+                example: count.example.clone(),
+                since_ms: now.to_wall(since),
+                ahead_seconds,
+            })
+        };
+        let mut odd = Vec::from_iter(clients().filter_map(oddity));
+        odd.sort_unstable_by(|one, other| (other.since_ms, &one.client).cmp(&(one.since_ms, &other.client)));
+        odd.truncate(ODD_SHOWN_MAX);
+        odd
     }
 
     /// The largest producers, the largest first.
     pub(crate) fn shown(&self, now: Steady) -> Vec<ProducerShown> {
         let known = self.0.lock();
         let seconds = now.since(known.began[1]).as_secs_f64().max(1.0);
-        let mut counts: Vec<_> = known.counts.iter().collect();
+        let mut counts: Vec<_> = known.counts.iter().filter(|(_, count)| count.sum() > 0).collect();
         counts.sort_unstable_by_key(|&(from, count)| (Reverse(count.sum()), &from.peer));
         let shown = |(from, count): (&Sender, &Count)| ProducerShown {
             client: from.peer.to_string(),
@@ -102,13 +140,14 @@ impl Producers {
 }
 
 impl Known {
-    fn add(&mut self, from: Sender, count: Count) {
+    fn add(&mut self, from: Sender) -> &mut Count {
         if self.counts.len() >= KNOWN_MAX {
             let mut sums: Vec<u64> = self.counts.values().map(Count::sum).collect();
             let (_, &mut median, _) = sums.select_nth_unstable(KNOWN_MAX / 2);
             self.counts.retain(|_, count| count.sum() > median);
         }
-        self.counts.insert(from, count);
+        let habits = Habits::new(self.now.steady());
+        self.counts.entry(from).or_insert(Count { lines: [0; 2], example: String::new(), habits })
     }
 }
 
@@ -127,16 +166,20 @@ fn first_name(text: &[u8]) -> String {
 mod tests {
     use super::*;
 
+    fn at(Steady(ms): Steady) -> Reading {
+        Reading { wall: forwarder::Wall(ms), stepped: forwarder::Offset(0) }
+    }
+
     fn from(client: impl ToString) -> Sender {
         Sender { input: Input::Graphite, peer: client.to_string().into() }
     }
 
     #[test]
     fn a_producer_is_shown_for_two_periods() {
-        let producers = Producers::new(Steady(0));
-        producers.sent(&from("small"), 1500, b"a 1 1\n");
-        producers.sent(&from("large"), 4500, b"web.load 1 1\nb 1 1\n");
-        producers.tick(Steady(0) + PERIOD);
+        let producers = Producers::new(at(Steady(0)));
+        producers.sent(&from("small"), 1500, b"a 1 1\n", None);
+        producers.sent(&from("large"), 4500, b"web.load 1 1\nb 1 1\n", None);
+        producers.tick(at(Steady(0) + PERIOD));
         let large = ProducerShown {
             client: "large".to_owned(),
             input: "graphite".to_owned(),
@@ -148,16 +191,29 @@ mod tests {
             (&producers.shown(Steady(0) + PERIOD)[0], producers.shown(Steady(0) + PERIOD).len()),
             (&large, 2)
         );
-        producers.tick(Steady(0) + 2 * PERIOD);
+        producers.tick(at(Steady(0) + 2 * PERIOD));
         assert_eq!(producers.shown(Steady(0) + 2 * PERIOD), []);
     }
 
     #[test]
+    fn a_producer_that_has_stopped_is_named_for_a_day() {
+        let (producers, minute) =
+            (Producers::new(at(Steady(0))), |minutes: i64| at(Steady(minutes * 60_000)));
+        let mut named = Vec::new();
+        for minutes in 0..26 * 60 {
+            producers.tick(minute(minutes));
+            producers.sent(&from("web"), u64::from(minutes <= 60), b"web.load 1 1\n", None);
+            named.extend(producers.odd(minute(minutes)).into_iter().map(|it| (minutes, it.example)));
+        }
+        assert_eq!((&named[0], named.len() / 60), (&(65, "web.load".to_owned()), 23));
+    }
+
+    #[test]
     fn a_crowd_hides_no_large_producer() {
-        let producers = Producers::new(Steady(0));
+        let producers = Producers::new(at(Steady(0)));
         for client in 0..10 * KNOWN_MAX {
-            producers.sent(&from(client), 1, b"");
-            producers.sent(&from(format!("large {}", client % 10)), 1, b"");
+            producers.sent(&from(client), 1, b"", None);
+            producers.sent(&from(format!("large {}", client % 10)), 1, b"", None);
         }
         let shown = producers.shown(Steady(1000));
         assert!(shown.iter().all(|it| it.client.starts_with("large") && it.share == 0.05), "{shown:?}");

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
+use crate::ingest::census::Census;
 use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::{Incoming, OpenBatch};
 use crate::ingest::pace::{CommitPace, Patience, Rounds};
@@ -58,6 +59,7 @@ struct Shared {
     deferred: Notify,
     troubled_clients: Arc<TroubledClients>,
     producers: Arc<Producers>,
+    census: Census,
     taps: Taps,
     spool: SpoolHandle,
     metrics: Arc<Metrics>,
@@ -182,7 +184,8 @@ impl Intake {
             refused_of_nodes: RefusedLines::default(),
             deferred: Notify::new(),
             troubled_clients: TroubledClients::new(clock.clone()),
-            producers: Arc::new(Producers::new(clock.steady())),
+            producers: Arc::new(Producers::new(clock.read())),
+            census: Census::default(),
             taps: Taps::default(),
             spool,
             metrics,
@@ -298,10 +301,14 @@ impl Intake {
         PendingCommit(commits)
     }
 
-    /// Counts the lines of a producer, and applies the rules. Returns how many lines a rule has broken.
+    /// Counts the lines of a producer, and applies the rules and the limit of series. Returns how many lines a rule has broken.
     fn admit(&self, from: &Sender, router: &Router, checked: &mut Checked) -> u64 {
-        self.0.producers.sent(from, checked.line_count(), &checked.lines);
-        let broken = if from.input == Input::Own { 0 } else { router.rules().apply(checked) };
+        let mut broken = 0;
+        if from.input != Input::Own {
+            self.0.producers.sent(from, checked.line_count(), &checked.lines, checked.timestamps);
+            broken = router.rules().apply(checked);
+            self.0.census.admit_lines(from, checked);
+        }
         self.0.taps.copy(from, &checked.lines);
         broken
     }
@@ -361,7 +368,7 @@ impl Intake {
         let origin = Arc::clone(batch.label.as_ref().map_or(&from.peer, |label| &label.origin));
         let example = remote_write::first_name(lines);
         let origin = Sender { input: from.input, peer: origin };
-        producers.sent(&origin, batch.lines(), example.as_ref().map_or(lines, |it| it.as_bytes()));
+        producers.sent(&origin, batch.lines(), example.as_ref().map_or(lines, |it| it.as_bytes()), None);
         let transit = Transit {
             router: &routing.routes.router,
             spool,
@@ -407,7 +414,8 @@ impl Intake {
         mut pieces: Vec<Sealed>,
         taken: &mut Taken,
     ) -> PendingCommit {
-        self.0.producers.sent(from, taken.floats + taken.histograms, taken.example.as_bytes());
+        let timestamps = pieces.first().and_then(Sealed::timestamps);
+        self.0.producers.sent(from, taken.floats + taken.histograms, taken.example.as_bytes(), timestamps);
         pieces.extend(self.seal_refused(from, taken.broken, &mut taken.refused));
         self.append(pieces.into(), Vec::new()).await
     }
@@ -612,6 +620,11 @@ impl Intake {
     /// The rules of the node. The intake applies them to all lines that it takes.
     pub(crate) fn rules(&self) -> Arc<Rules> {
         Arc::clone(self.0.routes.borrow().router.rules())
+    }
+
+    /// The series that producers send.
+    pub(crate) fn census(&self) -> &Census {
+        &self.0.census
     }
 
     /// The commands that watch the metrics.

@@ -281,7 +281,8 @@ fn cut(
     let replica =
         if let Some(Item::Series(first)) = &next { head::replica(&first.labels) } else { Vec::new() };
     let (id, is_version_2) = (shared.hasher.hash_one((sender, replica)), head.version == Version::Two);
-    let mut sorter = routing.sorter(post.rights(), Sender { id, is_version_2, tenant: head.tenant.clone() });
+    let sorter = routing.sorter(post.rights(), Sender { id, is_version_2, tenant: head.tenant.clone() });
+    let mut sorter = sorter.counted_in(post.intake.census(), &post.from);
     let (mut pieces, mut bytes) = (Vec::new(), 0);
     let mut plain_bytes = PLAIN_BYTES_MAX.min(message.len());
     while let Some(mut item) = next {

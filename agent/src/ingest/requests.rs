@@ -11,8 +11,9 @@ use forwarder::remote_write::{
 };
 use topology::model::Ruling;
 
+use crate::ingest::census::Census;
 use crate::ingest::route::Router;
-use crate::line::{Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+use crate::line::{self, Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
 use crate::users::Rights;
 
 /// The most bytes of all labels of a series.
@@ -48,6 +49,10 @@ pub(crate) struct Sorter<'a> {
     queue: usize,
     rights: &'a Rights,
     sender: Sender,
+    /// Only the first agent counts the series, for the producer that has sent them.
+    census: Option<(&'a Census, &'a line::Sender)>,
+    /// The key of the last series that was counted.
+    key: Vec<u8>,
     /// By the number of their link set, each with the number of copies in it.
     cutters: BTreeMap<usize, (Cutter, u32)>,
     pub(crate) taken: Taken,
@@ -55,7 +60,21 @@ pub(crate) struct Sorter<'a> {
 
 impl<'a> Sorter<'a> {
     pub(crate) fn new(router: &'a Router, queue: usize, rights: &'a Rights, sender: Sender) -> Self {
-        Self { router, queue, rights, sender, cutters: BTreeMap::new(), taken: Taken::default() }
+        Self {
+            router,
+            queue,
+            rights,
+            sender,
+            census: None,
+            key: Vec::new(),
+            cutters: BTreeMap::new(),
+            taken: Taken::default(),
+        }
+    }
+
+    /// Counts the series in `census`, as those of a producer.
+    pub(crate) fn counted_in(self, census: &'a Census, from: &'a line::Sender) -> Self {
+        Self { census: Some((census, from)), ..self }
     }
 
     /// Sorts a `piece` that a node has made.
@@ -88,12 +107,16 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Adds the next series of `message` that can be copied, unless rights, rules or routes need their names.
+    /// Adds the next series of `message` that can be copied, unless rights, rules, routes or the census need their names.
     pub(crate) fn copy_from(&mut self, message: &mut Message<'_>) {
         if let Some(link_set) = self.router.set_for_all(self.queue)
             && self.rights.prefixes().is_none()
         {
-            let copied = message.copy_into(&mut self.cutter(link_set).0, &(TIMESTAMP_MIN..=TIMESTAMP_MAX));
+            let mut counter = self.census.map(|(census, from)| census.of(from));
+            let is_plain = |key: &[u8], time_ms| {
+                has_time(time_ms) && counter.as_mut().is_none_or(|it| it.has_counted(key))
+            };
+            let copied = message.copy_into(&mut self.cutter(link_set).0, is_plain);
             self.taken.floats += copied;
         }
     }
@@ -110,9 +133,7 @@ impl<'a> Sorter<'a> {
         if !self.rights.allows_name(name.as_bytes()) {
             return self.refuse(Reason::NotAllowed, &name, &series.points);
         }
-        let is_timeless =
-            |it: &mut Point<'_>| !(TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&it.time_ms.div_euclid(1000));
-        let timeless = Vec::from_iter(series.points.extract_if(.., is_timeless));
+        let timeless = Vec::from_iter(series.points.extract_if(.., |it| !has_time(it.time_ms)));
         self.refuse(Reason::Timestamp, &name, &timeless);
         let floats = series.points.iter().filter(|it| it.float.is_some()).count() as u64;
         self.taken.floats += floats;
@@ -141,6 +162,17 @@ impl<'a> Sorter<'a> {
     }
 
     fn keep(&mut self, series: &Series<'_>, name: &str) {
+        if let Some((census, from)) = self.census {
+            self.key.clear();
+            series.write_key(&mut self.key);
+            if !census.of(from).admits(&self.key, name.as_bytes()) {
+                // The answer counts only the samples that are written.
+                let floats = series.points.iter().filter(|it| it.float.is_some()).count() as u64;
+                self.taken.floats -= floats;
+                self.taken.histograms -= series.points.len() as u64 - floats;
+                return self.refuse(Reason::TooManySeries, name, &series.points);
+            }
+        }
         for (place, link_set) in self.router.sets_for(self.queue, name.as_bytes()).enumerate() {
             let (cutter, copies) = self.cutter(link_set);
             let too_large = cutter.add(series, name.len());
@@ -181,6 +213,10 @@ impl<'a> Sorter<'a> {
         }
         pieces
     }
+}
+
+fn has_time(time_ms: i64) -> bool {
+    (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&time_ms.div_euclid(1000))
 }
 
 /// Shows the labels of a series that is refused, so that its sender can find it.

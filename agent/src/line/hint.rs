@@ -14,7 +14,7 @@ pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
         );
     }
-    if reason == Reason::NotAllowed || reason.is_of_database() {
+    if matches!(reason, Reason::NotAllowed | Reason::TooManySeries) || reason.is_of_database() {
         return None;
     }
     if let Some(beginning) = line.strip_suffix(HIDDEN) {

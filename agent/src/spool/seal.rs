@@ -111,6 +111,11 @@ impl Sealed {
         Amount { batches: 1, lines: i64::from(self.lines), bytes }
     }
 
+    /// Its smallest and its largest timestamp, unless it has only metadata.
+    pub(crate) fn timestamps(&self) -> Option<(i64, i64)> {
+        Some(self.timestamps).filter(|&(earliest, latest)| (1..=latest).contains(&earliest))
+    }
+
     /// The memory that its body takes.
     pub(crate) fn body_bytes(&self) -> usize {
         self.body.len()

@@ -6,7 +6,9 @@ use forwarder::{LinkState, LinkStatus, Wall};
 
 use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
+use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
+use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::line::Input;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
@@ -24,6 +26,8 @@ pub(super) struct Moment<'a> {
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) clocks: Vec<ClockShown>,
     pub(super) clients: &'a Clients,
+    pub(super) odd_producers: Vec<OddProducer>,
+    pub(super) series: CensusShown,
     pub(super) rules: Vec<RuleShown>,
     pub(super) locked_out_users: usize,
     pub(super) is_draining: bool,
@@ -34,7 +38,10 @@ pub(super) struct Moment<'a> {
 type NodeGauge = (&'static str, &'static str, fn(&Moment<'_>) -> f64);
 type GaugeOf<Part, Value = f64> = (&'static str, &'static str, fn(&Part, &Moment<'_>) -> Value);
 
-const OF_THE_NODE: [NodeGauge; 8] = [
+const OF_THE_NODE: [NodeGauge; 9] = [
+    ("packetboat_known_series", "Series that producers have sent to this agent in the last 35 days.", |it| {
+        it.series.known as f64
+    }),
     ("packetboat_spool_disk_bytes", "Size of the spool's database file.", |it| it.spool.file_bytes as f64),
     ("packetboat_spool_wal_bytes", "Size of the spool's write-ahead log.", |it| it.spool.wal_bytes as f64),
     ("packetboat_spool_limit_bytes", "Size limit of the spool: used pages plus write-ahead log.", |it| {
@@ -207,7 +214,37 @@ impl Moment<'_> {
         let help = "Metrics that a rule has dropped or renamed. They are no losses.";
         let ruled = page.counters("packetboat_rule_metrics_total", help, &["action", "rule"])?;
         self.rules.iter().for_each(|it| ruled.with_label_values(&[&it.action, &it.rule]).inc_by(it.metrics));
+        self.show_producers(&page)?;
         Ok(page)
+    }
+
+    fn show_producers(&self, page: &Registry) -> Result<(), MetricsError> {
+        for (label, tallies) in [("client", &self.series.clients), ("prefix", &self.series.prefixes)] {
+            let help = format!(
+                "Series of today or yesterday, by {label}; only for ten that grow most or are largest."
+            );
+            let series = tallies.iter().map(|it| (&*it.name, it.series.into()));
+            page.show_each(&format!("packetboat_{label}_series"), &help, label, series)?;
+            let help = "Its new series of the last five to ten minutes. If they are many, `growing` is the beginning of most names.";
+            let new = page.gauges(&format!("packetboat_{label}_new_series"), help, &[label, "growing"])?;
+            for it in tallies {
+                new.with_label_values(&[&it.name, it.growing.as_deref().unwrap_or_default()])
+                    .set(it.new_series.into());
+            }
+        }
+        let stopped = self.odd_producers.iter().filter(|it| it.ahead_seconds.is_none());
+        page.show_each(
+            "packetboat_client_stopped_seconds",
+            "Time since the last metric of a client that sent regularly and has stopped.",
+            "client",
+            stopped.map(|it| (&*it.client, self.age_seconds(Some(it.since_ms)))),
+        )?;
+        page.show_each(
+            "packetboat_client_timestamps_ahead_seconds",
+            "How far the timestamps of a client are ahead of this host's clock; only if they stay about an hour off or more.",
+            "client",
+            self.odd_producers.iter().filter_map(|it| Some((&*it.client, it.ahead_seconds? as f64))),
+        )
     }
 
     fn age_seconds(&self, oldest: Option<Wall>) -> f64 {

@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use crate::clients::Clients;
+use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::line::Input;
@@ -172,7 +173,9 @@ impl Monitor {
     /// Updates the forecasts, reports the backlog to the next nodes, and logs losses and stalled links. The node
     /// calls it about once a second.
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
-        self.0.intake.producers().tick(self.0.clock.steady());
+        let now = self.0.clock.read();
+        self.0.intake.producers().tick(now);
+        self.0.intake.census().tick(now);
         self.update(false).await
     }
 
@@ -292,6 +295,8 @@ impl Monitor {
             neighbours,
             clocks: self.0.neighbours.clocks().shown(now),
             clients: &self.0.clients,
+            odd_producers: self.odd_producers(now),
+            series: self.0.intake.census().shown(),
             rules: self.0.intake.rules().shown(),
             locked_out_users: users.locked_out().len(),
             is_draining: self.is_draining(),
@@ -330,6 +335,8 @@ impl Monitor {
             inputs: self.recent().inputs.shown(now),
             clocks: self.0.neighbours.clocks().shown(now),
             producers: self.0.intake.producers().shown(now.steady()),
+            odd_producers: self.odd_producers(now),
+            series: self.0.intake.census().shown(),
             rules: self.0.intake.rules().busiest(),
             draining_since_ms: self.watched().draining_since_ms,
             stale_topology: stale.map(|(stale, at)| StaleTopology { since_ms: now.to_wall(at), ..stale }),
@@ -365,6 +372,15 @@ impl Monitor {
             Some(DRAINED)
         } else {
             self.0.intake.full().all().then_some("the spool is full")
+        }
+    }
+
+    /// The producers that have stopped or are off. None is to blame while the agent takes no metrics.
+    fn odd_producers(&self, now: Reading) -> Vec<OddProducer> {
+        if self.is_draining() || self.0.intake.full().any() {
+            Vec::new()
+        } else {
+            self.0.intake.producers().odd(now)
         }
     }
 

@@ -8,6 +8,7 @@ mod databases;
 mod far_end;
 mod links;
 mod node;
+mod producers;
 mod spool;
 mod steering;
 
@@ -142,6 +143,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(status.certificates.iter().filter_map(|certificate| node::expiring(certificate, status)));
     problems.extend(clients::troubled_clients(status));
     problems.extend(clients::quiet_inputs(status));
+    problems.extend(producers::all(status));
     // Problems of the same rank keep the order above.
     problems.sort_by_key(Problem::rank);
     problems

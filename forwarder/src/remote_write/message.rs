@@ -1,7 +1,5 @@
 //! Reads a message of remote write 1.0 or 2.0.
 
-use std::ops::RangeInclusive;
-
 use super::protobuf::{Fields, Malformed};
 use super::verbatim::Verbatim;
 use super::{Cutter, ENTRIES_BYTES_MAX, MessageError, Series, Version};
@@ -68,14 +66,14 @@ impl<'a> Message<'a> {
         Ok(Self { symbols, rest: Fields(bytes), entries_bytes: 0 })
     }
 
-    /// Gives the next series to `cutter`, for as long as they can be copied and their times are within `seconds`. Stops when a piece
-    /// is full. Each has one float. Returns their number.
-    pub fn copy_into(&mut self, cutter: &mut Cutter, seconds: &RangeInclusive<i64>) -> u64 {
+    /// Gives the next series to `cutter`, for as long as they can be copied and `is_plain` agrees. It gets the
+    /// [key](Series::write_key) and the time in ms. Stops when a piece is full. Each has one float. Returns their number.
+    pub fn copy_into(&mut self, cutter: &mut Cutter, mut is_plain: impl FnMut(&[u8], i64) -> bool) -> u64 {
         let (mut rest, mut copied) = (self.rest.clone(), 0);
         while self.symbols.is_none()
             && !cutter.has_full()
             && let Some(series) = Verbatim::read(&mut rest)
-            && seconds.contains(&series.time_ms.div_euclid(1000))
+            && is_plain(series.key, series.time_ms)
         {
             cutter.add_verbatim(series, rest.0.len());
             self.entries_bytes += series.field.len();

@@ -143,6 +143,11 @@ impl<'a> Series<'a> {
             .chain(more.chunks(EXEMPLARS_MAX).map(|some| (None, some)))
     }
 
+    /// Appends the bytes that tell it from all other series: its labels, as a piece has them.
+    pub fn write_key(&self, out: &mut Vec<u8>) {
+        write_labels(&self.labels, &mut None, out);
+    }
+
     /// Appends the series with one `point` at most.
     pub(super) fn write(
         &self,

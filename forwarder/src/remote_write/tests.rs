@@ -252,7 +252,15 @@ fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
             message[at] = rng.u8(..);
         }
         let mut cutter = Cutter::new(&Sender::default());
-        if Message::new(&message, Version::One).unwrap().copy_into(&mut cutter, &(0..=i64::MAX)) == 1 {
+        let is_plain = |key: &[u8], time_ms| {
+            let (Ok(Item::Series(series)), mut written) = (Item::of_entry(&message), Vec::new()) else {
+                panic!()
+            };
+            series.write_key(&mut written);
+            assert_eq!(key, written);
+            time_ms >= 0
+        };
+        if Message::new(&message, Version::One).unwrap().copy_into(&mut cutter, is_plain) == 1 {
             cutter.close();
             assert_eq!(cutter.take(), cut(&message, Version::One).unwrap(), "{}", message.escape_ascii());
             copied += 1;

@@ -29,6 +29,8 @@ const BYTES_MAX: usize = 4096;
 pub(super) struct Verbatim<'a> {
     /// Its field in the message.
     pub(super) field: &'a [u8],
+    /// See [`super::Series::write_key`].
+    pub(super) key: &'a [u8],
     /// The length of its [name](super::Series::name).
     pub(super) name_bytes: usize,
     pub(super) time_ms: i64,
@@ -42,6 +44,7 @@ impl<'a> Verbatim<'a> {
         let before = fields.0;
         let mut rest = fields.next().ok()??.1.bytes().ok()?;
         let field = &before[..before.len() - fields.0.len()];
+        let all = rest;
         let (mut before, name) =
             take_label(&mut rest).filter(|&(label, name)| label == NAME && is_name(name))?;
         let mut name_bytes = name.len();
@@ -52,8 +55,9 @@ impl<'a> Verbatim<'a> {
             before = (is_plain && before.iter().lt(label)).then_some(label)?;
             name_bytes += label.len() + value.len() + ";=".len();
         }
+        let key = &all[..all.len() - rest.len()];
         let time_ms = time_of(take_short(2, &mut rest)?)?;
-        (rest.is_empty() && field.len() <= BYTES_MAX).then_some(Self { field, name_bytes, time_ms })
+        (rest.is_empty() && field.len() <= BYTES_MAX).then_some(Self { field, key, name_bytes, time_ms })
     }
 }
 

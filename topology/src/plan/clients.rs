@@ -33,6 +33,9 @@ pub(super) fn compare(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
     if let Some(most) = tighter(old.lines_per_second, new.lines_per_second) {
         effects.add(Refuse, format!("lets a client wait that sends more than {most} lines a second"));
     }
+    if let Some(most) = tighter(old.series_per_client, new.series_per_client) {
+        effects.add(Refuse, format!("refuses new series of a client that has {most}"));
+    }
 }
 
 pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>) {

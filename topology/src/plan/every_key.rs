@@ -122,6 +122,7 @@ agents.a.tls.{ca,cert,key} | /x | Reload a
 agents.a.tls.client_ca | /x | Refuse a: takes only client certificates of /x
 agents.a.limits.{connections,connections_per_client} | 100 | Refuse a: takes at most 100 connections
 agents.a.limits.lines_per_second | 100 | Refuse a: lets a client wait that sends more than 100 lines
+agents.a.limits.series_per_client | 100 | Refuse a: refuses new series of a client that has 100
 agents.a.users | ~ | Note a: has no `users` any more
 agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses clients of STOMP, POST and remote write without a login
 agents.a.users.u | ~ | Refuse a: the user `u` is gone

@@ -11,6 +11,7 @@ use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::figures::{ShellWord, grouped, size};
+use crate::ingest::census::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
 use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;
@@ -23,6 +24,9 @@ const LINK_HEAD: [&str; 10] =
 
 /// Nobody needs to know how many more days a spool holds.
 const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
+
+/// The page has so many clients with their series, and as many prefixes.
+const TALLIES_SHOWN: usize = 3;
 
 /// The head of a table, and its rows.
 type Table = (&'static [&'static str], Vec<Vec<Cell>>);
@@ -42,7 +46,7 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
     }
     page += &screen.separator();
     page += &links(status, screen);
-    for (head, rows) in [neighbours(status), producers(status), rules(status)] {
+    for (head, rows) in [neighbours(status), producers(status), series(status), rules(status)] {
         if !rows.is_empty() {
             page += &screen.separator();
             page += &screen.table(head, &rows);
@@ -153,6 +157,18 @@ fn producers(status: &Status) -> Table {
         ]
     };
     (&["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"], status.producers.iter().map(row).collect())
+}
+
+/// The clients and the prefixes that grow most or have most series.
+fn series(status: &Status) -> Table {
+    let row = |kind: &str, it: &TallyShown| {
+        let new = if it.new_series > 0 { number(it.new_series.into()) } else { Cell::default() };
+        let growing = Cell::text(it.growing.as_deref().unwrap_or_default());
+        vec![Cell::text(format!("{kind} {}", it.name)), number(it.series.into()), new, growing]
+    };
+    let clients = status.series.clients.iter().take(TALLIES_SHOWN).map(|it| row("client", it));
+    let prefixes = status.series.prefixes.iter().take(TALLIES_SHOWN).map(|it| row("prefix", it));
+    (&["SERIES OF", "COUNT", "NEW", "MOST UNDER"], clients.chain(prefixes).collect())
 }
 
 /// The rules that have taken most metrics.

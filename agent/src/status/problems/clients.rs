@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Problem, Severity, Subject, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::figures::{ShellWord, grouped};
-use crate::line::Input;
+use crate::line::{Input, Reason};
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 
@@ -16,7 +16,8 @@ const WRONG_LOGIN: &str = "wrong login or passcode";
 /// Clients that send lines that are no metrics, or whose sessions fail. Those with the same fault are one problem.
 pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
     let mut faults: BTreeMap<(&str, Trouble), Vec<&TroubledClient>> = BTreeMap::new();
-    for client in &status.troubled_clients {
+    // A client at its limit of series is a problem of its own.
+    for client in status.troubled_clients.iter().filter(|it| it.reason != Reason::TooManySeries.as_str()) {
         faults.entry((fault(&client.reason), client.trouble)).or_default().push(client);
     }
     let dir = ShellWord::path(&status.spool_dir);

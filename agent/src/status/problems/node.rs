@@ -108,7 +108,7 @@ fn of_clock(subject: Subject, text: String, place: &str) -> Problem {
 }
 
 /// A difference between two clocks, in words.
-fn ahead(offset: Offset) -> String {
+pub(super) fn ahead(offset: Offset) -> String {
     // The delay of a frame must not make 1h 59m of two hours.
     let seconds = (offset.abs().as_secs() + 5) / 10 * 10;
     format!("{} {}", Rounded(Duration::from_secs(seconds)), if offset.0 > 0 { "ahead of" } else { "behind" })

@@ -10,6 +10,8 @@ const CONNECTIONS_MAX: usize = 60_000;
 const NODE_CONNECTIONS: usize = 2;
 /// A higher limit would make no difference.
 const RATE_MAX: usize = 100_000_000;
+/// An agent remembers 1,800,000 series of all clients.
+const SERIES_MAX: usize = 1_000_000;
 
 keys! { Limits:
     Key::new("connections", Shape::Count(CONNECTIONS_MAX), "Maximum number of connections to one listener.")
@@ -24,11 +26,21 @@ keys! { Limits:
         Shape::Count(RATE_MAX),
         "Maximum number of metrics per second and client address. The agent reads more slowly from a client that sends more.",
     ) => lines_per_second = |at| at.count::<u32>(RATE_MAX),
+    Key::new(
+        "series_per_client",
+        Shape::Count(SERIES_MAX),
+        "Maximum number of series per client address. Its further new series become dead letters. Known series always pass.",
+    ) => series_per_client = |at| at.count::<u32>(SERIES_MAX),
 }
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { connections: 16_384, connections_per_client: None, lines_per_second: None }
+        Limits {
+            connections: 16_384,
+            connections_per_client: None,
+            lines_per_second: None,
+            series_per_client: None,
+        }
     }
 }
 

@@ -205,6 +205,7 @@ async fn refused_lines_of_a_node_beyond_the_limit_count_as_dropped() {
 #[tokio::test]
 async fn a_client_over_its_limits_gets_an_error_or_is_slowed() {
     let limits = topology::model::Limits {
+        series_per_client: None,
         connections: 10,
         connections_per_client: Some(1),
         lines_per_second: Some(10),

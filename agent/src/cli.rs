@@ -78,7 +78,7 @@ enum Command {
     Resume(steer::LinkArguments),
     /// Show what is wrong with a node or a whole mesh, and what helps
     Status(status::StatusArguments),
-    /// List when links were down or stalled, and every loss of metrics
+    /// List when links were down or late, when producers were refused, and every loss of metrics
     Outages(outages::OutagesArguments),
     /// Print the metrics that pass the agent on this host, with their senders
     Tap(tap::TapArguments),

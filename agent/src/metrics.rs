@@ -60,6 +60,12 @@ pub(crate) struct CertificateShown {
     pub(crate) is_stale: bool,
 }
 
+impl CertificateShown {
+    pub(crate) fn has_expired(&self) -> bool {
+        self.expiry_seconds.is_some_and(|left| left < 0)
+    }
+}
+
 /// Makes metrics, and keeps them for a page.
 #[derive(Debug, Default)]
 pub(crate) struct Registry(prometheus::Registry);

@@ -154,6 +154,7 @@ impl Node {
         mut reloads: Reloads,
         stop: CancellationToken,
     ) -> Result<()> {
+        reloads.show_in(&self.monitor);
         self.start_jobs().await?;
         let (mut sealing, mut upkeep) = self.start_upkeep();
         let mut listening = Listening::start(
@@ -183,6 +184,9 @@ impl Node {
             };
             systemd::reloading();
             let outcome = self.reload(mesh, &mut listening, &stop).await?;
+            if outcome.is_ok() {
+                reloads.show_in(&self.monitor);
+            }
             self.monitor.reloaded(reload::report(outcome, file, self.parts.clock.now()));
             systemd::ready();
         }
@@ -204,6 +208,7 @@ impl Node {
         let monitor = || self.monitor.clone();
         let mut upkeep = TaskGroup::default();
         upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
+        upkeep.start("watching the topology", |stop| upkeep::watch_topology(monitor(), stop));
         upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());

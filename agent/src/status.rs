@@ -3,6 +3,7 @@
 
 pub(crate) mod forecast;
 mod gauges;
+pub(crate) mod health;
 mod history;
 pub(crate) mod inputs;
 pub(crate) mod losses;
@@ -11,6 +12,7 @@ pub(crate) mod next_hop;
 pub(crate) mod outages;
 mod problem_log;
 pub(crate) mod problems;
+pub(crate) mod topology_file;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,9 +32,11 @@ use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
 use crate::spool::{Loss, Outage, Report};
 use crate::status::forecast::Forecast;
+use crate::status::health::Health;
 use crate::status::inputs::InputShown;
 use crate::status::next_hop::NextHop;
 use crate::status::problems::Problem;
+use crate::status::topology_file::TopologyShown;
 use crate::users::LockedOutUser;
 
 /// The commit that this program was built from.
@@ -70,6 +74,8 @@ pub(crate) struct Status {
     pub(crate) links: Vec<LinkShown>,
     /// The nodes that send metrics to this one.
     pub(crate) neighbours: Vec<NeighbourShown>,
+    /// The health that these have told in the last minutes.
+    pub(crate) neighbours_health: Vec<Health>,
     /// The clocks of the nodes whose batches come here.
     pub(crate) clocks: Vec<ClockShown>,
     pub(crate) inputs: Vec<InputShown>,
@@ -82,6 +88,8 @@ pub(crate) struct Status {
     pub(crate) rules: Vec<RuleShown>,
     /// Since when the agent takes no new metrics, because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<Wall>,
+    /// `None` for a node without a file, and for releases before 0.2.0.
+    pub(crate) topology: Option<TopologyShown>,
     /// Why the node does not use all of its topology file.
     pub(crate) stale_topology: Option<StaleTopology>,
     pub(crate) locked_out_users: Vec<LockedOutUser>,
@@ -164,7 +172,7 @@ pub(crate) struct LinkShown {
     pub(crate) reconnects: u64,
     pub(crate) confirmed_batches: u64,
     pub(crate) confirmed_lines: u64,
-    /// The metrics that the next hop confirms in a second, averaged over about a minute.
+    /// The metrics that the next hop confirms in a second, averaged over about a minute. 0 while none pass.
     pub(crate) confirmed_per_second: f64,
     /// About how long its backlog takes, in seconds: at the present rate, or once the link is up again.
     pub(crate) drain_seconds: Option<u64>,
@@ -199,7 +207,8 @@ impl LinkShown {
     /// Adds what is known of the link's backlog and of its earlier outages. An outage may have begun before the last
     /// restart.
     pub(crate) fn with_history(self, spool: &Report, forecast: &ForecastShown, outages: &[Outage]) -> Self {
-        let lasting = outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none());
+        let lasting =
+            outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none() && !outages::is_lag(it));
         let began = lasting.filter(|_| self.state.is_failing()).map(|outage| outage.began_ms);
         let report = spool.links.iter().find(|report| report.name == self.name);
         let max_rate = self.next_hops.iter().find_map(|next_hop| next_hop.max_rate);
@@ -231,7 +240,11 @@ impl LinkShown {
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,
             confirmed_lines: status.confirmed_lines,
-            confirmed_per_second: forecast.confirmed_per_second(watch.name()),
+            confirmed_per_second: if status.state == LinkState::Up || status.trickles {
+                forecast.confirmed_per_second(watch.name())
+            } else {
+                0.0
+            },
             drain_seconds: None,
             set_aside_batches: status.set_aside_batches,
         }
@@ -260,6 +273,14 @@ impl ForecastShown {
             holds_seconds: whole(forecast.lasts_seconds()),
             drain_seconds: spool.links.iter().filter_map(|link| drain(&link.name)).collect(),
         }
+    }
+}
+
+/// The first `chars_max` characters of `text`.
+pub(crate) fn cut(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
     }
 }
 

@@ -32,7 +32,7 @@ mod parts;
 
 pub use decode::{Decoded, decode};
 pub use knows::{KNOWN_HERE, KNOWS, Knows};
-pub use news::{News, NewsFeed, Waiting};
+pub use news::{HEALTH_BYTES_MAX, News, NewsFeed, Waiting};
 pub use other_meshes::OtherMeshes;
 
 /// The version of this wire format.

@@ -78,6 +78,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use md5::{Digest as _, Md5};
+
 pub use fault::{Fault, Faults};
 pub use model::{Mesh, NoSuchNode};
 
@@ -96,7 +98,17 @@ impl Topology {
     /// Returns every fault of the file, each with its key path, how to fix it and, if known, its line. A file
     /// that cannot be read, is larger than [`FILE_SIZE_BYTES_MAX`] or is not UTF-8 gives one fault.
     pub fn load(path: &Path) -> Result<Mesh, Faults> {
-        Topology::parse(&Topology::read(path)?).map_err(|faults| faults.in_file(path))
+        Topology::load_with_fingerprint(path).map(|(mesh, _)| mesh)
+    }
+
+    /// Does the same, and also returns the [`fingerprint`] of the file.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`Topology::load`].
+    pub fn load_with_fingerprint(path: &Path) -> Result<(Mesh, String), Faults> {
+        let text = Topology::read(path)?;
+        Ok((Topology::parse(&text).map_err(|faults| faults.in_file(path))?, fingerprint(&text)))
     }
 
     /// Reads the file at `path`, and does not check its content.
@@ -122,6 +134,15 @@ impl Topology {
         let faults_of = |text: &str| read(text).err().unwrap_or_default();
         Ok(read(text).map_err(|faults| invisible::blame(text, faults, faults_of))?)
     }
+}
+
+/// Tells whether two files have the same topology. Line ends, empty lines and lines with only a comment do not count.
+pub fn fingerprint(text: &str) -> String {
+    let lines = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text).lines().map(str::trim_end);
+    let lines = lines.filter(|line| !line.is_empty() && !line.trim_start().starts_with('#'));
+    let digest =
+        lines.fold(Md5::new(), |digest, line| digest.chain_update(line).chain_update("\n")).finalize();
+    digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn read_text(path: &Path) -> Result<String, Fault> {

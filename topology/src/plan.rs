@@ -55,10 +55,11 @@ pub fn plan(old: &Mesh, new: &Mesh) -> Vec<Change> {
     places::brokers(&mut changes, old, new);
     places::firewall(&mut changes, old, new);
     places::monitoring(&mut changes.of(ALL), old, new);
-    // The page `/mesh` of each node lists all others.
     let told = changes.0.iter().filter(|change| matches!(change.effect, Start | Restart | Reload));
-    if told.count() < new.nodes().count() && old.roster() != new.roster() {
-        changes.of(ALL).add(Reload, "every other node needs a reload only for its page /mesh");
+    if told.count() < new.nodes().count() && old != new {
+        changes
+            .of(ALL)
+            .add(Reload, "every other node needs a reload too, or it warns that its file has changed");
     }
     changes.0.sort_by_key(|change| change.effect);
     changes.0

@@ -6,8 +6,9 @@ use anyhow::{Context, Result};
 use forwarder::Clock;
 use tokio::runtime::Builder;
 use topology::model::{Agent, LABELS, PollTarget};
+use topology::{Mesh, Topology};
 
-use crate::cli::{Failure, TOPOLOGY, load, runtime_beside_a_spool, until_told_to_stop};
+use crate::cli::{Failure, TOPOLOGY, runtime_beside_a_spool, until_told_to_stop};
 use crate::node;
 use crate::node::reload::Reloads;
 use crate::node::setup::Setup;
@@ -35,7 +36,7 @@ pub(super) struct ConsumerArguments {
 }
 
 pub(super) fn agent(NodeArguments { name, topology }: &NodeArguments) -> Result<(), Failure> {
-    let mesh = load(topology)?;
+    let (mesh, fingerprint) = load(topology)?;
     let wrong_node = |missing| Failure::wrong_node(topology, &missing);
     let agent = mesh.agent(name).map_err(wrong_node)?;
     tracing::info!("packetboat {RELEASE}");
@@ -43,12 +44,13 @@ pub(super) fn agent(NodeArguments { name, topology }: &NodeArguments) -> Result<
     warn_of_siblings(&agent.spool.dir, name);
     warn_of_label_order(agent);
     drop(mesh);
-    Ok(run(setup, topology, runtime_beside_a_spool()).with_context(|| format!("agent {name}"))?)
+    Ok(run(setup, topology, fingerprint, runtime_beside_a_spool())
+        .with_context(|| format!("agent {name}"))?)
 }
 
 pub(super) fn consumer(arguments: &ConsumerArguments) -> Result<(), Failure> {
     let NodeArguments { name, topology } = &arguments.node;
-    let mesh = load(topology)?;
+    let (mesh, fingerprint) = load(topology)?;
     if mesh.agent(name).is_ok_and(|agent| agent.is_consumer) {
         drop(mesh);
         return agent(&arguments.node);
@@ -60,12 +62,20 @@ pub(super) fn consumer(arguments: &ConsumerArguments) -> Result<(), Failure> {
     tracing::info!("packetboat {RELEASE}");
     // One task does all the work of a consumer. With several threads it would move between them, and memory
     // that one thread frees is not available to the others.
-    Ok(run(setup, topology, Builder::new_current_thread()).with_context(|| format!("consumer {name}"))?)
+    Ok(run(setup, topology, fingerprint, Builder::new_current_thread())
+        .with_context(|| format!("consumer {name}"))?)
+}
+
+/// Loads a topology with its fingerprint.
+fn load(file: &Path) -> Result<(Mesh, String), Failure> {
+    Topology::load_with_fingerprint(file).map_err(|faults| Failure::Topology(faults.to_string()))
 }
 
 /// Runs a node until a signal stops it. SIGHUP reloads `topology`.
-fn run(setup: Setup, topology: &Path, runtime: Builder) -> Result<()> {
-    let node = async |stop| node::run(setup, Clock::system(), Reloads::on_hangup(topology)?, stop).await;
+fn run(setup: Setup, topology: &Path, fingerprint: String, runtime: Builder) -> Result<()> {
+    let node = async |stop| {
+        node::run(setup, Clock::system(), Reloads::on_hangup(topology, fingerprint)?, stop).await
+    };
     until_told_to_stop(runtime, node)
 }
 

@@ -1,4 +1,4 @@
-//! `packetboat outages`: when links carried nothing, and which metrics were lost. A node remembers that, whether it
+//! `packetboat outages`: when links carried nothing or lagged, when producers were refused, and which metrics were lost. A node remembers that, whether it
 //! runs or not.
 
 use std::fs;
@@ -171,7 +171,7 @@ fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
     let lines = |lines: i64| grouped(lines.max(0).unsigned_abs());
     let lost_tone = if *lost_lines > 0 { Tone::Bad } else { Tone::Plain };
     vec![
-        Cell::text(&outage.link),
+        Cell::text(if outage.link.is_empty() { "(producers)" } else { &outage.link }),
         Cell::text(when),
         Cell::number(lasted.unwrap_or_default()),
         Cell::number(lines(outage.waited_lines)),

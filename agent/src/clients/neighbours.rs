@@ -1,5 +1,5 @@
-//! Knows the nodes that send metrics to this agent: when each last sent something, and how much waits there.
-//! It also tells this agent's own backlog and time to the next nodes.
+//! Knows the nodes that send metrics to this agent: when each last sent something, how much waits there, and its health.
+//! It also tells this agent's own backlog, time and health to the next nodes.
 //!
 //! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in the time.
 
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use forwarder::wire::{News, NewsFeed, Waiting};
 use forwarder::{Reading, Steady, Wall};
 use parking_lot::Mutex;
@@ -38,12 +39,14 @@ struct Known {
     heard: Heard,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct Heard {
     /// When the node last sent something. Before that, when this agent started.
     at: Steady,
     /// The last known backlog of the node.
     waiting: Option<Waiting>,
+    /// The last health that it has told, and when.
+    health: Option<(Bytes, Steady)>,
 }
 
 /// A neighbour in `/status.json`.
@@ -73,7 +76,9 @@ impl Neighbours {
     pub(crate) fn set(&self, neighbours: &[model::Neighbour], now: Steady) {
         let mut known = self.0.known.lock();
         let neighbour = |model::Neighbour { name, reports }: &model::Neighbour| {
-            let heard = known.get(name).map_or(Heard { at: now, waiting: None }, |known| known.heard);
+            let heard = known
+                .get(name)
+                .map_or(Heard { at: now, waiting: None, health: None }, |known| known.heard.clone());
             (name.clone(), Known { reports: *reports, heard })
         };
         *known = neighbours.iter().map(neighbour).collect();
@@ -86,7 +91,24 @@ impl Neighbours {
 
     /// Tells the next nodes what waits in this agent's spool at `now`.
     pub fn report(&self, waiting: Waiting, now: Wall) {
-        self.0.reports.send_replace(News { waiting: Some(waiting), clock: Some(now) });
+        self.0.reports.send_modify(|news| (news.waiting, news.clock) = (Some(waiting), Some(now)));
+    }
+
+    /// Tells the next agents this `health`, with the next report.
+    pub(crate) fn report_health(&self, health: Bytes) {
+        self.0.reports.send_if_modified(|news| {
+            news.health = Some(health);
+            false
+        });
+    }
+
+    /// The health of each neighbour that has told it in the last minutes.
+    pub(crate) fn healths(&self, now: Steady) -> Vec<(String, Bytes)> {
+        let told = |(name, known): (&String, &Known)| {
+            let (health, at) = known.heard.health.clone()?;
+            (now.since(at) < SILENT_AFTER).then(|| (name.clone(), health))
+        };
+        self.0.known.lock().iter().filter_map(told).collect()
     }
 
     /// Notes that the node `name` has sent a batch itself, and the news on its frame.
@@ -99,6 +121,7 @@ impl Neighbours {
         let waiting = news.waiting.map(|it| Waiting { oldest: here(it.oldest), ..it });
         heard.at = now.steady();
         heard.waiting = waiting.or(heard.waiting);
+        heard.health = news.health.map(|health| (health, heard.at)).or(heard.health.take());
     }
 
     /// The clocks of the nodes whose batches come here, also through a broker.
@@ -109,7 +132,7 @@ impl Neighbours {
     /// Everything that is known of each neighbour at `now`.
     pub fn shown(&self, now: Reading) -> Vec<NeighbourShown> {
         let shown = |(name, known): (&String, &Known)| {
-            let Heard { at, waiting } = known.heard;
+            let Heard { at, waiting, .. } = known.heard;
             let is_silent = known.reports && now.steady().since(at) >= SILENT_AFTER;
             NeighbourShown {
                 name: name.clone(),
@@ -144,7 +167,7 @@ mod tests {
     }
 
     fn hear(neighbours: &Neighbours, name: &str, waiting: Option<Waiting>, wall: Wall) {
-        neighbours.heard(name, News { waiting, clock: None }, at(wall));
+        neighbours.heard(name, News { waiting, ..News::default() }, at(wall));
     }
 
     /// Checks when the nodes `dmz` and `standby` are shown as silent at `now`.
@@ -201,13 +224,20 @@ mod tests {
         let neighbours = neighbours();
         let waiting = Waiting { lines: 12, oldest: Wall(800) };
         neighbours.report(waiting, Wall(900));
-        assert_eq!(neighbours.news().take(), News { waiting: Some(waiting), clock: Some(Wall(900)) });
+        assert_eq!(
+            neighbours.news().take(),
+            News { waiting: Some(waiting), clock: Some(Wall(900)), health: None }
+        );
     }
 
     #[test]
     fn a_wrong_clock_does_not_change_the_age_of_a_backlog() {
         let neighbours = neighbours();
-        let news = News { waiting: Some(Waiting { lines: 1, oldest: Wall(700) }), clock: Some(Wall(1000)) };
+        let news = News {
+            waiting: Some(Waiting { lines: 1, oldest: Wall(700) }),
+            clock: Some(Wall(1000)),
+            health: None,
+        };
         neighbours.heard("dmz", news, at(START));
         assert_eq!(neighbours.shown(at(START))[0].backlog_oldest_ms, Some(START - 300 * MS));
     }

@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::network::Peer;
+use crate::clients::rhythm::{GAP_MAX, Rhythm};
 use crate::line::{self, Input, Refused, Sender};
 
 /// The most entries. Beyond that the one that has been quiet for longest is forgotten.
 const KNOWN_MAX: usize = 100;
-/// An entry ends if nothing was refused for this long.
-const KEPT: Duration = Duration::from_secs(10 * 60);
+/// A trouble is over once two refusals are overdue, but not before this time.
+const SHOWN_MIN: Duration = Duration::from_secs(2 * 60);
 
 /// The clients in trouble. All listeners of a node share them.
 #[derive(Debug)]
@@ -30,8 +31,9 @@ struct Known {
     count: u64,
     reason: String,
     hint: Option<String>,
-    first: Steady,
-    last: Steady,
+    refusals: Rhythm,
+    /// Whether a session of the client has begun since the last refusal.
+    is_mended: bool,
 }
 
 /// A client, and what was refused.
@@ -80,6 +82,13 @@ impl TroubledClients {
         self.note(&client.into().to_string(), Trouble::Sessions, 1, reason, None);
     }
 
+    /// Notes that `client` has got a session. That ends its trouble with sessions, unless another one is refused.
+    pub(crate) fn session_began(&self, client: impl Into<Peer>) {
+        if let Some(known) = self.known.lock().get_mut(&(client.into().to_string(), Trouble::Sessions)) {
+            known.is_mended = true;
+        }
+    }
+
     /// Notes that `node` did not tell its metrics.
     pub(crate) fn poll_failed(&self, node: &str, reason: &str) {
         self.note(node, Trouble::Polls, 1, reason, None);
@@ -90,38 +99,53 @@ impl TroubledClients {
         self.known.lock().remove(&(node.to_owned(), Trouble::Polls));
     }
 
-    /// The clients that were in trouble lately.
+    /// The clients that are in trouble now.
     pub(crate) fn shown(&self) -> Vec<TroubledClient> {
         let now = self.clock.read();
         let mut known = self.known.lock();
-        known.retain(|_, it| now.steady().since(it.last) < KEPT);
+        known.retain(|_, it| now.steady().since(it.refusals.last) < GAP_MAX);
         let shown = |((client, trouble), it): (&(String, Trouble), &Known)| TroubledClient {
             client: client.clone(),
             trouble: *trouble,
             count: it.count,
             reason: it.reason.clone(),
             hint: it.hint.clone(),
-            first_ms: now.to_wall(it.first),
-            last_ms: now.to_wall(it.last),
+            first_ms: now.to_wall(it.refusals.first),
+            last_ms: now.to_wall(it.refusals.last),
         };
-        known.iter().map(shown).collect()
+        known.iter().filter(|(_, it)| it.lasts(now.steady())).map(shown).collect()
     }
 
     fn note(&self, client: &str, trouble: Trouble, count: u64, reason: &str, hint: Option<&str>) {
         let now = self.clock.steady();
         let key = (client.to_owned(), trouble);
         let mut known = self.known.lock();
-        let before = known.remove(&key).filter(|it| now.since(it.last) < KEPT);
+        let before = known.remove(&key).filter(|it| now.since(it.refusals.last) < GAP_MAX);
         if known.len() >= KNOWN_MAX
-            && let Some(quietest) = known.iter().min_by_key(|(_, it)| it.last).map(|(key, _)| key.clone())
+            && let Some(quietest) =
+                known.iter().min_by_key(|(_, it)| it.refusals.last).map(|(key, _)| key.clone())
         {
             known.remove(&quietest);
         }
-        let (first, count) = before.map_or((now, count), |it| (it.first, it.count + count));
+        let (mut refusals, count) =
+            before.map_or((Rhythm::at(now), count), |it| (it.refusals, it.count + count));
+        refusals.beat(now);
         known.insert(
             key,
-            Known { count, reason: reason.to_owned(), hint: hint.map(str::to_owned), first, last: now },
+            Known {
+                count,
+                reason: reason.to_owned(),
+                hint: hint.map(str::to_owned),
+                refusals,
+                is_mended: false,
+            },
         );
+    }
+}
+
+impl Known {
+    fn lasts(&self, now: Steady) -> bool {
+        !self.is_mended && !self.refusals.has_stopped(SHOWN_MIN, now)
     }
 }
 
@@ -133,7 +157,7 @@ mod tests {
     use super::*;
     use crate::line::Reason;
 
-    const KEPT_MS: i64 = KEPT.as_secs().cast_signed() * 1000;
+    const KEPT_MS: i64 = GAP_MAX.as_secs().cast_signed() * 1000;
 
     #[test]
     fn a_client_has_one_entry_until_it_is_quiet_for_ten_minutes() {
@@ -162,6 +186,23 @@ mod tests {
         assert_eq!(clients.shown(), entry(1, 9 + KEPT_MS, 9 + KEPT_MS));
         now_ms.store(9 + 2 * KEPT_MS, Ordering::Relaxed);
         assert_eq!(clients.shown(), []);
+    }
+
+    #[test]
+    fn a_trouble_ends_when_its_cause_does() {
+        let (now_ms, web) = (Arc::new(AtomicI64::new(0)), IpAddr::from([192, 0, 2, 7]));
+        let clients = TroubledClients::new(Clock::manual(Arc::clone(&now_ms)));
+        let is_shown_after = |seconds: i64| {
+            now_ms.fetch_add(seconds * 1000, Ordering::Relaxed);
+            !clients.shown().is_empty()
+        };
+        clients.session_refused(web, "it rejected our certificate");
+        clients.session_began(web);
+        assert!(!is_shown_after(5));
+        clients.session_refused(web, "wrong login");
+        assert!(is_shown_after(119) && !is_shown_after(1) && !is_shown_after(180));
+        clients.session_refused(web, "wrong login");
+        assert!(is_shown_after(400), "a job that fails every five minutes stays");
     }
 
     #[test]

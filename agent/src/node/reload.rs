@@ -9,28 +9,43 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use topology::{Mesh, Topology};
 
 use crate::status::StaleTopology;
+use crate::status::monitor::Monitor;
 
 /// Tells a node when to load its topology again, and loads it.
 #[derive(Debug)]
-pub(crate) struct Reloads(Option<(PathBuf, Signal)>);
+pub(crate) struct Reloads {
+    on_hangup: Option<(PathBuf, Signal)>,
+    /// The fingerprint of the last topology that was loaded without a fault.
+    fingerprint: String,
+}
 
 impl Reloads {
     /// The node keeps its topology.
     #[cfg(any(test, feature = "demo"))]
     pub(crate) fn never() -> Self {
-        Self(None)
+        Self { on_hangup: None, fingerprint: String::new() }
     }
 
-    /// The node loads `topology` after each SIGHUP. Several signals during a reload count as one.
-    pub(crate) fn on_hangup(topology: &Path) -> io::Result<Self> {
-        Ok(Self(Some((topology.to_owned(), signal(SignalKind::hangup())?))))
+    /// The node loads `topology` after each SIGHUP. Several signals during a reload count as one. It begins with the one that has this
+    /// `fingerprint`.
+    pub(crate) fn on_hangup(topology: &Path, fingerprint: String) -> io::Result<Self> {
+        Ok(Self { on_hangup: Some((topology.to_owned(), signal(SignalKind::hangup())?)), fingerprint })
+    }
+
+    /// Lets `monitor` show that the node runs the last topology that was loaded.
+    pub(super) fn show_in(&self, monitor: &Monitor) {
+        self.on_hangup.iter().for_each(|(file, _)| monitor.loaded(file.clone(), self.fingerprint.clone()));
     }
 
     /// Waits for the next signal. Returns the file, and its mesh or its faults. Cancel-safe.
     pub(super) async fn next(&mut self) -> (PathBuf, Result<Mesh, String>) {
-        let Some((topology, hangup)) = &mut self.0 else { return pending().await };
+        let Some((topology, hangup)) = &mut self.on_hangup else { return pending().await };
         hangup.recv().await;
-        (topology.clone(), Topology::load(topology).map_err(|faults| faults.to_string()))
+        let loaded = Topology::load_with_fingerprint(topology).map(|(mesh, fingerprint)| {
+            self.fingerprint = fingerprint;
+            mesh
+        });
+        (topology.clone(), loaded.map_err(|faults| faults.to_string()))
     }
 }
 

@@ -4,10 +4,12 @@ use std::future::pending;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use tokio::fs;
 use tokio::sync::oneshot;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::fingerprint::FileFingerprint;
 use crate::node::systemd;
 use crate::spool::{Currency, SpoolError, SpoolHandle};
 use crate::status::monitor::Monitor;
@@ -46,7 +48,26 @@ pub(super) async fn tick(spool: SpoolHandle, monitor: Monitor, stop: Cancellatio
     Ok(monitor.last_tick().await?)
 }
 
-/// Tells the problems of the node to the log and to systemd, until `stop`.
+/// Tells the monitor which topology the node's file has, until `stop`.
+pub(super) async fn watch_topology(monitor: Monitor, stop: CancellationToken) {
+    let (mut seen, mut found) = (None, None);
+    while stop.run_until_cancelled(sleep(TELL_EVERY)).await.is_some() {
+        let Some(file) = monitor.topology_file() else { continue };
+        // A pipe cannot be read twice.
+        let metadata = fs::metadata(&file)
+            .await
+            .ok()
+            .filter(|it| it.is_file() && it.len() <= topology::FILE_SIZE_BYTES_MAX);
+        let now = metadata.as_ref().map(FileFingerprint::of);
+        if std::mem::replace(&mut seen, now) != now {
+            let text = if now.is_some() { fs::read(&file).await.ok() } else { None };
+            found = text.map(|text| topology::fingerprint(&String::from_utf8_lossy(&text)));
+        }
+        monitor.found_in_file(found.as_deref());
+    }
+}
+
+/// Tells the problems of the node to the log, to systemd and to the next agents, until `stop`.
 pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
     let mut line = systemd::StatusLine::default();
     let mut tick = interval(TELL_EVERY);
@@ -54,7 +75,7 @@ pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         // Every request for a page gets the error as its answer.
         let Ok(status) = monitor.status(Currency::Recent).await else { continue };
-        monitor.log_problems(&status);
+        monitor.tell_problems(&status);
         line.show(&status);
     }
 }

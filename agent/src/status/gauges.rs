@@ -14,6 +14,7 @@ use crate::line::Input;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
 use crate::spool::{LinkReport, Report};
 use crate::status::forecast::Forecast;
+use crate::status::health::{Health, ToldProblem};
 
 /// A node at the moment at which its page is read.
 pub(super) struct Moment<'a> {
@@ -24,6 +25,11 @@ pub(super) struct Moment<'a> {
     pub(super) forecast: &'a Forecast,
     pub(super) links: Vec<(&'a str, LinkStatus)>,
     pub(super) neighbours: Vec<NeighbourShown>,
+    pub(super) neighbours_health: Vec<Health>,
+    /// The links that lead to a database, each with its name.
+    pub(super) databases: Vec<(&'a str, &'a str)>,
+    /// The fingerprint of its topology.
+    pub(super) topology: Option<String>,
     pub(super) clocks: Vec<ClockShown>,
     pub(super) clients: &'a Clients,
     pub(super) odd_producers: Vec<OddProducer>,
@@ -69,7 +75,7 @@ const OF_THE_NODE: [NodeGauge; 9] = [
     }),
     (
         "packetboat_topology_stale",
-        "1 if the last reload did not apply the whole topology file: it has faults, or needs a restart.",
+        "1 if the node does not run the whole topology file: that has faults, or needs a reload or a restart.",
         |it| f64::from(it.is_topology_stale),
     ),
     ("packetboat_clock_timestamp_seconds", "The time on the clock of this host.", |it| seconds(it.now)),
@@ -169,6 +175,25 @@ const OF_EACH_NEIGHBOUR: [GaugeOf<NeighbourShown, Option<f64>>; 3] = [
     ),
 ];
 
+/// Each has the label `node`.
+const OF_EACH_HEALTH: [GaugeOf<Health, Option<f64>>; 3] = [
+    (
+        "packetboat_node_spool_full_seconds",
+        "Time until the spool of the node is full; +Inf if it does not fill.",
+        |node, _| Some(node.full_seconds.map_or(f64::INFINITY, |seconds| seconds as f64)),
+    ),
+    (
+        "packetboat_node_disk_room_bytes",
+        "How far the spool of the node can grow before its disk is full.",
+        |node, _| node.disk_room_bytes.map(|bytes| bytes as f64),
+    ),
+    (
+        "packetboat_node_certificate_expiry_seconds",
+        "Time until the first certificate of the node expires.",
+        |node, _| node.certificate_expiry_seconds.map(|seconds| seconds as f64),
+    ),
+];
+
 impl Moment<'_> {
     /// The gauges of this moment.
     pub(super) fn page(&self) -> Result<Registry, MetricsError> {
@@ -214,8 +239,41 @@ impl Moment<'_> {
         let help = "Metrics that a rule has dropped or renamed. They are no losses.";
         let ruled = page.counters("packetboat_rule_metrics_total", help, &["action", "rule"])?;
         self.rules.iter().for_each(|it| ruled.with_label_values(&[&it.action, &it.rule]).inc_by(it.metrics));
+        let help = "Always 1. The label `database` names the database that the link writes to.";
+        let databases = page.gauges("packetboat_link_database_info", help, &["to", "database"])?;
+        self.databases
+            .iter()
+            .for_each(|&(to, database)| databases.with_label_values(&[to, database]).set(1.0));
+        let help = "Always 1. The label is the fingerprint of the topology that this node runs.";
+        page.show_each(
+            "packetboat_topology_info",
+            help,
+            "topology",
+            self.topology.iter().map(|it| (&**it, 1.0)),
+        )?;
         self.show_producers(&page)?;
+        self.show_health(&page)?;
         Ok(page)
+    }
+
+    fn show_health(&self, page: &Registry) -> Result<(), MetricsError> {
+        for (name, help, value) in OF_EACH_HEALTH {
+            let nodes = self.neighbours_health.iter().filter_map(|it| Some((&*it.name, value(it, self)?)));
+            page.show_each(name, help, "node", nodes)?;
+        }
+        let help = "Always 1. The labels have the version and the topology that the node has told.";
+        let versions = page.gauges("packetboat_node_version_info", help, &["node", "version", "topology"])?;
+        let help = "1 for each problem that the node has told; `subject` is its part that has it.";
+        let problems = page.gauges("packetboat_node_problem", help, &["node", "severity", "subject"])?;
+        for Health { name, version, topology, problems: told, .. } in &self.neighbours_health {
+            versions.with_label_values(&[&**name, version, topology.as_deref().unwrap_or_default()]).set(1.0);
+            for ToldProblem { problem, .. } in told {
+                problems
+                    .with_label_values(&[name, &problem.severity.to_string(), &problem.subject.to_string()])
+                    .set(1.0);
+            }
+        }
+        Ok(())
     }
 
     fn show_producers(&self, page: &Registry) -> Result<(), MetricsError> {

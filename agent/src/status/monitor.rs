@@ -1,6 +1,7 @@
 //! Watches a node: its spool, its links, its neighbours and its clients. It keeps the forecasts and the history, warns of
 //! losses, and writes outages into the spool's list.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +23,14 @@ use crate::spool::{
 };
 use crate::status::forecast::Forecast;
 use crate::status::gauges::{Lasting, Moment};
+use crate::status::health::{Health, HealthTeller};
 use crate::status::history::History;
 use crate::status::inputs::Inputs;
 use crate::status::losses::LossWarnings;
 use crate::status::next_hop::NextHop;
 use crate::status::outages::OutageLog;
 use crate::status::problem_log::ProblemLog;
+use crate::status::topology_file::TopologyFile;
 use crate::status::{
     ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, losses, problems,
 };
@@ -68,6 +71,8 @@ struct Recent {
     outages: Option<OutageLog>,
     warnings: LossWarnings,
     problem_log: ProblemLog,
+    health: HealthTeller,
+    topology: Option<TopologyFile>,
     /// With the time of its reload.
     stale_topology: Option<(StaleTopology, Steady)>,
 }
@@ -166,6 +171,24 @@ impl Monitor {
         self.recent().stale_topology = stale.map(|stale| (stale, self.0.clock.steady()));
     }
 
+    /// Notes that the node runs the topology with this `fingerprint`, from `file`.
+    pub(crate) fn loaded(&self, file: PathBuf, fingerprint: String) {
+        let known = &mut self.recent().topology;
+        // A reload of the same topology begins no rollout.
+        if known.as_ref().is_none_or(|known| known.fingerprint != fingerprint) {
+            *known = Some(TopologyFile::new(file, fingerprint, self.0.clock.steady()));
+        }
+    }
+
+    pub(crate) fn topology_file(&self) -> Option<PathBuf> {
+        self.recent().topology.as_ref().map(|topology| topology.file.clone())
+    }
+
+    /// Notes the `fingerprint` that this file has now.
+    pub(crate) fn found_in_file(&self, fingerprint: Option<&str>) {
+        self.recent().topology.iter_mut().for_each(|it| it.has_now(fingerprint, self.0.clock.steady()));
+    }
+
     fn recent(&self) -> MutexGuard<'_, Recent> {
         self.0.recent.lock()
     }
@@ -213,9 +236,22 @@ impl Monitor {
         }
     }
 
-    /// Writes the problems into the log that are not there yet.
-    pub(crate) fn log_problems(&self, status: &Status) {
-        self.recent().problem_log.log(&status.problems, self.0.clock.steady());
+    /// Writes the problems into the log that are not there yet, and tells them the next agents.
+    pub(crate) fn tell_problems(&self, status: &Status) {
+        let (mut recent, now) = (self.recent(), self.0.clock.steady());
+        recent.problem_log.log(&status.problems, now);
+        recent
+            .health
+            .news(status, now)
+            .into_iter()
+            .for_each(|health| self.0.neighbours.report_health(health));
+    }
+
+    fn neighbours_health(&self, now: Reading) -> Vec<Health> {
+        let (told, watched) = (self.0.neighbours.healths(now.steady()), self.watched());
+        told.into_iter()
+            .filter_map(|(name, health)| Health::read(name, &health, &watched.node.name))
+            .collect()
     }
 
     /// Moves the times of `report` to the clock as it is set now, and returns the present time.
@@ -243,7 +279,13 @@ impl Monitor {
             self.recent().outages = Some(OutageLog::new(&known, now));
         }
         let links = self.links(now.wall);
-        let due = self.recent().outages.as_mut().map(|log| log.tick(&links, report, now)).unwrap_or_default();
+        let is_draining = self.is_draining();
+        let due = self
+            .recent()
+            .outages
+            .as_mut()
+            .map(|log| log.tick(&links, report, is_draining, now))
+            .unwrap_or_default();
         if !due.is_empty()
             && self.0.spool.write_outages(due).await?
             && let Some(log) = &mut self.recent().outages
@@ -285,14 +327,22 @@ impl Monitor {
         let Watched { node, links, users, .. } = &*self.watched();
         let mut neighbours = self.0.neighbours.shown(now);
         neighbours.retain(|node| !self.is_paused(&node.name));
-        let is_topology_stale = self.recent().stale_topology.is_some();
+        let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
+        let is_topology_stale = self.recent().stale_topology.is_some()
+            || topology.as_ref().is_some_and(|it| it.changed_ms.is_some());
+        let databases = links.iter().filter_map(|link| {
+            Some((link.watch.name(), link.next_hops.iter().find_map(|it| it.database.as_deref())?))
+        });
         let moment = Moment {
             now: now.wall,
             names: [&node.mesh, &node.name, &node.kind.to_string()],
             spool: &report,
             forecast: &forecast,
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
+            databases: databases.collect(),
             neighbours,
+            neighbours_health: self.neighbours_health(now),
+            topology: topology.map(|it| it.fingerprint),
             clocks: self.0.neighbours.clocks().shown(now),
             clients: &self.0.clients,
             odd_producers: self.odd_producers(now),
@@ -318,6 +368,7 @@ impl Monitor {
         let forecast = ForecastShown::of(&self.recent().forecast, &spool, now);
         let links = self.links(now.wall).into_iter();
         let stale = self.recent().stale_topology.clone();
+        let topology = self.recent().topology.as_ref().map(|it| it.shown(now));
         let status = Status {
             mesh: node.mesh,
             name: node.name,
@@ -332,6 +383,8 @@ impl Monitor {
             outages: OutageShown::all(outages, &losses),
             losses,
             neighbours: self.0.neighbours.shown(now),
+            neighbours_health: self.neighbours_health(now),
+            topology,
             inputs: self.recent().inputs.shown(now),
             clocks: self.0.neighbours.clocks().shown(now),
             producers: self.0.intake.producers().shown(now.steady()),

@@ -1,4 +1,4 @@
-//! Notices when a link carries nothing, and when the metrics that waited have left. Pure: the caller passes in the
+//! Notices when a link carries nothing or lags, when producers are refused, and when the metrics that waited have left. Pure: the caller passes in the
 //! links about once a second, and writes the outages that changed into the spool's list.
 
 use std::collections::HashMap;
@@ -20,13 +20,23 @@ const DRAINED_PER_SECOND: i64 = 50_000;
 /// A backlog that drained faster than this tells nothing about the rate of its link.
 const DRAIN_MEASURED: Duration = Duration::from_secs(30);
 
+/// A link that is up lags while its oldest metric has waited for this long.
+const LAGS_AFTER: Duration = Duration::from_secs(60);
+/// The state of such a link in the list.
+const LAGGING: &str = "lagging";
+/// Stands for the link if producers are refused, as in the list of losses.
+const PRODUCERS: &str = "";
+
+/// The name of a link, and whether its lag is meant. A lag and a failure are never the same outage.
+type Concern<'a> = (&'a str, bool);
+
 /// The outages that last, and those whose metrics still wait.
 #[derive(Debug)]
 pub(crate) struct OutageLog {
     /// The oldest first.
     open: Vec<OpenOutage>,
     /// Since when this process has seen a link carry nothing.
-    failing_since: HashMap<String, Steady>,
+    failing_since: HashMap<(String, bool), Steady>,
 }
 
 #[derive(Debug)]
@@ -49,19 +59,27 @@ impl OutageLog {
     }
 
     /// Takes over the state of all links at `now`. Returns the outages to write: all open ones, or none.
-    pub(crate) fn tick(&mut self, links: &[LinkShown], spool: &Report, now: Reading) -> Vec<Outage> {
-        for link in links {
-            let report = spool.links.iter().find(|report| report.name == link.name);
-            let waiting = report.map_or(0, |report| report.backlog.lines);
-            if link.state == LinkState::Up {
-                self.failing_since.remove(&link.name);
-                self.works(link, waiting, report.and_then(|report| report.oldest_ms), now);
-            } else {
-                self.fails(link, waiting, now);
-            }
+    pub(crate) fn tick(
+        &mut self,
+        links: &[LinkShown],
+        spool: &Report,
+        is_draining: bool,
+        now: Reading,
+    ) -> Vec<Outage> {
+        links.iter().for_each(|link| self.note_link(link, spool, now));
+        let is_full = spool.is_full || !spool.full_queues.is_empty();
+        match is_draining.then_some("draining").or(is_full.then_some("full")) {
+            Some(state) => self.fails(
+                Outage { link: PRODUCERS.to_owned(), state: state.to_owned(), ..Outage::default() },
+                None,
+                now,
+            ),
+            None => self.works((PRODUCERS, false), 0, None, now),
         }
         // A link that the topology no longer has never comes up again.
-        let is_gone = |it: &&mut OpenOutage| links.iter().all(|link| link.name != it.outage.link);
+        let is_gone = |it: &&mut OpenOutage| {
+            it.outage.link != PRODUCERS && links.iter().all(|link| link.name != it.outage.link)
+        };
         for gone in self.open.iter_mut().filter(is_gone) {
             gone.outage.ended_ms.get_or_insert(now.steady());
             gone.outage.drained_ms = Some(now.steady());
@@ -80,36 +98,67 @@ impl OutageLog {
         self.open.retain(|it| it.outage.drained_ms.is_none());
     }
 
-    fn fails(&mut self, link: &LinkShown, waiting: i64, now: Reading) {
-        let goes_on = |outage: &Outage<Steady>| {
-            outage.link == link.name
-                && outage.ended_ms.is_none_or(|ended| now.steady().since(ended) < FAILS_AGAIN)
+    fn note_link(&mut self, link: &LinkShown, spool: &Report, now: Reading) {
+        let report = spool.links.iter().find(|report| report.name == link.name);
+        let (waited_lines, oldest) =
+            report.map_or((0, None), |report| (report.backlog.lines, report.oldest_ms));
+        let outage = |state, error| Outage {
+            link: link.name.clone(),
+            state,
+            error,
+            waited_lines,
+            ..Outage::default()
         };
-        if let Some(open) = self.open.iter_mut().rev().find(|it| goes_on(&it.outage)) {
-            if open.outage.ended_ms.take().is_some() || open.outage.state != link.state.to_string() {
-                open.written = None;
-            }
-            open.outage.state = link.state.to_string();
-            open.outage.error.clone_from(&link.last_error);
-            open.outage.waited_lines = open.outage.waited_lines.max(waiting);
-            return;
+        let (failure, lag) = ((&*link.name, false), (&*link.name, true));
+        if link.state != LinkState::Up {
+            self.works(lag, waited_lines, None, now);
+            return self.fails(
+                outage(link.state.to_string(), link.last_error.clone()),
+                Some(link.since_ms),
+                now,
+            );
         }
-        let since = *self.failing_since.entry(link.name.clone()).or_insert(now.steady());
-        if now.steady().since(since) >= OUTAGE_AFTER {
-            let outage = Outage {
-                link: link.name.clone(),
-                state: link.state.to_string(),
-                error: link.last_error.clone(),
-                began_ms: now.to_steady(link.since_ms),
-                waited_lines: waiting,
-                ..Outage::default()
-            };
-            self.open.push(OpenOutage { outage, written: None });
+        self.works(failure, waited_lines, oldest, now);
+        let is_late =
+            link.late_seconds.is_some() || oldest.is_some_and(|oldest| now.wall.since(oldest) >= LAGS_AFTER);
+        // The backlog of a failure belongs to that outage.
+        if is_late && !self.open.iter().any(|it| concern(&it.outage) == failure) {
+            self.fails(outage(LAGGING.to_owned(), None), None, now);
+        } else {
+            self.works(lag, waited_lines, None, now);
         }
     }
 
-    fn works(&mut self, link: &LinkShown, waiting: i64, oldest: Option<Wall>, now: Reading) {
-        for open in self.open.iter_mut().filter(|it| it.outage.link == link.name) {
+    /// Begins the `present` outage, or lets an open one go on. `began` is its beginning, if that is known.
+    fn fails(&mut self, present: Outage<Steady>, began: Option<Wall>, now: Reading) {
+        let goes_on = |outage: &Outage<Steady>| {
+            concern(outage) == concern(&present)
+                && outage.ended_ms.is_none_or(|ended| now.steady().since(ended) < FAILS_AGAIN)
+        };
+        if let Some(open) = self.open.iter_mut().rev().find(|it| goes_on(&it.outage)) {
+            if open.outage.ended_ms.is_some() || open.outage.state != present.state {
+                open.written = None;
+            }
+            let waited_lines = open.outage.waited_lines.max(present.waited_lines);
+            open.outage = Outage {
+                began_ms: open.outage.began_ms,
+                drained_ms: open.outage.drained_ms,
+                waited_lines,
+                ..present
+            };
+            return;
+        }
+        let since =
+            *self.failing_since.entry((present.link.clone(), is_lag(&present))).or_insert(now.steady());
+        if now.steady().since(since) >= OUTAGE_AFTER {
+            let began_ms = began.map_or(since, |began| now.to_steady(began));
+            self.open.push(OpenOutage { outage: Outage { began_ms, ..present }, written: None });
+        }
+    }
+
+    fn works(&mut self, ended: Concern<'_>, waiting: i64, oldest: Option<Wall>, now: Reading) {
+        self.failing_since.retain(|(link, is_lag), _| (&**link, *is_lag) != ended);
+        for open in self.open.iter_mut().filter(|it| concern(&it.outage) == ended) {
             let outage = &mut open.outage;
             if outage.ended_ms.is_none() {
                 outage.ended_ms = Some(now.steady());
@@ -122,6 +171,15 @@ impl OutageLog {
             }
         }
     }
+}
+
+/// Whether the link of `outage` was up, and only late.
+pub(super) fn is_lag<Time>(outage: &Outage<Time>) -> bool {
+    outage.state == LAGGING
+}
+
+fn concern(outage: &Outage<Steady>) -> Concern<'_> {
+    (&outage.link, is_lag(outage))
 }
 
 impl OpenOutage {
@@ -203,7 +261,7 @@ mod tests {
             let spool = Report { links: vec![report], ..Report::default() };
             for second in seconds {
                 let now = at(second);
-                let due = self.log.tick(std::slice::from_ref(&self.link), &spool, now);
+                let due = self.log.tick(std::slice::from_ref(&self.link), &spool, false, now);
                 self.writes += usize::from(!due.is_empty());
                 for outage in due {
                     self.list.retain(|known| known.began_ms != outage.began_ms);
@@ -226,7 +284,7 @@ mod tests {
     #[test]
     fn an_outage_lasts_until_the_link_is_up_and_its_backlog_is_gone() {
         let mut rig = Rig::new();
-        rig.pass(0..100, "up", 5, Some(0));
+        rig.pass(0..100, "up", 5, Some(99));
         rig.pass(100..700, "down", 9000, Some(99));
         assert_eq!(rig.outages(), [(100, None, None, 9000)]);
         rig.pass(700..760, "up", 8000, Some(99));
@@ -248,6 +306,34 @@ mod tests {
         rig.pass(300..301, "up", 0, None);
         assert_eq!(rig.outages(), [(100, Some(300), Some(300), 7)]);
         assert_eq!(rig.list[0].state, "down");
+    }
+
+    #[test]
+    fn a_lag_is_listed_apart_from_the_failure_that_follows_it() {
+        let mut rig = Rig::new();
+        rig.pass(0..200, "up", 7, Some(0));
+        rig.pass(200..300, "down", 9, Some(0));
+        rig.pass(300..400, "up", 9, Some(0));
+        rig.pass(400..401, "up", 0, None);
+        assert_eq!(rig.outages(), [(200, Some(300), Some(400), 9), (60, Some(200), Some(200), 9)]);
+        assert_eq!(Vec::from_iter(rig.list.iter().map(|it| &*it.state)), ["down", "lagging"]);
+    }
+
+    #[test]
+    fn a_time_in_which_producers_are_refused_is_listed() {
+        for (is_full, state) in [(true, "full"), (false, "draining")] {
+            let (mut log, spool) = (OutageLog::new(&[], at(0)), Report { is_full, ..Report::default() });
+            (5..30).for_each(|second| drop(log.tick(&[], &spool, !is_full, at(second))));
+            let [Outage { link, state: found, began_ms, ended_ms, .. }] =
+                &*log.tick(&[], &Report::default(), false, at(30))
+            else {
+                panic!()
+            };
+            assert_eq!(
+                (&**link, &**found, *began_ms, *ended_ms),
+                ("", state, Wall(5000), Some(Wall(30_000)))
+            );
+        }
     }
 
     #[test]
@@ -274,7 +360,7 @@ mod tests {
         let mut rig = Rig::new();
         rig.pass(9000..9020, "down", 7, Some(9000));
         let now = Reading { stepped: Offset(-8000 * SECOND_MS), ..at(1020) };
-        let due = rig.log.tick(std::slice::from_ref(&rig.link), &Report::default(), now);
+        let due = rig.log.tick(std::slice::from_ref(&rig.link), &Report::default(), false, now);
         assert_eq!(due[0].began_ms, at(1000).wall);
     }
 
@@ -282,7 +368,7 @@ mod tests {
     fn the_outage_of_a_removed_link_ends() {
         let mut rig = Rig::new();
         rig.pass(100..200, "down", 7, Some(100));
-        let ended = rig.log.tick(&[], &Report::default(), at(300));
+        let ended = rig.log.tick(&[], &Report::default(), false, at(300));
         assert_eq!((ended[0].ended_ms, ended[0].drained_ms), (Some(Wall(300_000)), Some(Wall(300_000))));
     }
 

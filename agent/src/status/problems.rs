@@ -3,6 +3,7 @@
 //!
 //! A remedy is a sentence, often with a command between backticks that can be copied.
 
+mod certificates;
 mod clients;
 mod databases;
 mod far_end;
@@ -11,6 +12,7 @@ mod node;
 mod producers;
 mod spool;
 mod steering;
+mod topologies;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -19,7 +21,7 @@ use forwarder::{Rounded, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::figures::grouped;
-use crate::status::{Status, as_word};
+use crate::status::{Status, as_word, cut};
 
 pub(crate) use node::wrong_clock;
 
@@ -53,6 +55,10 @@ pub(crate) enum Subject {
     Client(String),
     /// The clock of this host.
     Clock,
+    /// The topology file of this node.
+    Topology,
+    /// The topologies of its neighbours.
+    Mesh,
     /// A part that no decision depends on, as it is shown.
     Other(String),
 }
@@ -65,6 +71,8 @@ impl fmt::Display for Subject {
             Self::Node(name) => write!(f, "node {name}"),
             Self::Client(name) => write!(f, "client {name}"),
             Self::Clock => f.write_str("clock"),
+            Self::Topology => f.write_str("topology"),
+            Self::Mesh => f.write_str("mesh"),
             Self::Other(text) => f.write_str(text),
         }
     }
@@ -78,14 +86,17 @@ impl From<&str> for Subject {
             Some(("node", name)) => Self::Node(name.to_owned()),
             Some(("client", name)) => Self::Client(name.to_owned()),
             None if text == "clock" => Self::Clock,
+            None if text == "topology" => Self::Topology,
+            None if text == "mesh" => Self::Mesh,
             _ => Self::Other(text.to_owned()),
         }
     }
 }
 
 /// How bad a problem is, worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Severity {
     /// Metrics are lost, or do not arrive.
     Critical,
@@ -121,6 +132,12 @@ impl Problem {
         Self { since_ms: began.into(), ..self }
     }
 
+    /// The same with at most so many characters in each text.
+    pub(crate) fn cut(&self, chars_max: usize) -> Self {
+        let subject = cut(&self.subject.to_string(), chars_max).as_str().into();
+        Self { subject, text: cut(&self.text, chars_max), remedy: cut(&self.remedy, chars_max), ..*self }
+    }
+
     /// The place of this problem in a list: the worst first, and among equals the newest.
     pub(crate) fn rank(&self) -> impl Ord + use<> {
         (self.severity, self.tense, Reverse(self.since_ms))
@@ -133,17 +150,17 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(spool::full(status));
     problems.extend(links::links(status));
     problems.extend(node::silent_neighbours(status));
-    problems.extend(node::stale_topology(status));
+    problems.extend(topologies::all(status));
     problems.extend(node::wrong_clocks(status));
     problems.extend(clients::locked_out_users(status));
     problems.extend(steering::all(status));
     problems.extend(spool::filling(status));
     problems.extend(links::backlogs(status));
     problems.extend(databases::databases(status));
-    problems.extend(status.certificates.iter().filter_map(|certificate| node::expiring(certificate, status)));
     problems.extend(clients::troubled_clients(status));
     problems.extend(clients::quiet_inputs(status));
     problems.extend(producers::all(status));
+    certificates::add(status, &mut problems);
     // Problems of the same rank keep the order above.
     problems.sort_by_key(Problem::rank);
     problems

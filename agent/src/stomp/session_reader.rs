@@ -298,7 +298,7 @@ impl<R: Reader> SessionReader<R> {
             Action::Pass { queue, peer, decoded, receipts } => {
                 self.flush(commands).await?;
                 let Backend { settings, intake, .. } = &*self.backend;
-                settings.neighbours.heard(peer.name(), decoded.news, self.common.clock.read());
+                settings.neighbours.heard(peer.name(), decoded.news.clone(), self.common.clock.read());
                 let from = Sender { input: Input::Node, ..self.from.clone() };
                 let chain = self.chain.get_or_insert_default();
                 let accepted = intake.accept_peer_batch(
@@ -353,6 +353,7 @@ impl<R: Reader> SessionReader<R> {
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
         let code = self.session.has_code().then(SharedCode::default);
+        self.backend.intake.troubled_clients().session_began(self.client.address);
         self.decoder.open(code.clone());
         let Beats { ours, clients } = beats;
         if let Some(interval) = clients {

@@ -1,13 +1,19 @@
 //! The part of a node's status that the view of the mesh needs. Its size is bounded, whatever the node has sent.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use forwarder::{LinkState, Wall};
 use serde::Serialize;
 
 use crate::line::Input;
+use crate::metrics::CertificateShown;
 use crate::status::next_hop::NextHopKind;
 use crate::status::problems::{self, Problem, Subject};
-use crate::status::{LinkShown, NodeKind, Status};
+use crate::status::{LinkShown, NodeKind, Status, cut};
 
+/// A database needs less than this for a restart.
+const UNREACHED_AFTER: Duration = Duration::from_secs(60);
 const PROBLEMS_MAX: usize = 16;
 const LINKS_MAX: usize = 16;
 /// The number of producers that a node lists, and that the whole mesh lists.
@@ -24,12 +30,20 @@ pub(super) struct Digest {
     /// Worst first.
     pub(super) problems: Vec<Problem>,
     pub(super) producers: Vec<Producer>,
+    pub(super) has_expired_certificate: bool,
 }
 
 /// The figures of a node. Ages are measured by its own clock.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Figures {
     pub(crate) version: Option<String>,
+    /// The fingerprint of its topology, and for how long it has run that.
+    pub(crate) topology: Option<String>,
+    #[serde(skip)]
+    pub(super) topology_seconds: u64,
+    /// The databases to which all its links have failed for a while.
+    #[serde(skip)]
+    pub(super) unreached_databases: Vec<String>,
     pub(crate) waiting_metrics: Option<i64>,
     pub(crate) oldest_seconds: Option<u64>,
     /// The time until its spool is full.
@@ -76,16 +90,16 @@ impl Digest {
         let mut problems = if is_unjudged { judged(status) } else { status.problems.clone() };
         // Other releases have another order.
         problems.sort_by_key(Problem::rank);
-        let problem = |problem: &Problem| Problem {
-            subject: cut(&problem.subject.to_string(), TEXT_CHARS_MAX).as_str().into(),
-            text: cut(&problem.text, TEXT_CHARS_MAX),
-            remedy: cut(&problem.remedy, TEXT_CHARS_MAX),
-            ..problem.clone()
-        };
         let mut links: Vec<_> = status.links.iter().collect();
         links.sort_by_key(|link| link.state == LinkState::Up);
         let figures = Figures {
             version: Some(cut(&status.version, NAME_CHARS_MAX)),
+            topology: status.topology.as_ref().map(|it| cut(&it.fingerprint, NAME_CHARS_MAX)),
+            topology_seconds: status
+                .topology
+                .as_ref()
+                .map_or(0, |it| status.now_ms.since(it.loaded_ms).as_secs()),
+            unreached_databases: unreached_databases(status),
             waiting_metrics: (status.kind != NodeKind::Consumer).then(|| status.spool.waiting_lines()),
             oldest_seconds: status.spool.oldest().map(|oldest| status.now_ms.since(oldest).as_secs()),
             full_seconds: status.forecast.full_seconds,
@@ -104,8 +118,9 @@ impl Digest {
         Self {
             clock: status.now_ms,
             figures,
-            problems: problems.iter().take(PROBLEMS_MAX).map(problem).collect(),
+            problems: problems.iter().take(PROBLEMS_MAX).map(|problem| problem.cut(TEXT_CHARS_MAX)).collect(),
             producers: producers.collect(),
+            has_expired_certificate: status.certificates.iter().any(CertificateShown::has_expired),
         }
     }
 }
@@ -147,18 +162,25 @@ impl LinkFigures {
     }
 }
 
+fn unreached_databases(status: &Status) -> Vec<String> {
+    let mut are_unreached = BTreeMap::new();
+    for (link, database) in status.links.iter().filter_map(|link| Some((link, database_name(link)?))) {
+        let has_failed = link.state.is_failing()
+            && !link.trickles
+            && status.now_ms.since(link.since_ms) >= UNREACHED_AFTER;
+        *are_unreached.entry(database).or_insert(true) &= has_failed;
+    }
+    are_unreached
+        .into_iter()
+        .filter_map(|(database, is_unreached)| is_unreached.then_some(database))
+        .take(LINKS_MAX)
+        .collect()
+}
+
 fn database_name(link: &LinkShown) -> Option<String> {
     let database = link
         .next_hops
         .iter()
         .find(|it| matches!(it.kind, NextHopKind::Graphite | NextHopKind::Prometheus))?;
     Some(cut(&database.database.clone().unwrap_or_else(|| database.addresses.join(", ")), TEXT_CHARS_MAX))
-}
-
-/// The first `chars_max` characters of `text`.
-pub(super) fn cut(text: &str, chars_max: usize) -> String {
-    match text.char_indices().nth(chars_max) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
 }

@@ -2,9 +2,11 @@
 
 mod blame;
 mod brokers;
+mod databases;
 mod members;
 #[cfg(test)]
 mod tests;
+mod topologies;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -58,10 +60,14 @@ pub(crate) struct MeshProblem {
 /// How much of the mesh a problem stops, most first. Of the same severity, a cause goes before its effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
+    /// No metric reaches a database.
+    Database,
     /// A whole queue stands still.
     Queue,
     /// A node is gone.
     Node,
+    /// Several nodes disagree.
+    Mesh,
     /// A node tells of one of its parts.
     Part,
 }
@@ -109,6 +115,8 @@ pub(crate) enum NodeState {
     /// Its level tells all.
     #[strum(transparent)]
     Rated(Level),
+    /// A link has been down for a few seconds.
+    Connecting,
     Draining,
     Paused,
     /// It cannot be asked, and other nodes reach it.
@@ -130,6 +138,9 @@ impl Overview {
     /// Judges a survey that ended at `now`.
     pub(crate) fn of(mesh: &str, seen: Seen<'_>, now: Wall) -> Self {
         let (mut nodes, mut problems) = members::judge(&seen, now);
+        topologies::judge(&mut nodes, &mut problems);
+        problems.sort_by_key(MeshProblem::rank);
+        databases::judge(&mut nodes, &mut problems);
         brokers::judge(&seen, &mut nodes, &mut problems);
         problems.extend(skipped(&seen));
         problems.sort_by_key(MeshProblem::rank);
@@ -179,7 +190,7 @@ impl MeshProblem {
     /// Lower is worse. A loss that goes on comes before a node that is gone, but after the queue that may cause it.
     fn rank(&self) -> impl Ord + use<> {
         let Self { problem, reach, .. } = self;
-        (problem.severity, *reach != Reach::Queue, problem.tense, *reach, problem.rank())
+        (problem.severity, Reach::Node.min(*reach), problem.tense, *reach, problem.rank())
     }
 }
 
@@ -200,6 +211,11 @@ impl NodeShown {
             figures: Figures::default(),
             queues: Vec::new(),
         }
+    }
+
+    /// Whether it is dead, or has been silent or without an answer for minutes.
+    fn is_gone(&self) -> bool {
+        !self.answers && self.level == Level::Critical && !matches!(self.state, NodeState::Rated(_))
     }
 
     fn is(&mut self, level: Level, state: NodeState, what: String) {

@@ -8,10 +8,11 @@ use futures_util::stream::FuturesUnordered;
 use topology::model::{Member, Roster};
 
 use super::asker::{Asker, on_loopback_only};
-use super::digest::{Digest, cut};
+use super::digest::Digest;
 use super::fetch::{Cause, NoAnswer};
 use super::rabbitmq::{self, BrokerState};
-use crate::status::Status;
+use crate::status::health::Health;
+use crate::status::{Status, cut};
 
 /// Each broker takes one connection at a time.
 const BROKERS_AT_ONCE: usize = 8;
@@ -47,6 +48,7 @@ pub(super) struct Heard {
     /// `None`: it has never told that.
     pub(super) waiting_metrics: Option<i64>,
     pub(super) oldest_seconds: Option<u64>,
+    pub(super) health: Option<Health>,
 }
 
 impl<'r> Seen<'r> {
@@ -117,6 +119,8 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
             answer.map(Digest::of).map_err(|why| NoAnswer { text: cut(&why.text, WHY_CHARS_MAX), ..*why });
     }
     let Ok(status) = answer else { return };
+    let healths: HashMap<_, _> =
+        status.neighbours_health.iter().map(|health| (&health.name, health)).collect();
     for neighbour in &status.neighbours {
         let Some(node) = nodes.get_mut(&*neighbour.name) else { continue };
         let heard = Heard {
@@ -125,6 +129,7 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
             is_silent: neighbour.silent_since_ms.is_some(),
             waiting_metrics: neighbour.backlog_metrics,
             oldest_seconds: neighbour.backlog_oldest_ms.map(|oldest| status.now_ms.since(oldest).as_secs()),
+            health: healths.get(&neighbour.name).map(|&health| health.clone().bounded()),
         };
         // A neighbour that has never heard of it counts from its own start.
         let rank = |it: &Heard| (it.waiting_metrics.is_none() && !it.is_silent, it.ago_seconds);

@@ -200,8 +200,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         };
         match encoded {
             Ok(mut encoded) => {
-                let mut news = self.settings.news.take();
-                news.waiting = news.waiting.filter(|_| self.settings.is_agent);
+                let news = self.settings.news.take();
+                let news = if self.settings.is_agent { news } else { news.for_broker() };
                 encoded.headers.extend(news.headers());
                 self.put_in_flight(batch, leases, &encoded);
             }

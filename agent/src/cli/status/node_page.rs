@@ -132,6 +132,10 @@ fn neighbours(status: &Status) -> Table {
             true => format!("{} ago", age(status.now_ms, node.last_seen_ms)),
             false => "not yet".to_owned(),
         };
+        let health = status.neighbours_health.iter().find(|health| health.name == node.name);
+        let worst = health
+            .and_then(|health| health.problems.first())
+            .map(|it| format!("{}: {}", it.problem.subject, it.problem.text));
         let tone = if node.silent_since_ms.is_some() { Tone::Bad } else { Tone::Plain };
         let oldest = node.backlog_oldest_ms.map(|oldest| age(status.now_ms, oldest).to_string());
         vec![
@@ -139,9 +143,13 @@ fn neighbours(status: &Status) -> Table {
             Cell::text(heard).tone(tone),
             node.backlog_metrics.map_or_else(Cell::default, |lines| number(count(lines))),
             Cell::number(oldest.unwrap_or_default()),
+            Cell::text(worst.unwrap_or_default()).tone(Tone::Doubtful),
         ]
     };
-    (&["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST"], status.neighbours.iter().map(row).collect())
+    (
+        &["SENDS HERE", "LAST HEARD", "WAITING", "OLDEST", "WORST PROBLEM"],
+        status.neighbours.iter().map(row).collect(),
+    )
 }
 
 /// The producers that have sent most in the last minutes.

@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 /// The most outages to keep. Beyond that the oldest are deleted.
 pub(crate) const KEPT_MAX: usize = 300;
 
-/// A time in which a link carried nothing.
+/// A time in which a link carried nothing or lagged, or in which producers were refused.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outage<Time = Wall> {
-    /// The name of the link.
+    /// The name of the link. Empty for the producers.
     pub link: String,
-    /// The last state of the link before it was up again: `down`, `stalled` or `refused`.
+    /// The last state of the link before it was up again: `down`, `stalled`, `refused`, `paused` or `lagging`. For the
+    /// producers, that of the agent: `full` or `draining`.
     pub state: String,
     /// The last error of the link.
     pub error: Option<String>,

@@ -211,6 +211,14 @@ impl FarEnd {
                     "carbon is the limit, or the `max_rate` of the link: on {host}, look at `top` and `iostat -x 5`"
                 )
             }
+            NextHopKind::Broker if self.next_hop.is_plain => format!(
+                "the limit is {host}, the network, or the `max_rate` of the link. For a narrow network, give the link `encoding: zstd`: \
+                 it needs an eighth of the bytes, and only Packetboat can read it"
+            ),
+            NextHopKind::Agent if self.next_hop.is_plain => format!(
+                "the limit is {host}, the network, or the `max_rate` of the link. For a narrow network, remove `encoding: plain` from \
+                 the link: it then needs a fortieth of the bytes"
+            ),
             _ => format!("the limit is {host}, the network, or the `max_rate` of the link"),
         }
     }

@@ -11,7 +11,7 @@ use crate::figures::ShellWord;
 use crate::spool::{BacklogName, LinkReport};
 use crate::status::{LinkShown, NodeKind, Status};
 
-/// A link that is down for less than this is no problem yet. It may just connect again.
+/// A link that is down for less than this needs no action yet. It may just connect again.
 const BLIP: Duration = Duration::from_secs(10);
 /// A link that carries nothing for this long is critical. Its backlog may still be catching up for as long after it
 /// came up.
@@ -34,8 +34,17 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         return behind(status, link);
     }
     let lasted = status.now_ms.since(link.since_ms);
-    if lasted < BLIP || link.state == LinkState::Paused {
+    if link.state == LinkState::Paused {
         return None;
+    }
+    if lasted < BLIP {
+        let remedy = "nothing to do yet; it tries by itself".to_owned();
+        return Some(Problem::new(
+            Severity::Info,
+            Subject::Link(link.name.clone()),
+            "is connecting".to_owned(),
+            remedy,
+        ));
     }
     let is_critical = lasted >= CRITICAL_AFTER;
     let lasted = Rounded(lasted);

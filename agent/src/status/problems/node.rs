@@ -4,13 +4,10 @@ use std::time::Duration;
 
 use forwarder::{LinkState, Offset, Rounded};
 
-use super::{Problem, Severity, Subject, Tense, age, foreign, metrics, some_of};
+use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
 use crate::clients::clocks::ClockShown;
-use crate::figures::ShellWord;
-use crate::metrics::CertificateShown;
 use crate::status::Status;
 
-const DAY_SECONDS: i64 = 24 * 3600;
 /// Clocks that differ by less than this agree.
 const AGREE: Duration = Duration::from_secs(60);
 const SET_CLOCK: &str = "run `timedatectl`, and turn on NTP with `timedatectl set-ntp true`";
@@ -32,52 +29,6 @@ pub(super) fn silent_neighbours(status: &Status) -> Vec<Problem> {
         problems.push(Problem::new(Severity::Critical, subject, text, remedy).since(since));
     }
     problems
-}
-
-pub(super) fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> {
-    let has_expired = certificate.expiry_seconds.is_some_and(|left| left < 0);
-    let tense = if has_expired { Tense::Present } else { Tense::Future };
-    let problem = |severity, text, remedy| {
-        let subject = Subject::Other(format!("certificate {}", certificate.file));
-        Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
-    };
-    if certificate.is_stale {
-        let remedy = format!("`journalctl -u {} -g certificate` tells what is wrong with it", status.unit);
-        return problem(Severity::Warning, "has changed, and cannot be used".to_owned(), remedy);
-    }
-    let left = certificate.expiry_seconds?;
-    let severity = match () {
-        () if left < 2 * DAY_SECONDS => Severity::Critical,
-        () if left < 14 * DAY_SECONDS => Severity::Warning,
-        () => return None,
-    };
-    let text = match u64::try_from(left) {
-        Ok(left) => format!("expires in {}", Rounded(Duration::from_secs(left))),
-        Err(_) => format!("expired {} ago", Rounded(Duration::from_secs(left.unsigned_abs()))),
-    };
-    problem(severity, text, "put a new certificate in its place; no restart is needed".to_owned())
-}
-
-/// A topology file that the last reload did not apply as a whole.
-pub(super) fn stale_topology(status: &Status) -> Option<Problem> {
-    let (stale, unit) = (status.stale_topology.as_ref()?, &status.unit);
-    let (text, remedy) = match &stale.fault {
-        Some(fault) => (
-            "the reload was refused; the old topology is in use, and the next start may fail".to_owned(),
-            format!(
-                "{}. Correct it until `packetboat topology check {} --node {}` finds no fault in the file, then run `systemctl reload {unit}`",
-                foreign(fault),
-                ShellWord::path(&stale.file),
-                status.name
-            ),
-        ),
-        None => (
-            format!("the change of {} needs a restart", stale.after_restart.join(", ")),
-            format!("run `systemctl restart {unit}`; until then the old settings stay in use"),
-        ),
-    };
-    let subject = Subject::Other("topology".to_owned());
-    Some(Problem::new(Severity::Warning, subject, text, remedy).since(stale.since_ms))
 }
 
 /// Clocks that differ from this node's. If all others agree with each other, this one is wrong.

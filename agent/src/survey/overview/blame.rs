@@ -20,6 +20,8 @@ pub(super) struct Blame<'s> {
     median: Wall,
     /// The agents whose collector has paused its link.
     uncollected: HashSet<&'s str>,
+    /// The nodes with a certificate that has expired.
+    expired: HashSet<&'s str>,
 }
 
 impl<'s> Blame<'s> {
@@ -30,7 +32,16 @@ impl<'s> Blame<'s> {
         let median = now.clamp(clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
         let links = digests().flat_map(|digest| &digest.figures.links);
         let paused = links.filter(|link| link.fetches && link.state == LinkState::Paused);
-        Self { seen, median, uncollected: paused.map(|link| &*link.node).collect() }
+        let expired = seen
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.answer.as_ref().is_ok_and(|it| it.has_expired_certificate));
+        Self {
+            seen,
+            median,
+            expired: expired.map(|(name, _)| *name).collect(),
+            uncollected: paused.map(|link| &*link.node).collect(),
+        }
     }
 
     /// The problems that belong to the node `name`, worst first.
@@ -44,6 +55,20 @@ impl<'s> Blame<'s> {
         own
     }
 
+    /// Whether the expired certificate of another node causes this `problem` of a node. A status has the cause only as a text.
+    pub(super) fn is_caused_by_certificate(&self, problem: &Problem, digest: &Digest) -> bool {
+        let is_of_certificate = !self.expired.is_empty() && problem.remedy.contains("certificate");
+        match &problem.subject {
+            Subject::Link(name) if is_of_certificate => {
+                let links = digest.figures.links.iter().filter(|link| link.name == *name);
+                links.flat_map(|link| link.node.split(',')).any(|node| self.expired.contains(node))
+            }
+            Subject::Client(_) => is_of_certificate && problem.remedy.contains("expired"),
+            Subject::Node(name) => problem.severity == Severity::Critical && self.expired.contains(&**name),
+            _ => false,
+        }
+    }
+
     fn has_wrong_clock(&self, digest: &Digest) -> bool {
         digest.clock.ahead_of(self.median).abs() > CLOCKS_APART
     }
@@ -52,6 +77,8 @@ impl<'s> Blame<'s> {
     fn is_explained(&self, name: &str, problem: &Problem) -> bool {
         let neighbour = match &problem.subject {
             Subject::Queue(_) => return self.uncollected.contains(name),
+            // The survey compares the topologies of all nodes.
+            Subject::Mesh => return true,
             Subject::Node(neighbour) => self.seen.nodes.get(&**neighbour),
             _ => None,
         };

@@ -1,4 +1,4 @@
-//! Judges the brokers, and finds the queues that nobody fetchers.
+//! Judges the brokers, and finds the queues that nobody fetches.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -8,9 +8,9 @@ use topology::model::{ListedBroker, Member};
 use super::members::{host, unit};
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named};
 use crate::figures::grouped;
-use crate::status::NodeKind;
 use crate::status::problems::{Severity, foreign};
-use crate::survey::digest::{LinkFigures, cut};
+use crate::status::{NodeKind, cut};
+use crate::survey::digest::LinkFigures;
 use crate::survey::fetch::Cause;
 use crate::survey::rabbitmq::QueueState;
 use crate::survey::seen::Seen;
@@ -166,7 +166,6 @@ fn of_queue(
         Some(messages) => format!("; {} messages wait", grouped(messages)),
     };
     let is_left = consumers == Some(0) && !waiting.is_empty();
-    let is_gone = |node: &NodeShown| !node.answers && node.level == Level::Critical;
     let commands = |verb: &str| {
         let command = |(member, _): &(&Member, _)| {
             format!("On {}, run `systemctl {verb} {}`", host(member), unit(member))
@@ -177,7 +176,7 @@ fn of_queue(
     let (severity, subject, remedy) = if fetchers.is_empty() {
         let remedy = "Start the program that reads it, or add a consumer to the topology".to_owned();
         is_left.then_some((Severity::Warning, no_consumer, remedy))?
-    } else if fetchers.iter().all(|(member, node)| member.is_consumer && is_gone(node)) {
+    } else if fetchers.iter().all(|(member, node)| member.is_consumer && node.is_gone()) {
         let is_dead = fetchers.iter().all(|(_, node)| node.state == NodeState::Dead);
         let who = match fetchers.len() {
             1 => format!("the only consumer of {from} is"),

@@ -44,25 +44,52 @@ pub(super) fn judge(seen: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProb
 }
 
 fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<MeshProblem> {
-    let own = blame.problems(&shown.name, digest);
+    let has_link =
+        |is_meant: fn(LinkState) -> bool| digest.figures.links.iter().any(|link| is_meant(link.state));
+    (shown.answers, shown.figures) = (true, digest.figures.clone());
+    let mut problems = rate(shown, blame.problems(&shown.name, digest));
+    match shown.level {
+        Level::Ok if has_link(LinkState::is_failing) => {
+            (shown.level, shown.state) = (Level::Unknown, NodeState::Connecting)
+        }
+        Level::Ok if digest.figures.draining_since_ms.is_some() => shown.state = NodeState::Draining,
+        Level::Ok if has_link(|state| state == LinkState::Paused) => shown.state = NodeState::Paused,
+        _ => {}
+    }
+    problems.retain(|it| !blame.is_caused_by_certificate(&it.problem, digest));
+    problems
+}
+
+/// Shows a node by its `own` problems, which have the worst first. Returns those that need an action.
+fn rate(shown: &mut NodeShown, own: Vec<Problem>) -> Vec<MeshProblem> {
     let level = own.first().map_or(Level::Ok, |problem| problem.severity.into());
     let what = own.first().map(|Problem { subject, text, .. }| match own.len() {
         1 => format!("{subject}: {text}"),
         all => format!("(1 of {all}) {subject}: {text}"),
     });
-    let state = match level {
-        Level::Ok if digest.figures.draining_since_ms.is_some() => NodeState::Draining,
-        Level::Ok if digest.figures.links.iter().any(|link| link.state == LinkState::Paused) => {
-            NodeState::Paused
-        }
-        _ => NodeState::Rated(level),
-    };
-    shown.is(level, state, what.unwrap_or_default());
-    (shown.answers, shown.figures) = (true, digest.figures.clone());
+    shown.is(level, NodeState::Rated(level), what.unwrap_or_default());
     let urgent = own.into_iter().filter(|problem| problem.severity != Severity::Info);
     urgent
         .map(|problem| MeshProblem { problem, nodes: vec![shown.name.clone()], reach: Reach::Part })
         .collect()
+}
+
+/// Shows a node that cannot be asked by what it has told its neighbour.
+fn overheard(shown: &mut NodeShown, Heard { by, ago_seconds, health, .. }: &Heard) -> Vec<MeshProblem> {
+    let told = health.iter().flat_map(|health| &health.problems).map(|told| told.problem.clone());
+    let problems = rate(shown, told.collect());
+    if problems.is_empty() {
+        let what = format!("not reached from here; {by} heard from it {} ago", rounded(*ago_seconds));
+        shown.is(Level::Ok, NodeState::Heard, what);
+    }
+    if let Some(health) = health {
+        let figures = &mut shown.figures;
+        figures.version = Some(health.version.clone());
+        figures.full_seconds = health.full_seconds;
+        figures.topology.clone_from(&health.topology);
+        figures.topology_seconds = health.now_ms.since(health.loaded_ms).as_secs();
+    }
+    problems
 }
 
 fn unanswered(
@@ -71,7 +98,7 @@ fn unanswered(
     node: &SeenNode,
     why: &NoAnswer,
     now: Wall,
-) -> Option<MeshProblem> {
+) -> Vec<MeshProblem> {
     let heard = node.heard.as_ref();
     shown.figures.waiting_metrics = heard.and_then(|heard| heard.waiting_metrics);
     shown.figures.oldest_seconds = heard.and_then(|heard| heard.oldest_seconds);
@@ -109,29 +136,21 @@ fn unanswered(
             "its address answers with something else".to_owned(),
             error,
         ),
-        (_, Some(heard)) if is_alive(heard) => {
-            let what = format!(
-                "not reached from here; {} heard from it {} ago",
-                heard.by,
-                rounded(heard.ago_seconds)
-            );
-            shown.is(Level::Ok, NodeState::Heard, what);
-            return None;
-        }
+        (_, Some(heard)) if is_alive(heard) => return overheard(shown, heard),
         _ if lost_seconds.is_some() => {
             let remedy = format!("Is its host up, and the network to it? {check} ({error})");
             (lasting, NodeState::Lost, "it has stopped answering".to_owned(), remedy)
         }
         _ => {
             shown.what.clone_from(&why.text);
-            return None;
+            return Vec::new();
         }
     };
     shown.is(severity.into(), state, text.clone());
     let subject = format!("{} {} {}", shown.kind, member.name, verdict(state)[0]);
     let mut found = MeshProblem::new(Reach::Node, severity, &member.name, [subject, text, remedy]);
     found.problem.since_ms = since;
-    Some(found)
+    vec![found]
 }
 
 /// Makes one problem of many nodes that are gone in the same way, as when a site loses its power. The order stays.

@@ -46,7 +46,7 @@ impl<I: Inspect> MessageChecker<I> {
         }
         let decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
         if let Ok(Some(Decoded { batch: Batch { label: Some(label), .. }, news, .. })) = &decoded {
-            self.inspect.heard(label, *news);
+            self.inspect.heard(label, news.clone());
         }
         match decoded {
             Ok(Some(Decoded { lines, other_mesh: Some(mesh), .. })) => {

@@ -1,0 +1,179 @@
+//! A short form of a node's status, which it tells its next agents over the links that exist. So a host that nobody can ask
+//! still has its problems in the view of the mesh, and in the alerts. Pure.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use forwarder::wire::HEALTH_BYTES_MAX;
+use forwarder::{Steady, Wall};
+use serde::{Deserialize, Serialize};
+
+use crate::status::problems::{Problem, Severity, Subject, Tense};
+use crate::status::topology_file::TopologyShown;
+use crate::status::{Status, cut};
+
+const PROBLEMS_MAX: usize = 5;
+const NAME_CHARS_MAX: usize = 200;
+const TEXT_CHARS_MAX: usize = 500;
+/// The figures are told this often while the problems stay the same.
+const TOLD_EVERY: Duration = Duration::from_secs(30);
+
+/// The health of a node, on the wire and in `/status.json` of its next agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Health {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    /// The time on its clock.
+    pub(crate) now_ms: Wall,
+    pub(crate) topology: Option<String>,
+    /// When it has loaded that.
+    pub(crate) loaded_ms: Wall,
+    /// The time until its spool is full.
+    pub(crate) full_seconds: Option<u64>,
+    pub(crate) disk_room_bytes: Option<u64>,
+    /// Of the certificate that expires first.
+    pub(crate) certificate_expiry_seconds: Option<i64>,
+    /// The worst ones that need an action.
+    pub(crate) problems: Vec<ToldProblem>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ToldProblem {
+    #[serde(flatten)]
+    pub(crate) problem: Problem,
+    /// The far ends of the link that fails. The problem is over when it arrives at one of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ends_at: Vec<String>,
+}
+
+/// Decides when the health is news.
+#[derive(Debug, Default)]
+pub(super) struct HealthTeller {
+    told_at: Option<Steady>,
+    told: Vec<(Severity, Subject)>,
+}
+
+impl Health {
+    fn of(status: &Status) -> Self {
+        let told = |problem: &Problem| {
+            let fails = |name: &String| {
+                status.links.iter().find(|link| link.name == *name && link.state.is_failing())
+            };
+            let link = if let (Subject::Link(name), Tense::Present) = (&problem.subject, problem.tense) {
+                fails(name)
+            } else {
+                None
+            };
+            let ends = link
+                .into_iter()
+                .flat_map(|link| &link.next_hops)
+                .flat_map(|next_hop| next_hop.name.split(','));
+            ToldProblem { problem: problem.clone(), ends_at: ends.map(str::to_owned).collect() }
+        };
+        // The next agents know best whether they fetch, and which topology they run.
+        let is_news = |it: &&Problem| {
+            !matches!((&it.subject, it.tense), (Subject::Queue(_), Tense::Present) | (Subject::Mesh, _))
+        };
+        let problems = status.problems.iter().filter(|it| it.severity != Severity::Info).filter(is_news);
+        let TopologyShown { fingerprint, loaded_ms, .. } = status.topology.clone().unwrap_or_default();
+        let health = Self {
+            name: status.name.clone(),
+            version: status.version.clone(),
+            now_ms: status.now_ms,
+            topology: status.topology.is_some().then_some(fingerprint),
+            loaded_ms,
+            full_seconds: status.forecast.full_seconds,
+            disk_room_bytes: status.spool.disk_room_bytes,
+            certificate_expiry_seconds: status.certificates.iter().filter_map(|it| it.expiry_seconds).min(),
+            problems: problems.map(told).collect(),
+        };
+        health.bounded()
+    }
+
+    /// Reads what the neighbour `name` has `told` the node `own`.
+    pub(super) fn read(name: String, told: &[u8], own: &str) -> Option<Self> {
+        let mut health = Self { name, ..serde_json::from_slice(told).ok()? };
+        health.problems.retain(|it| !it.ends_at.iter().any(|end| end == own));
+        Some(health.bounded())
+    }
+
+    /// The same with few problems and short texts.
+    pub(crate) fn bounded(self) -> Self {
+        let problem = |it: ToldProblem| ToldProblem { problem: it.problem.cut(TEXT_CHARS_MAX), ..it };
+        Self {
+            version: cut(&self.version, NAME_CHARS_MAX),
+            topology: self.topology.map(|it| cut(&it, NAME_CHARS_MAX)),
+            problems: self.problems.into_iter().take(PROBLEMS_MAX).map(problem).collect(),
+            ..self
+        }
+    }
+
+    /// Leaves out the mildest problems until it fits into a header.
+    fn into_json(mut self) -> Option<Bytes> {
+        loop {
+            match serde_json::to_vec(&self).ok()? {
+                json if json.len() <= HEALTH_BYTES_MAX => return Some(json.into()),
+                _ => self.problems.pop()?,
+            };
+        }
+    }
+}
+
+impl HealthTeller {
+    /// The health in `status`, if its problems have changed or its figures are due.
+    pub(super) fn news(&mut self, status: &Status, now: Steady) -> Option<Bytes> {
+        let health = Health::of(status);
+        let problems = Vec::from_iter(
+            health.problems.iter().map(|it| (it.problem.severity, it.problem.subject.clone())),
+        );
+        if problems == self.told && self.told_at.is_some_and(|at| now.since(at) < TOLD_EVERY) {
+            return None;
+        }
+        (self.told_at, self.told) = (Some(now), problems);
+        health.into_json()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::LinkShown;
+    use crate::status::next_hop::NextHop;
+
+    fn having(subjects: &[&str], text: &str) -> Status {
+        let problem = |subject: &&str| {
+            Problem::new(Severity::Warning, (*subject).into(), text.to_owned(), text.to_owned())
+        };
+        let next_hops = vec![NextHop { name: "eu1,eu2".to_owned(), ..NextHop::default() }];
+        let links = vec![LinkShown { name: "eu".to_owned(), next_hops, ..LinkShown::default() }];
+        Status { problems: subjects.iter().map(problem).collect(), links, ..Status::default() }
+    }
+
+    fn subjects_at(node: &str, status: &Status) -> Vec<String> {
+        let told = HealthTeller::default().news(status, Steady(0)).unwrap();
+        let health = Health::read("dmz".to_owned(), &told, node).unwrap();
+        health.problems.iter().map(|it| it.problem.subject.to_string()).collect()
+    }
+
+    #[test]
+    fn no_node_hears_that_the_way_to_it_is_down() {
+        let status = having(&["link eu", "queue /queue/graphite", "spool"], "bad");
+        assert_eq!(subjects_at("eu2", &status), ["spool"]);
+        assert_eq!(subjects_at("archive", &status), ["link eu", "spool"]);
+    }
+
+    #[test]
+    fn the_worst_problem_arrives_however_long_the_texts_are() {
+        assert_eq!(subjects_at("eu1", &having(&["spool", "a", "b", "c"], &"€".repeat(9000))), ["spool"]);
+    }
+
+    #[test]
+    fn a_new_problem_is_told_at_once_and_the_figures_twice_a_minute() {
+        let mut teller = HealthTeller::default();
+        let mut is_told =
+            |subjects, second: i64| teller.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();
+        assert!(is_told(&[], 0) && !is_told(&[], 29) && is_told(&[], 30));
+        assert!(is_told(&["spool"], 31) && !is_told(&["spool"], 32) && is_told(&[], 33));
+    }
+}

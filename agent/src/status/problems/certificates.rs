@@ -1,0 +1,71 @@
+//! The problems of certificates. One that has expired takes the place of the problems that it causes.
+
+use std::path::Path;
+use std::time::Duration;
+
+use forwarder::{LinkState, Rounded};
+
+use super::{NAMED_MAX, Problem, Severity, Subject, Tense};
+use crate::metrics::CertificateShown;
+use crate::status::{LinkShown, Status};
+
+const DAY_SECONDS: i64 = 24 * 3600;
+
+/// Adds them to the other `problems`.
+pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
+    for certificate in &status.certificates {
+        let Some(mut problem) = expiring(certificate, status) else { continue };
+        if certificate.has_expired() {
+            let effects = take_effects(&certificate.file, status, problems);
+            for Problem { subject, text, .. } in effects.iter().take(NAMED_MAX) {
+                problem.text += &format!("; {subject}: {text}");
+            }
+            if let more @ 1.. = effects.len().saturating_sub(NAMED_MAX) {
+                problem.text += &format!("; {more} more effects");
+            }
+            problem.severity = Severity::Critical;
+        }
+        problems.push(problem);
+    }
+}
+
+/// Takes out the problems of the links that show the certificate in `file`, and of the nodes and clients that reject it.
+fn take_effects(file: &str, status: &Status, problems: &mut Vec<Problem>) -> Vec<Problem> {
+    let is_rejected = status.troubled_clients.iter().any(|client| client.reason.contains(file));
+    let shows_it =
+        |link: &LinkShown| link.next_hops.iter().any(|it| it.certificate.as_deref() == Some(Path::new(file)));
+    let is_effect = |problem: &mut Problem| match (&problem.subject, problem.tense) {
+        (Subject::Link(name), Tense::Present) => status
+            .links
+            .iter()
+            .any(|link| link.name == *name && link.state == LinkState::Down && shows_it(link)),
+        (Subject::Client(_), _) => problem.remedy.contains(file),
+        // A silent neighbour is critical, and its clock is a warning.
+        (Subject::Node(_), _) => is_rejected && problem.severity == Severity::Critical,
+        _ => false,
+    };
+    problems.extract_if(.., is_effect).collect()
+}
+
+fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> {
+    let tense = if certificate.has_expired() { Tense::Present } else { Tense::Future };
+    let problem = |severity, text, remedy| {
+        let subject = Subject::Other(format!("certificate {}", certificate.file));
+        Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
+    };
+    if certificate.is_stale {
+        let remedy = format!("`journalctl -u {} -g certificate` tells what is wrong with it", status.unit);
+        return problem(Severity::Warning, "has changed, and cannot be used".to_owned(), remedy);
+    }
+    let left = certificate.expiry_seconds?;
+    let severity = match () {
+        () if left < 2 * DAY_SECONDS => Severity::Critical,
+        () if left < 14 * DAY_SECONDS => Severity::Warning,
+        () => return None,
+    };
+    let text = match u64::try_from(left) {
+        Ok(left) => format!("expires in {}", Rounded(Duration::from_secs(left))),
+        Err(_) => format!("expired {} ago", Rounded(Duration::from_secs(left.unsigned_abs()))),
+    };
+    problem(severity, text, "put a new certificate in its place; no restart is needed".to_owned())
+}

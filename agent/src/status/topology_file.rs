@@ -1,0 +1,55 @@
+//! The topology that a node has loaded, and whether its file still has it. Pure.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forwarder::{Reading, Steady, Wall};
+use serde::{Deserialize, Serialize};
+
+/// Topologies may differ for this long, because a rollout takes a while.
+pub(crate) const ROLLOUT: Duration = Duration::from_secs(120);
+/// The same for the file of one node, between its change and the reload.
+const RELOAD_DUE: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(crate) struct TopologyFile {
+    pub(super) file: PathBuf,
+    /// See [`topology::fingerprint`].
+    pub(super) fingerprint: String,
+    loaded: Steady,
+    /// Since when the file has another topology.
+    changed: Option<Steady>,
+}
+
+/// The topology in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TopologyShown {
+    pub(crate) file: PathBuf,
+    pub(crate) fingerprint: String,
+    pub(crate) loaded_ms: Wall,
+    /// Since when the file has another topology, if the reload is overdue.
+    pub(crate) changed_ms: Option<Wall>,
+}
+
+impl TopologyFile {
+    pub(crate) fn new(file: PathBuf, fingerprint: String, loaded: Steady) -> Self {
+        Self { file, fingerprint, loaded, changed: None }
+    }
+
+    /// Notes the `fingerprint` of the file. `None` if that is not known.
+    pub(super) fn has_now(&mut self, fingerprint: Option<&str>, now: Steady) {
+        let differs = fingerprint.is_some_and(|it| it != self.fingerprint);
+        self.changed = differs.then(|| self.changed.unwrap_or(now));
+    }
+
+    pub(super) fn shown(&self, now: Reading) -> TopologyShown {
+        let overdue = self.changed.filter(|&since| now.steady().since(since) >= RELOAD_DUE);
+        TopologyShown {
+            file: self.file.clone(),
+            fingerprint: self.fingerprint.clone(),
+            loaded_ms: now.to_wall(self.loaded),
+            changed_ms: overdue.map(|since| now.to_wall(since)),
+        }
+    }
+}

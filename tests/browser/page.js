@@ -22,6 +22,9 @@ withPage(LIMIT, async (page, errors, asked) => {
   await page.locator("#graphs figure").first().waitFor();
   await page.locator("#cursor").press("Home");
   assert.match(await text("#moment"), /\d\d:\d\d UTC$/, "the keyboard moves the cursor");
+  const axes = await page.locator("#graphs figure").evaluateAll((all) => all.map((it) => [...it.querySelectorAll(".scale text")].map((label) => label.textContent)));
+  for (const labels of axes) assert.equal(new Set(labels).size, 3, `a y axis has ${labels}`);
+  assert.match(axes.join(";"), /^0,\d+,\d+;0,[\d.]+\/s,[\d.]+\/s;.*;0,[\d.]+ [MG]iB,[\d.]+ [MG]iB$/, "the units of the y axes");
   assert.match(await text("#producers"), /127\.0\.0\.1 graphite/);
   await checkAllScreens(page);
   assert.deepEqual(errors, []);

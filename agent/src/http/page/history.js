@@ -1,7 +1,7 @@
 // Draws the last hours: one small graph for each figure, all with the same time axis.
 
 import { html, svg } from "./elements.js";
-import { count, moment, plain, rate, size } from "./words.js";
+import { brief, count, moment, plain, rate, size } from "./words.js";
 
 const MINUTE = 60_000;
 /** Possible times between two labels of the axis, in minutes. */
@@ -11,6 +11,9 @@ const LABELS_MAX = 6;
 const RATE_OVER = 20_000;
 /** The inner size of a graph. The browser stretches it. */
 const [WIDTH, HEIGHT] = [1000, 100];
+/** The heights of the labels of the y axis, as shares of its top. */
+const TICKS = [0, 0.5, 1];
+const [MIB, GIB] = [2 ** 20, 2 ** 30];
 
 /** The last `minutes` of a `/history.json`. `cursor` is the share of it whose values the graphs tell. */
 export function timeOf({ points }, minutes, cursor) {
@@ -68,25 +71,39 @@ function troubles(link, { outages, losses, now_ms }) {
   ];
 }
 
+/** The top of a y axis that reaches `highest`, and the `label` for a value. Half of the top is a round number too. */
+function scaleOf(highest, format) {
+  const bytes = highest > 1000 * MIB ? [GIB, " GiB"] : [MIB, " MiB"];
+  const [unit, suffix] = format === size ? bytes : [1, format === rate ? "/s" : ""];
+  const needed = Math.max(highest / unit, format === count ? 2 : 1);
+  const power = 10 ** Math.floor(Math.log10(needed));
+  const top = unit * power * [1, 2, 4, 6, 8, 10].find((step) => step * power >= needed);
+  return { top, label: (value) => (value === 0 ? "0" : brief(value / unit) + suffix) };
+}
+
 /** One graph. Its scale reaches to the highest value, and at least to `least`. */
 function graph({ title, values, format, least = 0, bands = [] }, time) {
   const seen = values.filter(([ms]) => ms >= time.from && ms <= time.until);
   const peak = Math.max(0, ...seen.map(([, value]) => value));
   const [, value] = seen.findLast(([ms]) => ms <= time.at) ?? seen[0] ?? [0, 0];
+  const { top, label } = scaleOf(Math.max(peak, least), format);
+  const height = (tick) => `${100 * (1 - tick)}%`;
   const percent = (ms) => `${(100 * share(ms, time)).toFixed(2)}%`;
   const cursor = svg("line", { class: "cursor", x1: percent(time.at), x2: percent(time.at), y2: "100%" });
+  const plot = svg(
+    "svg",
+    { class: "plot", role: "img", "aria-label": `${title}: ${format(value)}, at most ${format(peak)}` },
+    bands.filter(({ from, until }) => until >= time.from && from <= time.until).map((it) => band(it, time)),
+    seen.length > 0 ? curve(seen, top, time) : null,
+    TICKS.slice(1).map((tick) => svg("line", { class: "grid", x2: "100%", y1: height(tick), y2: height(tick) })),
+    time.at < time.until ? cursor : null,
+  );
+  const labels = TICKS.map((tick) => svg("text", { x: "90%", y: height(tick), dy: "0.3em" }, label(tick * top)));
   return html(
     "figure",
     {},
     html("figcaption", {}, html("span", {}, title), html("b", {}, format(value)), html("small", {}, `peak ${format(peak)}`)),
-    svg(
-      "svg",
-      { class: "plot", role: "img", "aria-label": `${title}: ${format(value)}, at most ${format(peak)}` },
-      bands.filter(({ from, until }) => until >= time.from && from <= time.until).map((it) => band(it, time)),
-      seen.length > 0 ? curve(seen, Math.max(peak, least) || 1, time) : null,
-      time.at < time.until ? cursor : null,
-    ),
-    axis(time, percent),
+    html("div", { class: "chart" }, svg("svg", { class: "scale", "aria-hidden": "true" }, labels), plot, axis(time, percent)),
   );
 }
 

@@ -6,10 +6,16 @@ const HOUR = 60 * MINUTE;
 const DAY = 24 * HOUR;
 
 const grouped = new Intl.NumberFormat("en");
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
 /** `3,100,000` */
 export function count(number) {
   return grouped.format(Math.round(number));
+}
+
+/** `3.1M` */
+export function brief(number) {
+  return compact.format(number);
 }
 
 /** `1,234/s`, or `0.2/s` for a slow one. */

@@ -9,11 +9,17 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 18] = [
     ("/", HTML, include_str!("page/page.html")),
     ("/mesh", HTML, include_str!("page/mesh.html")),
     ("/page/mesh.css", CSS, include_str!("page/mesh.css")),
     ("/page/mesh.js", JAVASCRIPT, include_str!("page/mesh.js")),
+    ("/page/captions.js", JAVASCRIPT, include_str!("page/captions.js")),
+    ("/page/cards.js", JAVASCRIPT, include_str!("page/cards.js")),
+    ("/page/drawing.js", JAVASCRIPT, include_str!("page/drawing.js")),
+    ("/page/folding.js", JAVASCRIPT, include_str!("page/folding.js")),
+    ("/page/graph.js", JAVASCRIPT, include_str!("page/graph.js")),
+    ("/page/layout.js", JAVASCRIPT, include_str!("page/layout.js")),
     ("/page/asking.js", JAVASCRIPT, include_str!("page/asking.js")),
     ("/page/page.css", CSS, include_str!("page/page.css")),
     ("/page/page.js", JAVASCRIPT, include_str!("page/page.js")),

@@ -4,7 +4,7 @@ import { html } from "./elements.js";
 import { count, duration, moment, plain, rate } from "./words.js";
 
 const EVENTS_MAX = 20;
-const MARKS = { critical: "✕", warning: "▲", info: "i", unknown: "?", ok: "✓" };
+export const MARKS = { critical: "✕", warning: "▲", info: "i", unknown: "?", ok: "✓" };
 
 /** The sign beside the word for a severity or a level. */
 export function mark(severity) {

@@ -1,0 +1,98 @@
+// The words on the boxes, arrows and frames of the drawing. None of them says "ok": a healthy box only tells its kind.
+
+import { LEVELS, grouped, isBroken, isTrouble } from "./graph.js";
+import { MARKS } from "./lists.js";
+import { brief, count, duration, plain, rate } from "./words.js";
+
+/** Longer names lose their middle. */
+const NAME_CHARS_MAX = 22;
+
+/** A folded graph, in which each box and arrow has two `lines` and a `hint`, and each group a `title`. */
+export function captioned({ groups, arrows }) {
+  const fetched = new Set(arrows.filter(({ isFetch }) => isFetch).map(({ from }) => from));
+  for (const group of groups) {
+    group.title = titleOf(group);
+    for (const box of group.boxes) Object.assign(box, ofBox(box, fetched.has(box)));
+  }
+  for (const arrow of arrows) Object.assign(arrow, ofArrow(arrow));
+  return { groups, arrows };
+}
+
+function titleOf({ name, members, canFold, isOpen }) {
+  const troubles = [...grouped(members.filter(isTrouble), ({ level }) => level)].map(([level, all]) => ` ${MARKS[level]} ${all.length}`);
+  return canFold ? `${isOpen ? "−" : "+"} ${short(name)} (${members.length})${troubles.join("")}` : short(name);
+}
+
+function ofBox({ members, level }, isFetched) {
+  const [{ name, kind, what, isDatabase }] = members;
+  const states = new Set(members.map(({ state }) => state));
+  const state = states.size === 1 ? members[0].state : level;
+  const remark = state !== "ok" && (level === "ok" ? state : `${MARKS[level]} ${state}`);
+  // The backlog stands on the arrow, unless the next hop fetches it or the node tells no links.
+  const backlog = (isFetched || members.every(({ links }) => links.length === 0)) && backlogOf(members);
+  if (members.length === 1) {
+    return { lines: [short(name), joined(remark || kind, backlog)], hint: plain(joined(name, kind, remark && state, what)) };
+  }
+  const title = `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
+  return { lines: [title, joined(remark || "folded", backlog)], hint: joined(title, remark && state, "folded") };
+}
+
+function backlogOf(members) {
+  const [metrics, messages] = [sum(members, "waiting_metrics"), sum(members.flatMap(({ queues }) => queues), "messages")];
+  return (metrics > 0 && `${brief(metrics)} wait`) || (messages > 0 && `${brief(messages)} queued`);
+}
+
+function ofArrow({ from, to, ways }) {
+  const links = [...new Set(ways.flatMap((way) => (isSpare(way) ? [] : way.links)))];
+  const { level, state } = links.length > 0 ? stateOf(links, ways) : untold(ways);
+  // The rate is an average, which fades only slowly after a link has stopped. A stalled link may still trickle.
+  const perSecond = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
+  const flow = links.length > 0 && (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
+  const backlog = links.some((link) => link.waiting_metrics != null) && `${brief(sum(links, "waiting_metrics"))} wait`;
+  const note = links.some(isFailover) && "failover";
+  const lines = level === "ok" && state === "up" ? [joined(state, flow), joined(backlog, note)] : [joined(state, note), joined(flow, backlog)];
+  return { level, lines, hint: `${from.lines[0]} to ${to.lines[0]}: ${joined(...lines)}` };
+}
+
+const isFailover = ({ node }) => node.includes(",");
+
+/** A failover link does not tell which node it uses. If it is up, it does not use a dead one. */
+function isSpare({ to, links }) {
+  return to.state === "dead" && links.length > 0 && links.every((link) => isFailover(link) && !isBroken(link));
+}
+
+function stateOf(links, ways) {
+  const broken = links.filter(isBroken);
+  const halted = broken.length > 0 ? broken : links.filter(({ state }) => state === "paused");
+  if (halted.length === 0) return { level: "ok", state: "up" };
+  const word = halted.every(({ state }) => state === halted[0].state) ? plain(halted[0].state) : "broken";
+  const state = links.length > 1 ? `${halted.length} of ${links.length} ${word}` : `${word} ${duration(halted[0].state_seconds * 1000)}`;
+  if (broken.length === 0) return { level: "ok", state };
+  const level = ways.some((way) => way.owner.level === "critical" && way.links.some(isBroken)) ? "critical" : "warning";
+  return { level, state: `${MARKS[level]} ${state}` };
+}
+
+/** The state of ways without figures. */
+function untold(ways) {
+  if (ways.every(isSpare)) return { level: "unknown", state: "not in use" };
+  if (ways.every(({ owner }) => owner.state === "dead")) return { level: "critical", state: `${MARKS.critical} down` };
+  // A node tells only its first links, and those that are up come last.
+  if (ways.every(({ owner }) => owner.links.at(-1)?.state === "up")) return { level: "ok", state: "up" };
+  return { level: "unknown", state: `${MARKS.unknown} not seen` };
+}
+
+/** `2 critical, 1 unknown, 6 ok` */
+export function tally(nodes) {
+  const levels = grouped(nodes, ({ level }) => level);
+  return LEVELS.filter((level) => levels.has(level)).map((level) => `${count(levels.get(level).length)} ${level}`).join(", ");
+}
+
+const sum = (all, key) => all.reduce((total, it) => total + (it[key] ?? 0), 0);
+
+const joined = (...parts) => parts.filter(Boolean).join(" · ");
+
+function short(name) {
+  const chars = [...plain(name)];
+  const half = NAME_CHARS_MAX / 2;
+  return (chars.length > NAME_CHARS_MAX ? [...chars.slice(0, half), "…", ...chars.slice(1 - half)] : chars).join("");
+}

@@ -1,0 +1,66 @@
+// The cards that tell all about one node or database.
+
+import { html } from "./elements.js";
+import { isBroken } from "./graph.js";
+import { mark } from "./lists.js";
+import { count, duration, plain, rate } from "./words.js";
+
+/** Metrics that wait for less than this, in seconds, are just on their way. */
+const ON_THEIR_WAY = 60;
+
+/** The card of a node. */
+export function card(node) {
+  const { name, kind, region, level, state, what, links, queues, draining_since_ms } = node;
+  const notes = [kind, region, node.version, draining_since_ms != null && state !== "draining" && "draining", node.waiting_metrics === 0 && "no backlog"];
+  return html(
+    "div",
+    { class: `card ${level}` },
+    html("h2", {}, html("span", {}, plain(name)), " ", html("span", { class: "state" }, mark(level), ` ${state}`)),
+    html("p", { class: "kind" }, notes.filter(Boolean).map(plain).join(" · ")),
+    what ? html("p", { class: "what" }, plain(what)) : null,
+    figures(ofSpool(node)),
+    queues.map(queue),
+    html("ul", { class: "links" }, links.length > 0 ? links.map(link) : planned(node)),
+  );
+}
+
+/** The card of a database, which tells nothing itself. It lists the links of the `ways` that lead there. */
+export function databaseCard({ name, kind }, ways) {
+  const writer = ({ from, links }) =>
+    links.length > 0 ? links.map((it) => link({ ...it, fetches: true, database: null, node: `${from.name}, link ${it.name}` })) : way(true, from.name, "");
+  return html("div", { class: "card" }, html("h2", {}, plain(name)), html("p", { class: "kind" }, kind), html("ul", { class: "links" }, ways.map(writer)));
+}
+
+function ofSpool({ waiting_metrics, oldest_seconds, full_seconds }) {
+  const time = (seconds) => (seconds == null ? null : duration(seconds * 1000));
+  return { waiting: waiting_metrics > 0 ? count(waiting_metrics) : null, oldest: time(oldest_seconds), "full in": time(full_seconds) };
+}
+
+function queue({ name, messages, consumers }) {
+  const known = (number) => (number == null ? "?" : count(number));
+  return figures({ [`messages in ${plain(name.replace(/^(\/amq)?\/queue\//, ""))}`]: known(messages), subscriptions: known(consumers) });
+}
+
+function figures(all) {
+  const known = Object.entries(all).filter(([, value]) => value != null);
+  const figure = ([what, value]) => html("div", {}, html("dt", {}, what), html("dd", {}, value));
+  return known.length > 0 ? html("dl", {}, known.map(figure)) : null;
+}
+
+function link({ name, node, database, state, state_seconds, fetches, metrics_per_second, waiting_metrics, drain_seconds }) {
+  const isUp = state === "up";
+  const drains = isUp && drain_seconds >= ON_THEIR_WAY ? `, drained in ${duration(drain_seconds * 1000)}` : "";
+  const waits = waiting_metrics > 0 ? `, ${count(waiting_metrics)} wait` : "";
+  const how = isUp ? rate(metrics_per_second) + drains : `${plain(state)} ${duration(state_seconds * 1000)}${waits}`;
+  return way(fetches, node && database ? `${node} to ${database}` : node || name, how, isBroken({ state }) ? "broken" : null);
+}
+
+/** The links of a node that does not tell them itself. */
+function planned({ fetches_from = [], sends_to = [], writes_to = [] }) {
+  const next = [...sends_to, ...writes_to.map(({ name }) => name)];
+  return [fetches_from.map((node) => way(true, node, "")), next.map((node) => way(false, node, ""))];
+}
+
+function way(fetches, node, how, kind) {
+  return html("li", { class: kind }, html("span", {}, `${fetches ? "from" : "to"} ${plain(node)}`), " ", html("span", {}, how));
+}

@@ -1,0 +1,97 @@
+// Turns the nodes of `/mesh.json` into a graph: a place for each node and database, and a way for each pair that metrics
+// travel between. The topology gives the ways, so a dead node keeps its own. The links of the nodes give their figures.
+
+/** Worst first. */
+export const LEVELS = ["critical", "warning", "unknown", "ok"];
+
+/** Whether a link fails. Somebody wants a paused link to rest. */
+export const isBroken = ({ state }) => state !== "up" && state !== "paused";
+
+export const isTrouble = ({ level }) => level === "critical" || level === "warning";
+
+/** A node is never ok beside a broken link of its own, even before it reports a problem. */
+export function judged(node) {
+  const broken = node.level === "ok" && node.links.find(isBroken);
+  return broken ? { ...node, level: "warning", state: `link ${broken.state}` } : node;
+}
+
+/** `places` keep the order of `nodes`, and have an `id` and a `column`. `ways` lead `from` one place `to` another. */
+export function graphOf(nodes) {
+  const places = new Map(nodes.map((node) => [`node ${node.name}`, { ...node, id: `node ${node.name}` }]));
+  const place = (id, rest) => places.get(id) ?? places.set(id, { id, links: [], queues: [], ...rest }).get(id);
+  const node = (name) => place(`node ${name}`, { name, kind: "node", level: "unknown", state: "unknown" });
+  const database = ({ kind, name }) => place(`${kind} ${name}`, { name, kind, level: "ok", state: "ok", isDatabase: true });
+  const ways = nodes.flatMap((it) => waysOf(node(it.name), node, database)).filter(({ from, to }) => from !== to);
+  const all = [...places.values()];
+  setColumns(all, ways);
+  return { places: all, ways };
+}
+
+/** The ways that `owner` opens. A link that the topology of this page lacks gets a way too. */
+function waysOf(owner, node, database) {
+  const ways = new Map();
+  const way = (other, isFetch) => {
+    const [from, to, key] = isFetch ? [other, owner, `from ${other.id}`] : [owner, other, `to ${other.id}`];
+    return ways.get(key) ?? ways.set(key, { from, to, owner, isFetch, links: [] }).get(key);
+  };
+  for (const name of owner.fetches_from) way(node(name), true);
+  for (const name of owner.sends_to) way(node(name), false);
+  for (const it of owner.writes_to) way(database(it), false);
+  for (const link of owner.links) {
+    for (const name of nodesOf(link, owner)) way(node(name), link.fetches).links.push(link);
+    if (link.database) way(database(databaseOf(link, owner)), false).links.push(link);
+  }
+  return [...ways.values()];
+}
+
+/** The last name of a long failover list may be cut. */
+function nodesOf({ node }, { sends_to, fetches_from }) {
+  const names = node.split(",").filter(Boolean);
+  const known = names.filter((name) => sends_to.includes(name) || fetches_from.includes(name));
+  return known.length > 0 ? known : names;
+}
+
+/** An older release tells only addresses, and the name of a ring has only that of its first store. */
+function databaseOf({ database, database_name, name }, { writes_to }) {
+  const addresses = (database_name ?? "").split(", ");
+  const all = writes_to.filter(({ kind }) => kind === database);
+  return (
+    all.find((it) => it.name === database_name) ??
+    all.find((it) => it.name.split(", ").some((address) => addresses.includes(address))) ??
+    all.find((it) => it.name.includes("in a ring")) ??
+    all[0] ?? { kind: database, name: database_name ?? name }
+  );
+}
+
+/** Each place stands right of all that feed it. In a circle, one way leads back. */
+function setColumns(places, ways) {
+  const [into, outOf] = [grouped(ways, ({ to }) => to), grouped(ways, ({ from }) => from)];
+  const visit = (place) => {
+    if (place.column == null) {
+      place.column = -1;
+      place.column = 1 + Math.max(-1, ...(into.get(place) ?? []).map(({ from }) => visit(from)));
+    }
+    return place.column;
+  };
+  // The order of the nodes changes with their health, and must not move them.
+  places.toSorted(byName).forEach(visit);
+  // A place that nothing feeds moves up to its nearest next hop.
+  for (const [place, own] of outOf) {
+    if (!into.has(place)) place.column = Math.min(...own.map(({ to }) => to.column)) - 1;
+  }
+}
+
+const collator = new Intl.Collator("en", { numeric: true });
+
+export const byName = (one, other) => collator.compare(one.name, other.name);
+
+/** A map from each key to its items. Older phones lack `Map.groupBy`. */
+export function grouped(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) {
+    const key = keyOf(item);
+    if (!groups.has(key)) groups.set(key, []);
+    groups.get(key).push(item);
+  }
+  return groups;
+}

@@ -37,8 +37,37 @@ groups:
       - record: job_instance:packetboat_node:info
         expr: group without () (topk by (job, instance) (1, job_instance:packetboat_node:timestamp))
 
+      # The topology of each node, also of those that only their next hop knows.
+      - record: mesh_node_topology:packetboat_topology:info
+        expr: >-
+          group by (mesh, node, topology) (
+            last_over_time(packetboat_topology_info[2m]) * on (job, instance) group_left (mesh, node) job_instance:packetboat_node:info
+            or on (mesh, node)
+            last_over_time(packetboat_node_version_info{topology!=""}[2m]) * on (job, instance) group_left (mesh) job_instance:packetboat_node:info
+          )
+
       - record: job_instance:packetboat_clock:ahead_seconds
         expr: packetboat_clock_timestamp_seconds - timestamp(packetboat_clock_timestamp_seconds)
+
+      # No link to a database works or is paused, at any node that writes there.
+      - alert: PacketboatDatabaseUnreached
+        expr: >-
+          group without (to) (
+            packetboat_link_database_info or last_over_time(packetboat_link_database_info[1d]) and on (job, instance) up == 0
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          unless on (mesh, database) (
+            packetboat_link_database_info and on (job, instance, to) (packetboat_link_up == 1 or packetboat_link_paused == 1)
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: No metric reaches the database.
+          description: >-
+            Neither {{ $labels.node }} nor any other node writes to {{ $labels.database }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdatabaseunreached
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       # Metrics are lost, or will be soon.
       - alert: PacketboatLosesMetrics
@@ -125,6 +154,23 @@ groups:
           summary: An agent has sent nothing to its next hop for minutes.
           description: The agent {{ $labels.node }} last sent something {{ $value | humanizeDuration }} ago.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatagentsilent
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=3
+
+      # An agent that Prometheus does not scrape tells its problems to its next hop.
+      - alert: PacketboatAgentTellsProblem
+        expr: >-
+          max by (mesh, node, severity, subject) (
+            (packetboat_node_problem or last_over_time(packetboat_node_problem[5m]) and on (job, instance) up == 0)
+            * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
+          )
+          unless on (mesh, node) job_instance:packetboat_node:info
+        for: 5m
+        labels: { severity: "{{ $labels.severity }}" }
+        annotations:
+          summary: An agent that cannot be scraped has a problem.
+          description: >-
+            {{ $labels.node }} has a problem with its {{ $labels.subject }}. `packetboat status -t` has the cause and the remedy.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatagenttellsproblem
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=3
 
       # Clocks. A node that Prometheus does not scrape is compared with its next hop, if the clock of that one is right.
@@ -277,6 +323,48 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatinputsilent
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
 
+      - alert: PacketboatProducerStopped
+        expr: >-
+          (
+            (packetboat_client_stopped_seconds or last_over_time(packetboat_client_stopped_seconds[5m]) and on (job, instance) up == 0)
+            < 3600
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 6m
+        labels: { severity: warning }
+        annotations:
+          summary: A host that sent regularly has stopped.
+          description: >-
+            {{ $labels.client }} has sent nothing to {{ $labels.node }} for {{ $value | humanizeDuration }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatproducerstopped
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+
+      - alert: PacketboatTimestampsOff
+        expr: >-
+          (abs(last_over_time(packetboat_client_timestamps_ahead_seconds[2m])) > 0)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A producer gives its metrics wrong times.
+          description: >-
+            The timestamps of {{ $labels.client }} differ from the clock of {{ $labels.node }} by {{ $value | humanizeDuration }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattimestampsoff
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+
+      - alert: PacketboatNewSeriesFlood
+        expr: >-
+          (max by (job, instance, client, growing) (last_over_time(packetboat_client_new_series[2m])) >= 10000)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        labels: { severity: warning }
+        annotations:
+          summary: A producer sends very many new names.
+          description: >-
+            {{ $labels.client }} has sent {{ $value | humanize }} new series to {{ $labels.node }} in the last minutes.
+            {{ with $labels.growing }}Most begin with {{ . }}{{ end }}
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnewseriesflood
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=9&var-instance={{ $labels.instance }}
+
       - alert: PacketboatLinesRefused
         expr: >-
           (sum by (job, instance, input, reason) (increase(packetboat_rejected_metrics_total{reason!="nan"}[5m])) > 0)
@@ -364,6 +452,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A changed topology is not fully in use.
-          description: "{{ $labels.node }} still uses parts of the old topology. The new one has a fault, or needs a restart."
+          description: "{{ $labels.node }} still uses parts of the old topology. The new one has a fault, or needs a reload or a restart."
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologystale
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=45&var-instance={{ $labels.instance }}
+
+      # The topology of more than half of the nodes is the usual one. Without one, the alert names all nodes.
+      - alert: PacketboatTopologiesDiffer
+        expr: >-
+          mesh_node_topology:packetboat_topology:info
+          and on (mesh) count by (mesh) (group by (mesh, topology) (mesh_node_topology:packetboat_topology:info)) > 1
+          unless on (mesh, topology) (
+            count by (mesh, topology) (mesh_node_topology:packetboat_topology:info)
+            > on (mesh) group_left count by (mesh) (mesh_node_topology:packetboat_topology:info) / 2
+          )
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Not all nodes of a mesh run the same topology.
+          description: >-
+            {{ $labels.node }} runs another topology than other nodes of its mesh.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologiesdiffer
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1

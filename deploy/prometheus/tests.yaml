@@ -476,3 +476,88 @@ tests:
         exp_samples:
           - { labels: '{alertname="PacketboatLinkDown", node="a:9613"}', value: 1 }
           - { labels: '{alertname="PacketboatLinkDown", node="edge"}', value: 1 }
+
+  - name: the only way to one database is down, and another database has a second way
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_link_database_info{instance="a:9613", to="g", database="g:2003"}
+        values: 1x4 stale 1x23 stale 1x38
+      - series: packetboat_link_database_info{instance="a:9613", to="h1", database="h:2003"}
+        values: 1x4 stale 1x23 stale 1x38
+      - series: packetboat_link_database_info{instance="a:9613", to="h2", database="h:2003"}
+        values: 1x4 stale 1x23 stale 1x38
+      - series: packetboat_link_up{instance="a:9613", to="g"}
+        values: 1x4 stale 1x3 0x19 stale 0x8 1x29
+      - series: packetboat_link_up{instance="a:9613", to="h1"}
+        values: 1x4 stale 1x3 0x19 stale 0x8 1x29
+      - series: packetboat_link_up{instance="a:9613", to="h2"}
+        values: 1x4 stale 1x23 stale 1x38
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDatabaseUnreached", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatLinkDown", node="edge"}', value: 2 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a host in a DMZ tells of a problem, and so does a node that is scraped
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_node_problem{instance="a:9613", node="dmz", severity="critical", subject="spool"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_node_problem{instance="a:9613", node="edge", severity="critical", subject="spool"}
+        values: _x10 1x19 stale 1x8 stale
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatAgentTellsProblem", node="dmz"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: one producer stops, one has wrong times, and one floods
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_client_stopped_seconds{instance="a:9613", client="web1"}
+        values: _x10 600x19 stale 600x8 stale
+      - series: packetboat_client_timestamps_ahead_seconds{instance="a:9613", client="web2"}
+        values: _x10 -7200x19 stale -7200x8 stale
+      - series: packetboat_client_new_series{instance="a:9613", client="web3", growing="app.user."}
+        values: 200x4 stale 200x3 100000x19 stale 100000x8 200x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatProducerStopped", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatTimestampsOff", node="edge"}', value: 1 }
+          - { labels: '{alertname="PacketboatNewSeriesFlood", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a host in a DMZ runs another topology
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_topology_info{instance="a:9613", topology="aa"}
+        values: 1x4 stale 1x23 stale 1x38
+      - series: packetboat_node_version_info{instance="a:9613", node="us", topology="aa"}
+        values: 1x4 stale 1x23 stale 1x38
+      - series: packetboat_node_version_info{instance="a:9613", node="dmz", topology="aa"}
+        values: 1x4 stale 1x3 stale _x29 1x29
+      - series: packetboat_node_version_info{instance="a:9613", node="dmz", topology="bb"}
+        values: _x10 1x19 stale 1x8 stale
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatTopologiesDiffer", node="dmz"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }

@@ -282,6 +282,19 @@ fn a_sender_beyond_its_rate_gets_whole_requests_taken_or_refused() {
 }
 
 #[test]
+fn a_sender_at_its_limit_of_series_learns_which_samples_are_refused() {
+    let fixture = Fixture::start(&["limits: { series_per_client: 2 }"]);
+    let write = |users: &[&str], time_ms| {
+        let request = body(users.iter().map(|user| series("hits", &[("user", user)], time_ms, &[1.0])));
+        let answer = fixture.write(PATH, &[], &request);
+        (answer.status(), answer.written()[0].to_owned())
+    };
+    assert_eq!(write(&["a", "b"], 1_700_000_000_000), (204, "2".to_owned()));
+    assert_eq!(write(&["b", "c", "a", "d"], 1_700_000_001_000), (400, "2".to_owned()));
+    assert_eq!(fixture.edge.status()["series"]["clients"][0]["growing"], "hits;user=");
+}
+
+#[test]
 fn users_and_their_prefixes_guard_the_listener() {
     let mut hash = Command::new(binary());
     let mut hash = hash.arg("passcode").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -11,6 +11,7 @@ use topology::model::Endpoint;
 
 use super::spool::HOUR_SECONDS;
 use super::*;
+use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
 use crate::metrics::CertificateShown;
@@ -113,7 +114,10 @@ fn a_link_that_is_cut() {
            On hub: `systemctl status packetboat@hub`",
         ],
     );
-    check(with_link("down", 9000, "connection lost: closed", broker()), &[]);
+    check(
+        with_link("down", 9000, "connection lost: closed", broker()),
+        &["Info link eu: is connecting | nothing to do yet; it tries by itself"],
+    );
 }
 
 #[test]
@@ -579,4 +583,68 @@ fn commands_quote_a_directory_with_a_blank() {
     let problems = find(&Status { now_ms: Wall(NOW_MS), spool_dir: "/my spool".into(), ..status });
     assert_eq!(problems.len(), 3);
     assert!(problems.iter().all(|it| it.remedy.contains(" '/my spool'")), "{problems:?}");
+}
+
+#[test]
+fn an_expired_certificate_is_one_problem() {
+    let mut status =
+        with_link("down", HOUR_MS, "it refuses", NextHop { certificate: Some("/c.pem".into()), ..broker() });
+    status.certificates =
+        vec![CertificateShown { file: "/c.pem".to_owned(), expiry_seconds: Some(-3600), is_stale: false }];
+    let since = Wall(NOW_MS - HOUR_MS);
+    status.neighbours = vec![NeighbourShown {
+        name: "dmz".to_owned(),
+        last_seen_ms: since,
+        silent_since_ms: Some(since),
+        backlog_metrics: None,
+        backlog_oldest_ms: None,
+    }];
+    status.troubled_clients = vec![TroubledClient {
+        client: "192.0.2.7".to_owned(),
+        trouble: Trouble::Sessions,
+        count: 9,
+        reason: "it rejected our certificate /c.pem".to_owned(),
+        hint: None,
+        first_ms: since,
+        last_ms: Wall(NOW_MS),
+    }];
+    check(
+        status,
+        &[
+            "Critical certificate /c.pem: expired 1h ago; link eu: down for 1h; 3,100,000 metrics wait; node dmz: has \
+        sent nothing for 1h; client 192.0.2.7: cannot hold a session: 9 refused | put a new certificate in its place; no restart is needed",
+        ],
+    );
+}
+
+#[test]
+fn a_narrow_link_is_told_its_encoding() {
+    let remedy = |is_plain| {
+        let status = with_link("up", HOUR_MS, "", NextHop { is_plain, ..broker() });
+        find(&Status { now_ms: Wall(NOW_MS), ..status }).swap_remove(0).remedy
+    };
+    assert_eq!([true, false].map(|is_plain| remedy(is_plain).contains("`encoding: zstd`")), [true, false]);
+}
+
+#[test]
+fn producers_that_have_stopped_or_have_wrong_times() {
+    let odd = |client: &str, minutes: i64, ahead_seconds| OddProducer {
+        client: client.to_owned(),
+        input: "graphite".to_owned(),
+        example: format!("{client}.load"),
+        since_ms: Wall(NOW_MS - minutes * MINUTE_MS),
+        ahead_seconds,
+    };
+    let odd_producers =
+        vec![odd("a", 2, Some(7199)), odd("b", 6, None), odd("c", 9, None), odd("d", 120, None)];
+    let problems = find(&Status { now_ms: Wall(NOW_MS), odd_producers, ..Status::default() });
+    let expected = [
+        "warning client a: its timestamps are 2h ahead of this host's clock, as in a.load",
+        "warning client b, c: has stopped: no metrics for 6m, such as b.load",
+        "info client d: has stopped: no metrics for 2h, such as d.load",
+    ];
+    assert_eq!(
+        Vec::from_iter(problems.iter().map(|it| format!("{} {}: {}", it.severity, it.subject, it.text))),
+        expected
+    );
 }

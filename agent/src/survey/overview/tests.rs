@@ -241,3 +241,88 @@ fn a_pause_is_no_problem_of_the_other_end() {
     );
     assert_eq!(judged(seen), ["mq unknown, us paused, eu paused"]);
 }
+
+/// The status of a consumer whose link has had this `state` for five minutes.
+fn writing(state: &str) -> Value {
+    let next_hops = json!([{ "kind": "graphite", "database": "g:2003" }]);
+    let link =
+        json!({ "name": "g", "state": state, "since_ms": NOW_MS - 5 * MINUTE_MS, "next_hops": next_hops });
+    let problems = Vec::from_iter((state != "up").then(|| problem("warning", "present", "link g", 5)));
+    json!({ "links": [link], "problems": problems })
+}
+
+#[test]
+fn a_database_that_no_writer_reaches_comes_first() {
+    let roster = roster();
+    let worst = |other: Option<&str>| {
+        let mut seen = seen(&roster);
+        answers(&mut seen, "us", json!({ "problems": [problem("critical", "losing", "spool", 1)] }));
+        answers(&mut seen, "one", writing("down"));
+        match other {
+            Some(state) => answers(&mut seen, "two", writing(state)),
+            None => fails(&mut seen, "two", Cause::Refused),
+        }
+        judged(seen).swap_remove(0)
+    };
+    assert_eq!(worst(Some("up")), "us, spool: bad");
+    assert_eq!(
+        worst(Some("stalled")),
+        "no metric reaches Graphite g:2003: one, link g: bad; 1 more of its links or writers fail"
+    );
+    assert!(worst(None).starts_with("no metric reaches Graphite g:2003: consumer two is dead"));
+}
+
+#[test]
+fn no_node_is_ok_while_one_of_its_links_is_down() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    answers(&mut seen, "us", json!({ "links": [{ "name": "mq", "state": "down" }] }));
+    assert_eq!(judged(seen), ["us connecting, mq unknown"]);
+}
+
+#[test]
+fn a_node_that_cannot_be_asked_has_the_problems_that_it_has_told() {
+    let roster = roster();
+    let (mut seen, mut status) = (seen(&roster), hearing(1));
+    status["neighbours_health"] =
+        json!([{ "name": "dmz", "problems": [problem("critical", "future", "spool", 0)] }]);
+    answers(&mut seen, "eu", status);
+    fails(&mut seen, "dmz", Cause::Unreached);
+    assert_eq!(judged(seen), ["dmz, spool: bad", "dmz critical, mq unknown"]);
+}
+
+#[test]
+fn a_node_with_another_topology_is_named_after_the_rollout() {
+    let roster = roster();
+    let first = |minutes: i64| {
+        let mut seen = seen(&roster);
+        for (name, fingerprint, minutes) in [("us", "old", 900), ("eu", "new", minutes), ("dmz", "new", 0)] {
+            let topology = json!({ "fingerprint": fingerprint, "loaded_ms": NOW_MS - minutes * MINUTE_MS });
+            answers(&mut seen, name, json!({ "topology": topology }));
+        }
+        judged(seen).swap_remove(0)
+    };
+    assert_eq!(
+        [1, 2].map(first),
+        ["mq unknown", "topology: that of us differs from that of the other nodes"]
+    );
+}
+
+#[test]
+fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
+    let roster = roster();
+    let (mut seen, mut rejected) = (seen(&roster), problem("critical", "present", "link eu", 1));
+    rejected["remedy"] = "its certificate has expired".into();
+    answers(
+        &mut seen,
+        "us",
+        json!({ "problems": [rejected], "links": [{ "name": "eu", "next_hops": [{ "name": "eu" }] }] }),
+    );
+    let expired = problem("critical", "present", "certificate /c", 9);
+    answers(
+        &mut seen,
+        "eu",
+        json!({ "problems": [expired], "certificates": [{ "file": "/c", "expiry_seconds": -9, "is_stale": false }] }),
+    );
+    assert_eq!(judged(seen), ["eu, certificate /c: bad", "eu critical, us critical, mq unknown"]);
+}

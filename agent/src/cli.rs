@@ -196,8 +196,9 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         // Nagios would take the usual exit status of wrong usage for a critical problem.
         Err(error) if error.use_stderr() && std::env::args_os().any(|word| word == "--check") => {
-            return Verdict::new(State::Unknown, error.to_string().lines().next().unwrap_or_default())
-                .print();
+            let text = error.to_string();
+            let words = text.split("\n\n").take(1).flat_map(str::split_whitespace);
+            return Verdict::new(State::Unknown, Vec::from_iter(words).join(" ")).print();
         }
         Err(error) => error.exit(),
     };

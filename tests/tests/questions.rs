@@ -145,6 +145,9 @@ fn a_check_tells_a_dead_node_from_its_own_failure() {
         [&["--check"][..], &["--check", "--wrong"], &[]].map(|it| site.status(it).1),
         [2, 3, 1].map(Some)
     );
+    for wrong in [["--check", "--url", "a b"], ["--check", "--ca", "/no/such/file"]] {
+        assert_eq!(site.status(&wrong).1, Some(3), "{wrong:?}");
+    }
     let of_mesh = |topology: &str| command(&["status", "--check", "-t", topology]).status.code();
     assert_eq!([site.topology.to_str().unwrap(), "/no/such/file"].map(of_mesh), [2, 3].map(Some));
 }

@@ -1,8 +1,6 @@
 //! The view of a mesh shows the troubles that no single status has: those of a DMZ, a database without writers, and a
 //! topology that differs.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 use std::time::Duration;
 
 use rustix::process::Signal;

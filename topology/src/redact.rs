@@ -1,17 +1,18 @@
 //! Writes a topology for strangers, such as the readers of a bug report.
 //!
-//! The text is made anew from the values, so comments are gone and aliases are expanded. The file may have faults, and a
-//! secret may then stand under any key that looks right to its author.
+//! The text is made anew from the values, so comments are gone and aliases are expanded. In a file with faults, a secret may
+//! stand anywhere. So only its keys are written.
 
 use std::fmt::Write as _;
 
+use crate::Topology;
 use crate::text::BYTE_ORDER_MARK;
 use crate::yaml::{self, Node};
 
 /// Stands in place of a secret.
 pub const HIDDEN: &str = "(hidden)";
-/// The value of a key with one of these words is hidden, unless it is a path.
-const SECRET_WORDS: [&str; 8] = ["auth", "credential", "headers", "key", "pass", "pwd", "secret", "token"];
+/// The keys of a valid topology that may have a secret.
+const SECRET_KEYS: [&str; 2] = ["headers", "passcode_hash"];
 
 /// The topology in `text` without its secrets. `None` if the text is no map in YAML.
 pub fn topology(text: &str) -> Option<String> {
@@ -19,35 +20,15 @@ pub fn topology(text: &str) -> Option<String> {
     let Node::Map(mut entries) = document.root.node else { return None };
     // These keys only hold anchors, and their names tell nothing about their values.
     entries.retain(|(key, _)| !key.starts_with("x-"));
-    let mut out = String::new();
-    write(&Node::Map(entries), 0, Secrecy::Open, &mut out);
+    let has_faults = Topology::parse(text).is_err();
+    let mut out =
+        String::from(if has_faults { "# The file has faults, so all its values are hidden." } else { "" });
+    write(&Node::Map(entries), 0, has_faults, &mut out);
     Some(urls(out.trim_start()))
 }
 
-/// Which values of a part are hidden.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Secrecy {
-    Open,
-    /// A key that names a file may have got the secret itself.
-    UnlessPath,
-    Hidden,
-}
-
-impl Secrecy {
-    fn of(key: &str, value: &Node) -> Self {
-        let key = key.to_lowercase();
-        // The key of a map may be the name of a node or a user.
-        let is_named = key != "headers" && matches!(value, Node::Map(_));
-        match SECRET_WORDS.iter().any(|word| key.contains(word)) && !is_named {
-            false => Self::Open,
-            true if key == "key" || key.ends_with("_file") => Self::UnlessPath,
-            true => Self::Hidden,
-        }
-    }
-}
-
 /// Appends `node` behind its key or its dash.
-fn write(node: &Node, depth: usize, secrecy: Secrecy, out: &mut String) {
+fn write(node: &Node, depth: usize, is_secret: bool, out: &mut String) {
     let indent = "  ".repeat(depth);
     // Writing to a String cannot fail.
     _ = match node {
@@ -56,11 +37,10 @@ fn write(node: &Node, depth: usize, secrecy: Secrecy, out: &mut String) {
         Node::Map(entries) => {
             out.push('\n');
             for (key, value) in entries {
-                // `{ passcode:secret }` lacks a blank, so the secret is a part of the key.
-                let shown =
-                    key.split_once([':', '=', ' ']).map_or(key.clone(), |(key, _)| format!("{key} {HIDDEN}"));
-                _ = write!(out, "{indent}{}:", quoted(&shown));
-                write(&value.node, depth + 1, secrecy.max(Secrecy::of(key, &value.node)), out);
+                // A slip makes a key of a secret, as in `{ passcode:secret }`. Such a key has no value.
+                let shown = if is_secret && value.node == Node::Null { HIDDEN } else { key };
+                _ = write!(out, "{indent}{}:", quoted(shown));
+                write(&value.node, depth + 1, is_secret || SECRET_KEYS.contains(&&**key), out);
             }
             Ok(())
         }
@@ -68,16 +48,13 @@ fn write(node: &Node, depth: usize, secrecy: Secrecy, out: &mut String) {
             out.push('\n');
             for item in items {
                 _ = write!(out, "{indent}-");
-                write(&item.node, depth + 1, secrecy, out);
+                write(&item.node, depth + 1, is_secret, out);
             }
             Ok(())
         }
         Node::Null => writeln!(out),
         Node::Flag(flag) => writeln!(out, " {flag}"),
-        Node::Text(path) if secrecy == Secrecy::UnlessPath && path.starts_with('/') => {
-            writeln!(out, " {}", quoted(path))
-        }
-        Node::Number(_) | Node::Text(_) if secrecy != Secrecy::Open => writeln!(out, " {HIDDEN}"),
+        Node::Number(_) | Node::Text(_) if is_secret => writeln!(out, " {HIDDEN}"),
         Node::Number(number) => writeln!(out, " {number}"),
         Node::Text(text) => writeln!(out, " {}", quoted(text)),
     };
@@ -112,25 +89,23 @@ pub fn urls(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Topology;
 
     #[test]
     fn no_secret_is_left_wherever_it_stands() {
         let text = "x-token: &token SECRET # SECRET
 mesh: m
-brokers: { mq: { urls: ['stomp://me:SEC/RET@mq'], password: SECRET, headers: { send: { x-any: SECRET } } } }
-agents:
-  keystone:
-    tls: { key: /etc/a.key }
-    users: { web: { passcode_hash: $argon2id$SECRET, passcode_hash_file: SECRET, passcode:SECRET } }
-    forward: { to: 'prometheus://db/write?token=SECRET', headers: { X-Id: *token }, pass: /SECRET }";
+brokers: { mq: { urls: [stomp://mq], headers: { send: { x-any: SECRET } } } }
+agents: { a: { forward: { name: db, to: 'prometheus+https://db/write?token=SECRET', headers: { X-Id: *token } } } }";
         let written = topology(text).unwrap();
-        assert!(!written.contains("SEC") && !written.contains("RET"), "{written}");
-        assert!(
-            written.contains("\"/etc/a.key\"") && written.contains("prometheus://db/write?(hidden)"),
-            "{written}"
-        );
+        assert!(!written.contains("SECRET") && written.contains("https://db/write?(hidden)"), "{written}");
+        for slip in
+            ["passcode:SECRET", "proxy: 'me:SECRET@proxy'", "passcode_file: SECRET", "users: { web: SECRET }"]
+        {
+            let written = topology(&text.replace("name: db", slip)).unwrap();
+            assert!(!written.contains("SECRET") && written.contains("forward:"), "{written}");
+        }
         assert_eq!(topology("passcode: [SECRET"), None);
+        assert_eq!(urls("see stomp://me:a/b@mq, and ask"), "see stomp://(hidden)@mq, and ask");
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, load};
 use crate::status::Status;
 use crate::survey;
-use crate::survey::fetch::{Fetcher, NoAnswer, Patience};
+use crate::survey::fetch::{Fetcher, NoAnswer, Patience, page_url};
 use crate::survey::overview::Overview;
 use crate::survey::seen::Seen;
 use check::{State, Verdict};
@@ -66,14 +66,20 @@ pub(super) struct StatusArguments {
 
 /// The answer for `--check`.
 pub(super) fn check(arguments: &StatusArguments) -> Verdict {
+    if let Err(error) = arguments.tls.check_files() {
+        return Verdict::new(State::Unknown, format_args!("{error:#}"));
+    }
     let Some(topology) = &arguments.topology else {
+        let is_address = page_url(&arguments.tls.with_scheme(arguments.only_url()), "").is_ok();
         return match status(arguments.only_url(), &arguments.tls) {
             Ok(node) => Verdict::of(
                 &format!("{} {}", node.kind, node.name),
                 node.problems.iter(),
                 node.spool.waiting_lines(),
             ),
-            Err(error) if error.is::<NoAnswer>() => Verdict::new(State::Critical, format_args!("{error:#}")),
+            Err(error) if error.is::<NoAnswer>() && is_address => {
+                Verdict::new(State::Critical, format_args!("{error:#}"))
+            }
             Err(error) => Verdict::new(State::Unknown, format_args!("{error:#}")),
         };
     };

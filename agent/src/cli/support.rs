@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use forwarder::Clock;
+use serde_json::Value;
 use topology::{Topology, redact};
 
 use crate::cli::one_line::OneLine;
@@ -23,8 +24,10 @@ use crate::status::losses::minute;
 use crate::status::{RELEASE, Status};
 
 const LOG_LINES: &str = "1000";
-/// These fields of the log quote a refused line, or the answer of a database. Both may have values of metrics.
-const QUOTING_FIELDS: [&str; 2] = [" line=", " answer="];
+/// Behind each of these signs, a text quotes something that may be a value or a secret: a refused line, the answer of a database,
+/// or a fault of the topology. Each comes with the number of characters behind it that are still safe.
+const QUOTES: [(&str, usize); 6] =
+    [(" line=", 0), (" answer=", 0), ("the database answers ", 4), (".yaml:", 0), (".yml:", 0), ("\\\"", 0)];
 
 #[derive(Debug, Args)]
 pub(super) struct SupportArguments {
@@ -43,16 +46,25 @@ pub(super) struct SupportArguments {
 
 pub(super) fn run(SupportArguments { output, topology, url, tls }: &SupportArguments) -> Result<(), Failure> {
     let now = Clock::system().now();
-    let json = fetch(url, tls, "status.json");
+    let json = fetch(url, tls, "status.json").and_then(|json| {
+        let mut json = serde_json::from_str(&json)?;
+        clean(&mut json, topology);
+        Ok(serde_json::to_string_pretty(&json)?)
+    });
     let status = json.as_ref().ok().and_then(|json| serde_json::from_str::<Status>(json).ok());
     let page = status.as_ref().map(|status| node_page(status, &Screen::default()));
     let outages = status.map_or_else(History::of_stopped, |status| Ok(History::of(status)));
     let parts = [
         ("version", Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", system(), minute(now)))),
         ("status", page.with_context(|| format!("{url} gives no status"))),
-        ("outages", outages.map(|history| history.page(&Screen::default()))),
+        (
+            "outages",
+            outages.map(|history| {
+                history.page(&Screen::default()).lines().map(|line| unquoted(line, topology) + "\n").collect()
+            }),
+        ),
         ("topology", redacted(topology)),
-        ("log", log()),
+        ("log", log(topology)),
         ("status.json", json),
         ("gauges", fetch(url, tls, "metrics")),
     ];
@@ -91,18 +103,62 @@ fn redacted(file: &Path) -> Result<String> {
 }
 
 /// The last lines of all nodes of this host.
-fn log() -> Result<String> {
+fn log(topology: &Path) -> Result<String> {
     let arguments =
         ["--unit=packetboat*", "--lines", LOG_LINES, "--output=short-iso", "--utc", "--no-pager", "--quiet"];
     let journal =
         Command::new("journalctl").args(arguments).stdin(Stdio::null()).output().context("journalctl")?;
     ensure!(!journal.stdout.is_empty(), "the journal shows no line of Packetboat to this user; try sudo");
-    Ok(String::from_utf8_lossy(&journal.stdout).lines().map(without_quote).collect())
+    Ok(String::from_utf8_lossy(&journal.stdout).lines().map(|line| unquoted(line, topology) + "\n").collect())
 }
 
-fn without_quote(line: &str) -> String {
-    match QUOTING_FIELDS.iter().filter_map(|field| Some(line.find(field)? + field.len())).min() {
-        Some(end) => format!("{}{}\n", &line[..end], redact::HIDDEN),
-        None => format!("{line}\n"),
+/// Cuts each text of `json` at its first quote.
+fn clean(json: &mut Value, topology: &Path) {
+    match json {
+        Value::String(text) => {
+            let own =
+                text.split_once('"').map_or(text.clone(), |(own, _)| format!("{own}{}", redact::HIDDEN));
+            *text = unquoted(&own, topology);
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| clean(item, topology)),
+        Value::Object(entries) => entries.values_mut().for_each(|value| clean(value, topology)),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Cuts `text` behind the first of the [`QUOTES`], or behind the name of the `topology`, with which its faults begin.
+fn unquoted(text: &str, topology: &Path) -> String {
+    let faults = format!("{}:", topology.display());
+    let signs = QUOTES.into_iter().chain([(&*faults, 0)]);
+    match signs
+        .filter_map(|(sign, safe)| text.get(..text.find(sign)? + sign.len() + safe))
+        .min_by_key(|own| own.len())
+    {
+        Some(own) => format!("{own}{}", redact::HIDDEN),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoted_lines_answers_and_faults_are_hidden() {
+        let topology = Path::new("/etc/mesh");
+        let log = [
+            (r#"WARN refused node="a" line="x 4711 1" batches=1"#, r#"WARN refused node="a" line=(hidden)"#),
+            (
+                r#"WARN ended reason="\"x 4711 1\" is not a STOMP command""#,
+                r#"WARN ended reason="\"(hidden)"#,
+            ),
+            ("ERROR /etc/mesh:7: headers: is the text `4711`", "ERROR /etc/mesh:(hidden)"),
+            ("INFO ready", "INFO ready"),
+        ];
+        log.into_iter().for_each(|(line, expected)| assert_eq!(unquoted(line, topology), expected));
+        let mut json =
+            serde_json::json!({ "a": [r#""x 4711 1" is no command"#, "the database answers 400 Bad: 4711"] });
+        clean(&mut json, topology);
+        assert_eq!(json, serde_json::json!({ "a": ["(hidden)", "the database answers 400 (hidden)"] }));
     }
 }

@@ -1,9 +1,10 @@
 //! The options of commands that dial a node over TLS. They have the names of the keys in the topology's
 //! `tls`.
 
+use std::fs::File;
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use topology::model::{TlsClient, TlsIdentity};
 
@@ -25,6 +26,14 @@ impl TlsArguments {
     /// Whether an option names a file. The files have no effect without TLS.
     pub(super) fn is_used(&self) -> bool {
         self.ca.is_some() || self.cert.is_some()
+    }
+
+    /// Fails if one of the files cannot be opened.
+    pub(super) fn check_files(&self) -> Result<()> {
+        let mut files = [&self.ca, &self.cert, &self.key].into_iter().flatten();
+        files.try_for_each(|file| {
+            File::open(file).map(drop).with_context(|| format!("cannot read {}", file.display()))
+        })
     }
 
     pub(super) fn client(&self) -> TlsClient {

@@ -23,6 +23,9 @@ const DRIFT_SECONDS_MAX: u64 = 45;
 /// How one producer usually sends.
 #[derive(Debug)]
 pub(super) struct Habits {
+    arrived: Steady,
+    /// How often it has come back after a long gap.
+    returns: u32,
     sends: Rhythm,
     /// How many seconds its timestamps are ahead, and when they were.
     off: Option<(i64, Rhythm)>,
@@ -43,11 +46,12 @@ pub(crate) struct OddProducer {
 
 impl Habits {
     pub(super) fn new(now: Steady) -> Self {
-        Self { sends: Rhythm::at(now), off: None }
+        Self { arrived: now, returns: 0, sends: Rhythm::at(now), off: None }
     }
 
     /// Notes lines whose smallest and largest `timestamps` are these.
     pub(super) fn sent(&mut self, timestamps: Option<(i64, i64)>, now: Reading) {
+        self.returns += u32::from(now.steady().since(self.sends.last) > GAP_MAX);
         self.sends.beat(now.steady());
         let Some((earliest, latest)) = timestamps else { return };
         let ahead = now.wall.seconds().max(earliest).min(latest).saturating_sub(now.wall.seconds());
@@ -56,6 +60,10 @@ impl Habits {
             Some((known, rhythm)) if known.abs_diff(ahead) <= DRIFT_SECONDS_MAX => rhythm.beat(now.steady()),
             off => *off = Some((ahead, Rhythm::at(now.steady()))),
         }
+    }
+
+    pub(super) fn last_sent(&self) -> Steady {
+        self.sends.last
     }
 
     /// Whether they may still tell something.
@@ -69,14 +77,16 @@ impl Habits {
         started: Steady,
         now: Steady,
     ) -> Duration {
-        let has_arrived = |Self { sends, .. }: &&Self| {
-            sends.first > started + GAP_MAX && now.since(sends.first) < DAY && sends.lasted() >= GAP_MAX
+        let has_arrived = |Self { arrived, sends, .. }: &&Self| {
+            *arrived > started + GAP_MAX && now.since(*arrived) < DAY && sends.lasted() >= GAP_MAX
         };
         if all.filter(has_arrived).count() >= ARRIVALS_OF_A_CHANGING_FLEET { DAY } else { REGULAR_AFTER }
     }
 
     /// Since when the producer is odd, and its [`OddProducer::ahead_seconds`].
     pub(super) fn oddity(&self, regular_after: Duration, now: Steady) -> Option<(Steady, Option<i64>)> {
+        // One gap may be an outage of the network.
+        let regular_after = if self.returns > 1 { DAY } else { regular_after };
         if self.sends.lasted() >= regular_after && self.sends.has_stopped(STOPPED_AFTER, now) {
             return Some((self.sends.last, None));
         }
@@ -136,6 +146,17 @@ mod tests {
             Habits::regular_after(firsts.map(arriving).iter(), at(0).steady(), at(9000).steady())
         };
         assert_eq!([[0, 60, 5000], [1000, 3000, 5000]].map(regular_after), [REGULAR_AFTER, DAY]);
+    }
+
+    #[test]
+    fn one_gap_makes_no_host_come_and_go_and_two_gaps_do() {
+        let [once, twice] =
+            [2, 3].map(|stays| sending((0..stays * 4000).step_by(10).filter(|it| it % 4000 < 3000), |it| it));
+        assert_eq!(
+            Habits::regular_after([&once; 3].into_iter(), at(0).steady(), at(9000).steady()),
+            REGULAR_AFTER
+        );
+        assert_eq!([&once, &twice].map(|habits| oddity(habits, 20_000)), [Some(None), None]);
     }
 
     #[test]

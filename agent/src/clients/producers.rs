@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Reading, Steady};
@@ -117,6 +118,14 @@ impl Producers {
             })
         };
         let mut odd = Vec::from_iter(clients().filter_map(oddity));
+        // A client may have moved to another input.
+        let has_moved = |it: &OddProducer| {
+            let peer = Arc::from(it.client.as_str());
+            let senders = Input::ALL.map(|input| Sender { input, peer: Arc::clone(&peer) });
+            let mut others = senders.iter().filter_map(|from| known.counts.get(from));
+            others.any(|other| now.to_wall(other.habits.last_sent()) > it.since_ms)
+        };
+        odd.retain(|it| it.ahead_seconds.is_some() || !has_moved(it));
         odd.sort_unstable_by(|one, other| (other.since_ms, &one.client).cmp(&(one.since_ms, &other.client)));
         odd.truncate(ODD_SHOWN_MAX);
         odd
@@ -203,6 +212,8 @@ mod tests {
         for minutes in 0..26 * 60 {
             producers.tick(minute(minutes));
             producers.sent(&from("web"), u64::from(minutes <= 60), b"web.load 1 1\n", None);
+            let input = if minutes < 60 { Input::Udp } else { Input::Graphite };
+            producers.sent(&Sender { input, ..from("moves") }, 1, b"", None);
             named.extend(producers.odd(minute(minutes)).into_iter().map(|it| (minutes, it.example)));
         }
         assert_eq!((&named[0], named.len() / 60), (&(65, "web.load".to_owned()), 23));

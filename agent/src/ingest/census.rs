@@ -63,7 +63,10 @@ pub(crate) struct CensusShown {
 impl Census {
     /// Sets the most series of one client.
     pub(crate) fn limit(&self, series: Option<u32>) {
-        self.0.lock().limit = series;
+        let mut state = self.0.lock();
+        if std::mem::replace(&mut state.limit, series) != series {
+            state.clients.forget_refusals();
+        }
     }
 
     /// Begins to count for a sender.

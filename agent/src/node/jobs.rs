@@ -129,7 +129,7 @@ impl Jobs {
                 self.running.push((job.clone(), tasks));
             }
             let watched = |(name, next_hops)| WatchedLink { watch: self.watch(name, &start), next_hops };
-            links.extend(links_of(job).into_iter().map(watched));
+            links.extend(links_of(job, setup.host()).into_iter().map(watched));
         }
         Ok(links)
     }
@@ -138,7 +138,7 @@ impl Jobs {
     pub(super) fn forget_removed_links(&mut self, metrics: &Metrics) {
         let mut present = HashSet::new();
         for (job, _) in &self.running {
-            let names = links_of(job).into_iter().map(|(name, _)| name).chain(job.backlogs());
+            let names = links_of(job, None).into_iter().map(|(name, _)| name).chain(job.backlogs());
             present.extend(names.map(str::to_owned));
         }
         for name in self.counted.difference(&present) {
@@ -252,14 +252,14 @@ impl Jobs {
     }
 }
 
-/// The links of `job` that the status shows, with their next hops.
-fn links_of(job: &Job) -> Vec<(&str, Vec<NextHop>)> {
+/// The links of `job` that the status shows, with their next hops. `host` is that of this node.
+fn links_of<'j>(job: &'j Job, host: Option<&str>) -> Vec<(&'j str, Vec<NextHop>)> {
     match job {
         Job::Forward { link, backlogs } => {
-            backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::of_link(link)])).collect()
+            backlogs.iter().map(|(name, _)| (&**name, vec![NextHop::of_link(link, host)])).collect()
         }
         Job::Collect { from, .. } => vec![(&from.name, vec![NextHop::of_collect(from)])],
-        Job::Consume(consumer) => vec![(&consumer.name, NextHop::of_consumer(consumer))],
+        Job::Consume(consumer) => vec![(&consumer.name, NextHop::of_consumer(consumer, host))],
         _ => Vec::new(),
     }
 }

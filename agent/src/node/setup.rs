@@ -169,6 +169,11 @@ impl Setup {
         self.node.kind == NodeKind::Agent
     }
 
+    /// The `host` of the node in its topology.
+    pub(super) fn host(&self) -> Option<&str> {
+        self.mesh.roster.members.iter().find(|member| member.name == self.node.name)?.host.as_deref()
+    }
+
     /// The setup of the same node in another `mesh`.
     pub(super) fn find_in(&self, mesh: &Mesh) -> Result<Self, NoSuchNode> {
         let name = &self.node.name;

@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::Neighbours;
-use crate::ingest::intake::Intake;
+use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line::Input;
 use crate::metrics::MetricsError;
 use crate::spool::stamps::Stamps;
@@ -25,7 +25,7 @@ use crate::status::forecast::Forecast;
 use crate::status::gauges::{Lasting, Moment};
 use crate::status::health::{Health, HealthTeller};
 use crate::status::history::History;
-use crate::status::inputs::Inputs;
+use crate::status::inputs::{InputShown, Inputs};
 use crate::status::losses::LossWarnings;
 use crate::status::next_hop::NextHop;
 use crate::status::outages::OutageLog;
@@ -42,6 +42,9 @@ const DEAD_LETTER_BYTES_SHOWN: usize = 200;
 
 /// The backlog of a link is late once its oldest metric has waited for this long.
 const LATE_AFTER: Duration = Duration::from_secs(10);
+
+/// Producers that were refused need up to this long to come back.
+const PRODUCERS_RETURN: Duration = Duration::from_secs(5 * 60);
 
 /// Watches one node, and tells what it knows. Cheap to clone.
 #[derive(Clone)]
@@ -71,6 +74,8 @@ struct Recent {
     outages: Option<OutageLog>,
     warnings: LossWarnings,
     problem_log: ProblemLog,
+    /// When the agent last refused metrics, because it was drained or full.
+    refused_at: Option<Steady>,
     health: HealthTeller,
     topology: Option<TopologyFile>,
     /// With the time of its reload.
@@ -186,7 +191,10 @@ impl Monitor {
 
     /// Notes the `fingerprint` that this file has now.
     pub(crate) fn found_in_file(&self, fingerprint: Option<&str>) {
-        self.recent().topology.iter_mut().for_each(|it| it.has_now(fingerprint, self.0.clock.steady()));
+        let Recent { topology, stale_topology, .. } = &mut *self.recent();
+        if topology.as_mut().is_some_and(|it| it.has_now(fingerprint, self.0.clock.steady())) {
+            stale_topology.take_if(|(stale, _)| stale.fault.is_some());
+        }
     }
 
     fn recent(&self) -> MutexGuard<'_, Recent> {
@@ -199,6 +207,9 @@ impl Monitor {
         let now = self.0.clock.read();
         self.0.intake.producers().tick(now);
         self.0.intake.census().tick(now);
+        if self.is_draining() || self.0.intake.full().has(DEFAULT_QUEUE) {
+            self.recent().refused_at = Some(now.steady());
+        }
         self.update(false).await
     }
 
@@ -385,7 +396,7 @@ impl Monitor {
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),
             topology,
-            inputs: self.recent().inputs.shown(now),
+            inputs: self.inputs(now),
             clocks: self.0.neighbours.clocks().shown(now),
             producers: self.0.intake.producers().shown(now.steady()),
             odd_producers: self.odd_producers(now),
@@ -428,13 +439,21 @@ impl Monitor {
         }
     }
 
-    /// The producers that have stopped or are off. None is to blame while the agent takes no metrics.
+    /// Whether the agent has refused metrics so lately that no producer is to blame for its silence.
+    fn excuses_silence(&self, now: Reading) -> bool {
+        self.recent().refused_at.is_some_and(|at| now.steady().since(at) < PRODUCERS_RETURN)
+    }
+
     fn odd_producers(&self, now: Reading) -> Vec<OddProducer> {
-        if self.is_draining() || self.0.intake.full().any() {
-            Vec::new()
-        } else {
-            self.0.intake.producers().odd(now)
-        }
+        let (mut odd, is_excused) = (self.0.intake.producers().odd(now), self.excuses_silence(now));
+        odd.retain(|producer| producer.ahead_seconds.is_some() || !is_excused);
+        odd
+    }
+
+    fn inputs(&self, now: Reading) -> Vec<InputShown> {
+        let is_excused = self.excuses_silence(now);
+        let inputs = self.recent().inputs.shown(now).into_iter();
+        inputs.map(|input| InputShown { is_quiet: input.is_quiet && !is_excused, ..input }).collect()
     }
 
     /// Whether a link to the node `name` is paused, so that its silence means nothing.

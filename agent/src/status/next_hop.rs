@@ -47,13 +47,13 @@ pub(crate) enum NextHopKind {
 }
 
 impl NextHop {
-    /// The far end of a link that sends.
-    pub(crate) fn of_link(link: &Link) -> Self {
+    /// The far end of a link that sends, from a node with this `host`.
+    pub(crate) fn of_link(link: &Link, host: Option<&str>) -> Self {
         let next_hop = match &link.upstream {
             Upstream::Stomp(upstream) => Self::over_stomp(&link.to.join(","), upstream),
-            Upstream::Database(database) => Self::database(database),
+            Upstream::Database(database) => Self::database(database, host),
         };
-        let database = ListedDatabase::of_link(link).map(|database| database.name);
+        let database = ListedDatabase::of_link(link, host).map(|database| database.name);
         let is_plain = database.is_none() && link.encoding == Encoding::Plain;
         Self { max_rate: link.pacing.max_rate, database, is_plain, ..next_hop }
     }
@@ -64,8 +64,8 @@ impl NextHop {
     }
 
     /// The database of a consumer, and the node that it drains.
-    pub(crate) fn of_consumer(consumer: &Consumer) -> Vec<Self> {
-        vec![Self::database(&consumer.database), Self::over_stomp(&consumer.from, &consumer.broker)]
+    pub(crate) fn of_consumer(consumer: &Consumer, host: Option<&str>) -> Vec<Self> {
+        vec![Self::database(&consumer.database, host), Self::over_stomp(&consumer.from, &consumer.broker)]
     }
 
     fn over_stomp(name: &str, upstream: &StompUpstream) -> Self {
@@ -81,14 +81,14 @@ impl NextHop {
         }
     }
 
-    fn database(database: &Database) -> Self {
+    fn database(database: &Database, host: Option<&str>) -> Self {
         let (kind, passcode_file) = match database {
             Database::Graphite(_) => (NextHopKind::Graphite, None),
             Database::Prometheus(upstream) => (NextHopKind::Prometheus, upstream.passcode_file.clone()),
         };
         Self {
             kind,
-            database: Some(ListedDatabase::of(database).name),
+            database: Some(ListedDatabase::of(database, host).name),
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
             has_tls: matches!(database, Database::Prometheus(upstream) if upstream.url.is_tls),

@@ -37,10 +37,13 @@ impl TopologyFile {
         Self { file, fingerprint, loaded, changed: None }
     }
 
-    /// Notes the `fingerprint` of the file. `None` if that is not known.
-    pub(super) fn has_now(&mut self, fingerprint: Option<&str>, now: Steady) {
-        let differs = fingerprint.is_some_and(|it| it != self.fingerprint);
-        self.changed = differs.then(|| self.changed.unwrap_or(now));
+    /// Notes the `fingerprint` of the file, if that is known. Returns whether a change of the file was taken back.
+    pub(super) fn has_now(&mut self, fingerprint: Option<&str>, now: Steady) -> bool {
+        let before = self.changed.take();
+        if fingerprint.is_some_and(|it| it != self.fingerprint) {
+            self.changed = before.or(Some(now));
+        }
+        before.is_some() && fingerprint == Some(&self.fingerprint)
     }
 
     pub(super) fn shown(&self, now: Reading) -> TopologyShown {

@@ -136,7 +136,8 @@ impl Fetcher {
     }
 }
 
-fn page_url(node: &str, name: &str) -> Result<Uri, NoAnswer> {
+/// The address of the page `name` of a `node`.
+pub(crate) fn page_url(node: &str, name: &str) -> Result<Uri, NoAnswer> {
     let parsed: Option<Uri> = format!("{}/{name}", node.trim_end_matches('/')).parse().ok();
     parsed.filter(|url| matches!(url.scheme_str(), Some("http" | "https"))).ok_or_else(|| NoAnswer {
         cause: Cause::Unreached,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Broker, Database, Entry, Link, Machine, Management, Mesh, Node, Protocol, Upstream};
+use super::{Broker, Database, Endpoint, Entry, Link, Machine, Management, Mesh, Node, Protocol, Upstream};
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -49,20 +49,28 @@ pub struct ListedDatabase {
 }
 
 impl ListedDatabase {
-    /// A database without a ring.
-    pub fn of(database: &Database) -> Self {
-        let addresses: BTreeSet<_> = database.endpoints().iter().map(ToString::to_string).collect();
+    /// A database without a ring, to which a node with this `host` writes.
+    pub fn of(database: &Database, host: Option<&str>) -> Self {
+        let addresses: BTreeSet<_> = database.endpoints().iter().map(|it| address(it, host)).collect();
         Self { kind: database.kind(), name: Vec::from_iter(addresses).join(", ") }
     }
 
-    /// The database of a link, if it leads to one.
-    pub fn of_link(link: &Link) -> Option<Self> {
+    /// The same for a link, if it leads to a database.
+    pub fn of_link(link: &Link, host: Option<&str>) -> Option<Self> {
         let Upstream::Database(database) = &link.upstream else { return None };
         let Some(stores) = link.ring.as_ref().map(|place| place.ring.stores()) else {
-            return Some(Self::of(database));
+            return Some(Self::of(database, host));
         };
-        let name = format!("{}, in a ring of {}", stores.first()?.endpoint, stores.len());
+        let name = format!("{}, in a ring of {}", address(&stores.first()?.endpoint, host), stores.len());
         Some(Self { kind: database.kind(), name })
+    }
+}
+
+/// The address that means `endpoint` everywhere, if a node with this `host` dials it.
+fn address(endpoint: &Endpoint, host: Option<&str>) -> String {
+    match (Machine::of(Some(&endpoint.host)), Machine::of(host)) {
+        (Machine::Unnamed, Machine::Named(host)) => Endpoint { host, port: endpoint.port }.to_string(),
+        _ => endpoint.to_string(),
     }
 }
 
@@ -127,8 +135,10 @@ impl Member {
             }
         };
         let writes_to: BTreeSet<_> = match node.entry {
-            Entry::Agent(agent) => agent.forward.iter().filter_map(ListedDatabase::of_link).collect(),
-            Entry::Consumer(consumer) => [ListedDatabase::of(&consumer.database)].into(),
+            Entry::Agent(agent) => {
+                agent.forward.iter().filter_map(|link| ListedDatabase::of_link(link, node.host)).collect()
+            }
+            Entry::Consumer(consumer) => [ListedDatabase::of(&consumer.database, node.host)].into(),
         };
         Self {
             name: node.name.to_owned(),
@@ -155,14 +165,15 @@ mod tests {
 brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
 agents:
   us: { host: US., region: west, forward: [{ to: mq }, { to: mq, name: copy, queue: /queue/copy }] }
-consumers: { c: { from: mq, graphite: [g] } }";
+consumers: { c: { from: mq, graphite: [g] }, near: { host: eu, from: mq, graphite: [localhost] } }";
         let roster = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}")).roster();
-        let [us, consumer] = &*roster.members else { panic!("{roster:?}") };
+        let [us, consumer, near] = &*roster.members else { panic!("{roster:?}") };
         assert_eq!((us.machine().as_deref(), consumer.machine()), (Some("us"), None));
         assert_eq!(*us.sends_to, ["mq"]);
         assert_eq!(*consumer.fetches, [("mq".to_owned(), "/queue/graphite".to_owned())]);
         assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
         assert_eq!((us.writes_to.len(), &*consumer.writes_to[0].name), (0, "g:2003"));
+        assert_eq!(near.writes_to[0].name, "eu:2003");
         assert!(roster.brokers[1].queues.is_empty());
     }
 }

@@ -49,7 +49,7 @@ impl Verdict {
         let mut text =
             format!("PACKETBOAT {state} - {} | {figures}\n", plain(format_args!("{what}: {summary}")));
         for Problem { subject, text: words, remedy, .. } in urgent {
-            text += &(plain(format_args!("{subject}: {words}. Remedy: {remedy}")) + "\n");
+            text += &(plain(format_args!("{subject}: {words}; remedy: {remedy}")) + "\n");
         }
         Self { state, text }
     }
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(verdict(&[Severity::Critical, Severity::Warning]).state, State::Critical);
         assert_eq!(
             verdict(&[Severity::Warning, Severity::Info]).text,
-            "PACKETBOAT WARNING - agent edge: link eu: a¦b | problems=1;;;0 waiting=7;;;0\nlink eu: a¦b. Remedy: mend\\nit\n"
+            "PACKETBOAT WARNING - agent edge: link eu: a¦b | problems=1;;;0 waiting=7;;;0\nlink eu: a¦b; remedy: mend\\nit\n"
         );
     }
 }

@@ -66,6 +66,10 @@ impl Tallies {
         }
     }
 
+    pub(super) fn forget_refusals(&mut self) {
+        self.0.values_mut().for_each(|tally| tally.refused_metrics = [0; 2]);
+    }
+
     pub(super) fn next_day(&mut self) {
         self.0.values_mut().for_each(|tally| tally.series = [0, tally.series[0]]);
         self.0.retain(|_, tally| tally.series() > 0);

@@ -47,6 +47,7 @@ fn a_client_at_its_limit_keeps_its_known_series_and_gets_room_when_they_end() {
     assert_eq!(send(&census, "db", "b.#", 0..100), 100);
     assert_eq!(census.shown().clients[0].refused_metrics, 50);
     census.limit(Some(10));
+    assert_eq!(census.shown().clients[0].refused_metrics, 0, "another limit ends the problem");
     census.tick(at(DAY_SECONDS));
     assert_eq!(send(&census, "web", "new.#", 0..5), 0, "midnight makes no room");
     assert_eq!(send(&census, "db", "b.#", 0..150), 100);

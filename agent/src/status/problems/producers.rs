@@ -45,7 +45,7 @@ fn flood(status: &Status, client: &TallyShown) -> Option<Problem> {
         (
             format!("is at its limit with {series} series: {refused} of new ones refused{place}"),
             format!(
-                "`packetboat spool dead-letters --dir {dir}` shows them. Correct the sender, or raise `limits.series_per_client`"
+                "`packetboat spool dead-letters --dir {dir}` shows them. Raise `limits.series_per_client`. Or correct the sender, and restart the agent, because its series count until tomorrow is over"
             ),
         )
     } else if client.new_series >= FLOOD_SERIES {

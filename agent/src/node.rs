@@ -123,7 +123,7 @@ impl Node {
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
         let has_accepted =
             spool.read(|spool| spool.report()).await?.is_ok_and(|report| report.accepted.lines > 0);
-        intake.census().load(&setup.spool.dir, has_accepted, clock.read()).await;
+        intake.census().load(&setup.spool.dir, has_accepted && setup.is_agent(), clock.read()).await;
         let clients = Clients::new(setup.limits);
         let neighbours = Neighbours::none();
         let monitor = Monitor::new(
@@ -213,7 +213,7 @@ impl Node {
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
             upkeep.start("saving the known series", |stop| async move {
-                counting.census().keep_saving(&dir, || counting.full().any(), stop).await
+                counting.census().keep_saving(&dir, || counting.full().all(), stop).await
             });
             let agent = Controlled {
                 spool,

@@ -1,18 +1,21 @@
 //! The series that an agent has taken lately, and their form in a file. Pure.
 //!
-//! The file has a head of four numbers: [`MARK`], the two halves of the key, and the day. For each series follow its fingerprint, and
-//! one byte with its age in days. Numbers have eight bytes, in little-endian order. New series are appended, and each day writes the
-//! file anew.
+//! The file is a sequence of parts. Each has its length and its CRC32C in four bytes each, then its content. The first part begins
+//! with four numbers of eight bytes: [`MARK`], the two halves of the key, and the day. All other content is records of series: the
+//! fingerprint, and one byte with the age in days. Numbers are in little-endian order. New series are appended as a part.
 
 use std::hash::{BuildHasher as _, RandomState};
+
+use forwarder::crc::crc32c;
 
 use crate::ingest::name_list::{Fingerprint, NAMES_MAX, NameList};
 
 const MARK: [u8; 8] = *b"PKTBSER1";
+const PART_HEAD_BYTES: usize = 8;
 const HEAD_BYTES: usize = 32;
 const RECORD_BYTES: usize = 9;
-/// No file is longer.
-pub(super) const FILE_BYTES_MAX: u64 = (HEAD_BYTES + RECORD_BYTES * NAMES_MAX as usize) as u64;
+/// No file is longer. Each day writes it anew, so it has few parts.
+pub(super) const FILE_BYTES_MAX: u64 = (RECORD_BYTES as u64 + 1) * NAMES_MAX as u64;
 /// A series is forgotten after so many days without a metric. So that of a monthly job stays known.
 const AGE_MAX: u8 = 35;
 /// If more series than this are left, those that did not come yesterday are forgotten, too.
@@ -45,33 +48,38 @@ pub(super) struct KnownSeries {
     day: i64,
     /// How many series the file has. `None` if it must be written anew.
     saved: Option<usize>,
+    /// Whether a series has come that is older than a day in the file.
+    has_stale_ages: bool,
 }
 
 impl Default for KnownSeries {
     fn default() -> Self {
         let key = [0, 1].map(|half| RandomState::new().hash_one(half));
-        Self { names: NameList::default(), ages: Vec::new(), key, day: 0, saved: None }
+        Self { names: NameList::default(), ages: Vec::new(), key, day: 0, saved: None, has_stale_ages: false }
     }
 }
 
 impl KnownSeries {
-    /// Reads a file. `None` if it is none of this kind.
-    pub(super) fn read(file: &[u8]) -> Option<Self> {
-        let (head, records) = file.split_at_checked(HEAD_BYTES)?;
+    /// Reads a file. `None` if it is damaged.
+    pub(super) fn read(mut file: &[u8]) -> Option<Self> {
+        let (head, mut records) = take_part(&mut file)?.split_at_checked(HEAD_BYTES)?;
         let &[MARK, one, other, day] = head.as_chunks().0 else { return None };
         let mut known = Self {
             key: [one, other].map(u64::from_le_bytes),
             day: i64::from_le_bytes(day),
             ..Self::default()
         };
-        for &[name @ .., age] in records.as_chunks::<RECORD_BYTES>().0 {
-            if known.names.push(Fingerprint(u64::from_le_bytes(name))) {
-                known.ages.push(age.max(1));
+        loop {
+            for &[name @ .., age] in records.as_chunks::<RECORD_BYTES>().0 {
+                known
+                    .ages
+                    .extend(known.names.push(Fingerprint(u64::from_le_bytes(name))).then_some(age.max(1)));
             }
+            if file.is_empty() {
+                return Some(Self { saved: Some(known.len()), ..known });
+            }
+            records = take_part(&mut file)?;
         }
-        // A crash may have left a part of a record.
-        known.saved = (records.len() == known.len() * RECORD_BYTES).then_some(known.len());
-        Some(known)
     }
 
     /// Multiplies the name into the key, 16 bytes at a time. The file needs the same result from every release and on every machine,
@@ -103,7 +111,7 @@ impl KnownSeries {
     /// Notes that a series has come today.
     pub(super) fn note(&mut self, series: Fingerprint) {
         match self.names.find(series) {
-            Some(place) => self.ages[place] = 0,
+            Some(place) => self.has_stale_ages |= std::mem::take(&mut self.ages[place]) > 1,
             None => self.ages.extend(self.names.push(series).then_some(0)),
         }
     }
@@ -135,24 +143,45 @@ impl KnownSeries {
     /// Returns the changes of the file, and counts them as saved.
     pub(super) fn take_unsaved(&mut self) -> Option<Unsaved> {
         let saved = self.saved.replace(self.ages.len());
-        let mut bytes = Vec::new();
-        if saved.is_none() {
-            bytes =
-                [MARK, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()].concat();
+        if saved == Some(self.len()) {
+            return None;
         }
         let first = saved.unwrap_or(0);
-        bytes.reserve_exact((self.len() - first) * RECORD_BYTES);
-        for (name, &age) in self.names.names()[first..].iter().zip(&self.ages[first..]) {
-            bytes.extend(name.0.to_le_bytes());
-            bytes.push(age);
+        let mut part = Vec::with_capacity(PART_HEAD_BYTES + HEAD_BYTES + (self.len() - first) * RECORD_BYTES);
+        part.resize(PART_HEAD_BYTES, 0);
+        if saved.is_none() {
+            self.has_stale_ages = false;
+            part.extend(
+                [MARK, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()].concat(),
+            );
         }
-        (!bytes.is_empty()).then(|| if saved.is_none() { Unsaved::Whole(bytes) } else { Unsaved::End(bytes) })
+        for (name, &age) in self.names.names()[first..].iter().zip(&self.ages[first..]) {
+            part.extend(name.0.to_le_bytes());
+            part.push(age);
+        }
+        let (head, content) = part.split_at_mut(PART_HEAD_BYTES);
+        head.copy_from_slice(
+            [u32::try_from(content.len()).ok()?, crc32c(content)].map(u32::to_le_bytes).as_flattened(),
+        );
+        Some(if saved.is_none() { Unsaved::Whole(part) } else { Unsaved::End(part) })
+    }
+
+    /// Lets the next save write the whole file, if its ages are too high by more than a day.
+    pub(super) fn renew_ages(&mut self) {
+        self.saved.take_if(|_| self.has_stale_ages);
     }
 
     /// Notes that the file has not got the last changes.
     pub(super) fn lose_file(&mut self) {
         self.saved = None;
     }
+}
+
+/// Takes a part off the front of a `file`, and returns its content. `None` if it is damaged.
+fn take_part<'a>(file: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let &[length, crc] = file.split_off(..PART_HEAD_BYTES)?.as_chunks().0 else { return None };
+    let content = file.split_off(..usize::try_from(u32::from_le_bytes(length)).ok()?)?;
+    (!content.is_empty() && crc32c(content).to_le_bytes() == crc).then_some(content)
 }
 
 #[inline]
@@ -198,22 +227,46 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_its_appended_series_also_if_its_end_is_torn() {
+    fn a_file_has_its_appended_series_and_any_damage_shows() {
         let mut known = KnownSeries::default();
         note(&mut known, "a");
         let Some(Unsaved::Whole(whole)) = known.take_unsaved() else { panic!() };
         assert_eq!(known.take_unsaved(), None);
         note(&mut known, "b");
         let Some(Unsaved::End(end)) = known.take_unsaved() else { panic!() };
-        for torn in [&b""[..], b"123"] {
-            let mut read = KnownSeries::read(&[&whole[..], &end, torn].concat()).unwrap();
-            assert_eq!(
-                ["a", "b", "c"].map(|name| find(&mut read, name)),
-                [Known::Earlier, Known::Earlier, Known::Never]
-            );
-            assert_eq!(matches!(read.take_unsaved(), Some(Unsaved::Whole(_))), !torn.is_empty());
+        let file = [&whole[..], &end].concat();
+        let mut read = KnownSeries::read(&file).unwrap();
+        assert_eq!(
+            ["a", "b", "c"].map(|name| find(&mut read, name)),
+            [Known::Earlier, Known::Earlier, Known::Never]
+        );
+        assert_eq!(read.take_unsaved(), None);
+        for place in 0..file.len() {
+            let mut flipped = file.clone();
+            flipped[place] ^= 1;
+            let zeroed = [&file[..place], &[0; 64]].concat();
+            assert!(KnownSeries::read(&flipped).is_none() && KnownSeries::read(&zeroed).is_none(), "{place}");
+            assert_eq!(KnownSeries::read(&file[..place]).is_some(), place == whole.len());
         }
-        assert!(KnownSeries::read(&whole[1..]).is_none() && KnownSeries::read(b"").is_none());
+    }
+
+    #[test]
+    fn a_host_that_is_off_each_night_keeps_its_series() {
+        let (mut known, mut file) = (KnownSeries::default(), Vec::new());
+        for day in 1..=50 {
+            known.begin_day(day);
+            assert_eq!(find(&mut known, "a"), if day == 1 { Known::Never } else { Known::Earlier });
+            for _save in 0..2 {
+                known.renew_ages();
+                match known.take_unsaved() {
+                    Some(Unsaved::Whole(whole)) => file = whole,
+                    Some(Unsaved::End(end)) => file.extend(end),
+                    None => {}
+                }
+                note(&mut known, "a");
+            }
+            known = KnownSeries::read(&file).unwrap();
+        }
     }
 
     #[test]

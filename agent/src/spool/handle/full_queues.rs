@@ -55,7 +55,7 @@ impl FullQueues {
         !self.is_full.contains(&false)
     }
 
-    pub(crate) fn any(&self) -> bool {
+    pub(super) fn any(&self) -> bool {
         self.is_full.contains(&true)
     }
 }

@@ -127,6 +127,7 @@ fn a_limit_refuses_only_new_series_also_after_a_kill() {
     });
     site.agent.kill();
     site.agent.restart();
+    site.agent.ready();
     site.send((0..100).map(|number| format!("a.{number}")).chain(["b.new".to_owned()]));
     assert_eq!(site.agent.metrics().get(refused), Some(1.0));
     drained(&site.agent, "sink");

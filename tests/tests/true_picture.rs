@@ -30,8 +30,8 @@ fn the_troubles_of_a_mesh_are_named_and_end_with_their_causes() {
     let (of_dmz, of_eu) = (scratch.write("dmz.yaml", &text), scratch.write("eu.yaml", &text));
     let (mut in_dmz, hub) = (dmz.start(&of_dmz, &scratch), eu.start(&of_eu, &scratch));
     scratch.write("dmz.yaml", &(text.clone() + "    limits: { connections: 99 }\n"));
-    // With this file, the command finds the pages of `dmz` on the loopback of another host.
-    let outside = text.replace("  dmz:\n", "  dmz:\n    host: dmz.invalid\n").replace("collect: dmz", "");
+    // With this file, the command has no way to ask `dmz`.
+    let outside = text.replace(&format!(", http: \"{}\"", dmz.http()), "");
     let outside = scratch.write("outside.yaml", &outside);
     let few = Points::new("few", 1, 1);
     let shows = |what: &str, is_expected: &dyn Fn(&str) -> bool| {

@@ -112,7 +112,7 @@ agents: { a: { forward: { name: db, to: 'prometheus+https://db/write?token=SECRE
     fn a_topology_without_secrets_means_the_same() {
         let text = "mesh: m
 brokers: { mq: { urls: [stomp://mq], login: 'true', passcode_file: /p } }
-agents: { auth: { forward: [{ to: mq, match: ['a.**'], fresh_first: false }], limits: { connections: 5 } }, b: {} }";
+agents: { auth: { forward: [{ to: mq, match: ['**'], fresh_first: false }], limits: { connections: 5 }, spool: {} } }";
         assert_eq!(Topology::parse(&topology(text).unwrap()).unwrap(), Topology::parse(text).unwrap());
     }
 }

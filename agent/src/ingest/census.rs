@@ -77,6 +77,12 @@ impl Census {
     /// Counts the lines of `checked`, and refuses those of new series beyond the limit.
     pub(crate) fn admit_lines(&self, from: &Sender, checked: &mut Checked) {
         let mut counter = self.of(from);
+        let known = &mut counter.state.known;
+        // Each step has its own short loop, so that the cache misses of many names overlap.
+        let series = Vec::from_iter(checked.names().map(|name| known.fingerprint(name)));
+        if series.into_iter().all(|series| known.find(series) == Known::Today) {
+            return;
+        }
         let refused = checked.names().enumerate().filter(|(_, name)| !counter.admits(name, name));
         let refused = Vec::from_iter(refused.map(|(line, _)| (line, ())));
         if !refused.is_empty() {

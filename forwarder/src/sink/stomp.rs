@@ -35,8 +35,8 @@ const OVERTAKEN_BY: Duration = Duration::from_secs(60);
 /// Artemis then makes a queue, which keeps metrics until a consumer comes. Without this header it drops them while
 /// nobody subscribes. Other brokers ignore it.
 const ANYCAST: (&str, &str) = ("destination-type", "ANYCAST");
-/// `send` returns once no more than this many bytes wait to be written.
-const OUTBOX_LOW_BYTES: usize = 64 * 1024;
+/// `send` returns once no more than this many bytes wait to be written. So several full batches share one write.
+const OUTBOX_LOW_BYTES: usize = 256 * 1024;
 
 /// The destination, the headers and the limits of a sink.
 #[derive(Debug, Clone)]

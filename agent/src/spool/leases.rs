@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use self::passing::Passing;
 use crate::spool::LeasedBatch;
 
-/// With fewer batches ready than this, a source requests more. At full speed they last for 5 to 10 ms, in which
+/// With fewer batches ready than this, a source requests more. At full speed they last for 10 to 20 ms, in which
 /// the spool thread writes and fsyncs the confirmations.
 const READY_MIN: usize = 96;
 /// The number of leases that belong to no link any more.

@@ -231,9 +231,8 @@ async fn the_window_counts_bytes_and_not_batches() {
     let large = || [vec![b'a'; 60_000], b"\n".to_vec()].concat();
     sink.send(lease_of(7, large(), &released)).await.unwrap();
     assert!(sink.has_room());
-    let (sent, frame) = tokio::join!(sink.send(lease_of(8, large(), &released)), peer.frame());
-    sent.unwrap();
-    assert_eq!(frame.unwrap().body.len(), 60_000);
+    sink.send(lease_of(8, large(), &released)).await.unwrap();
+    assert_eq!(next_frame(&mut sink, &mut peer).await.body.len(), 60_000);
     assert!(!sink.has_room());
 }
 
@@ -242,7 +241,7 @@ async fn a_receipt_read_while_sending_is_reported_afterwards() {
     let (connection, mut peer) = session_over(1000, CONNECTED, &StompSettings::default()).await.unwrap();
     let (mut sink, released) = (StompSink::new(connection, settings()), Arc::default());
     let frames = sent(&mut sink, &mut peer, 0..1, &released).await;
-    let large = [vec![b'a'; 200_000], b"\n".to_vec()].concat();
+    let large = [vec![b'a'; 2 * OUTBOX_LOW_BYTES], b"\n".to_vec()].concat();
     let read_on = async {
         receipt(&mut peer, &frames[0]).await;
         tokio::io::copy(&mut peer.stream, &mut tokio::io::sink()).await

@@ -22,7 +22,7 @@ import urllib.request
 from pathlib import Path
 
 HOST = "127.0.0.1"
-ROUNDS, LINES = 20, 1_000_000
+ROUNDS, LINES = 60, 1_000_000
 # The number of series, and whether they come in another order each time.
 LOADS = ((10_000, False), (100_000, False), (1_000_000, False), (100_000, True))
 IDLE = [{"drop": f"collectd.*.debug{number}.**"} for number in range(25)]

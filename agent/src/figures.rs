@@ -47,6 +47,13 @@ impl fmt::Display for ShellWord<'_> {
     }
 }
 
+/// A name as one part of the name of a metric: `subscribers:/queue/graphite` is `subscribers_queue_graphite`.
+pub(crate) fn path_of(name: &str) -> String {
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
+    let words = name.split(|char| !is_plain(char)).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("_")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

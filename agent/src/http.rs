@@ -50,6 +50,7 @@ pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) 
         .route("/metrics", get(metrics))
         .route("/status.json", get(status))
         .route("/numbers.json", get(numbers))
+        .route("/marks.json", get(marks))
         .route("/history.json", get(history))
         .route("/dead-letters.json", get(dead_letters))
         .route("/mesh.json", get(mesh))
@@ -58,7 +59,7 @@ pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) 
         .fallback(async || {
             (
                 StatusCode::NOT_FOUND,
-                "there are /, /mesh, /metrics, /status.json, /mesh.json, /numbers.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
+                "there are /, /mesh, /metrics, /status.json, /mesh.json, /numbers.json, /marks.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
             )
         })
         .with_state(Arc::new(shown))
@@ -96,6 +97,10 @@ async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
 
 async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
     Ok(json(shown.numbers_page.get(shown.monitor.numbers()).await?))
+}
+
+async fn marks(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    Ok(json(shown.monitor.marks()?))
 }
 
 async fn history(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {

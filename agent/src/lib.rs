@@ -6,6 +6,7 @@
 
 pub mod cli;
 pub mod clients;
+mod completeness;
 #[cfg(feature = "demo")]
 mod demo;
 mod figures;
@@ -16,6 +17,7 @@ pub mod line;
 mod links;
 pub mod metrics;
 mod node;
+mod number_set;
 #[cfg(test)]
 mod simulation;
 pub mod spool;

@@ -10,6 +10,7 @@ pub(crate) mod control;
 mod heap;
 mod jobs;
 mod listeners;
+pub(crate) mod marking;
 pub(crate) mod reload;
 pub(crate) mod setup;
 pub(crate) mod steering;
@@ -22,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::{Clock, LogThrottle, Wall};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Mesh;
@@ -29,6 +31,7 @@ use topology::Mesh;
 use self::control::Controlled;
 use self::jobs::{Jobs, Parts};
 use self::listeners::{Backends, Guards, Listening, Sockets};
+use self::marking::{Asking, Marking};
 use self::reload::{Outcome, Reloads};
 use self::setup::Setup;
 use self::steering::Orders;
@@ -104,6 +107,7 @@ struct Node {
     clients: Clients,
     monitor: Monitor,
     surveys: SurveyHistory,
+    asking: watch::Sender<Asking>,
     /// The drain that is in force.
     draining_since_ms: Option<Wall>,
 }
@@ -143,6 +147,7 @@ impl Node {
             clients,
             monitor,
             surveys: SurveyHistory::default(),
+            asking: watch::Sender::default(),
             draining_since_ms,
         })
     }
@@ -201,7 +206,7 @@ impl Node {
 
     /// Starts the tasks that no reload stops: that of the intake, and those of spool, monitor and commands.
     fn start_upkeep(&self) -> (TaskGroup, TaskGroup) {
-        let Parts { spool, intake, orders, clock, .. } = self.parts.clone();
+        let Parts { spool, intake, orders, clock, neighbours, .. } = self.parts.clone();
         let mut sealing = TaskGroup::default();
         let sealer = intake.clone();
         sealing.start("sealing batches", |stop| async move { sealer.keep_sealing(stop).await });
@@ -210,6 +215,10 @@ impl Node {
         upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
         upkeep.start("watching the topology", |stop| upkeep::watch_topology(monitor(), stop));
         upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
+        let marking = Marking::new(neighbours.completeness().clone(), spool.clone(), clock.clone());
+        upkeep.start("the marks", |stop| {
+            marking.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
+        });
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
             upkeep.start("saving the known series", |stop| async move {
@@ -240,6 +249,8 @@ impl Node {
         parts.intake.census().limit(setup.limits.series_per_client);
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, parts.clock.steady());
+        parts.neighbours.completeness().follow(Arc::clone(&setup.marks));
+        self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;
         let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;
         let users = parts.guards.users.clone();

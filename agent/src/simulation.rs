@@ -7,6 +7,7 @@
 //! - Once the faults have ended, a backlog leaves at 80 % or more of what the slowest part allows.
 //! - Without a fault, Graphite reads at most 1.05 copies of a line. One seed in thirty may add [`REPEATED_MAX`] lines.
 //! - Strict order holds where it is asked for (I27).
+//! - Graphite has each line that is older than its complete time, and an idle mesh is less than 90 s behind (I30).
 //! - A link that moves is neither down nor stalled (I6).
 //!
 //! A failure prints its seed. `PACKETBOAT_SEED=N cargo test -p packetboat simulation::seeds::part_0` repeats it, with the log.
@@ -19,7 +20,7 @@ mod scenario;
 use std::fmt;
 use std::time::Duration;
 
-use forwarder::LinkState;
+use forwarder::{LinkState, Wall};
 use tokio::time::{Instant, sleep};
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::fmt::format::Writer;
@@ -29,6 +30,7 @@ use self::graphite::Ledger;
 use self::mesh::Mesh;
 use self::network::World;
 use self::scenario::{Episode, Scenario};
+use crate::completeness::LATE_AFTER;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -46,6 +48,8 @@ struct Run<'a> {
     mesh: Mesh,
     /// The lines that the spool has committed.
     accepted: usize,
+    /// How many of them it had at each time.
+    accepted_by: Vec<(Wall, usize)>,
     /// When the last fault has ended, or will end.
     healed_at: Option<Instant>,
     /// From when on each link must be up while it moves.
@@ -76,8 +80,16 @@ fn simulate(scenario: &Scenario) -> Outcome {
         let world = World::start(scenario);
         let mesh = Mesh::start(scenario, &world);
         let began = Instant::now();
-        let mut run =
-            Run { scenario, world, mesh, accepted: 0, healed_at: None, calm_at: began + SECOND * 5, began };
+        let mut run = Run {
+            scenario,
+            world,
+            mesh,
+            accepted: 0,
+            accepted_by: Vec::new(),
+            healed_at: None,
+            calm_at: began + SECOND * 5,
+            began,
+        };
         for episode in &scenario.episodes {
             run.play(episode).await;
         }
@@ -128,11 +140,34 @@ impl Run<'_> {
             self.second().await;
         }
         self.mesh.idle(episode.idle).await;
+        if !episode.idle.is_zero() {
+            // The clock moves only with a tick.
+            for _ in 0..LATE_AFTER.as_secs() / 2 {
+                self.second().await;
+            }
+            let behind = self.mesh.complete_until().map(|until| self.mesh.now().since(until));
+            assert!(
+                behind.is_some_and(|behind| behind < LATE_AFTER),
+                "the complete time is {behind:?} behind"
+            );
+        }
     }
 
     async fn accept(&mut self, lines: usize, episode: &Episode) {
         self.mesh.accept(self.accepted..self.accepted + lines, episode).await;
         self.accepted += lines;
+        self.accepted_by.push((self.mesh.now(), self.accepted));
+    }
+
+    fn check_complete(&self) {
+        let Some(until) = self.mesh.complete_until().filter(|_| !self.scenario.may_drop()) else { return };
+        let due = self.accepted_by.iter().rfind(|(time, _)| *time < until).map_or(0, |(_, lines)| *lines);
+        let read = self.world.ledger(|it| it.first_unread);
+        // The kernel's receipt comes before Graphite reads.
+        assert!(
+            read >= due || self.scenario.keys == "confirm: kernel",
+            "line {read} is missing, and complete until {until:?}"
+        );
     }
 
     /// Lets a second pass, and checks the state of the links.
@@ -140,6 +175,7 @@ impl Run<'_> {
         let read = self.world.ledger(|it| it.read);
         sleep(SECOND).await;
         self.mesh.tick().await;
+        self.check_complete();
         tracing::debug!(read = ?self.world.ledger(|it| (it.distinct, it.read)), self.accepted, dials = self.world.dials());
         if self.healed_at.is_some_and(|at| Instant::now() <= at + SECOND)
             || self.world.is_mute_for(SECOND * 26)

@@ -27,6 +27,7 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
+use crate::completeness::{CompleteShown, Hole};
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
@@ -70,6 +71,10 @@ pub(crate) struct Status {
     pub(crate) losses: Vec<Loss>,
     /// All outages of links that the spool remembers, newest first.
     pub(crate) outages: Vec<OutageShown>,
+    /// Up to when each database of the node has the metrics of each origin.
+    pub(crate) complete: Vec<CompleteShown>,
+    /// The ranges in which these came late, newest first.
+    pub(crate) holes: Vec<Hole>,
     /// The links that the node dials.
     pub(crate) links: Vec<LinkShown>,
     /// The nodes that send metrics to this one.

@@ -46,7 +46,7 @@ const SHARED_FOR: Duration = Duration::from_secs(3);
 const NODES_AT_ONCE: usize = 256;
 const LARGE_PAGES_AT_ONCE: usize = 4;
 /// A status with all its losses and outages, and with 5,000 neighbours, has less than 2 MiB.
-const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub(crate) const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// `/mesh.json` lists only the worst problems. Each node still shows its own worst one.
 const PROBLEMS_MAX: usize = 100;
 

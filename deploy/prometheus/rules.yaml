@@ -49,6 +49,15 @@ groups:
       - record: job_instance:packetboat_clock:ahead_seconds
         expr: packetboat_clock_timestamp_seconds - timestamp(packetboat_clock_timestamp_seconds)
 
+      # Up to when a database has all metrics of an origin: the earliest time of all nodes that write them there. It is absent
+      # until each of these knows its time, and stands still while one does not answer.
+      - record: mesh_origin_database:packetboat_complete_until:timestamp
+        expr: >-
+          (min by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
+          and count by (mesh, origin, database) (packetboat_complete_writers) >= max by (mesh, origin, database) (packetboat_complete_writers)
+          or last_over_time(mesh_origin_database:packetboat_complete_until:timestamp[1h])
+          and on (mesh, origin, database) last_over_time(packetboat_complete_writers[1h])
+
       # No link to a database works or is paused, at any node that writes there.
       - alert: PacketboatDatabaseUnreached
         expr: >-
@@ -473,3 +482,21 @@ groups:
             {{ $labels.node }} runs another topology than other nodes of its mesh.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologiesdiffer
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
+
+      # An example of an alert that waits for late data. It watches the targets of a distant Prometheus that has the external
+      # label `packetboat_origin` with the name of its agent. It compares their last sample with the complete time and not
+      # with the present, so a site that is cut off raises nothing here.
+      - alert: PacketboatDistantTargetSilent
+        expr: >-
+          label_replace(min by (origin) (mesh_origin_database:packetboat_complete_until:timestamp), "node", "$1", "origin", "(.+)")
+          - on (node) group_right
+          label_replace(max_over_time(timestamp(up{packetboat_origin!=""})[1d:1m]), "node", "$1", "packetboat_origin", "(.+)")
+          > 5 * 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A distant target has no samples, although the data of its site is complete.
+          description: >-
+            {{ $labels.node }} has got no sample of {{ $labels.instance }} for {{ $value | humanizeDuration }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdistanttargetsilent
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29

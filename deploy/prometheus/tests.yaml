@@ -561,3 +561,35 @@ tests:
         exp_samples:
           - { labels: '{alertname="PacketboatTopologiesDiffer", node="dmz"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
+
+  - name: a distant target is silent, and another one only late
+    interval: 1m
+    input_series:
+      - series: up{instance="web1", packetboat_origin="us"}
+        values: 1x9 _x30 1x29
+      - series: up{instance="web2", packetboat_origin="asia"}
+        values: 1x9 _x30 1x29
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="us", database="db"}
+        values: 0+60x4 stale 360+60x23 stale 1860+60x38
+      - series: packetboat_complete_writers{instance="a:9613", origin="us", database="db"}
+        values: 1x4 stale 1x23 stale 1x38
+      # One of the two writers of this site is away with a part of its metrics.
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="asia", database="db"}
+        values: 0+60x69
+      - series: packetboat_complete_writers{instance="a:9613", origin="asia", database="db"}
+        values: 2x69
+      - series: packetboat_complete_until_timestamp_seconds{instance="b:9613", origin="asia", database="db"}
+        values: 0+60x9 stale _x29 2400+60x29
+      - series: packetboat_complete_writers{instance="b:9613", origin="asia", database="db"}
+        values: 2x9 stale _x29 2x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDistantTargetSilent", node="us"}', value: 1 }
+      - eval_time: 30m
+        expr: max by (origin) (mesh_origin_database:packetboat_complete_until:timestamp{origin="asia"})
+        exp_samples:
+          - { labels: '{origin="asia"}', value: 540 }
+      - { eval_time: 69m, expr: *firing }

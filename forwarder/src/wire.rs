@@ -26,12 +26,17 @@ use crate::remote_write::{self, LeftOut, Sender};
 mod coding_time;
 mod decode;
 mod knows;
+mod mark;
 mod news;
 mod other_meshes;
 mod parts;
 
 pub use decode::{Decoded, decode};
 pub use knows::{KNOWN_HERE, KNOWS, Knows};
+pub(crate) use mark::TICKET;
+pub use mark::{
+    MARK, MARK_BYTES_MAX, MARKS, MarkFeed, Marks, TICKET_MAX, Ticket, Tickets, mark_header, read_mark,
+};
 pub use news::{HEALTH_BYTES_MAX, News, NewsFeed, Waiting};
 pub use other_meshes::OtherMeshes;
 
@@ -69,12 +74,12 @@ pub const ZSTD: &str = "zstd";
 /// The name of the encoding of a body in a coded frame. A node that knows such frames says so with the same name.
 pub const SERIES: &str = "series";
 
-/// The eight headers of a batch's identity, and [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`] and that of
-/// [`NewsFeed`].
-const HEADERS_MAX: usize = 8 + 5;
+/// The eight headers of a batch's identity, and [`LANE`] or [`UNAWAITED`], [`CRC`], [`PARTS`], [`CONTENT_ENCODING`], that of
+/// [`NewsFeed`], and a ticket.
+const HEADERS_MAX: usize = 8 + 6;
 
 /// A batch in the form in which it is sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Encoded {
     /// The headers to send with the body.
     pub headers: Vec<(&'static str, String)>,

@@ -2,6 +2,7 @@
 //!
 //! Names are resolved: a [`Link`] carries the addresses of the node it leads to. No other code looks them up.
 
+mod feeds;
 mod label_template;
 mod listen;
 mod lookup;
@@ -24,6 +25,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use feeds::Feeds;
+pub use feeds::{Feed, backlog_name};
 pub(crate) use label_template::LabelPart;
 pub use label_template::{LabelTemplate, Series};
 pub use listen::*;

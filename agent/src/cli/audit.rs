@@ -1,7 +1,6 @@
-//! `packetboat audit`: whether every batch of a mesh is accounted for, from the `/numbers.json` of its agents.
+//! `packetboat audit`: whether every batch of a mesh is accounted for, from the `/numbers.json` of its nodes.
 
 mod comparison;
-mod number_set;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -15,9 +14,9 @@ use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
 use crate::figures::grouped;
+use crate::number_set::NumberSet;
 use crate::survey::fetch::Patience;
 use comparison::{Comparison, Finding, origins};
-use number_set::NumberSet;
 
 /// How long an agent that is alive may take to answer. It reads the row of each batch that it keeps.
 const WORK: Duration = Duration::from_secs(60);
@@ -29,7 +28,7 @@ pub(super) struct AuditArguments {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = TOPOLOGY)]
     topology: PathBuf,
-    /// Ask an agent at another address than the topology says, such as eu=127.0.0.1:9700 for an SSH tunnel
+    /// Ask a node at another address than the topology says, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long, value_name = "AGENT=URL", value_parser = parse_url)]
     url: Vec<(String, String)>,
     /// Give up on an agent that shows no sign of life within this time
@@ -55,16 +54,20 @@ struct Audit {
 pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     let mesh = load(&arguments.topology)?;
     for (name, _) in &arguments.url {
-        mesh.agent(name).map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
+        if mesh.consumer(name).is_err() {
+            mesh.agent(name).map_err(|missing| Failure::wrong_node(&arguments.topology, &missing))?;
+        }
     }
     let patience = Patience { silence: arguments.timeout, work: WORK };
     let options = Options { patience, urls: &arguments.url, tls: &arguments.tls };
-    let mut agents = mesh.roster().members;
-    agents.retain(|member| !member.is_consumer);
-    let (first, mut unreachable) = options.ask_all(&mesh.name, &agents, "numbers.json")?;
-    agents.retain(|agent| first.contains_key(&agent.name));
-    let (second, silent) = options.ask_all(&mesh.name, &agents, "numbers.json")?;
-    unreachable.extend(silent);
+    let (consumers, mut nodes): (Vec<_>, _) =
+        mesh.roster().members.into_iter().partition(|it| it.is_consumer);
+    let (first, mut unreachable) = options.ask_all(&mesh.name, &nodes, "numbers.json")?;
+    nodes.retain(|agent| first.contains_key(&agent.name));
+    nodes.extend(consumers);
+    let (second, silent) = options.ask_all(&mesh.name, &nodes, "numbers.json")?;
+    // The finding of a link tells of a consumer that does not answer.
+    unreachable.extend(silent.into_iter().filter(|(name, _)| first.contains_key(name)));
     let comparison = Comparison::new(&mesh, &first, &second);
     let audit = Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable };
     let mut out = io::BufWriter::new(io::stdout().lock());

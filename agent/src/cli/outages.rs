@@ -1,4 +1,4 @@
-//! `packetboat outages`: when links carried nothing or lagged, when producers were refused, and which metrics were lost. A node remembers that, whether it
+//! `packetboat outages`: when links carried nothing or lagged, when producers were refused, which metrics came late, and which were lost. A node remembers that, whether it
 //! runs or not.
 
 use std::fs;
@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
+use crate::completeness::{self, Hole, Saved};
 use crate::figures::grouped;
 use crate::spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range};
@@ -45,6 +46,7 @@ pub(super) struct OutagesArguments {
 #[derive(Debug, Default)]
 pub(super) struct History {
     outages: Vec<OutageShown>,
+    holes: Vec<Hole>,
     losses: Vec<Loss>,
     refused: Vec<Refused>,
 }
@@ -69,6 +71,7 @@ fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
 #[serde(rename_all = "lowercase")]
 enum Entry<'a> {
     Outage(&'a OutageShown),
+    Hole(&'a Hole),
     Loss(&'a Loss),
     Refused(&'a Refused),
 }
@@ -82,10 +85,12 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
     };
     history.losses.retain(|loss| loss.ended_ms >= since);
     history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained| drained >= since));
+    history.holes.retain(|hole| hole.filled_ms.is_none_or(|filled| filled >= since));
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
-        for entry in history.outages.iter().map(Entry::Outage).chain(losses) {
+        let holes = history.holes.iter().map(Entry::Hole);
+        for entry in history.outages.iter().map(Entry::Outage).chain(holes).chain(losses) {
             serde_json::to_writer(&mut out, &entry)?;
             writeln!(out)?;
         }
@@ -100,15 +105,22 @@ impl History {
     fn of_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = Inspection::open(dir)?;
         let losses = spool.losses()?;
+        let marks = fs::read(dir.join(completeness::FILE)).unwrap_or_default();
         Ok(Self {
             outages: OutageShown::all(spool.outages()?, &losses),
+            holes: serde_json::from_slice::<Saved>(&marks).unwrap_or_default().holes,
             losses,
             refused: refused(spool.links()?),
         })
     }
 
     pub(super) fn of(status: Status) -> Self {
-        Self { outages: status.outages, losses: status.losses, refused: refused(status.spool.links) }
+        Self {
+            outages: status.outages,
+            holes: status.holes,
+            losses: status.losses,
+            refused: refused(status.spool.links),
+        }
     }
 
     /// Asks the node that runs on this host. If none answers, reads the spools in [`SPOOLS`].
@@ -127,6 +139,7 @@ impl History {
         for dir in spools {
             let history = Self::of_spool(&dir)?;
             all.outages.extend(history.outages);
+            all.holes.extend(history.holes);
             all.losses.extend(history.losses);
             all.refused.extend(history.refused);
         }
@@ -156,7 +169,10 @@ impl History {
         let refused: Vec<Vec<Cell>> = self.refused.iter().map(refused_row).collect();
         let head = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
         let refused = (!refused.is_empty()).then(|| screen.separator() + &screen.table(&head, &refused));
-        outages + &screen.separator() + &losses + &refused.unwrap_or_default()
+        let holes: Vec<Vec<Cell>> = self.holes.iter().map(hole_row).collect();
+        let head = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
+        let holes = (!holes.is_empty()).then(|| screen.separator() + &screen.table(&head, &holes));
+        outages + &holes.unwrap_or_default() + &screen.separator() + &losses + &refused.unwrap_or_default()
     }
 }
 
@@ -180,6 +196,14 @@ fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
         Cell::text(&outage.state),
         Cell::text(outage.error.as_deref().unwrap_or_default()),
     ]
+}
+
+fn hole_row(Hole { origin, database, first_ms, last_ms, filled_ms }: &Hole) -> Vec<Cell> {
+    let filled = match *filled_ms {
+        Some(filled) => Cell::number(range(filled, filled, &day(*first_ms))),
+        None => Cell::number("not yet").tone(Tone::Doubtful),
+    };
+    vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled]
 }
 
 fn refused_row(Refused { link, refusal }: &Refused) -> Vec<Cell> {
@@ -230,14 +254,20 @@ mod tests {
             drained_ms: None,
             ..outage.clone()
         };
+        let (origin, database) = ("us".to_owned(), "graphite:2003".to_owned());
+        let [first_ms, last_ms] = [outage.began_ms, outage.ended_ms.unwrap()].map(Wall);
+        let hole = Hole { origin, database, first_ms, last_ms, filled_ms: outage.drained_ms.map(Wall) };
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages =
             outages.map(|(outage, lost_lines)| OutageShown { outage: outage.map(Wall), lost_lines });
-        let history = History { refused: Vec::new(), outages: outages.into(), losses: Vec::new() };
+        let history = History { outages: outages.into(), holes: vec![hole], ..History::default() };
         insta::assert_snapshot!(history.page(&Screen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled
         eu    2026-12-17 07:02 to 09:02      2h  3,100,000    10:02  367,095  down     Connection refused
+
+        ORIGIN  DATABASE       METRICS CAME LATE (UTC)    FILLED
+        us      graphite:2003  2026-12-17 07:02 to 09:02   10:02
 
         no metrics were lost
         ");

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use topology::model;
 
 use crate::clients::clocks::Clocks;
+use crate::completeness::Completeness;
 
 /// A neighbour that sends nothing for this long is silent. It reports itself once a minute.
 pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3 * 60);
@@ -29,6 +30,7 @@ struct Inner {
     known: Mutex<BTreeMap<String, Known>>,
     reports: watch::Sender<News>,
     clocks: Clocks,
+    completeness: Completeness,
     news: NewsFeed,
 }
 
@@ -69,7 +71,8 @@ impl Neighbours {
     pub fn none() -> Self {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
-        Self(Arc::new(Inner { known: Mutex::default(), reports, clocks: Clocks::default(), news }))
+        let (known, clocks, completeness) = Default::default();
+        Self(Arc::new(Inner { known, reports, clocks, completeness, news }))
     }
 
     /// Sets the `neighbours` of a topology that the agent loads at `now`. It still knows those that it had before.
@@ -127,6 +130,11 @@ impl Neighbours {
     /// The clocks of the nodes whose batches come here, also through a broker.
     pub(crate) fn clocks(&self) -> &Clocks {
         &self.0.clocks
+    }
+
+    /// The marks that come from other nodes, and those for the next ones.
+    pub(crate) fn completeness(&self) -> &Completeness {
+        &self.0.completeness
     }
 
     /// Everything that is known of each neighbour at `now`.

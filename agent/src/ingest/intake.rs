@@ -35,7 +35,7 @@ use crate::line::{Checked, Reason, Refused};
 use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
 use crate::spool::{
-    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, NewDeadLetter, Number,
+    Commit, CommitChain, CommitError, Delivery, Done, DropReason, Entry, FullQueues, NewDeadLetter, Number,
     Occasion, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs,
 };
 use crate::users::{Rights, TrustedPeer};
@@ -384,10 +384,27 @@ impl Intake {
         });
         let commit = Arc::<Commit>::default();
         commit.join(chain);
-        let slot = spool.slot_for(lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES).await;
-        let entry = Entry::from(peer_batches);
+        self.append_of_node(
+            peer_batches.into(),
+            lines.len() + batch.parts.len() * BATCH_OVERHEAD_BYTES,
+            commit,
+        )
+        .await
+    }
+
+    /// Records the numbers of a message that is `done`. Cancel-safe.
+    pub(crate) async fn record(&self, done: Done) -> Result<(), CommitError> {
+        if self.full().all() {
+            return Err(CommitError::Full);
+        }
+        self.append_of_node(done.into(), 0, Arc::default()).await.settled().await
+    }
+
+    /// Appends an `entry` that weighs `bytes`. If no producer has waited for it, it waits for the end of the round.
+    async fn append_of_node(&self, entry: Entry, bytes: usize, commit: Arc<Commit>) -> PendingCommit {
+        let slot = self.0.spool.slot_for(bytes).await;
         let may_wait = entry.may_wait();
-        spool.append(entry, Arc::clone(&commit), slot);
+        self.0.spool.append(entry, Arc::clone(&commit), slot);
         if may_wait {
             self.0.deferred.notify_one();
         }

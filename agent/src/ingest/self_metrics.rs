@@ -13,6 +13,8 @@ use forwarder::{Clock, Wall};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::completeness::Completeness;
+use crate::figures::path_of;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line;
 use crate::line::Checked;
@@ -22,7 +24,7 @@ use crate::spool::stamps::Stamps;
 use crate::spool::{LinkReport, Report, SpoolHandle};
 use crate::users::own_metrics;
 
-const INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
 const INTERVAL_SECONDS: i64 = 60;
 
 /// Reports one agent.
@@ -33,6 +35,7 @@ pub(crate) struct SelfMetrics {
     pub intake: Intake,
     pub metrics: Arc<Metrics>,
     pub clock: Clock,
+    pub completeness: Completeness,
     /// The totals at the last report. At first, those of the spool when the agent started.
     pub sent: Totals,
 }
@@ -85,20 +88,27 @@ impl SelfMetrics {
         if is_in_the_way(&report, &totals, &self.sent) {
             return;
         }
-        let figures = figures(&report, &totals, &self.sent, self.clock.now());
-        let mut lines = String::new();
-        for (name, value) in figures {
-            // Writing to a String cannot fail.
-            _ = writeln!(lines, "{}{name} {value}", own_metrics(&self.node));
-        }
-        let mut checked = Checked::default();
-        line::check(lines.as_bytes(), minute, &mut checked);
+        let mut figures = figures(&report, &totals, &self.sent, self.clock.now());
+        figures.extend(self.completeness.figures(self.clock.now()));
+        let mut checked = lines_of(&self.node, &figures, minute);
         let from = Sender { input: Input::Own, peer: self.node.as_str().into() };
         let pending = self.intake.take(&from, DEFAULT_QUEUE, &mut checked).await;
         if pending.committed().await.is_ok() {
             self.sent = totals;
         }
     }
+}
+
+/// The metrics of `node` for these `figures`, at this `minute`.
+pub(crate) fn lines_of(node: &str, figures: &[(String, i64)], minute: i64) -> Checked {
+    let mut lines = String::new();
+    for (name, value) in figures {
+        // Writing to a String cannot fail.
+        _ = writeln!(lines, "{}{name} {value}", own_metrics(node));
+    }
+    let mut checked = Checked::default();
+    line::check(lines.as_bytes(), minute, &mut checked);
+    checked
 }
 
 /// Whether a report would only take the room of other metrics, or make the spool drop them: the spool fills up, and
@@ -109,7 +119,7 @@ fn is_in_the_way(report: &Report, now: &Totals, sent: &Totals) -> bool {
 
 /// The timestamp of the next report, after one of `last`. The reports are a minute apart, but never exactly. Two of
 /// them must not get the same minute.
-fn next_minute(last: i64, now_seconds: i64) -> i64 {
+pub(crate) fn next_minute(last: i64, now_seconds: i64) -> i64 {
     let next = last + INTERVAL_SECONDS;
     let is_near = (-INTERVAL_SECONDS / 2..2 * INTERVAL_SECONDS).contains(&(now_seconds - next));
     if is_near { next } else { now_seconds - now_seconds.rem_euclid(INTERVAL_SECONDS) }
@@ -141,13 +151,6 @@ fn figures(report: &Report, now: &Totals, sent: &Totals, at: Wall) -> Vec<(Strin
         figures.push((format!("links.{path}.backlog"), link.backlog.lines));
     }
     figures
-}
-
-/// The name of a link as one part of a metric name: `subscribers:/queue/graphite` is `subscribers_queue_graphite`.
-fn path_of(link: &str) -> String {
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || matches!(char, '-' | '_');
-    let words = link.split(|char| !is_plain(char)).filter(|word| !word.is_empty());
-    words.collect::<Vec<_>>().join("_")
 }
 
 #[cfg(test)]
@@ -240,8 +243,15 @@ mod tests {
         let router = Router::to_one_link();
         let intake = Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let (node, sent) = ("us-east".to_owned(), Totals::default());
-        let mut own =
-            SelfMetrics { node, spool: spool.clone(), intake: intake.clone(), metrics, clock, sent };
+        let mut own = SelfMetrics {
+            node,
+            spool: spool.clone(),
+            intake: intake.clone(),
+            metrics,
+            clock,
+            completeness: Completeness::default(),
+            sent,
+        };
         let reports = async {
             for minute in [1_700_000_040, 1_700_000_100] {
                 own.send(minute, &mut Stamps::default()).await;

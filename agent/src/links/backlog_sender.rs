@@ -1,19 +1,28 @@
 //! Sends one backlog of an agent to its next hop.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use forwarder::sink::graphite::Network;
-use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSinkSettings, WINDOW_BYTES};
-use forwarder::wire::NewsFeed;
+use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSink, StompSinkSettings, WINDOW_BYTES};
+use forwarder::wire::{MarkFeed, NewsFeed, Tickets};
 use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
+use futures_util::future::join_all;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, StompUpstream, Upstream};
 
 use crate::ingest::intake::Intake;
+use crate::links::backlogs::queue_at_broker;
 use crate::links::failover::Failover;
 use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink, WhileNeeded};
 use crate::spool::{SpoolHandle, SpoolSource};
+
+/// The time between two attempts to bring marks to an agent of a failover list.
+const MARKS_RETRY: Duration = Duration::from_secs(10);
 
 /// Sends one backlog over connections of its own.
 pub(crate) struct BacklogSender {
@@ -29,6 +38,8 @@ pub(crate) struct BacklogSender {
     pub(crate) intake: Intake,
     /// This agent's backlog and time, which the next node learns.
     pub(crate) news: NewsFeed,
+    /// They tell the next node up to which time the backlog is confirmed.
+    pub(crate) marks: MarkFeed,
     pub(crate) watch: LinkWatch,
     /// The way to a Graphite.
     pub(crate) network: Arc<dyn Network>,
@@ -51,11 +62,14 @@ impl BacklogSender {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
                 let failover = || Failover::new(upstream.clone(), &self.node);
-                self.send_lanes(
-                    |lane| StompUplink::new(failover(), self.stomp_settings(upstream, lane)),
-                    &stop,
-                )
-                .await
+                let tickets = (!upstream.is_agent).then(Tickets::draw);
+                let uplink =
+                    |lane| StompUplink::new(failover(), self.stomp_settings(upstream, lane, tickets.clone()));
+                tokio::select! {
+                    biased;
+                    sent = self.send_lanes(uplink, &stop) => sent,
+                    never = self.mark_failover_list(upstream) => match never {},
+                }
             }
             Upstream::Database(database) => {
                 let connector = DatabaseConnector {
@@ -70,7 +84,32 @@ impl BacklogSender {
         }
     }
 
-    pub(crate) fn stomp_settings(&self, upstream: &StompUpstream, lane: Lane) -> StompSinkSettings {
+    /// Brings the marks to each agent of a failover list. One that is not in use may still have batches, and must learn that
+    /// no older ones will come.
+    async fn mark_failover_list(&self, upstream: &StompUpstream) -> Infallible {
+        let failover = Failover::new(upstream.clone(), &self.node);
+        let keep_marking = async |endpoint| {
+            loop {
+                if let Ok(connection) = failover.dial(endpoint).await {
+                    let mut sink =
+                        StompSink::new(connection, self.stomp_settings(upstream, Lane::Fresh, None));
+                    while sink.event().await.is_ok() {}
+                }
+                sleep(MARKS_RETRY).await;
+            }
+        };
+        if upstream.is_agent && self.link.to.len() > 1 {
+            let _: Vec<Infallible> = join_all((0..upstream.endpoints.len()).map(keep_marking)).await;
+        }
+        pending().await
+    }
+
+    pub(crate) fn stomp_settings(
+        &self,
+        upstream: &StompUpstream,
+        lane: Lane,
+        tickets: Option<Tickets>,
+    ) -> StompSinkSettings {
         StompSinkSettings {
             queue: self.destination.clone(),
             mesh: self.mesh.as_str().into(),
@@ -82,6 +121,8 @@ impl BacklogSender {
             window_bytes: WINDOW_BYTES,
             receipt_deadline: RECEIPT_DEADLINE,
             news: self.news.clone(),
+            marks: if lane == Lane::Fresh { self.marks.clone() } else { MarkFeed::default() },
+            tickets,
             sends: Arc::default(),
         }
     }
@@ -113,6 +154,7 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
+        let source = source.with_tickets_for(queue_at_broker(&self.link, &self.destination).into());
         let mut source = Paced::new(source, lane, self.pace.clone());
         let pacing = self.link.pacing;
         if self.link.upstream.is_broker() && pacing.is_by_site() && pacing.max_rate.is_none() {

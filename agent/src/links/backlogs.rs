@@ -1,8 +1,9 @@
 //! Lists the backlogs of an agent: one for each queue of each link, and one for the subscribers of each
 //! queue. Pure: the list follows from the topology alone.
 
-use topology::model::{Agent, Database, Link, MeshView, Queue, WhenFull};
+use topology::model::{Agent, Database, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name};
 
+use crate::completeness::{FarEnd, Outlet};
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::links::series;
 use crate::spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
@@ -56,7 +57,7 @@ impl Backlogs {
                     queue,
                     drained_by: DrainedBy::Link { link: number, destination: carried.destination.clone() },
                     link: LinkConfig {
-                        name: name(&link.name, queue, &declared.name),
+                        name: backlog_name(&link.name, &declared.name, &mesh.queues[0].name),
                         leads_to: link.to.join(","),
                         series: 0,
                         patterns: link.patterns.clone(),
@@ -108,6 +109,32 @@ impl Backlogs {
         self.all.iter_mut().for_each(|backlog| backlog.link.series = series[link_of(backlog)]);
     }
 
+    /// The backlogs that lead to a database, or to a node that needs their marks.
+    pub(crate) fn outlets(&self, mesh: &MeshView, agent: &Agent) -> Vec<Outlet> {
+        let outlet = |Backlog { queue, drained_by, link: LinkConfig { name, .. } }: &Backlog| {
+            let leads_to = match drained_by {
+                DrainedBy::Subscribers => FarEnd::Node,
+                DrainedBy::Link { link, destination } => {
+                    let link = &agent.forward[*link];
+                    match ListedDatabase::of_link(link, agent.host.as_deref()) {
+                        Some(database) => FarEnd::Database(database.name),
+                        None if link.upstream.is_broker() => {
+                            FarEnd::Broker(queue_at_broker(link, destination))
+                        }
+                        None => FarEnd::Node,
+                    }
+                }
+            };
+            let is_needed = matches!(leads_to, FarEnd::Database(_)) || mesh.marked.contains(name);
+            is_needed.then(|| Outlet {
+                backlog: name.clone(),
+                queue: mesh.queues[*queue].name.clone(),
+                leads_to,
+            })
+        };
+        self.all.iter().filter_map(outlet).collect()
+    }
+
     /// Returns the configuration of the spool that holds these backlogs.
     pub(crate) fn spool(&self, mesh: &MeshView, agent: &Agent) -> SpoolConfig {
         SpoolConfig {
@@ -130,10 +157,9 @@ fn queue(queue: &Queue) -> QueueConfig {
     QueueConfig { name: queue.name.clone(), refuse_at_bytes: queue.max_size_bytes.filter(|_| refuses) }
 }
 
-/// The backlog of the default queue has the name of its link. So it keeps its content when other queues are
-/// added.
-fn name(link: &str, queue: usize, destination: &str) -> String {
-    if queue == 0 { link.to_owned() } else { format!("{link}:{destination}") }
+/// Names the `destination` of `link` in the record of its tickets. A link that gets a new name keeps them.
+pub(super) fn queue_at_broker(link: &Link, destination: &str) -> String {
+    format!("{} {destination}", link.to.join(","))
 }
 
 fn least(one: Option<u64>, other: Option<u64>) -> Option<u64> {

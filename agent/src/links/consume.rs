@@ -2,7 +2,8 @@
 //!
 //! A consumer acknowledges a message once the database has confirmed its good lines and its bad lines are on
 //! disk, as dead letters in its spool. While the disk is full, messages with bad lines wait at the
-//! broker, and the others go on. The spool also keeps the samples that a Prometheus refuses, and sends them again.
+//! broker, and the others go on. The spool records the numbers of each message before its ACK, unless its disk is full or hangs.
+//! The spool also keeps the samples that a Prometheus refuses, and sends them again.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,13 +12,16 @@ use anyhow::Result;
 use forwarder::sink::graphite::Tcp;
 use forwarder::source::subscription::{SubscriptionSettings, UNACKED_MAX};
 use forwarder::{Blame, Clock, Lane, LinkWatch, Retry, keep_pumping};
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, Database, WhenFull};
+use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
 use crate::clients::neighbours::Neighbours;
+use crate::completeness::{FarEnd, Outlet};
 use crate::ingest::intake::Intake;
 use crate::line::Input;
+use crate::links::consumer_figures;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
@@ -54,7 +58,10 @@ impl Consuming {
                 .await;
             Ok(())
         };
-        tokio::try_join!(lanes, self.send_refused(spool, stop)).map(drop)
+        let Self { consumer, neighbours, clock, .. } = self;
+        let figures = consumer_figures::keep_writing(consumer, neighbours.completeness(), watch, clock);
+        tokio::try_join!(lanes, self.send_refused(spool, stop), stop.run_until_cancelled(figures).map(Ok))
+            .map(drop)
     }
 
     /// The subscriptions to the queue, one for each lane.
@@ -102,6 +109,15 @@ impl Consuming {
 /// The name of the backlog in the spool of `consumer`, if it has one.
 pub(crate) fn backlog(consumer: &Consumer) -> Option<&'static str> {
     matches!(consumer.database, Database::Prometheus(_)).then_some(REFUSED)
+}
+
+/// The way from `consumer` into its database.
+pub(crate) fn outlet(consumer: &Consumer) -> Outlet {
+    Outlet {
+        backlog: backlog(consumer).unwrap_or_default().to_owned(),
+        queue: consumer.queue.clone(),
+        leads_to: FarEnd::Database(ListedDatabase::of(&consumer.database, consumer.host.as_deref()).name),
+    }
 }
 
 /// The spool of `consumer`.

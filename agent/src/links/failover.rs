@@ -69,7 +69,8 @@ impl Failover {
         self.dial(self.at).await
     }
 
-    async fn dial(&self, at: usize) -> Result<Connection<Transport>, ConnectError> {
+    /// Opens a session with the endpoint `at` this place.
+    pub(crate) async fn dial(&self, at: usize) -> Result<Connection<Transport>, ConnectError> {
         let endpoints = vec![self.upstream.endpoints[at].clone()];
         let upstream = StompUpstream { endpoints, ..self.upstream.clone() };
         stomp::connect(&upstream, Some(&self.node), &StompSettings::default()).await

@@ -1,14 +1,17 @@
-//! Checks the lines of messages from a subscription, and keeps the refused ones as dead letters.
+//! Checks the lines of messages from a subscription, and keeps the refused ones as dead letters. It also records the numbers of
+//! the messages that are done.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::source::subscription::{BadLines, Inspect, InspectError, Inspected};
+use forwarder::source::subscription::{BadLines, Inspect, InspectError, Inspected, Numbers};
 use forwarder::wire::News;
 use forwarder::{Batch, Clock, Label, remote_write};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 use topology::model::StompUpstream;
 
 use crate::clients::neighbours::Neighbours;
@@ -16,12 +19,14 @@ use crate::ingest::intake::Intake;
 use crate::line;
 use crate::line::Checked;
 use crate::line::{Input, Sender};
-use crate::spool::{DropReason, NewDeadLetter};
+use crate::spool::{Done, DropReason, NewDeadLetter};
 
 /// The most messages with bad lines that wait for room while the disk is full. The upstream limits the
 /// messages without an answer, so more waiting ones would stop the good lines. The bad lines of further
 /// messages are only counted.
 const WAITING_MAX: usize = 256;
+/// An ACK waits for the record of its message for no longer than this. A disk that hangs must not stop a consumer.
+const RECORDED_WITHIN: Duration = Duration::from_secs(2);
 
 /// Checks lines, and keeps refused ones as dead letters. If an agent collects, the inspector does not check
 /// the batches of nodes, because [`Intake::accept_peer_batch`] does.
@@ -122,6 +127,32 @@ impl Inspect for Inspector {
             let clocks = self.neighbours.clocks();
             clocks.heard_through(&self.upstream, node, label.lane, clock_ms, self.clock.read());
         }
+    }
+
+    fn marked(&self, mark: &[u8]) {
+        self.neighbours.completeness().heard(
+            self.is_agent.then_some(&*self.upstream),
+            mark,
+            self.clock.now(),
+        );
+    }
+
+    fn record(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        let (intake, completeness) = (self.intake.clone(), self.neighbours.completeness().clone());
+        let sender = numbers.label.hops.last().filter(|sender| completeness.expects(sender)).cloned()?;
+        numbers.ticket.take_if(|_| self.is_agent);
+        let is_taken = self.sink_checks_batches() || !completeness.expects(&numbers.label.origin);
+        let ticket = numbers.ticket;
+        if is_taken && ticket.is_none() {
+            return None;
+        }
+        let recorded = async move {
+            let recorded = timeout(RECORDED_WITHIN, intake.record(Done { numbers, is_taken })).await;
+            if let Some(ticket) = ticket.filter(|_| recorded != Ok(Ok(()))) {
+                completeness.redeem_unrecorded(&sender, ticket);
+            }
+        };
+        Some(recorded.boxed())
     }
 
     fn keep_for_later(&self, batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {

@@ -186,8 +186,15 @@ impl Jobs {
             Job::Poll(poll) => self.polls.start(poll, start, &mut tasks),
             Job::SelfMetrics => {
                 let sent = Totals::of(&start.report, metrics.refused_lines());
-                let reports =
-                    SelfMetrics { node: setup.node.name.clone(), spool, intake, metrics, clock, sent };
+                let reports = SelfMetrics {
+                    node: setup.node.name.clone(),
+                    spool,
+                    intake,
+                    metrics,
+                    clock,
+                    completeness: neighbours.completeness().clone(),
+                    sent,
+                };
                 tasks.start(name, |stop| reports.keep_sending(stop));
             }
             Job::Certificates(_, identities) => {
@@ -225,6 +232,7 @@ impl Jobs {
                 pace: pace.for_another_queue(),
                 intake: parts.intake.clone(),
                 news: parts.neighbours.news(),
+                marks: parts.neighbours.completeness().marks_of(name),
                 watch: self.watch(name, start),
                 network: Arc::new(Tcp),
             };

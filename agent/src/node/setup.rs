@@ -1,23 +1,30 @@
 //! Derives from the topology everything that one node runs with. Agents and consumers differ only here. Pure: a reload compares
 //! two setups.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use topology::model::{
-    Agent, Collect, Consumer, Limits, Link, Listen, MeshView, Poll, Rule, TlsClient, TlsIdentity, TlsServer,
-    User, WhenFull,
+    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, Poll, Rule, TlsClient, TlsIdentity,
+    TlsServer, User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
 
 use crate::clients::files::InputFiles;
+use crate::completeness::{Outlet, Plan};
 use crate::ingest::route::Router;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume;
+use crate::node::marking::Asking;
 use crate::spool::SpoolConfig;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::Peers;
+
+/// A line that nobody waits for is on the disk after this time, as a rule.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 /// A node as its topology describes it.
 #[derive(Debug, Clone)]
@@ -37,6 +44,7 @@ pub(crate) struct Setup {
     pub(super) commit_interval: Option<Duration>,
     pub(super) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
+    pub(crate) marks: Arc<Plan>,
 }
 
 /// One thing that a node keeps doing, with all settings that it needs for that. A reload leaves a job running if the new
@@ -129,6 +137,11 @@ impl Setup {
             commit_interval: agent.spool.commit_interval,
             spool: backlogs.spool(&mesh, agent),
             jobs: jobs(&mesh, agent, &backlogs),
+            marks: Arc::new(Plan {
+                is_origin: !agent.is_consumer,
+                commit_time: COMMIT_TIME + agent.spool.commit_interval.unwrap_or_default(),
+                ..plan_of_marks(&mesh, name, backlogs.outlets(&mesh, agent))
+            }),
             router: backlogs.router,
             mesh,
         })
@@ -158,7 +171,8 @@ impl Setup {
             stomp: stomp::Settings::new(&mesh.name, name, Vec::new()),
             rules: std::mem::take(&mut consumer.rules),
             router: Router::new(&[Vec::new()]),
-            commit_interval: Some(Duration::ZERO),
+            commit_interval: None,
+            marks: Arc::new(plan_of_marks(&mesh, name, vec![consume::outlet(&consumer)])),
             spool: consume::spool(&consumer, dir),
             jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],
             mesh,
@@ -172,6 +186,12 @@ impl Setup {
     /// The `host` of the node in its topology.
     pub(super) fn host(&self) -> Option<&str> {
         self.mesh.roster.members.iter().find(|member| member.name == self.node.name)?.host.as_deref()
+    }
+
+    /// How the node asks those that share a queue with it.
+    pub(super) fn asking(&self) -> Asking {
+        let own = self.mesh.roster.members.iter().find(|member| member.name == self.node.name);
+        Asking { machine: own.and_then(Member::machine), tls: self.client_tls.clone() }
     }
 
     /// The setup of the same node in another `mesh`.
@@ -299,6 +319,31 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
     jobs.push(Job::Certificates(agent.tls.clone(), identities));
     jobs.push(Job::Users(agent.users.clone()));
     jobs
+}
+
+/// The plan of a `node` that takes no metrics in.
+fn plan_of_marks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
+    let members = &mesh.roster.members;
+    let sharers = BTreeSet::from_iter(mesh.feeds.iter().flat_map(|feed| &feed.sharers));
+    let mut plan = Plan {
+        mesh: mesh.name.clone(),
+        node: node.to_owned(),
+        has_figures: mesh.self_metrics,
+        feeds: mesh.feeds.clone(),
+        outlets,
+        sharers: members.iter().filter(|member| sharers.contains(&member.name)).cloned().collect(),
+        ..Plan::default()
+    };
+    for (database, origins) in
+        members.iter().filter(|member| member.name == node).flat_map(|own| &own.written)
+    {
+        let written = Vec::from_iter(members.iter().filter_map(|member| member.written.get(database)));
+        for origin in origins {
+            let writers = written.iter().filter(|origins| origins.contains(origin)).count();
+            plan.writers.insert((database.clone(), origin.clone()), writers);
+        }
+    }
+    plan
 }
 
 fn stomp_settings(mesh: &MeshView, agent: &Agent) -> stomp::Settings {

@@ -22,6 +22,8 @@ pub(super) struct Ledger {
     pub(super) distinct: usize,
     /// Lines that were first read after a later one of their store.
     pub(super) overtaken: usize,
+    /// The number of the first line that was not read.
+    pub(super) first_unread: usize,
     seen: Vec<bool>,
     /// By store.
     highest: Vec<usize>,
@@ -49,6 +51,7 @@ impl Ledger {
                 self.highest[store] = self.highest[store].max(number);
             }
         }
+        self.first_unread += self.seen[self.first_unread..].iter().take_while(|is_read| **is_read).count();
     }
 }
 

@@ -9,7 +9,7 @@ use forwarder::sink::stomp::{StompSink, StompSinkSettings};
 use forwarder::source::subscription::{DriverEnd, Subscription};
 use forwarder::stomp::{Connection, HandshakeError, Login, Spelling, StompSettings};
 use forwarder::wire::NewsFeed;
-use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, keep_fetching};
+use forwarder::{Clock, Connect, LinkWatch, Pace, Paced, Retry, Wall, keep_fetching};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::io::DuplexStream;
@@ -24,6 +24,7 @@ use super::graphite::line;
 use super::network::{FIRST_PORT, World};
 use super::scenario::{Episode, Route, Scenario};
 use crate::clients::neighbours::Neighbours;
+use crate::completeness::Completeness;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
 use crate::links::backlog_sender::BacklogSender;
@@ -32,6 +33,8 @@ use crate::links::consume::Consuming;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{GraphiteUplink, Subscriber};
 use crate::metrics::Metrics;
+use crate::node::marking::{Marking, ROUND};
+use crate::node::setup::Setup;
 use crate::spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_RESTS, Spool, SpoolHandle, Subscribers};
 use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
@@ -42,6 +45,8 @@ pub(super) struct Mesh {
     /// The first one takes the traffic.
     agents: Vec<Agent>,
     watches: Vec<LinkWatch>,
+    /// Of the node that writes to Graphite.
+    completeness: Completeness,
     now_ms: Arc<AtomicI64>,
     began: Instant,
     _dir: TempDir,
@@ -51,6 +56,7 @@ struct Agent {
     spool: SpoolHandle,
     router: Router,
     intake: Intake,
+    neighbours: Neighbours,
     /// The names of its backlogs of the first queue. Nobody drains those of the second.
     backlogs: Vec<String>,
     senders: Vec<BacklogSender>,
@@ -114,7 +120,11 @@ impl Mesh {
                 spawn_local(async move { sender.forward(CancellationToken::new()).await.unwrap() });
             }
         }
+        let mut completeness = agents[agents.len() - 1].neighbours.completeness().clone();
         for consumer in &mesh.consumers {
+            let setup = Setup::of_consumer(&mesh, "c", dir.path().join("c")).unwrap();
+            let neighbours = start_marking(&setup, &agents[0].spool, &clock);
+            completeness = neighbours.completeness().clone();
             let watch =
                 LinkWatch::new("c", clock.clone(), Metrics::new().unwrap().link_observer("c", "consumer"));
             let Database::Graphite(upstream) = &consumer.database else {
@@ -125,7 +135,7 @@ impl Mesh {
                 mesh: mesh.name.clone(),
                 consumer: consumer.clone(),
                 intake: intake.clone(),
-                neighbours: Neighbours::none(),
+                neighbours,
                 clock: clock.clone(),
             };
             for subscriber in consuming.subscribers() {
@@ -152,11 +162,20 @@ impl Mesh {
             }
             watches.push(watch);
         }
-        Self { agents, watches, now_ms, began: Instant::now(), _dir: dir }
+        Self { agents, watches, completeness, now_ms, began: Instant::now(), _dir: dir }
     }
 
     pub(super) fn watches(&self) -> &[LinkWatch] {
         &self.watches
+    }
+
+    pub(super) fn now(&self) -> Wall {
+        Wall(self.now_ms.load(Ordering::Relaxed))
+    }
+
+    /// Up to when Graphite is said to have the metrics of the first agent.
+    pub(super) fn complete_until(&self) -> Option<Wall> {
+        self.completeness.shown(self.now()).into_iter().find(|it| it.origin == "edge")?.until_ms
     }
 
     /// Commits the lines with these numbers at the first agent.
@@ -246,6 +265,23 @@ impl Mesh {
     }
 }
 
+/// Runs the rounds of the node with this `setup`.
+fn start_marking(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> Neighbours {
+    let neighbours = Neighbours::none();
+    let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.marks));
+    // Nobody drains the second queue.
+    plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
+    neighbours.completeness().follow(Arc::new(plan));
+    let mut marking = Marking::new(neighbours.completeness().clone(), spool.clone(), clock.clone());
+    spawn_local(async move {
+        loop {
+            marking.round().await;
+            sleep(ROUND).await;
+        }
+    });
+    neighbours
+}
+
 fn dropped(link: &LinkReport) -> i64 {
     link.dropped.values().map(|amount| amount.lines).sum()
 }
@@ -259,6 +295,9 @@ impl Agent {
         spawn_local(async { thread.run_here().await.unwrap() });
         let router = backlogs.router.clone();
         let intake = Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
+        let sealer = intake.clone();
+        spawn_local(async move { sealer.keep_sealing(CancellationToken::new()).await });
+        let neighbours = start_marking(&Setup::of_agent(mesh, &agent.name).unwrap(), &spool, clock);
         let (mut senders, mut subscribers) = (Vec::new(), Vec::new());
         for (number, backlog) in backlogs.all.iter().enumerate() {
             let observer = metrics.link_observer(&backlog.link.name, "agent");
@@ -282,6 +321,7 @@ impl Agent {
                     pace: Pace::new(agent.forward[*link].pacing.max_rate),
                     intake: intake.clone(),
                     news: NewsFeed::none(),
+                    marks: neighbours.completeness().marks_of(&backlog.link.name),
                     watch: LinkWatch::new(&backlog.link.name, clock.clone(), observer),
                     network: Arc::new(world.clone()),
                 }),
@@ -292,13 +332,14 @@ impl Agent {
         let settings = stomp::Settings {
             serves: agent.serve,
             peers: Peers::new(&view.peers),
+            neighbours: neighbours.clone(),
             ..stomp::Settings::new(&view.name, &agent.name, queues)
         };
         let (settings, users) = (Arc::new(settings), Users::everybody());
         let backend = Backend { settings, users, intake: intake.clone(), subscribers: subscribers.into() };
         let (_, server) = watch::channel(Arc::new(backend));
         let backlogs = backlogs.all.into_iter().filter(|it| it.queue == 0).map(|it| it.link.name).collect();
-        Self { spool, router, intake, backlogs, senders, server }
+        Self { spool, router, intake, neighbours, backlogs, senders, server }
     }
 }
 
@@ -345,6 +386,6 @@ impl Connect for Sending {
 
 async fn push(sender: BacklogSender, dialler: Dialler) {
     let model::Upstream::Stomp(upstream) = &sender.link.upstream else { unreachable!("it leads to the hub") };
-    let uplink = |lane| Sending(sender.stomp_settings(upstream, lane), dialler.clone());
+    let uplink = |lane| Sending(sender.stomp_settings(upstream, lane, None), dialler.clone());
     sender.send_lanes(uplink, &CancellationToken::new()).await.unwrap();
 }

@@ -12,6 +12,7 @@ mod thread;
 use std::sync::Arc;
 
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
+use forwarder::source::subscription::Numbers;
 use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
@@ -76,8 +77,24 @@ pub struct Entry {
     pub peer_batches: Vec<PeerBatch>,
     /// Deliveries that subscribers have acknowledged.
     pub(super) ends: Vec<Delivery>,
+    /// A message whose ACK waits for its record.
+    pub(super) done: Option<Box<Done>>,
     /// Why it comes now.
     pub occasion: Occasion,
+}
+
+/// A message of a subscription that needs nothing but its ACK.
+#[derive(Debug)]
+pub(crate) struct Done {
+    pub(crate) numbers: Numbers,
+    /// Whether the spool has taken its batches, and so has their numbers.
+    pub(crate) is_taken: bool,
+}
+
+impl From<Done> for Entry {
+    fn from(done: Done) -> Self {
+        Self { done: Some(Box::new(done)), ..Self::default() }
+    }
 }
 
 /// Why an [`Entry`] is handed to the spool now.
@@ -117,9 +134,10 @@ impl Entry {
         self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
     }
 
-    /// Whether it has batches of another node that may wait for [`SpoolHandle::end_round`].
+    /// Whether it has batches or numbers of another node that may wait for [`SpoolHandle::end_round`].
     pub(crate) fn may_wait(&self) -> bool {
-        self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
+        self.done.as_ref().is_some_and(|done| done.numbers.label.is_unawaited)
+            || self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
     }
 
     fn appends(&self) -> bool {
@@ -320,6 +338,21 @@ impl SpoolHandle {
     /// The next tick writes them into the list of losses.
     pub fn lose(&self, reason: DropReason, lines: u32, now: Wall) {
         self.pending.add_loss(InputLoss { reason, lines: u64::from(lines), came_at: Period::at(now) });
+    }
+
+    /// Lists so many `messages` as lost at a broker. Returns false if that has to be tried again.
+    pub(crate) async fn lose_at_broker(
+        &self,
+        messages: u64,
+        accepted_at: Period,
+        now: Wall,
+    ) -> Result<bool, SpoolClosed> {
+        let loss = InputLoss { reason: DropReason::AtBroker, lines: messages, came_at: accepted_at };
+        let list = move |spool: &mut Spool| match spool.is_disk_full() {
+            true => Ok(false),
+            false => spool.transact(|transaction| transaction.lose_at(&loss, now)).map(|()| true),
+        };
+        Ok(self.attempt(list).await?.unwrap_or(false))
     }
 
     /// Runs `work` on the spool between two transactions.

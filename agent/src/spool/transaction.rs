@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use forwarder::source::subscription::Numbers;
+use forwarder::wire::Ticket;
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
 use rusqlite::{Connection, params};
 
@@ -23,8 +25,8 @@ use crate::spool::tables::seen::{Arrival, Record};
 use crate::spool::tables::segments;
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{
-    Amount, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs,
-    Verdict, tables::schema,
+    Amount, Done, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink,
+    StoredAs, Verdict, tables::schema,
 };
 use ends::BatchEnds;
 use ring::Joined;
@@ -257,6 +259,22 @@ impl<'a> SpoolTransaction<'a> {
         Ok(InsertOutcome::New)
     }
 
+    /// Records a message that is done: its ticket, and the numbers of its batches if the spool has not `taken` them.
+    pub(super) fn record(&mut self, Done { numbers, is_taken }: &Done) {
+        let Numbers { label, seqs, accepted_at, ticket } = numbers;
+        if !is_taken {
+            self.ends.add_accepted(Record::Origin(&label.origin), label.epoch, seqs.clone(), *accepted_at);
+        }
+        if let Some((sender, ticket)) = label.hops.last().zip(*ticket) {
+            self.ends.add(Record::Redeemed(sender), ticket.run, [ticket.number]);
+        }
+    }
+
+    /// Records a ticket that a broker has confirmed for `queue`.
+    pub(super) fn record_issued(&mut self, queue: &str, ticket: Ticket) {
+        self.ends.add(Record::Issued(queue), ticket.run, [ticket.number]);
+    }
+
     /// Notes that the rows from `first` on came from other nodes in `lane`.
     fn note_lane(&mut self, first: i64, lane: Lane) {
         if lane == Lane::Backlog && first < self.written.next_id {
@@ -421,7 +439,8 @@ impl<'a> SpoolTransaction<'a> {
                 self.tallies.add(row, &origin, Account::Held, amount);
             }
             if refusal.is_none() {
-                self.ends.add_confirmed(&self.config.links[link].leads_to, epoch, seqs, earliest);
+                let record = Record::Confirmed(&self.config.links[link].leads_to);
+                self.ends.add_accepted(record, epoch, seqs, Period::at(earliest));
             }
         }
         match refusal {

@@ -8,6 +8,7 @@ use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
+use crate::completeness::CompleteShown;
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::line::Input;
@@ -24,6 +25,7 @@ pub(super) struct Moment<'a> {
     pub(super) spool: &'a Report,
     pub(super) forecast: &'a Forecast,
     pub(super) links: Vec<(&'a str, LinkStatus)>,
+    pub(super) complete: Vec<CompleteShown>,
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) neighbours_health: Vec<Health>,
     /// The links that lead to a database, each with its name.
@@ -253,7 +255,23 @@ impl Moment<'_> {
         )?;
         self.show_producers(&page)?;
         self.show_health(&page)?;
+        self.show_complete(&page)?;
         Ok(page)
+    }
+
+    fn show_complete(&self, page: &Registry) -> Result<(), MetricsError> {
+        let labels = ["mesh", "origin", "database"];
+        let help = "Everything that the origin accepted before this time, and that this node has to write, is in the database or \
+                    is listed as lost; 0 if unknown.";
+        let until = page.gauges("packetboat_complete_until_timestamp_seconds", help, &labels)?;
+        let help = "Nodes that write metrics of the origin into the database. The earliest of their times holds for it.";
+        let writers = page.gauges("packetboat_complete_writers", help, &labels)?;
+        for it in &self.complete {
+            let labels = [self.names[0], &it.origin, &it.database];
+            until.with_label_values(&labels).set(it.until_ms.map_or(0.0, seconds));
+            writers.with_label_values(&labels).set(it.writers as f64);
+        }
+        Ok(())
     }
 
     fn show_health(&self, page: &Registry) -> Result<(), MetricsError> {

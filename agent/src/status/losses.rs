@@ -158,6 +158,11 @@ fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
             "sent without a receipt during a drain",
             "let the producers send to another agent, or run `packetboat drain --cancel --dir DIR`",
         ),
+        Some(DropReason::AtBroker) => (
+            "confirmed by the broker, and never fetched by a node; each message counts as one",
+            "check the broker for a purge, a limit or a foreign subscriber; a link with `hold` can send them again with \
+             `packetboat spool replay`",
+        ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }
 }

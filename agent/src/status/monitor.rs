@@ -277,6 +277,11 @@ impl Monitor {
         Ok(serde_json::to_vec(&self.recent().history.shown(self.0.clock.read()))?.into())
     }
 
+    /// The marks and tickets that nodes need which share a broker's queue with this one, as JSON.
+    pub(crate) fn marks(&self) -> Result<Bytes, ShowError> {
+        Ok(serde_json::to_vec(&self.0.neighbours.completeness().for_sharers())?.into())
+    }
+
     /// The latest dead letters, as JSON.
     pub(crate) async fn dead_letters(&self) -> Result<Bytes, ShowError> {
         let read = |spool: &mut Spool| spool.latest_dead_letters(DEAD_LETTERS_SHOWN, DEAD_LETTER_BYTES_SHOWN);
@@ -351,6 +356,7 @@ impl Monitor {
             forecast: &forecast,
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
             databases: databases.collect(),
+            complete: self.0.neighbours.completeness().shown(now.wall),
             neighbours,
             neighbours_health: self.neighbours_health(now),
             topology: topology.map(|it| it.fingerprint),
@@ -393,6 +399,8 @@ impl Monitor {
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
+            complete: self.0.neighbours.completeness().shown(now.wall),
+            holes: self.0.neighbours.completeness().holes(),
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),
             topology,

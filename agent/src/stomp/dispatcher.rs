@@ -11,6 +11,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use forwarder::Batch;
+use forwarder::wire::{MarkFeed, Marks};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -26,8 +27,14 @@ const DISPATCHED_MAX: usize = 4;
 /// How many new subscriptions may wait for the task.
 const NEW_MAX: usize = 8;
 
-/// A batch for the subscription with this number.
-pub(super) type Dispatched = (u32, Delivery, Batch);
+/// Something for the subscription with this number.
+pub(super) type Dispatched = (u32, Content);
+
+#[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
+pub(super) enum Content {
+    Batch(Delivery, Batch),
+    Marks(Marks),
+}
 
 /// The session's access to its dispatcher. The dispatcher starts with the first subscription: most clients
 /// never subscribe, and thousands of them must cost little.
@@ -65,9 +72,11 @@ impl Dispatcher {
     }
 
     /// Starts to bring batches for `subscription`, whose queue is one of `queues`. `node` is the name of the client.
+    /// It gets the `marks` too.
     pub(super) async fn open(
         &mut self,
         subscription: &Subscription,
+        marks: Option<MarkFeed>,
         node: Option<&[u8]>,
         queues: &[Subscribers],
     ) {
@@ -86,6 +95,9 @@ impl Dispatcher {
             None => subscribers.in_lane(lane),
         };
         feeds.open(number, queue, subscribers, prefetch).await;
+        if let Some(marks) = marks {
+            feeds.add_marks(number, marks).await;
+        }
     }
 
     /// Stops bringing batches for `subscription`. Batches that are already on their way still come.
@@ -129,13 +141,23 @@ impl Feeds {
                 let _turn = turns.get(queue)?.acquire().await.ok()?;
                 let place = places.reserve().await.ok()?;
                 let (delivery, batch) = subscribers.lease().await.ok()?;
-                place.send((subscription, delivery.prefetched(window.take(&batch)), batch));
+                place.send((subscription, Content::Batch(delivery.prefetched(window.take(&batch)), batch)));
                 Some(())
             };
             while closed.run_until_cancelled(bring_one()).await.flatten().is_some() {}
         };
         // The task is gone only if the session is.
         drop(self.to_task.send(Box::pin(feed)).await);
+    }
+
+    /// Brings `marks` to a subscription while it is open.
+    async fn add_marks(&self, subscription: u32, mut marks: MarkFeed) {
+        let Some(closed) = self.open.get(&subscription).map(|guard| guard.token().clone()) else { return };
+        let places = self.places.clone();
+        let feed = async move {
+            while places.send((subscription, Content::Marks(marks.next().await))).await.is_ok() {}
+        };
+        drop(self.to_task.send(Box::pin(async move { _ = closed.run_until_cancelled(feed).await })).await);
     }
 }
 

@@ -8,17 +8,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use forwarder::Batch;
+use forwarder::Lane;
 use forwarder::remote_write::{LeftOut, is_request, to_lines};
 use forwarder::stomp::Version;
-use forwarder::wire::{self, Decoded, Knows, NewsFeed};
+use forwarder::wire::{self, Decoded, Encoded, Knows, MarkFeed, NewsFeed};
 use tokio::time::Instant;
 
 use crate::line;
 use crate::line::Checked;
-use crate::spool::Delivery;
+use crate::spool::{BacklogName, Delivery};
 use crate::users::{Credentials, OtherNode, Peers, Rights, TrustedPeer};
 
-use super::dispatcher::Dispatched;
 use super::frame::{Command, Frame, quoted};
 use super::negotiate::{self, Beats};
 use super::refusal::{Refusal, reason, required};
@@ -116,6 +118,8 @@ pub(super) enum Action {
     Commit(CommittedTransaction, Share),
     /// Store the batch of another node, and then write the receipt.
     Pass { queue: usize, peer: TrustedPeer, decoded: Decoded, receipts: Receipts },
+    /// Take this mark of another node.
+    Mark(TrustedPeer, Bytes),
     /// Start to bring batches for this subscription.
     Subscribe(Subscription),
     /// Stop bringing batches for the subscription with this number.
@@ -213,6 +217,9 @@ impl Session {
         if !(is_draining || full.contains(&true)) || frame.command != Command::Send || !self.connected {
             return None;
         }
+        if self.mark(frame).is_some() {
+            return None;
+        }
         // During a drain a SEND never waits long: its session ends, and its lines count as lost.
         let must_be_heard = self.transactions.any_open() || self.subscriptions.any_open() && !is_draining;
         self.queue(frame).ok().filter(|&queue| (is_draining || full[queue]) && !must_be_heard)
@@ -299,8 +306,10 @@ impl Session {
         self.knows.series &= self.is_node;
         // Only nodes with a link may send compressed frames. Other clients send plain lines.
         let forms = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
-        let encodings =
-            if self.knows.series { format!("{forms},{}", wire::SERIES) } else { forms.to_owned() };
+        let more =
+            [(wire::SERIES, self.knows.series), (wire::MARKS, self.knows.marks && self.peer.is_some())];
+        let more = more.into_iter().filter_map(|(name, is_offered)| is_offered.then_some(name));
+        let encodings = Vec::from_iter([forms].into_iter().chain(more)).join(",");
         let Settings { beats_offered, beats_wished, .. } = *self.settings;
         let session = format!("packetboat-{}", self.number);
         let heart_beat = format!("{},{}", beats_offered.as_millis(), beats_wished.as_millis());
@@ -383,6 +392,9 @@ impl Session {
         if !self.rights.may_send(destination) {
             return Err(self.not_allowed("SEND to", destination));
         }
+        if let Some(mark) = self.mark(frame) {
+            return Ok(mark);
+        }
         if let Some(node) = &self.next_hop {
             // Metrics would go round between both agents.
             return Err(Refusal::NextHop(node.clone()));
@@ -413,6 +425,13 @@ impl Session {
             return self.send_in_transaction(&name, queue, frame, context);
         }
         Ok(self.gather(frame.body, queue, frame, context))
+    }
+
+    /// The action for a SEND that has only the mark of a node. It needs no room in the spool.
+    fn mark(&self, frame: &Frame<'_>) -> Option<Action> {
+        let peer =
+            self.peer.as_ref().filter(|_| frame.body.is_empty() && frame.header("receipt").is_none())?;
+        Some(Action::Mark(peer.clone(), wire::read_mark(&frame.header(wire::MARK)?)))
     }
 
     /// Checks and gathers the lines that a producer has sent in `frame`.
@@ -608,9 +627,27 @@ impl Session {
         Ok(Action::GoOn)
     }
 
+    /// The marks that `subscription` gets, if it is that of a node which takes them.
+    pub(super) fn marks_for(&self, subscription: &Subscription) -> Option<MarkFeed> {
+        let Subscription { queue, takes_frames, lane, .. } = *subscription;
+        let backlog = BacklogName::Subscribers(&self.settings.destinations[queue]).to_string();
+        let takes_marks = takes_frames && self.knows.marks && lane != Some(Lane::Backlog);
+        takes_marks.then(|| self.settings.neighbours.completeness().marks_of(&backlog))
+    }
+
+    /// Makes a MESSAGE from each mark. The session ignores their ACKs.
+    pub(super) fn deliver_marks(&mut self, subscription: u32, marks: &[Bytes]) {
+        let Some(open) = self.subscriptions.get(subscription).cloned() else { return };
+        for mark in marks {
+            let encoded =
+                Encoded { headers: vec![(wire::MARK, wire::mark_header(mark))], ..Encoded::default() };
+            let number = self.subscriptions.next_message();
+            self.replies.extend(message::frame(self.version, &open, number, false, &encoded));
+        }
+    }
+
     /// Makes a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
-    pub(super) fn deliver(&mut self, dispatched: Dispatched) -> Outgoing {
-        let (subscription, mut delivery, batch) = dispatched;
+    pub(super) fn deliver(&mut self, subscription: u32, mut delivery: Delivery, batch: Batch) -> Outgoing {
         let Some(open) = self.subscriptions.get(subscription).cloned() else { return Outgoing::Nobody };
         let mut encoded = match message::encode(batch, &open, self.knows, &self.settings) {
             Ok(encoded) => encoded,

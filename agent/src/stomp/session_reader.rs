@@ -26,7 +26,7 @@ use crate::spool::{CommitChain, Delivery, DropReason};
 use crate::users::{Admission, Credentials};
 
 use super::decode::{Decoded, Decoder, SharedCode};
-use super::dispatcher::{Dispatched, Dispatcher, DispatcherTask};
+use super::dispatcher::{Content, Dispatched, Dispatcher, DispatcherTask};
 use super::frame::Command;
 use super::negotiate::Beats;
 use super::read_buffer::ReadBuffer;
@@ -313,9 +313,17 @@ impl<R: Reader> SessionReader<R> {
                 let pending = Box::pin(accepted).await;
                 self.after_commit(pending, receipts, commands).await
             }
+            Action::Mark(peer, mark) => {
+                let completeness = self.backend.settings.neighbours.completeness();
+                completeness.heard(Some(peer.name()), &mark, self.common.clock.now());
+                Ok(())
+            }
             Action::Subscribe(subscription) => {
                 self.flush(commands).await?;
-                self.dispatcher.open(&subscription, self.session.node(), &self.backend.subscribers).await;
+                let marks = self.session.marks_for(&subscription);
+                self.dispatcher
+                    .open(&subscription, marks, self.session.node(), &self.backend.subscribers)
+                    .await;
                 Ok(())
             }
             Action::Unsubscribe(subscription) => {
@@ -383,13 +391,20 @@ impl<R: Reader> SessionReader<R> {
         Err(why.map_or(ReaderEnd::Disconnected, ReaderEnd::Refused))
     }
 
-    /// Passes a batch for a subscriber to the writing side.
+    /// Passes a batch or marks for a subscriber to the writing side.
     async fn deliver(
         &mut self,
-        dispatched: Dispatched,
+        (subscription, content): Dispatched,
         commands: &mpsc::Sender<Box<QueuedCommand>>,
     ) -> Result<(), ReaderEnd> {
-        match self.session.deliver(dispatched) {
+        let outgoing = match content {
+            Content::Batch(delivery, batch) => self.session.deliver(subscription, delivery, batch),
+            Content::Marks(marks) => {
+                self.session.deliver_marks(subscription, &marks);
+                return self.flush(commands).await;
+            }
+        };
+        match outgoing {
             Outgoing::Message { frame, is_for_code, done, left_out } => {
                 self.backend.intake.metrics().left_out(left_out);
                 let bytes = frame.len();

@@ -72,7 +72,7 @@ impl Asker {
     }
 
     /// Lets it ask at most so many `nodes` at a time.
-    pub(super) fn at_most(self, nodes: usize) -> Self {
+    pub(crate) fn at_most(self, nodes: usize) -> Self {
         Self { at_once: self.at_once.min(nodes), ..self }
     }
 

@@ -75,7 +75,7 @@ impl Fetcher {
     }
 
     /// Reads only `at_once` large pages at a time, each of at most `bytes_max`.
-    pub(super) fn with_large_pages(self, at_once: usize, bytes_max: usize) -> Self {
+    pub(crate) fn with_large_pages(self, at_once: usize, bytes_max: usize) -> Self {
         Self { bytes_max, large_pages: Semaphore::new(at_once), ..self }
     }
 

@@ -2,6 +2,7 @@
 
 mod blame;
 mod brokers;
+mod complete;
 mod databases;
 mod members;
 #[cfg(test)]
@@ -15,6 +16,7 @@ use forwarder::{Rounded, Wall};
 use serde::Serialize;
 use topology::model::ListedDatabase;
 
+use self::complete::CompleteIn;
 use super::digest::{Figures, PRODUCERS_MAX, Producer};
 use super::fetch::Cause;
 use super::rabbitmq::QueueState;
@@ -90,6 +92,8 @@ pub(crate) struct NodeShown {
     fetches_from: Vec<String>,
     /// The databases that it writes to, by the topology.
     writes_to: Vec<ListedDatabase>,
+    /// Up to when each database has the metrics that it has accepted, the earliest first.
+    pub(crate) complete: Vec<CompleteIn>,
     #[serde(flatten)]
     pub(crate) figures: Figures,
     /// The queues of a broker.
@@ -138,6 +142,7 @@ impl Overview {
     /// Judges a survey that ended at `now`.
     pub(crate) fn of(mesh: &str, seen: Seen<'_>, now: Wall) -> Self {
         let (mut nodes, mut problems) = members::judge(&seen, now);
+        complete::judge(&seen, &mut nodes, now);
         topologies::judge(&mut nodes, &mut problems);
         problems.sort_by_key(MeshProblem::rank);
         databases::judge(&mut nodes, &mut problems);
@@ -208,6 +213,7 @@ impl NodeShown {
             sends_to: Vec::new(),
             fetches_from: Vec::new(),
             writes_to: Vec::new(),
+            complete: Vec::new(),
             figures: Figures::default(),
             queues: Vec::new(),
         }

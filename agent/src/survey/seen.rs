@@ -1,6 +1,6 @@
 //! Collects the answers of one survey: of the nodes, of their neighbours, and of the brokers.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forwarder::Wall;
 use futures_util::StreamExt;
@@ -11,6 +11,7 @@ use super::asker::{Asker, on_loopback_only};
 use super::digest::Digest;
 use super::fetch::{Cause, NoAnswer};
 use super::rabbitmq::{self, BrokerState};
+use crate::completeness::CompleteShown;
 use crate::status::health::Health;
 use crate::status::{Status, cut};
 
@@ -36,6 +37,15 @@ pub(super) struct SeenNode {
     pub(super) heard: Option<Heard>,
     /// Since when the surveys have got no answer, if one got an answer before.
     pub(super) lost_since: Option<Wall>,
+    /// An entry for each origin and database that the topology lets it write.
+    pub(super) complete: BTreeMap<(String, String), Complete>,
+}
+
+/// Up to when a node has written the metrics of an origin, and why that is late or unknown.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Complete {
+    pub(super) until: Option<Wall>,
+    pub(super) waits_for: Option<String>,
 }
 
 /// The latest news that a neighbour has of a node.
@@ -55,8 +65,13 @@ impl<'r> Seen<'r> {
     /// No node is asked yet.
     pub(crate) fn new(roster: &'r Roster) -> Self {
         let skipped = || NoAnswer { cause: Cause::Skipped, text: "there was no time to ask it".to_owned() };
-        let unseen = || SeenNode { answer: Err(skipped()), heard: None, lost_since: None };
-        let nodes = roster.members.iter().map(|member| (&*member.name, unseen())).collect();
+        let unseen = |member: &Member| {
+            let written = member.written.iter().flat_map(|(database, origins)| {
+                origins.iter().map(|origin| ((origin.clone(), database.clone()), Complete::default()))
+            });
+            SeenNode { answer: Err(skipped()), heard: None, lost_since: None, complete: written.collect() }
+        };
+        let nodes = roster.members.iter().map(|member| (&*member.name, unseen(member))).collect();
         Self { roster, nodes, brokers: HashMap::new() }
     }
 
@@ -117,6 +132,16 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
     if let Some(node) = nodes.get_mut(name) {
         node.answer =
             answer.map(Digest::of).map_err(|why| NoAnswer { text: cut(&why.text, WHY_CHARS_MAX), ..*why });
+        for CompleteShown { origin, database, until_ms, waits_for, .. } in
+            answer.iter().flat_map(|it| &it.complete)
+        {
+            if let Some(known) = node.complete.get_mut(&(origin.clone(), database.clone())) {
+                *known = Complete {
+                    until: *until_ms,
+                    waits_for: waits_for.as_ref().map(|it| cut(it, WHY_CHARS_MAX)),
+                };
+            }
+        }
     }
     let Ok(status) = answer else { return };
     let healths: HashMap<_, _> =

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use crate::batch::{Batch, Encoding};
 use crate::remote_write::LeftOut;
+use crate::wire::Ticket;
 
 /// Identifies a lease to its source, and the batch in it to a link. [`crate::Source`] says
 /// how long a batch keeps its key.
@@ -98,12 +99,14 @@ impl fmt::Debug for Lease {
 #[derive(Debug)]
 pub struct Receipt {
     key: LeaseKey,
+    /// The ticket under which a broker has confirmed it.
+    pub ticket: Option<Ticket>,
 }
 
 impl Receipt {
     /// Call this only where the next hop's confirmation of exactly this lease was read.
     pub(crate) fn of(lease: &Lease) -> Self {
-        Self { key: lease.key() }
+        Self { key: lease.key(), ticket: None }
     }
 
     /// The lease that this receipt confirms.

@@ -1,12 +1,15 @@
 //! A session with a STOMP upstream as a sink. Each SEND is persistent, and only its own RECEIPT confirms it.
 //! A broker pays for each message, so small batches with consecutive numbers share a SEND there.
 //!
+//! Marks leave between the batches, and get no receipt: the next one says all that a lost one has said.
+//!
 //! This sink does not retry. When the session has ended, dropping the sink releases the leases in it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +22,7 @@ use crate::fault::Fault as _;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::window::Answer;
-use crate::wire::{self, Encoded, NewsFeed};
+use crate::wire::{self, Encoded, MarkFeed, Marks, NewsFeed, Ticket, Tickets};
 use declarations::Declarations;
 pub use window::LaneWindow;
 
@@ -62,7 +65,11 @@ pub struct StompSinkSettings {
     pub receipt_deadline: Duration,
     /// The backlog and the time of this node.
     pub news: NewsFeed,
-    /// Is notified of each SEND.
+    /// Tells up to which time the backlog is confirmed.
+    pub marks: MarkFeed,
+    /// Numbers the SENDs to a broker.
+    pub tickets: Option<Tickets>,
+    /// Is notified of each SEND of a batch.
     pub sends: Arc<Notify>,
 }
 
@@ -74,6 +81,7 @@ pub const RECEIPT_DEADLINE: Duration = Duration::from_secs(60);
 /// One SEND that has no answer yet.
 struct InFlight {
     leases: Vec<Lease>,
+    ticket: Option<Ticket>,
     body_bytes: usize,
     /// The weight of all batches in flight when it was sent.
     weight_then: usize,
@@ -129,6 +137,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                     [true, false] => model::Encoding::Zstd,
                     [false, _] => model::Encoding::Plain,
                 };
+        }
+        if settings.is_agent && !connection.connected().takes(wire::MARKS) {
+            settings.marks = MarkFeed::default();
         }
         Self {
             codes: settings.encoding == model::Encoding::RemoteWrite
@@ -203,7 +214,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                 let news = self.settings.news.take();
                 let news = if self.settings.is_agent { news } else { news.for_broker() };
                 encoded.headers.extend(news.headers());
-                self.put_in_flight(batch, leases, &encoded);
+                let ticket = self.settings.tickets.as_ref().map(Tickets::next);
+                encoded.headers.extend(ticket.map(|ticket| (wire::TICKET, ticket.to_string())));
+                self.put_in_flight(batch, leases, &encoded, ticket);
             }
             Err(error) => self.refused(leases, error.to_string()),
         }
@@ -219,7 +232,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
     }
 
-    fn put_in_flight(&mut self, batch: &Batch, mut leases: Vec<Lease>, encoded: &Encoded) {
+    fn put_in_flight(
+        &mut self,
+        batch: &Batch,
+        mut leases: Vec<Lease>,
+        encoded: &Encoded,
+        ticket: Option<Ticket>,
+    ) {
         if self.in_flight.is_empty() {
             self.progress_at = Instant::now();
         }
@@ -253,7 +272,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             lease.left_out = encoded.left_out;
         }
         let weight_then = self.in_flight_weight;
-        self.in_flight.insert(number, InFlight { leases, body_bytes, weight_then, sent_at: Instant::now() });
+        self.in_flight
+            .insert(number, InFlight { leases, ticket, body_bytes, weight_then, sent_at: Instant::now() });
+    }
+
+    /// Sends `marks`, unless the connection is behind. At a broker they have the priority of the backlog, so they overtake nothing.
+    fn send_marks(&mut self, marks: &Marks) {
+        let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
+        if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
+            return;
+        }
+        for mark in marks.iter().map(|mark| wire::mark_header(mark)) {
+            let broker = send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+            let usual =
+                [("persistent", "true"), ("priority", "0"), ANYCAST].into_iter().filter(|_| !is_agent);
+            let headers = [(wire::MARK, mark.as_str())].into_iter().chain(broker).chain(usual);
+            self.connection.send(queue, headers, &Bytes::new());
+        }
     }
 
     fn end(&mut self, end: StompEnd) {
@@ -293,7 +328,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// A receipt confirms its own SEND, unless an agent says in it that it refused the batch. An unknown or
     /// repeated receipt confirms nothing.
     fn on_receipt(&mut self, receipt: ReceiptFrame) {
-        let Some(InFlight { leases, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id) else {
+        let Some(InFlight { leases, ticket, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id)
+        else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "a receipt for nothing in flight");
             return;
         };
@@ -303,7 +339,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         match receipt.refused {
             Some(reason) => self.refused(leases, reason),
             None => self.heard.extend(leases.into_iter().map(|lease| {
-                let receipt = Receipt::of(&lease);
+                let mut receipt = Receipt::of(&lease);
+                receipt.ticket = ticket;
                 Event::Confirmed(lease, receipt)
             })),
         }
@@ -313,11 +350,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Keeps the session going until there is an event, the session has ended, or no more than `low_bytes`
     /// wait to be written. Cancel-safe.
     async fn carry_on(&mut self, low_bytes: Option<usize>) {
-        let connection = &mut self.connection;
+        let (connection, feed, mut marks) = (&mut self.connection, &mut self.settings.marks, None);
         let step = async {
             match low_bytes {
                 Some(low_bytes) => connection.flushed(low_bytes).await,
-                None => connection.next().await.map(Some),
+                None => tokio::select! {
+                    biased;
+                    new = feed.next() => {
+                        marks = Some(new);
+                        Ok(None)
+                    }
+                    incoming = connection.next() => incoming.map(Some),
+                },
             }
         };
         let result = if self.in_flight.is_empty() {
@@ -335,6 +379,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                 },
             }
         };
+        marks.iter().for_each(|marks| self.send_marks(marks));
         match result {
             Ok(Some(Incoming::Receipt(receipt))) => self.on_receipt(receipt),
             Ok(Some(Incoming::Message(_)) | None) => {}

@@ -15,11 +15,14 @@
 //! itself: the driver sends a NACK with the reason, and the node sets the batch aside and can send it again.
 //! A batch of a later wire version gets no answer. It stays at the upstream until this node is updated.
 //!
+//! A node records the numbers of a message before its ACK leaves. It learns of a mark once all earlier messages are done.
+//!
 //! A batch whose lease was dropped is leased again, so the session outlives the connections to the next hop. If the next hop
 //! takes nothing for too long, the session ends, and all messages return to the upstream. The subscription then leases the
 //! batches that it still has, one at a time, until the next hop takes one. Only then it is closed, and the caller
 //! subscribes again. So however long the next hop takes nothing, each message returns once.
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -32,10 +35,10 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
-use crate::clock::Clock;
+use crate::clock::{Clock, Period};
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::News;
+use crate::wire::{News, Ticket};
 
 mod batches;
 mod checker;
@@ -93,6 +96,19 @@ pub struct BadLines {
 #[error("{0}")]
 pub struct InspectError(pub String);
 
+/// The numbers of a message from a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Numbers {
+    /// The label of its batch.
+    pub label: Label,
+    /// The numbers of the parts.
+    pub seqs: RangeInclusive<u64>,
+    /// When its lines were accepted.
+    pub accepted_at: Period,
+    /// Its ticket, if it has passed a broker.
+    pub ticket: Option<Ticket>,
+}
+
 /// Checks received lines, and keeps refused ones as dead letters.
 pub trait Inspect: Send + Sync {
     /// Checks each line of `body`. `sender` tells people where the body came from. `of_node` means that a node
@@ -107,6 +123,14 @@ pub trait Inspect: Send + Sync {
 
     /// A batch with this label has come. The `news` are those of its last hop.
     fn heard(&self, _label: &Label, _news: News) {}
+
+    /// A mark has come, and all messages before it are done.
+    fn marked(&self, _mark: &[u8]) {}
+
+    /// Records a message that is done. Its ACK waits for the future, which must end within seconds.
+    fn record(&self, _numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 
     /// Keeps a batch that the database does not take now, to send it again later. `None` if this node cannot.
     fn keep_for_later(&self, _batch: &Batch) -> Option<BoxFuture<'static, Result<(), InspectError>>> {

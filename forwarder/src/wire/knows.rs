@@ -6,7 +6,7 @@
 /// The name of the header.
 pub const KNOWS: &str = "packetboat-knows";
 /// The value of [`KNOWS`] that this node sends.
-pub const KNOWN_HERE: &str = "refused-receipt,remote-write,series";
+pub const KNOWN_HERE: &str = "refused-receipt,remote-write,series,marks";
 
 const REFUSED_RECEIPT: &str = "refused-receipt";
 
@@ -19,6 +19,8 @@ pub struct Knows {
     pub remote_write: bool,
     /// It takes coded frames.
     pub series: bool,
+    /// It takes marks.
+    pub marks: bool,
 }
 
 impl Knows {
@@ -30,6 +32,7 @@ impl Knows {
             refused_receipt: has(REFUSED_RECEIPT),
             remote_write: has(super::REMOTE_WRITE),
             series: has(super::SERIES),
+            marks: has(super::MARKS),
         }
     }
 

@@ -4,8 +4,9 @@ use std::process::Command;
 
 use tests::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
 use tests::certificates::Authority;
+use tests::wait::{until, when};
 
-use crate::mesh::{CONSUMER, Mesh};
+use crate::mesh::{CONSUMER, LIMIT, Mesh};
 use crate::versions::{Version, each_pair};
 
 const POINTS: usize = 500;
@@ -50,6 +51,28 @@ fn an_agent_logs_in_at_another_version_with_a_certificate() {
 #[test]
 fn an_agent_collects_from_another_version() {
     carries("hub", |mesh| mesh.topology(&[("edge", &[]), ("hub", &["collect: edge", &mesh.to_graphite()])]));
+}
+
+#[test]
+fn the_complete_time_is_unknown_behind_a_released_node() {
+    let (today, released) = (Version::today(), Version::released().pop().unwrap());
+    let mesh = Mesh::new(&["edge", "relay", "near", "hub"]);
+    let to_hub: &[&str] = &["forward: { to: hub }"];
+    let topology = mesh.topology(&[
+        ("edge", &["forward: { to: relay }"]),
+        ("relay", to_hub),
+        ("near", to_hub),
+        ("hub", &[&mesh.to_graphite()]),
+    ]);
+    let [hub, _relay, _edge, _near] =
+        [("hub", &today), ("relay", &released), ("edge", &today), ("near", &today)]
+            .map(|(name, version)| mesh.start(name, version, &topology));
+    mesh.arrive(&[mesh.send("edge", "far", POINTS)]);
+    until(LIMIT, "the times of the new nodes", || {
+        let times = hub.status()["complete"].clone();
+        let known = times.as_array().unwrap().iter().filter(|time| !time["until_ms"].is_null());
+        when(known.map(|time| &time["origin"]).eq(["hub", "near"]), times.clone())
+    });
 }
 
 #[test]

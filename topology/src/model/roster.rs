@@ -1,9 +1,11 @@
 //! Every node of a mesh in a few words: enough to ask it for its state, and to tell where its metrics go.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
-use super::{Broker, Database, Endpoint, Entry, Link, Machine, Management, Mesh, Node, Protocol, Upstream};
+use super::{
+    Broker, Database, Endpoint, Entry, Feeds, Link, Machine, Management, Mesh, Node, Protocol, Upstream,
+};
 
 /// All nodes of a mesh, each kind in the order of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -37,6 +39,8 @@ pub struct Member {
     pub fetches: Box<[(String, String)]>,
     /// The databases that it writes to, sorted.
     pub writes_to: Box<[ListedDatabase]>,
+    /// The agents whose metrics it writes, by the name of the database.
+    pub written: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A database. A ring counts as one.
@@ -90,7 +94,8 @@ pub struct ListedBroker {
 impl Mesh {
     /// All its nodes.
     pub fn roster(&self) -> Roster {
-        let members: Vec<_> = self.nodes().map(Member::of).collect();
+        let feeds = Feeds::of(self);
+        let members: Vec<_> = self.nodes().map(|node| Member::of(node, &feeds)).collect();
         let mut queues: HashMap<&str, BTreeSet<&String>> =
             self.brokers.iter().map(|broker| (&*broker.name, BTreeSet::new())).collect();
         for link in self.agents.iter().flat_map(|agent| &agent.forward) {
@@ -124,7 +129,7 @@ impl Member {
         }
     }
 
-    fn of(node: Node<'_>) -> Self {
+    fn of<'m>(node: Node<'m>, feeds: &Feeds<'m>) -> Self {
         let (sends_to, fetches): (BTreeSet<_>, Box<[_]>) = match node.entry {
             Entry::Agent(agent) => (
                 agent.forward.iter().flat_map(|link| &link.to).collect(),
@@ -151,6 +156,7 @@ impl Member {
             sends_to: sends_to.into_iter().cloned().collect(),
             fetches,
             writes_to: writes_to.into_iter().collect(),
+            written: feeds.written_by(node),
         }
     }
 }

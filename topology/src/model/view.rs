@@ -1,10 +1,10 @@
 //! The part of a mesh that one node needs while it runs. It keeps only a few words about each other node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Mesh, Neighbour, Pacing, Paths, Peer, Queue, Roster};
+use super::{Feed, Feeds, Mesh, Neighbour, Pacing, Paths, Peer, Queue, Roster};
 
-/// All that a node knows of its mesh, besides its own entry. A consumer has only the first four fields filled.
+/// All that a node knows of its mesh, besides its own entry. A consumer has only the first five fields filled.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MeshView {
     /// The name of the mesh.
@@ -15,6 +15,10 @@ pub struct MeshView {
     pub self_metrics: bool,
     /// All nodes, for the page that shows the whole mesh.
     pub roster: Roster,
+    /// The backlogs of other agents whose metrics come here.
+    pub feeds: Vec<Feed>,
+    /// The backlogs here that are feeds of other nodes.
+    pub marked: BTreeSet<String>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
     /// See [`Paths::peers`].
@@ -33,7 +37,10 @@ impl Mesh {
     /// The mesh as the agent or consumer `node` sees it.
     pub fn view(&self, node: &str) -> MeshView {
         let (paths, mut view) = (Paths::of(self), MeshView { roster: self.roster(), ..self.common_view() });
-        if paths.agent(node).is_some() {
+        let feeds = Feeds::of(self);
+        view.feeds = self.nodes().filter(|it| it.name == node).flat_map(|it| feeds.leading_to(it)).collect();
+        if let Some(agent) = paths.agent(node) {
+            view.marked = feeds.out_of(agent);
             let agents = self.agents.iter().map(|agent| &agent.name);
             view.nodes = agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect();
         }

@@ -7,9 +7,9 @@ use forwarder::Wall;
 use serde::Serialize;
 use topology::model::{Agent, Mesh, Paths};
 
-use super::number_set::NumberSet;
 use crate::figures::grouped;
-use crate::spool::{EpochNumbers, NumberAccount, Record};
+use crate::number_set::NumberSet;
+use crate::spool::{Blocks, EpochNumbers, NumberAccount, Record};
 
 /// The accounts of the agents that could be reached, by name.
 pub(super) type Accounts = BTreeMap<String, NumberAccount>;
@@ -44,8 +44,8 @@ enum Kind {
 /// by the first answer is compared with what the others have taken by their second.
 pub(super) struct Comparison<'a> {
     paths: Paths<'a>,
-    /// The kind of each node that is no agent.
-    others: HashMap<&'a str, &'static str>,
+    /// The nodes that fetch from each broker.
+    fetchers: HashMap<&'a str, BTreeSet<&'a str>>,
     first: &'a Accounts,
     second: HashMap<&'a str, Receiver<'a>>,
 }
@@ -63,13 +63,17 @@ type CompleteOrigins = HashMap<String, HashSet<String>>;
 
 impl<'a> Comparison<'a> {
     pub(super) fn new(mesh: &'a Mesh, first: &'a Accounts, second: &'a Accounts) -> Self {
-        let brokers = mesh.brokers.iter().map(|broker| (&*broker.name, "broker"));
-        let others = brokers.chain(mesh.consumers.iter().map(|consumer| (&*consumer.name, "consumer")));
+        let mut fetchers = HashMap::from_iter(mesh.brokers.iter().map(|it| (&*it.name, BTreeSet::new())));
+        let collects =
+            mesh.agents.iter().flat_map(|by| by.collect.iter().map(move |it| (&it.from, &by.name)));
+        for (from, by) in collects.chain(mesh.consumers.iter().map(|it| (&it.from, &it.name))) {
+            fetchers.entry(&**from).and_modify(|nodes| _ = nodes.insert(&**by));
+        }
         let second = second.iter().map(|(name, account)| {
-            let taken = NumberSet::of(records(account, Kind::Taken));
-            (&**name, Receiver { account, taken, forgotten: NumberSet::of(forgotten(account, Kind::Taken)) })
+            let taken = numbers(records(account, Kind::Taken));
+            (&**name, Receiver { account, taken, forgotten: numbers(forgotten(account, Kind::Taken)) })
         });
-        Self { paths: Paths::of(mesh), others: others.collect(), first, second: second.collect() }
+        Self { paths: Paths::of(mesh), fetchers, first, second: second.collect() }
     }
 
     /// One finding for each agent that could be reached, and one for each of its links.
@@ -104,31 +108,40 @@ impl<'a> Comparison<'a> {
 
     /// Compares what the next hops `to` have confirmed with what they took.
     fn of_link(&self, agent: &str, to: &str, account: &NumberAccount) -> Finding {
-        let confirmed = NumberSet::of(account.records.get(&Record::Confirmed(to).to_string()));
+        let confirmed = numbers(account.records.get(&Record::Confirmed(to).to_string()));
         let mut finding = Finding {
             agent: agent.to_owned(),
             to: Some(to.to_owned()),
             summary: format!("{} confirmed", batches(confirmed.count())),
             ..Finding::default()
         };
-        if let Some(why) = to.split(',').find_map(|name| self.keeps_no_record(name)) {
+        let behind =
+            |name| self.fetchers.get(name).map_or(vec![name], |nodes| nodes.iter().copied().collect());
+        let takers = Vec::from_iter(to.split(',').flat_map(behind));
+        if let Some(why) = self.have_no_record(to, &takers) {
             finding.summary += &format!("; not provable, because {why}");
             return finding;
         }
-        let (receivers, are_all) = self.receivers(agent, to);
+        let (receivers, are_all) = self.receivers(agent, &takers);
         let taken = confirmed.found_in(receivers.iter().map(|receiver| &receiver.taken));
         let missing = confirmed.without(&taken);
         let too_old = too_old(&missing, account, &receivers);
         let missing = missing.without(&too_old);
-        // A consumer keeps records only while it has a ring.
+        // A consumer of an earlier release kept records only while it had a ring.
         let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|it| it.is_consumer));
         let before_ring = if has_ring { missing.before(&taken) } else { NumberSet::default() };
-        let (why, forgotten) = match are_all {
-            true => (
+        let (why, forgotten) = if !are_all {
+            ("not provable, because a node cannot be reached", missing.clone())
+        } else if to.split(',').any(|name| self.fetchers.contains_key(name)) {
+            ("not fetched, which wait at the broker or are lost there", missing.clone())
+        } else if takers.iter().any(|name| self.paths.agent(name).is_none()) {
+            // A consumer goes on without its record while its disk is full.
+            ("not in the record of a consumer", missing.clone())
+        } else {
+            (
                 "not provable any more",
                 missing.found_in(receivers.iter().map(|it| &it.forgotten)).and(&before_ring),
-            ),
-            false => ("not provable, because a node cannot be reached", missing.clone()),
+            )
         };
         (finding.not_provable, finding.unexplained) =
             (missing.common(&forgotten), missing.without(&forgotten));
@@ -144,9 +157,9 @@ impl<'a> Comparison<'a> {
 
     /// The accounts of the nodes that may have taken batches over a link. If one of them cannot be reached, the nodes
     /// behind it show what they got from it, and the second value is false.
-    fn receivers(&self, agent: &str, to: &str) -> (Vec<&Receiver<'a>>, bool) {
+    fn receivers(&self, agent: &str, takers: &[&str]) -> (Vec<&Receiver<'a>>, bool) {
         let (mut names, mut are_all) = (BTreeSet::new(), true);
-        for name in to.split(',') {
+        for &name in takers {
             names.insert(name.to_owned());
             if !self.second.contains_key(name) {
                 are_all = false;
@@ -158,16 +171,18 @@ impl<'a> Comparison<'a> {
         (names.iter().filter_map(|name| self.second.get(&**name)).collect(), are_all)
     }
 
-    /// Why a next hop cannot prove what it has taken, if it is no agent of the mesh.
-    fn keeps_no_record(&self, name: &str) -> Option<String> {
-        if self.paths.agent(name).is_some() {
-            None
-        } else if name.is_empty() {
-            Some("only agents keep a record of numbers".to_owned())
-        } else if let Some(kind) = self.others.get(name) {
-            Some(format!("`{name}` is a {kind}"))
-        } else {
-            Some(format!("the topology has no `{name}`"))
+    /// Why nothing can be proven of the way `to` some nodes. The `takers` are these, or those that fetch from them.
+    fn have_no_record(&self, to: &str, takers: &[&str]) -> Option<String> {
+        let has_record = |name: &&str| {
+            self.paths.agent(name).is_some() || self.second.get(name).is_some_and(|it| !it.taken.is_empty())
+        };
+        let unknown = takers.iter().find(|name| self.paths.mesh().nodes().all(|node| node.name != **name));
+        match (unknown, takers.first()) {
+            (Some(&""), _) => Some("only nodes keep a record of numbers".to_owned()),
+            (Some(name), _) => Some(format!("the topology has no `{name}`")),
+            (None, None) => Some(format!("`{to}` is a broker, and no node fetches from it")),
+            (None, Some(first)) => (!takers.iter().any(has_record))
+                .then(|| format!("the consumer `{first}` shows no record of numbers")),
         }
     }
 
@@ -175,7 +190,7 @@ impl<'a> Comparison<'a> {
     /// gap is a batch that may still wait.
     fn known_behind(&self, agent: &Agent, complete_origins: &mut CompleteOrigins) -> Vec<Finding> {
         let finding = |to: String| {
-            let taken = NumberSet::of(self.second.get(&*to)?.account.records.get(&agent.name));
+            let taken = numbers(self.second.get(&*to)?.account.records.get(&agent.name));
             let gaps = taken.gaps();
             let find = |to: &String| self.paths.complete_origins(to).into_iter().collect();
             let is_whole = gaps.is_empty()
@@ -211,17 +226,17 @@ fn too_old(missing: &NumberSet, sender: &NumberAccount, receivers: &[&Receiver<'
 /// Compares what an agent took in with what became of it.
 fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let [taken, numbered, left] =
-        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| NumberSet::of(records(account, kind)));
-    let kept = NumberSet::of([&account.kept]);
+        [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| numbers(records(account, kind)));
+    let kept = numbers([&account.kept]);
     // A batch may wait longer than the records remember its epoch.
     let came = taken.and(&numbered).and(&kept);
-    let dropped = NumberSet::of(
+    let dropped = numbers(
         [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
     );
     let missing = came.without(&kept).without(&left);
     let (why, forgotten) = match account.is_salvaging {
         true => ("not provable until its damaged file is copied", missing.clone()),
-        false => ("not provable any more", NumberSet::of(forgotten(account, Kind::Left))),
+        false => ("not provable any more", numbers(forgotten(account, Kind::Left))),
     };
     let (not_provable, unexplained) = (missing.common(&forgotten), missing.without(&forgotten));
     let parts = [
@@ -244,6 +259,12 @@ pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>)
         }
     }
     origins
+}
+
+/// All numbers of several records.
+fn numbers<'a>(records: impl IntoIterator<Item = &'a EpochNumbers>) -> NumberSet {
+    let ranges = |blocks: &[Blocks]| blocks.iter().flat_map(Blocks::ranges).collect();
+    records.into_iter().flatten().map(|(epoch, blocks)| (epoch.clone(), ranges(blocks))).collect()
 }
 
 fn kind(record: &str) -> Option<Kind> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use forwarder::Wall;
 use serde::Serialize;
 
-use super::node_page::{problem_paragraphs, seconds_shown};
+use super::node_page::{complete_until, problem_paragraphs, seconds_shown};
 use super::screen::{Cell, Screen, Tone};
 use crate::figures::grouped;
 use crate::status::losses::minute;
@@ -37,12 +37,13 @@ impl MeshStatus {
         if !problems.is_empty() {
             page += &screen.separator();
         }
-        let rows: Vec<_> = nodes.iter().map(row).collect();
-        page + &screen.table(&["NODE", "STATE", "WAITING", "OLDEST", "FULL IN", "WHAT"], &rows)
+        let rows: Vec<_> = nodes.iter().map(|node| row(node, *now)).collect();
+        page + &screen
+            .table(&["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "OLDEST", "FULL IN", "WHAT"], &rows)
     }
 }
 
-fn row(node: &NodeShown) -> Vec<Cell> {
+fn row(node: &NodeShown, now: Wall) -> Vec<Cell> {
     let state = match node.level {
         Level::Critical => Cell::text(node.state.to_string().to_uppercase()).tone(Tone::Bad),
         Level::Warning => Cell::text(node.state.to_string().to_uppercase()).tone(Tone::Doubtful),
@@ -58,12 +59,16 @@ fn row(node: &NodeShown) -> Vec<Cell> {
             figure(queue.consumers)
         )
     });
-    let what: Vec<_> =
-        std::iter::once(node.what.clone()).filter(|what| !what.is_empty()).chain(queues).collect();
+    let complete = node.complete.first();
+    // A problem tells better why metrics are late.
+    let waits_for = complete.and_then(|it| it.waits_for.clone()).filter(|_| node.level > Level::Warning);
+    let what = std::iter::once(node.what.clone()).filter(|what| !what.is_empty());
+    let what: Vec<_> = what.chain(queues).chain(waits_for).collect();
     let figures = &node.figures;
     vec![
         Cell::text(&node.name),
         state,
+        complete.map(|it| complete_until(it.until_ms, now)).unwrap_or_default(),
         Cell::number(
             figures.waiting_metrics.map(|lines| grouped(lines.max(0).unsigned_abs())).unwrap_or_default(),
         ),

@@ -10,6 +10,7 @@ use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
+use crate::completeness::{CompleteShown, LATE_AFTER};
 use crate::figures::{ShellWord, grouped, size};
 use crate::ingest::census::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
@@ -27,6 +28,9 @@ const HOLDS_SHOWN_MAX: u64 = 30 * 24 * 3600;
 
 /// The page has so many clients with their series, and as many prefixes.
 const TALLIES_SHOWN: usize = 3;
+
+/// The page has the times of so many origins, the earliest ones.
+const ORIGINS_SHOWN: usize = 10;
 
 /// The head of a table, and its rows.
 type Table = (&'static [&'static str], Vec<Vec<Cell>>);
@@ -46,7 +50,9 @@ pub(in crate::cli) fn node_page(status: &Status, screen: &Screen) -> String {
     }
     page += &screen.separator();
     page += &links(status, screen);
-    for (head, rows) in [neighbours(status), producers(status), series(status), rules(status)] {
+    for (head, rows) in
+        [complete(status), neighbours(status), producers(status), series(status), rules(status)]
+    {
         if !rows.is_empty() {
             page += &screen.separator();
             page += &screen.table(head, &rows);
@@ -123,6 +129,31 @@ fn backlog(report: &LinkReport, state: Cell, drain_seconds: Option<u64>, rate: C
         unless_none(report.aside.lines),
         unless_none(report.held.lines),
     ]
+}
+
+/// Up to when the databases of this node are complete.
+fn complete(status: &Status) -> Table {
+    let mut times = Vec::from_iter(&status.complete);
+    times.sort_by_key(|time| time.until_ms);
+    let row = |CompleteShown { origin, database, until_ms, waits_for, .. }: &CompleteShown| {
+        let waits_for = Cell::text(waits_for.as_deref().unwrap_or_default());
+        vec![Cell::text(origin), Cell::text(database), complete_until(*until_ms, status.now_ms), waits_for]
+    };
+    (
+        &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"],
+        times.into_iter().take(ORIGINS_SHOWN).map(row).collect(),
+    )
+}
+
+/// The age of a time up to which a database is complete.
+pub(super) fn complete_until(until: Option<Wall>, now: Wall) -> Cell {
+    match until {
+        None => Cell::number("unknown").tone(Tone::Faint),
+        Some(until) => {
+            let tone = if now.since(until) >= LATE_AFTER { Tone::Doubtful } else { Tone::Plain };
+            Cell::number(format!("{} ago", age(now, until))).tone(tone)
+        }
+    }
 }
 
 /// The nodes that send metrics to this one.

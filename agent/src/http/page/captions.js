@@ -1,4 +1,5 @@
-// The words on the boxes, arrows and frames of the drawing. None of them says "ok": a healthy box only tells its kind.
+// The words on the boxes, arrows and frames of the drawing. None of them says "ok": a healthy box only tells up to when
+// its metrics are complete, or else its kind.
 
 import { LEVELS, grouped, isBroken, isTrouble } from "./graph.js";
 import { MARKS } from "./lists.js";
@@ -30,11 +31,18 @@ function ofBox({ members, level }, isFetched) {
   const remark = state !== "ok" && (level === "ok" ? state : `${MARKS[level]} ${state}`);
   // The backlog stands on the arrow, unless the next hop fetches it or the node tells no links.
   const backlog = (isFetched || members.every(({ links }) => links.length === 0)) && backlogOf(members);
+  const complete = completeOf(members);
   if (members.length === 1) {
-    return { lines: [short(name), joined(remark || kind, backlog)], hint: plain(joined(name, kind, remark && state, what)) };
+    return { lines: [short(name), joined(remark || (!complete && kind), complete, backlog)], hint: plain(joined(name, kind, remark && state, what)) };
   }
   const title = `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
-  return { lines: [title, joined(remark || "folded", backlog)], hint: joined(title, remark && state, "folded") };
+  return { lines: [title, joined(remark || (!complete && "folded"), complete, backlog)], hint: joined(title, remark && state, "folded") };
+}
+
+/** The earliest time of all `members`, if each of them knows its own. */
+function completeOf(members) {
+  const ages = members.flatMap(({ complete }) => complete).map(({ behind_seconds }) => behind_seconds);
+  return ages.length > 0 && !ages.includes(null) && `complete ${duration(Math.max(...ages) * 1000)} ago`;
 }
 
 function backlogOf(members) {

@@ -17,6 +17,7 @@ export function card(node) {
     { class: `card ${level}` },
     html("h2", {}, html("span", {}, plain(name)), " ", html("span", { class: "state" }, mark(level), ` ${state}`)),
     html("p", { class: "kind" }, notes.filter(Boolean).map(plain).join(" · ")),
+    node.complete.slice(0, 1).map(completeUntil),
     what ? html("p", { class: "what" }, plain(what)) : null,
     figures(ofSpool(node)),
     queues.map(queue),
@@ -29,6 +30,12 @@ export function databaseCard({ name, kind }, ways) {
   const writer = ({ from, links }) =>
     links.length > 0 ? links.map((it) => link({ ...it, fetches: true, database: null, node: `${from.name}, link ${it.name}` })) : way(true, from.name, "");
   return html("div", { class: "card" }, html("h2", {}, plain(name)), html("p", { class: "kind" }, kind), html("ul", { class: "links" }, ways.map(writer)));
+}
+
+/** The earliest time up to which a database has all metrics of a site. */
+function completeUntil({ database, behind_seconds, waits_for }) {
+  const age = behind_seconds == null ? "unknown" : `${duration(behind_seconds * 1000)} ago`;
+  return html("p", { class: "complete" }, `${plain(database)} is complete until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
 }
 
 function ofSpool({ waiting_metrics, oldest_seconds, full_seconds }) {

@@ -18,7 +18,7 @@ export function judged(node) {
 /** `places` keep the order of `nodes`, and have an `id` and a `column`. `ways` lead `from` one place `to` another. */
 export function graphOf(nodes) {
   const places = new Map(nodes.map((node) => [`node ${node.name}`, { ...node, id: `node ${node.name}` }]));
-  const place = (id, rest) => places.get(id) ?? places.set(id, { id, links: [], queues: [], ...rest }).get(id);
+  const place = (id, rest) => places.get(id) ?? places.set(id, { id, links: [], queues: [], complete: [], ...rest }).get(id);
   const node = (name) => place(`node ${name}`, { name, kind: "node", level: "unknown", state: "unknown" });
   const database = ({ kind, name }) => place(`${kind} ${name}`, { name, kind, level: "ok", state: "ok", isDatabase: true });
   const ways = nodes.flatMap((it) => waysOf(node(it.name), node, database)).filter(({ from, to }) => from !== to);

@@ -1,6 +1,7 @@
 //! The work that waits for the spool thread beside its inbox, so that it does not wake the thread each time.
 //!
 //! - An ack is the next hop's verdict on a lease. There are never more acks than leases.
+//! - The ticket of an ack comes before it, so no transaction deletes a batch without recording its ticket.
 //! - A lease request wakes the thread only if a batch waits already. Otherwise the next commit serves it. Each source has one
 //!   at most.
 //! - Senders that do not wait, as over UDP, lose metrics while there is no room. These losses have no transaction of their
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use forwarder::wire::Ticket;
 use forwarder::{Lane, Period};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -48,6 +50,8 @@ pub(in crate::spool) struct InputLoss {
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     acks: Mutex<Vec<Ack>>,
+    /// Each with the queue for which a broker has confirmed it.
+    pub(super) tickets: Mutex<Vec<(Arc<str>, Ticket)>>,
     pub(super) requests: Mutex<Vec<LeaseRequest>>,
     losses: Mutex<BTreeMap<DropReason, InputLoss>>,
 }

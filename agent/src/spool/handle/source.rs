@@ -18,6 +18,8 @@ pub struct SpoolSource {
     /// The lease request that is not answered yet, and its lane. It is kept here, so that a cancelled wait loses
     /// nothing.
     asked: Option<(Lane, oneshot::Receiver<()>)>,
+    /// The queue at a broker for which receipts have tickets.
+    queue_at_broker: Arc<str>,
 }
 
 impl SpoolSource {
@@ -26,7 +28,12 @@ impl SpoolSource {
     pub fn new(handle: SpoolHandle, link: usize, lane: Lane) -> Self {
         let leases = handle.leases(link);
         leases.end_rests();
-        Self { handle, link, lane, leases, asked: None }
+        Self { handle, link, lane, leases, asked: None, queue_at_broker: Arc::default() }
+    }
+
+    /// The same source, which records the tickets of its receipts for this queue.
+    pub(crate) fn with_tickets_for(self, queue_at_broker: Arc<str>) -> Self {
+        Self { queue_at_broker, ..self }
     }
 
     /// Requests more batches if few are ready, unless a request is open already.
@@ -77,6 +84,9 @@ impl Source for SpoolSource {
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
         debug_assert_eq!(lease.key(), receipt.key());
+        if let Some(ticket) = receipt.ticket {
+            self.handle.pending.tickets.lock().push((Arc::clone(&self.queue_at_broker), ticket));
+        }
         self.end(lease, Verdict::Delivered)
     }
 

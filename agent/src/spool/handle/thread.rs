@@ -369,7 +369,10 @@ impl SpoolThread {
             self.spool.claim_growth()?;
         }
         let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());
+        let tickets = if acks.is_empty() { Vec::new() } else { self.pending.tickets.lock().clone() };
         let (new, duplicates) = self.spool.transact(|transaction| {
+            tickets.iter().for_each(|(queue, ticket)| transaction.record_issued(queue, *ticket));
+            entries().flat_map(|entry| &entry.done).for_each(|done| transaction.record(done));
             let acknowledged = entries().flat_map(|entry| &entry.ends).filter_map(Delivery::acknowledged);
             let acknowledged = acknowledged.map(|(link, rows)| (link, rows, Verdict::Delivered));
             let acks = acks
@@ -404,6 +407,7 @@ impl SpoolThread {
             }
             Ok((new, duplicates))
         })?;
+        self.pending.tickets.lock().drain(..tickets.len());
         let end = Instant::now();
         self.committed_at = Some(end);
         if !acks.is_empty() {

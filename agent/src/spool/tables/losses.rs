@@ -49,6 +49,8 @@ pub enum DropReason {
     Refused,
     /// They came while the agent was being drained, and their sender asked for no receipt.
     Drained,
+    /// A broker has confirmed them, and no node that fetches its queue has a record of them. Each message counts as one.
+    AtBroker,
 }
 
 impl DropReason {
@@ -63,7 +65,8 @@ impl DropReason {
     ];
 
     /// Every reason for which a node loses metrics before it accepts them.
-    pub const OF_NODE: [Self; 4] = [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained];
+    pub const OF_NODE: [Self; 5] =
+        [Self::SpoolFull, Self::UdpBuffer, Self::Refused, Self::Drained, Self::AtBroker];
 
     /// Its name in metrics, in JSON and in the list.
     pub fn as_str(self) -> &'static str {

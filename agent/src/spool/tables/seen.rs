@@ -4,6 +4,8 @@
 //! Each node has a record of its own, so that no node can use up the numbers of others. A batch is a duplicate only if
 //! the spool knows both its number and its content (`contents`). So a new batch never counts as a duplicate.
 //!
+//! The [tickets](forwarder::wire::Ticket) of messages at brokers are kept in the same way.
+//!
 //! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not place the origin behind the sender.
 //! The sources share a bounded room, and each forgets its oldest rows (`bounds`). A duplicate of those passes.
 
@@ -172,6 +174,11 @@ impl SeenBatches {
         Ok(())
     }
 
+    /// The runs in a `record` of tickets, the latest first.
+    pub(crate) fn runs(&self, record: &str) -> Vec<Epoch> {
+        self.sources.get(record).map(|source| self.sources.last_taken(source)).unwrap_or_default()
+    }
+
     /// Counts the missing batches of `origin`. A batch is missing if others with lower and with higher numbers
     /// have come. Only the latest epochs count, because gaps in earlier ones stay for ever and are known by then.
     /// Reads the file only if the records of the origin have changed.
@@ -232,16 +239,40 @@ fn join(tx: &Connection, record: &str, epoch: Epoch, block: u64) -> Result<(Bloc
     Ok((Blocks::complete(first, last), bytes))
 }
 
-/// Calls `show` with the record, the epoch and the blocks of each row that is not damaged.
+/// The numbers of an epoch in `record`, in ascending order. It begins with the row that has `from`, and ends with the one that
+/// makes them `ranges_max` ranges.
+pub(crate) fn ranges(
+    db: &Connection,
+    record: &str,
+    epoch: Epoch,
+    from: u64,
+    ranges_max: usize,
+) -> Result<Vec<(u64, u64)>, rusqlite::Error> {
+    let first =
+        find(db, record, epoch, Blocks::of(from))?.map_or(Blocks::of(from), |(blocks, _)| blocks.first);
+    let mut rows = db.prepare_cached(
+        "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 AND first >= ?3 ORDER BY first",
+    )?;
+    let (mut rows, mut ranges) = (rows.query(params![record, epoch.0, first])?, Vec::new());
+    while ranges.len() < ranges_max
+        && let Some(row) = rows.next()?
+    {
+        ranges.extend(read_blocks(row)?.iter().flat_map(Blocks::ranges).filter(|(_, last)| *last >= from));
+    }
+    Ok(ranges)
+}
+
+/// Calls `show` with the record, the epoch and the blocks of each row with batch numbers that is not damaged.
 pub(crate) fn each_row(
     db: &Connection,
     mut show: impl FnMut(String, Epoch, Blocks),
 ) -> Result<(), rusqlite::Error> {
     let mut rows =
-        db.prepare("SELECT first, last, bits, checksum, record, epoch FROM seen WHERE record <> ?1")?;
+        db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
     let mut rows = rows.query([Record::Unchecked.to_string()])?;
     while let Some(row) = rows.next()? {
-        if let Some(blocks) = read_blocks(row)? {
+        let has_tickets = Record::of(row.get_ref(6)?.as_str()?).has_tickets();
+        if let Some(blocks) = read_blocks(row)?.filter(|_| !has_tickets) {
             show(row.get(4)?, Epoch(row.get(5)?), blocks);
         }
     }

@@ -140,15 +140,16 @@ impl SpoolTransaction<'_> {
 
     /// Records metrics that were not taken, in the node's own tallies and in the list of losses.
     pub(in crate::spool) fn lose(&mut self, loss: &InputLoss) -> Result<(), rusqlite::Error> {
+        self.lose_at(loss, loss.came_at.last)
+    }
+
+    /// Does the same with a loss that is noticed only `at` a later time.
+    pub(in crate::spool) fn lose_at(&mut self, loss: &InputLoss, at: Wall) -> Result<(), rusqlite::Error> {
         let &InputLoss { reason, lines, came_at } = loss;
         let OriginEpoch { origin, .. } = self.records.names.identity(self.tx, self.records.names.own[0])?;
         let amount = Amount { lines: i64::try_from(lines).unwrap_or(i64::MAX), ..Amount::default() };
         self.tallies.add(NODE, &origin, Account::Dropped(reason), amount);
-        losses::add(
-            self.tx,
-            NODE,
-            &Dropped { origin, reason, amount, accepted_at: came_at, at: came_at.last },
-        )
+        losses::add(self.tx, NODE, &Dropped { origin, reason, amount, accepted_at: came_at, at })
     }
 
     /// Drops the oldest set-aside batches until `bytes` are free, counted as in `schema::file_bytes`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::{Epoch, Period, Wall};
+use forwarder::{Epoch, Period};
 use rusqlite::Connection;
 
 use crate::spool::tables::seen::{Record, SeenBatches};
@@ -23,12 +23,17 @@ impl BatchEnds {
         self.0.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
     }
 
-    /// Adds numbers that one of `nodes` has confirmed. The first of their lines was accepted at `earliest`.
-    pub(super) fn add_confirmed(&mut self, nodes: &str, epoch: Epoch, seqs: Vec<u64>, earliest: Wall) {
-        let numbers = self.0.entry((Record::Confirmed(nodes).to_string(), epoch)).or_default();
+    /// Adds numbers of batches whose lines were accepted within `accepted_at`.
+    pub(super) fn add_accepted(
+        &mut self,
+        record: Record<'_>,
+        epoch: Epoch,
+        seqs: impl IntoIterator<Item = u64>,
+        accepted_at: Period,
+    ) {
+        let numbers = self.0.entry((record.to_string(), epoch)).or_default();
         numbers.seqs.extend(seqs);
-        numbers.accepted_at =
-            numbers.accepted_at.into_iter().chain([Period::at(earliest)]).reduce(Period::join);
+        numbers.accepted_at = numbers.accepted_at.into_iter().chain([accepted_at]).reduce(Period::join);
     }
 
     /// Writes the records within the transaction `tx`.

@@ -2,22 +2,25 @@
 //! else line by line. Anybody at a broker can write such headers, so the lines of a node's
 //! batch are checked by the line rule too.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
-use super::{BadLines, Inspect};
+use super::{BadLines, Inspect, Numbers};
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::Message;
-use crate::wire::{self, Decoded, OtherMeshes, WireError};
+use crate::wire::{self, Decoded, OtherMeshes, Ticket, WireError};
 
 /// The result of checking a message.
 pub(super) enum Outcome {
     /// The batches to lease, several if the message is large, and the future that saves the bad lines.
     Taken(Vec<Batch>, Option<BadLines>),
+    /// The message has only this mark.
+    Mark(Bytes),
     /// The node that sent the message must keep it, for this reason.
     Refused(String),
     /// This node cannot read the message before it is updated.
@@ -39,15 +42,32 @@ pub(super) struct MessageChecker<I> {
 }
 
 impl<I: Inspect> MessageChecker<I> {
-    pub(super) fn check(&mut self, message: &Message) -> Outcome {
+    /// Checks a message. Also returns its numbers, if a node of this mesh has sent it.
+    pub(super) fn check(&mut self, message: &Message) -> (Outcome, Option<Numbers>) {
         if message.cut_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.cut_bytes);
-            return self.refuse(message, reason);
+            return (self.refuse(message, reason), None);
+        }
+        if let Some(mark) = message.headers.get(wire::MARK).filter(|_| message.body.is_empty()) {
+            return (Outcome::Mark(wire::read_mark(mark.as_bytes())), None);
         }
         let decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
-        if let Ok(Some(Decoded { batch: Batch { label: Some(label), .. }, news, .. })) = &decoded {
+        let mut numbers = None;
+        if let Ok(Some(Decoded { batch: batch @ Batch { label: Some(label), parts, .. }, news, .. })) =
+            &decoded
+        {
             self.inspect.heard(label, news.clone());
+            numbers = parts.first().zip(parts.last()).map(|(first, last)| Numbers {
+                label: label.clone(),
+                seqs: first.seq..=last.seq,
+                accepted_at: batch.accepted(),
+                ticket: message.headers.get(wire::TICKET).and_then(Ticket::parse),
+            });
         }
+        (self.outcome(message, decoded), numbers)
+    }
+
+    fn outcome(&mut self, message: &Message, decoded: Result<Option<Decoded>, WireError>) -> Outcome {
         match decoded {
             Ok(Some(Decoded { lines, other_mesh: Some(mesh), .. })) => {
                 self.other_meshes.came(&mesh, &self.sender_of(message));
@@ -77,7 +97,11 @@ impl<I: Inspect> MessageChecker<I> {
                 batch.replace(inspected.lines.into(), true);
                 vec![batch]
             }
-            _ => batches(inspected.lines, self.clock.now_ms()),
+            Some(batch) => batches(inspected.lines, &batch.accepted_ms),
+            None => {
+                let now_ms = self.clock.now_ms();
+                batches(inspected.lines, &(now_ms..=now_ms))
+            }
         };
         Outcome::Taken(good, inspected.bad_lines)
     }
@@ -106,12 +130,12 @@ impl<I: Inspect> MessageChecker<I> {
 
 /// Splits lines into batches of at most [`BATCH_RAW_BYTES_MAX`], without a label. A longer line would get a
 /// batch of its own, but the line rule lets none pass.
-fn batches(mut rest: Bytes, now_ms: i64) -> Vec<Batch> {
+fn batches(mut rest: Bytes, accepted_ms: &RangeInclusive<i64>) -> Vec<Batch> {
     let mut batches = Vec::new();
     while !rest.is_empty() {
         let own = rest.split_to(first_cut(&rest));
         let lines = memchr::memchr_iter(b'\n', &own).count();
-        batches.push(batch(own, u32::try_from(lines).unwrap_or(u32::MAX), now_ms));
+        batches.push(batch(own, u32::try_from(lines).unwrap_or(u32::MAX), accepted_ms.clone()));
     }
     batches
 }
@@ -125,12 +149,12 @@ fn first_cut(lines: &[u8]) -> usize {
     fits.or_else(|| memchr(b'\n', lines)).map_or(lines.len(), |line_end| line_end + 1)
 }
 
-fn batch(lines: Bytes, count: u32, now_ms: i64) -> Batch {
+fn batch(lines: Bytes, count: u32, accepted_ms: RangeInclusive<i64>) -> Batch {
     let raw_bytes = u32::try_from(lines.len()).unwrap_or(u32::MAX);
     Batch {
         label: None,
         encoding: Encoding::Plain,
         parts: vec![Part { seq: 0, lines: count, raw_bytes, body: lines, plain: None }],
-        accepted_ms: now_ms..=now_ms,
+        accepted_ms,
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::checker::{MessageChecker, Outcome};
 use super::credit::Credit;
 use super::places::{Places, WINDOW_BYTES_MAX, Window};
-use super::{Answer, Inspect, InspectError, MessageKey, Shared, SubscriptionSettings};
+use super::{Answer, Inspect, InspectError, MessageKey, Numbers, Shared, SubscriptionSettings};
 use crate::batch::Batch;
 use crate::duration::Rounded;
 use crate::fault::Fault as _;
@@ -50,6 +51,8 @@ pub(super) const RENEW_AFTER: Duration = Duration::from_secs(70);
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of answers that are written together.
 const ANSWERS_AT_ONCE: usize = 256;
+/// The most marks that wait for earlier messages. A later mark replaces each one that finds no room.
+const MARKS_MAX: usize = 1024;
 /// How long closing the session may take.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -105,6 +108,8 @@ struct Unacked {
     batches: usize,
     /// The size of its bad lines, until they are durable.
     bad_bytes: Option<usize>,
+    /// Its numbers, until their recording begins.
+    numbers: Option<Numbers>,
 }
 
 /// Keeps the session of one subscription. Run it beside the pump that drains the subscription.
@@ -133,6 +138,10 @@ pub struct ConnectionDriver<S, I> {
     unacked_bytes: usize,
     /// The bad lines of these messages, while they are being saved.
     bad_lines: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), InspectError>)>>,
+    /// The messages whose numbers are being recorded.
+    recording: FuturesUnordered<BoxFuture<'static, MessageKey>>,
+    /// The marks that wait for earlier messages.
+    marks: VecDeque<(MessageKey, Bytes)>,
     next_message: u64,
     /// When the last message arrived.
     arrived_at: Instant,
@@ -178,6 +187,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             unacked: BTreeMap::new(),
             unacked_bytes: 0,
             bad_lines: FuturesUnordered::new(),
+            recording: FuturesUnordered::new(),
+            marks: VecDeque::new(),
             next_message: 0,
             arrived_at: now,
             unread: None,
@@ -319,6 +330,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             self.adjust_credit();
             self.tell_full();
             self.tell_overrun();
+            self.pass_marks();
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
             let gives_back_at = oldest.map(|since| since + self.settings.unacked_max);
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
@@ -331,6 +343,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 1.. = self.answers.recv_many(&mut answers, ANSWERS_AT_ONCE) => {
                     answers.into_iter().for_each(|(key, answer)| self.answer(key, answer));
                 }
+                Some(key) = self.recording.next() => self.acknowledge_if_done(key),
                 Some((key, saved)) = self.bad_lines.next() => {
                     if let Err(error) = saved {
                         return error.into();
@@ -363,6 +376,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let key = MessageKey(self.next_message);
         self.next_message += 1;
         self.arrived_at = Instant::now();
+        let (outcome, numbers) = self.checker.check(message);
         let mut unacked = Unacked {
             token: message.ack.clone(),
             since: self.arrived_at,
@@ -370,8 +384,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             memory: 0,
             batches: 1,
             bad_bytes: None,
+            numbers,
         };
-        let batches = match self.checker.check(message) {
+        let batches = match outcome {
             Outcome::Taken(batches, bad_lines) => {
                 unacked.batches = batches.len();
                 unacked.bad_bytes = bad_lines.as_ref().map(|bad| bad.bytes);
@@ -380,6 +395,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 self.count_memory(key, message.body.len());
                 self.acknowledge_if_done(key);
                 batches
+            }
+            Outcome::Mark(mark) => {
+                if self.marks.len() < MARKS_MAX {
+                    self.marks.push_back((key, mark));
+                }
+                self.delayed_acks.push_back(unacked);
+                Vec::new()
             }
             Outcome::Later => {
                 self.unacked.insert(key, unacked);
@@ -394,6 +416,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         self.tell_full();
         // `next_frame` has waited for room. So this fails only if the subscription is gone.
         drop(self.checked.try_send((key, batches)));
+    }
+
+    /// Passes on the marks that wait for no earlier message.
+    fn pass_marks(&mut self) {
+        let oldest = self.unacked.first_key_value().map(|(oldest, _)| *oldest);
+        let passing = self.marks.partition_point(|(key, _)| oldest.is_none_or(|oldest| *key < oldest));
+        self.marks.drain(..passing).for_each(|(_, mark)| self.checker.inspect.marked(&mark));
     }
 
     fn answer(&mut self, key: MessageKey, answer: Answer) {
@@ -416,10 +445,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     }
 
     fn acknowledge_if_done(&mut self, key: MessageKey) {
-        let Some(unacked) = self.unacked.get(&key).filter(|unacked| unacked.batches == 0) else { return };
+        let Some(unacked) = self.unacked.get_mut(&key).filter(|unacked| unacked.batches == 0) else { return };
         if let Some(bytes) = unacked.bad_bytes {
             // Other messages must not wait for the memory of a body that is gone.
             self.count_memory(key, bytes);
+        } else if let Some(recorded) = unacked.numbers.take().and_then(|it| self.checker.inspect.record(it)) {
+            self.count_memory(key, 0);
+            self.recording.push(recorded.map(move |()| key).boxed());
         } else if let Some(unacked) = self.forget(key) {
             self.delayed_acks.push_back(Unacked { since: Instant::now(), ..unacked });
         }
@@ -442,6 +474,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     async fn disconnect(mut self) -> DriverEnd {
         while let Ok((key, answer)) = self.answers.try_recv() {
             self.answer(key, answer);
+        }
+        while let Some(key) = self.recording.next().await {
+            self.acknowledge_if_done(key);
         }
         self.write_acks(usize::MAX);
         // This wakes a subscription that waits for messages.

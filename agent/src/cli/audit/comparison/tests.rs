@@ -65,9 +65,9 @@ fn every_batch_is_explained() {
     us -> eu: 9 batches confirmed: 9 taken
     eu: 10 batches taken in: 7 sent on, 3 in its spool
     eu -> hub: 7 batches confirmed: 7 taken
-    eu -> mq: 8 batches confirmed; not provable, because `mq` is a broker
+    eu -> mq: 8 batches confirmed; not provable, because `mq` is a broker, and no node fetches from it
     hub: 8 batches taken in: 8 in its spool
-    hub -> : 0 batches confirmed; not provable, because only agents keep a record of numbers
+    hub -> : 0 batches confirmed; not provable, because only nodes keep a record of numbers
     ");
 }
 
@@ -79,6 +79,26 @@ fn a_consumer_cannot_prove_what_it_took_before_it_had_a_ring() {
     let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
     let findings = Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
     assert_eq!(findings[1].summary, "9 batches confirmed: 4 taken, 4 not provable any more, 1 UNEXPLAINED");
+}
+
+#[test]
+fn the_consumers_of_a_broker_prove_the_way_together() {
+    let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
+consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, graphite: [g] } }";
+    let summary = |written: &[(&str, &[u64])]| {
+        let us = account(numbers("us", []), [("confirmed by mq", numbers("us", 1..=5))]);
+        let consumer = |&(name, seqs): &(&str, &[u64])| {
+            (name.to_owned(), account(numbers("us", []), [("us", numbers("us", seqs.iter().copied()))]))
+        };
+        let accounts = written.iter().map(consumer).chain([("us".to_owned(), us)]).collect();
+        Comparison::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings().remove(1).summary
+    };
+    assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[2, 3, 4])]), "5 batches confirmed: 5 taken");
+    let waiting = "5 batches confirmed: 3 taken, 2 not fetched, which wait at the broker or are lost there";
+    assert_eq!(summary(&[("c", &[1, 3, 5]), ("d", &[])]), waiting);
+    let alone = "5 batches confirmed: 3 taken, 2 not provable, because a node cannot be reached";
+    assert_eq!(summary(&[("c", &[1, 3, 5])]), alone);
+    assert!(summary(&[]).ends_with("because the consumer `c` shows no record of numbers"));
 }
 
 #[test]

@@ -188,8 +188,12 @@ impl SeenBatches {
 
     /// The sources that belong to none of `nodes`.
     pub(crate) fn sources_besides(&self, nodes: &[String]) -> Vec<Arc<str>> {
-        let is_gone = |name: &&Arc<str>| {
-            !nodes.iter().any(|node| [Record::Origin(node), Record::Via(node)].contains(&Record::of(name)))
+        let is_gone = |name: &&Arc<str>| match Record::of(name) {
+            Record::Origin(node) | Record::Via(node) | Record::Redeemed(node) => {
+                nodes.iter().all(|it| it != node)
+            }
+            Record::Issued(_) => false,
+            _ => true,
         };
         self.sources.all().map(|(name, _)| name).filter(is_gone).cloned().collect()
     }

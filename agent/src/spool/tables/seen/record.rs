@@ -17,6 +17,10 @@ pub(crate) enum Record<'a> {
     Confirmed(&'a str),
     /// The numbers up to which the record of this name has forgotten some. The empty name stands for all records.
     Forgotten(&'a str),
+    /// The tickets that a broker has confirmed for this queue, which is the names of the brokers and the destination.
+    Issued(&'a str),
+    /// The tickets of this node whose messages are done here.
+    Redeemed(&'a str),
     Dropped,
     /// The batches in the table `lost`.
     Lost,
@@ -38,6 +42,8 @@ impl<'a> Record<'a> {
             ("numbered", rest) => rest.strip_prefix("by ").map(Self::Numbered),
             ("confirmed", rest) => rest.strip_prefix("by ").map(Self::Confirmed),
             ("forgotten", rest) => rest.strip_prefix("from ").map(Self::Forgotten),
+            ("issued", rest) => rest.strip_prefix("for ").map(Self::Issued),
+            ("redeemed", rest) => rest.strip_prefix("from ").map(Self::Redeemed),
             ("dropped", "here") => Some(Self::Dropped),
             ("lost", "here") => Some(Self::Lost),
             ("renumbered", "here") => Some(Self::Renumbered),
@@ -47,12 +53,18 @@ impl<'a> Record<'a> {
         kind.unwrap_or(Self::Unknown(name))
     }
 
-    /// The name of the source of the batches in the record `name`: their origin, or `via NODE`. `None` if the record does not
+    /// The name of the source of the batches in the record `name`: their origin, or `via NODE`. A record of tickets is its own source. `None` if the record does not
     /// tell where batches came from.
     pub(crate) fn source_of(name: &'a str) -> Option<&'a str> {
         let source =
             if let Self::Numbered(source) | Self::Again(source) = Self::of(name) { source } else { name };
-        matches!(Self::of(source), Self::Origin(_) | Self::Via(_)).then_some(source)
+        let record = Self::of(source);
+        (matches!(record, Self::Origin(_) | Self::Via(_)) || record.has_tickets()).then_some(source)
+    }
+
+    /// Whether its numbers are tickets, and its epochs are their runs.
+    pub(crate) fn has_tickets(self) -> bool {
+        matches!(self, Self::Issued(_) | Self::Redeemed(_))
     }
 
     /// Whether the topology does not place the origin of its batches behind their sender.
@@ -70,6 +82,8 @@ impl fmt::Display for Record<'_> {
             Self::Numbered(node) => ("numbered by ", node),
             Self::Confirmed(nodes) => ("confirmed by ", nodes),
             Self::Forgotten(record) => ("forgotten from ", record),
+            Self::Issued(queue) => ("issued for ", queue),
+            Self::Redeemed(node) => ("redeemed from ", node),
             Self::Dropped => ("dropped here", ""),
             Self::Lost => ("lost here", ""),
             Self::Renumbered => ("renumbered here", ""),
@@ -95,6 +109,8 @@ mod tests {
             ("confirmed by ", Record::Confirmed(""), None),
             ("forgotten from confirmed by a", Record::Forgotten("confirmed by a"), None),
             ("forgotten from ", Record::Forgotten(""), None),
+            ("issued for mq /queue/a", Record::Issued("mq /queue/a"), Some("issued for mq /queue/a")),
+            ("redeemed from us", Record::Redeemed("us"), Some("redeemed from us")),
             ("dropped here", Record::Dropped, None),
             ("lost here", Record::Lost, None),
             ("renumbered here", Record::Renumbered, None),

@@ -1,44 +1,86 @@
-//! Sets of batch numbers, to compare the records of two nodes. Pure.
+//! Sets of batch numbers or of tickets, to compare the records of two nodes. Pure.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::Serialize;
+use forwarder::Epoch;
+use forwarder::wire::TICKET_MAX;
+use serde::{Deserialize, Serialize};
 
 use crate::figures::grouped;
-use crate::spool::EpochNumbers;
 
 /// Ranges that the text form shows for each epoch.
 const RANGES_SHOWN: usize = 20;
 
 /// Batch numbers by epoch. The ranges of an epoch are in ascending order and do not touch.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub(super) struct NumberSet(BTreeMap<String, Vec<(u64, u64)>>);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "ByEpoch")]
+pub(crate) struct NumberSet(ByEpoch);
 
-impl NumberSet {
-    /// All numbers of several records.
-    pub(super) fn of<'a>(records: impl IntoIterator<Item = &'a EpochNumbers>) -> Self {
-        let mut all: BTreeMap<String, Vec<(u64, u64)>> = BTreeMap::new();
-        for (epoch, blocks) in records.into_iter().flatten() {
-            let ranges = blocks.iter().flat_map(|blocks| blocks.ranges());
-            all.entry(epoch.clone()).or_default().extend(ranges);
+type ByEpoch = BTreeMap<String, Vec<(u64, u64)>>;
+
+/// Takes the tickets that another node has told, as far as they are valid.
+impl From<ByEpoch> for NumberSet {
+    fn from(mut told: ByEpoch) -> Self {
+        told.retain(|run, ranges| {
+            ranges.retain(|(first, last)| first <= last && *last <= TICKET_MAX);
+            Epoch::parse(run).is_some()
+        });
+        told.into_iter().collect()
+    }
+}
+
+/// Joins ranges that come in any order.
+impl FromIterator<(String, Vec<(u64, u64)>)> for NumberSet {
+    fn from_iter<T: IntoIterator<Item = (String, Vec<(u64, u64)>)>>(epochs: T) -> Self {
+        let mut all = ByEpoch::new();
+        for (epoch, ranges) in epochs.into_iter().filter(|(_, ranges)| !ranges.is_empty()) {
+            all.entry(epoch).or_default().extend(ranges);
         }
         all.values_mut().for_each(|ranges| *ranges = joined(std::mem::take(ranges)));
         Self(all)
     }
+}
+
+impl NumberSet {
+    pub(crate) fn of_epoch(epoch: Epoch, ranges: Vec<(u64, u64)>) -> Self {
+        [(epoch.to_string(), ranges)].into_iter().collect()
+    }
+
+    /// The lowest `count` ranges of each epoch.
+    pub(crate) fn first(self, count: usize) -> Self {
+        self.0.into_iter().map(|(epoch, ranges)| (epoch, ranges.into_iter().take(count).collect())).collect()
+    }
+
+    /// The highest `count` ranges of each epoch.
+    pub(crate) fn last(self, count: usize) -> Self {
+        self.0
+            .into_iter()
+            .map(|(epoch, ranges)| (epoch, ranges.into_iter().rev().take(count).collect()))
+            .collect()
+    }
+
+    /// The lowest number of each epoch.
+    pub(crate) fn firsts(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.0.iter().filter_map(|(epoch, ranges)| Some((&**epoch, ranges.first()?.0)))
+    }
+
+    pub(crate) fn range_count(&self) -> usize {
+        self.0.values().map(Vec::len).sum()
+    }
 
     /// The numbers that one of `others` has too. It reads only the epochs of this set.
-    pub(super) fn found_in<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> Self {
+    pub(crate) fn found_in<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> Self {
         others.into_iter().fold(Self::default(), |found, other| found.and(&self.common(other)))
     }
 
     /// The numbers of the wanted epochs.
-    pub(super) fn of_epochs(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
+    pub(crate) fn of_epochs(&self, is_wanted: impl Fn(&str) -> bool) -> Self {
         Self(self.0.clone().into_iter().filter(|(epoch, _)| is_wanted(epoch)).collect())
     }
 
     /// The numbers of both sets.
-    pub(super) fn and(&self, other: &Self) -> Self {
+    pub(crate) fn and(&self, other: &Self) -> Self {
         let mut all = self.0.clone();
         for (epoch, ranges) in &other.0 {
             let known = all.entry(epoch.clone()).or_default();
@@ -48,7 +90,7 @@ impl NumberSet {
     }
 
     /// The numbers that are not in `other`.
-    pub(super) fn without(&self, other: &Self) -> Self {
+    pub(crate) fn without(&self, other: &Self) -> Self {
         let none = Vec::new();
         let rest = |(epoch, ranges): (&String, &Vec<_>)| {
             let rest = subtract(ranges, other.0.get(epoch).unwrap_or(&none));
@@ -58,19 +100,19 @@ impl NumberSet {
     }
 
     /// The numbers that are also in `other`.
-    pub(super) fn common(&self, other: &Self) -> Self {
+    pub(crate) fn common(&self, other: &Self) -> Self {
         self.without(&self.without(other))
     }
 
     /// The numbers that lie between two numbers of an epoch and are not in the set.
-    pub(super) fn gaps(&self) -> Self {
+    pub(crate) fn gaps(&self) -> Self {
         let span = |ranges: &Vec<(u64, u64)>| Some((ranges.first()?.0, ranges.last()?.1));
         let spans = self.0.iter().filter_map(|(epoch, ranges)| Some((epoch.clone(), vec![span(ranges)?])));
         Self(spans.collect()).without(self)
     }
 
     /// The numbers that are lower than all those of their epoch in `other`.
-    pub(super) fn before(&self, other: &Self) -> Self {
+    pub(crate) fn before(&self, other: &Self) -> Self {
         let from_first = |(epoch, ranges): (&String, &Vec<(u64, u64)>)| {
             Some((epoch.clone(), vec![(ranges.first()?.0, u64::MAX - 1)]))
         };
@@ -78,22 +120,22 @@ impl NumberSet {
     }
 
     /// The number of batches.
-    pub(super) fn count(&self) -> u64 {
-        self.epochs().map(|(_, ranges)| ranges.count()).sum()
+    pub(crate) fn count(&self) -> u64 {
+        self.epochs().map(|(_, ranges)| ranges.count()).fold(0, u64::saturating_add)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The numbers of each epoch.
-    pub(super) fn epochs(&self) -> impl Iterator<Item = (&String, Ranges<'_>)> {
+    pub(crate) fn epochs(&self) -> impl Iterator<Item = (&String, Ranges<'_>)> {
         self.0.iter().map(|(epoch, ranges)| (epoch, Ranges(ranges)))
     }
 }
 
 /// Shows the numbers of an epoch, such as `3, 7-9`.
-pub(super) struct Ranges<'a>(&'a [(u64, u64)]);
+pub(crate) struct Ranges<'a>(&'a [(u64, u64)]);
 
 impl fmt::Display for Ranges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -110,7 +152,7 @@ impl fmt::Display for Ranges<'_> {
 
 impl Ranges<'_> {
     /// The number of batches.
-    pub(super) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.iter().map(|(first, last)| last - first + 1).sum()
     }
 }
@@ -149,13 +191,6 @@ fn subtract(ranges: &[(u64, u64)], other: &[(u64, u64)]) -> Vec<(u64, u64)> {
 }
 
 #[cfg(test)]
-impl FromIterator<(String, Vec<(u64, u64)>)> for NumberSet {
-    fn from_iter<T: IntoIterator<Item = (String, Vec<(u64, u64)>)>>(epochs: T) -> Self {
-        Self(epochs.into_iter().collect())
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
@@ -180,6 +215,14 @@ mod tests {
             let between = one.first().copied().unwrap_or(1)..one.last().copied().unwrap_or(1);
             prop_assert_eq!(first.gaps(), set(&between.filter(|number| !one.contains(number)).collect()));
         }
+    }
+
+    #[test]
+    fn tickets_of_another_node_are_put_in_order() {
+        let run = Epoch([7; 16]);
+        let told =
+            format!(r#"{{"{run}": [[5, 9], [1, 6], [20, 3], [30, {}]], "other": [[1, 2]]}}"#, u64::MAX);
+        assert_eq!(serde_json::from_str::<NumberSet>(&told).unwrap(), NumberSet::of_epoch(run, vec![(1, 9)]));
     }
 
     #[test]

@@ -1,0 +1,335 @@
+//! Knows for each origin the time before which all its metrics have passed this node, and so up to when a database is complete.
+//!
+//! ```text
+//! marks of the feeds --> arrived, by queue --> minus the unsent batches --> passed, by backlog --> marks for the next nodes
+//!                                                                                           '--> complete until, by database
+//! ```
+//!
+//! A [`Mark`] says: "For each of these origins, my next hop has confirmed all that was accepted before this time." An origin
+//! begins with the time on its clock, so the time goes on while it is idle. Each node takes the earliest time of all its feeds,
+//! and holds it back while it has older batches itself. A feed that has told nothing makes the time unknown.
+//!
+//! A broker's receipt does not mean that the nodes behind it have the metrics. So there a mark counts only once they have all
+//! the tickets that it lists (`feed`).
+//!
+//! This module does no I/O. `node/marking.rs` reads the spool and asks other nodes for it.
+
+mod feed;
+mod holes;
+mod mark;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::wire::{MarkFeed, Marks, Ticket};
+use forwarder::{Reading, Wall};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use topology::model::{Feed, Member};
+
+use crate::figures::path_of;
+use crate::number_set::NumberSet;
+use feed::FeedState;
+pub(crate) use feed::{Overdue, Proof};
+pub(crate) use holes::Hole;
+use holes::Holes;
+pub(crate) use mark::Times;
+use mark::{Mark, advance};
+
+/// The time of a healthy mesh is less than this behind.
+pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
+/// The file in the spool's directory that has the [`Saved`] state.
+pub(crate) const FILE: &str = "marks.json";
+/// The ranges of tickets that all feeds together keep for their present runs.
+const RANGES_MAX: usize = 32 * 1024;
+/// Each feed may keep so many, and saves so many.
+const RANGES_MIN: usize = 256;
+
+/// Everything that follows from the topology.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Plan {
+    pub(crate) mesh: String,
+    pub(crate) node: String,
+    /// Whether producers send to this node.
+    pub(crate) is_origin: bool,
+    /// Whether it writes its own figures as metrics.
+    pub(crate) has_figures: bool,
+    /// How long a line may wait for its commit.
+    pub(crate) commit_time: Duration,
+    pub(crate) feeds: Vec<Feed>,
+    pub(crate) outlets: Vec<Outlet>,
+    /// The nodes that share a broker's queue with this one.
+    pub(crate) sharers: Vec<Member>,
+    /// For each database of this node and each origin, how many nodes write the one into the other.
+    pub(crate) writers: BTreeMap<(String, String), usize>,
+}
+
+/// A way over which metrics leave this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Outlet {
+    /// Its backlog. A consumer may have none, and then the name is empty.
+    pub(crate) backlog: String,
+    pub(crate) queue: String,
+    pub(crate) leads_to: FarEnd,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum FarEnd {
+    /// An agent or a consumer, which takes the batches itself.
+    Node,
+    /// A queue at a broker, as the record of its tickets names it.
+    Broker(String),
+    /// The database with this name.
+    Database(String),
+}
+
+/// The time of one origin in one database, in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CompleteShown {
+    pub(crate) origin: String,
+    pub(crate) database: String,
+    /// Of the metrics that this node writes. `None` if that is unknown.
+    pub(crate) until_ms: Option<Wall>,
+    /// The number of nodes that write the origin's metrics there. The earliest of their times holds for the database.
+    pub(crate) writers: usize,
+    /// Why the time is late or unknown.
+    pub(crate) waits_for: Option<String>,
+}
+
+/// The content of [`FILE`] and of `/marks.json`. An older copy is still true.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Saved {
+    pub(crate) mesh: String,
+    pub(crate) name: String,
+    /// By sender and backlog.
+    pub(crate) feeds: BTreeMap<String, BTreeMap<String, Proof>>,
+    /// The newest first.
+    pub(crate) holes: Vec<Hole>,
+}
+
+/// The times of one node. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Completeness(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    plan: Arc<Plan>,
+    /// By sender and backlog.
+    feeds: BTreeMap<(String, String), FeedState>,
+    /// The origins of all feeds.
+    origins: BTreeSet<String>,
+    /// The times that have left, by backlog.
+    passed: HashMap<String, Times>,
+    marks: HashMap<String, watch::Sender<Marks>>,
+    /// Why sharers gave no answer in the last round, by name.
+    unasked: HashMap<String, String>,
+    holes: Holes,
+}
+
+impl Completeness {
+    /// Follows `plan` from now on. Feeds and outlets that stay keep their times.
+    pub(crate) fn follow(&self, plan: Arc<Plan>) {
+        let state = &mut *self.0.lock();
+        let mut earlier = std::mem::take(&mut state.feeds);
+        let ranges_max = RANGES_MIN.max(RANGES_MAX / plan.feeds.len().max(1));
+        for feed in &plan.feeds {
+            let key = (feed.sender.clone(), feed.backlog.clone());
+            let proof = earlier.remove(&key).map(FeedState::into_proof).unwrap_or_default();
+            state.feeds.insert(key, FeedState::new(feed.clone(), proof, ranges_max));
+        }
+        state.origins = plan.feeds.iter().flat_map(|feed| feed.origins.iter().cloned()).collect();
+        let stays = |backlog: &String| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog);
+        state.passed.retain(|backlog, _| stays(backlog));
+        state.marks.retain(|backlog, marks| stays(backlog) || marks.receiver_count() > 0);
+        state.plan = plan;
+    }
+
+    pub(crate) fn plan(&self) -> Arc<Plan> {
+        Arc::clone(&self.0.lock().plan)
+    }
+
+    /// The marks of `backlog`, for its connections.
+    pub(crate) fn marks_of(&self, backlog: &str) -> MarkFeed {
+        MarkFeed::of(self.0.lock().marks.entry(backlog.to_owned()).or_default())
+    }
+
+    /// Takes a `mark` that the agent `from` has sent itself, or one from a broker. Ignores one that belongs to no feed.
+    pub(crate) fn heard(&self, from: Option<&str>, mark: &[u8], now: Wall) {
+        let Some(mark) = Mark::read(mark) else { return };
+        let state = &mut *self.0.lock();
+        let Some(feed) = state.feeds.get_mut(&(mark.sender.clone(), mark.backlog.clone())) else { return };
+        let expected = (!feed.feed.is_through_broker).then_some(&*mark.sender);
+        if mark.mesh == state.plan.mesh && from == expected {
+            feed.heard(mark.told_ms, mark.claim, now);
+        }
+    }
+
+    /// Whether the metrics of `origin` may come here. The spool records the numbers of no others, so its records are bounded.
+    pub(crate) fn expects(&self, origin: &str) -> bool {
+        self.0.lock().origins.contains(origin)
+    }
+
+    /// Notes a `ticket` of `sender` that is done, and that the spool could not record.
+    pub(crate) fn redeem_unrecorded(&self, sender: &str, Ticket { run, number }: Ticket) {
+        let ticket = NumberSet::of_epoch(run, vec![(number, number)]);
+        let mut state = self.0.lock();
+        state.feeds.values_mut().filter(|it| it.feed.sender == sender).for_each(|feed| feed.redeem(&ticket));
+    }
+
+    /// Takes over what a sharer knows, or what this node has saved.
+    pub(crate) fn learn(&self, known: Saved, now: Wall) {
+        let state = &mut *self.0.lock();
+        if known.mesh != state.plan.mesh {
+            return;
+        }
+        let is_own = known.name == state.plan.node;
+        for (sender, backlogs) in known.feeds {
+            for (backlog, proof) in backlogs {
+                let feed = state.feeds.get_mut(&(sender.clone(), backlog));
+                if let Some(feed) = feed.filter(|it| is_own || it.feed.sharers.contains(&known.name)) {
+                    feed.learn(proof, now);
+                }
+            }
+        }
+        if is_own {
+            state.holes = Holes::of(known.holes);
+        }
+    }
+
+    /// Notes which sharers gave no answer in this round, and why.
+    pub(crate) fn set_unasked(&self, unasked: HashMap<String, String>) {
+        self.0.lock().unasked = unasked;
+    }
+
+    /// The tickets that marks wait for, with their feed and the ranges that it has room for.
+    pub(crate) fn missing(&self) -> Vec<((String, String), NumberSet, usize)> {
+        let state = self.0.lock();
+        let missing = state.feeds.iter().map(|(key, feed)| (key.clone(), feed.missing(), feed.ranges_max));
+        missing.filter(|(_, tickets, _)| !tickets.is_empty()).collect()
+    }
+
+    /// Notes that `tickets` of a feed are done or listed as lost. Returns those that will never come.
+    pub(crate) fn settle(
+        &self,
+        key: &(String, String),
+        tickets: &NumberSet,
+        now: Reading,
+    ) -> Option<Overdue> {
+        let State { feeds, unasked, .. } = &mut *self.0.lock();
+        let feed = feeds.get_mut(key)?;
+        feed.redeem(tickets);
+        feed.settle(now.wall);
+        let are_all_asked = feed.feed.sharers.iter().all(|sharer| !unasked.contains_key(sharer));
+        feed.overdue(are_all_asked, now)
+    }
+
+    /// For each origin, the time before which all its metrics for `queue` are in the spool or have left it.
+    pub(crate) fn arrived(&self, queue: &str, now: Wall) -> Times {
+        let state = self.0.lock();
+        let Plan { node, is_origin, commit_time, .. } = &*state.plan;
+        let mut times = BTreeMap::from_iter(is_origin.then_some((node, Some(now - *commit_time))));
+        for feed in state.feeds.values().filter(|it| it.feed.queue == queue) {
+            for origin in &feed.feed.origins {
+                let told = feed.time_of(origin);
+                times.entry(origin).and_modify(|time| *time = told.min(*time)).or_insert(told);
+            }
+        }
+        times.into_iter().filter_map(|(origin, time)| Some((origin.clone(), time?))).collect()
+    }
+
+    /// Notes the `times` that have passed `outlet`, and tells them its next hop. A broker has confirmed these `tickets`.
+    pub(crate) fn pass(&self, outlet: &Outlet, times: Times, tickets: &NumberSet, now: Wall) {
+        let State { plan, passed, marks, .. } = &mut *self.0.lock();
+        let passed = passed.entry(outlet.backlog.clone()).or_default();
+        advance(passed, times, now);
+        if !matches!(outlet.leads_to, FarEnd::Database(_)) {
+            let told = Mark::write([&plan.mesh, &plan.node, &outlet.backlog], passed, tickets, now);
+            marks.entry(outlet.backlog.clone()).or_default().send_replace(told);
+        }
+    }
+
+    /// Notes the holes that have opened or were filled.
+    pub(crate) fn note_holes(&self, now: Wall) {
+        let complete = self.shown(now);
+        self.0.lock().holes.note(&complete, now);
+    }
+
+    /// The newest first.
+    pub(crate) fn holes(&self) -> Vec<Hole> {
+        self.0.lock().holes.all()
+    }
+
+    /// The time of each origin in each database of this node.
+    pub(crate) fn shown(&self, now: Wall) -> Vec<CompleteShown> {
+        let state = self.0.lock();
+        let mut feeds = HashMap::<_, Vec<_>>::new();
+        for feed in state.feeds.values() {
+            feed.feed.origins.iter().for_each(|origin| feeds.entry(origin).or_default().push(feed));
+        }
+        let shown = |((database, origin), &writers): (&(String, String), _)| {
+            let feeds = feeds.get(origin).map(Vec::as_slice).unwrap_or_default();
+            let until_ms = state.complete_until(database, origin, feeds).map(|until| until.min(now));
+            let is_late = until_ms.is_none_or(|until| now.since(until) >= LATE_AFTER);
+            let waits_for = is_late.then(|| state.waits_for(origin, feeds, now));
+            CompleteShown { origin: origin.clone(), database: database.clone(), until_ms, writers, waits_for }
+        };
+        state.plan.writers.iter().map(shown).collect()
+    }
+
+    /// The known times as figures for Graphite, each with the end of its name.
+    pub(crate) fn figures(&self, now: Wall) -> Vec<(String, i64)> {
+        let figure = |CompleteShown { origin, database, until_ms, .. }| {
+            Some((format!("complete_until.{}.{}", path_of(&database), path_of(&origin)), until_ms?.seconds()))
+        };
+        let shown = if self.plan().has_figures { self.shown(now) } else { Vec::new() };
+        shown.into_iter().filter_map(figure).collect()
+    }
+
+    /// The state that a restart needs.
+    pub(crate) fn for_file(&self) -> Saved {
+        Saved { holes: self.holes(), ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN))) }
+    }
+
+    /// The state that sharers need.
+    pub(crate) fn for_sharers(&self) -> Saved {
+        self.proofs(|feed| (!feed.feed.sharers.is_empty()).then(|| feed.proof().clone()))
+    }
+
+    fn proofs(&self, of: impl Fn(&FeedState) -> Option<Proof>) -> Saved {
+        let state = self.0.lock();
+        let mut saved =
+            Saved { mesh: state.plan.mesh.clone(), name: state.plan.node.clone(), ..Saved::default() };
+        for ((sender, backlog), proof) in state.feeds.iter().filter_map(|(key, feed)| Some((key, of(feed)?)))
+        {
+            saved.feeds.entry(sender.clone()).or_default().insert(backlog.clone(), proof);
+        }
+        saved
+    }
+}
+
+impl State {
+    /// The earliest time of all outlets that bring metrics of `origin` to `database`. These come over `feeds`.
+    fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<Wall> {
+        let brings = |outlet: &&Outlet| {
+            matches!(&outlet.leads_to, FarEnd::Database(name) if name == database)
+                && (origin == self.plan.node || feeds.iter().any(|it| it.feed.queue == outlet.queue))
+        };
+        let time = |outlet: &Outlet| self.passed.get(&outlet.backlog)?.get(origin).copied();
+        self.plan.outlets.iter().filter(brings).map(time).min().flatten()
+    }
+
+    fn waits_for(&self, origin: &str, feeds: &[&FeedState], now: Wall) -> String {
+        let slowest = feeds.iter().min_by_key(|feed| feed.time_of(origin));
+        match slowest.filter(|feed| feed.time_of(origin).is_none_or(|time| now.since(time) >= LATE_AFTER / 2))
+        {
+            Some(feed) => feed.waits_for(origin, &self.unasked, now),
+            None => format!("its metrics wait at {}, or are set aside there", self.plan.node),
+        }
+    }
+}

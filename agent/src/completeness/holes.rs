@@ -1,0 +1,73 @@
+//! Lists the times in which a database lacked metrics of an origin, and when they had come.
+
+use std::collections::{HashMap, VecDeque};
+
+use forwarder::Wall;
+use serde::{Deserialize, Serialize};
+
+use super::{CompleteShown, LATE_AFTER};
+
+/// The most filled holes to keep.
+const FILLED_MAX: usize = 1000;
+
+/// A range in which metrics came late.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Hole {
+    pub(crate) origin: String,
+    pub(crate) database: String,
+    /// The time at which the database stopped being complete.
+    pub(crate) first_ms: Wall,
+    /// The last moment at which that time stood still.
+    pub(crate) last_ms: Wall,
+    /// When the database was complete again.
+    pub(crate) filled_ms: Option<Wall>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Holes {
+    /// By origin and database, each with the time up to which it is filled.
+    open: HashMap<(String, String), (Hole, Wall)>,
+    /// The newest first.
+    filled: VecDeque<Hole>,
+}
+
+impl Holes {
+    pub(super) fn of(all: Vec<Hole>) -> Self {
+        let (filled, open): (Vec<_>, Vec<_>) = all.into_iter().partition(|hole| hole.filled_ms.is_some());
+        let open =
+            open.into_iter().map(|it| ((it.origin.clone(), it.database.clone()), (it.clone(), it.first_ms)));
+        Self { open: open.collect(), filled: filled.into_iter().take(FILLED_MAX).collect() }
+    }
+
+    /// Takes the times of all origins and databases at `now`.
+    pub(super) fn note(&mut self, complete: &[CompleteShown], now: Wall) {
+        let mut earlier = std::mem::take(&mut self.open);
+        for CompleteShown { origin, database, until_ms, .. } in complete {
+            let key = (origin.clone(), database.clone());
+            let is_late = until_ms.is_none_or(|until| now.since(until) >= LATE_AFTER);
+            let open = match (earlier.remove(&key), *until_ms) {
+                (Some((hole, _)), _) if !is_late => {
+                    self.filled.push_front(Hole { filled_ms: Some(now), ..hole });
+                    continue;
+                }
+                (Some((hole, before)), Some(until)) if until > before => (hole, until),
+                (Some((hole, before)), _) => (Hole { last_ms: now, ..hole }, before),
+                (None, Some(until)) if is_late => {
+                    let (origin, database) = key.clone();
+                    (Hole { origin, database, first_ms: until, last_ms: now, filled_ms: None }, until)
+                }
+                (None, _) => continue,
+            };
+            self.open.insert(key, open);
+        }
+        self.filled.truncate(FILLED_MAX);
+    }
+
+    /// The open holes, and then the filled ones.
+    pub(super) fn all(&self) -> Vec<Hole> {
+        let mut open = Vec::from_iter(self.open.values().map(|(hole, _)| hole.clone()));
+        open.sort_by(|one, other| (other.first_ms, &one.origin).cmp(&(one.first_ms, &other.origin)));
+        open.into_iter().chain(self.filled.iter().cloned()).collect()
+    }
+}

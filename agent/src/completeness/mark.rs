@@ -1,0 +1,75 @@
+//! A mark as it travels: JSON in a header.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use forwarder::Wall;
+use forwarder::wire::Marks;
+use serde::{Deserialize, Serialize};
+
+use crate::number_set::NumberSet;
+
+/// The times of one mark take about so many bytes at most. Names and tickets take less than the rest of its header.
+const TIMES_BYTES_MAX: usize = 3500;
+/// The bytes of a time in JSON, besides the name of its origin.
+const TIME_BYTES: usize = 18;
+
+/// For each origin, a time on its clock. An origin whose time is unknown has no entry.
+pub(crate) type Times = BTreeMap<String, Wall>;
+
+/// The next hop of a backlog has confirmed all that was accepted before these times, unless it is listed as lost.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Claim {
+    pub(super) times: Times,
+    /// The messages in which a broker has got the latest of these metrics.
+    #[serde(skip_serializing_if = "NumberSet::is_empty")]
+    pub(super) tickets: NumberSet,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Mark {
+    pub(super) mesh: String,
+    pub(super) sender: String,
+    pub(super) backlog: String,
+    /// The time on the clock of the sender.
+    pub(super) told_ms: Wall,
+    #[serde(flatten)]
+    pub(super) claim: Claim,
+}
+
+impl Mark {
+    pub(super) fn read(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
+
+    /// As many marks as the `times` need.
+    pub(super) fn write(
+        [mesh, sender, backlog]: [&String; 3],
+        times: &Times,
+        tickets: &NumberSet,
+        now: Wall,
+    ) -> Marks {
+        let (mut parts, mut bytes) = (BTreeMap::<usize, Times>::new(), 0);
+        for (origin, time) in times {
+            bytes += origin.len() + TIME_BYTES;
+            parts.entry(bytes / TIMES_BYTES_MAX).or_default().insert(origin.clone(), *time);
+        }
+        let mark = |times| {
+            let (mesh, sender, backlog) = (mesh.clone(), sender.clone(), backlog.clone());
+            let claim = Claim { times, tickets: tickets.clone() };
+            serde_json::to_vec(&Self { mesh, sender, backlog, told_ms: now, claim }).ok().map(Bytes::from)
+        };
+        parts.into_values().filter_map(mark).collect()
+    }
+}
+
+/// Moves `times` on to the `later` ones. None goes back, and none stays ahead of `now`: a clock that was wrong once must not
+/// vouch for the future.
+pub(super) fn advance(times: &mut Times, later: Times, now: Wall) {
+    for (origin, later) in later {
+        let time = times.entry(origin).or_insert(later);
+        *time = later.max(*time);
+    }
+    times.values_mut().for_each(|time| *time = now.min(*time));
+}

@@ -1,0 +1,240 @@
+//! Plays meshes without I/O. The spools are empty, so the marks alone decide.
+
+use forwarder::{Epoch, Offset};
+use futures_util::FutureExt as _;
+use topology::Topology;
+
+use super::feed::LOST_AFTER;
+use super::*;
+use crate::node::setup::Setup;
+
+const BROKER: &str = "mesh: m
+brokers: { mq: { urls: [stomp://mq] } }
+agents: { us: { host: us, forward: { to: mq } } }
+consumers:
+  c1: { host: c1, from: mq, graphite: [g] }
+  c2: { host: c2, from: mq, graphite: [g] }
+  c3: { host: c3, from: mq, graphite: [g] }";
+const HUBS: &str = "mesh: m
+agents:
+  us: { host: us, forward: { name: hubs, to: [h1, h2] } }
+  h1: { host: h1, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: eu } }
+  h2: { host: h2, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { to: eu } }
+  eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { name: db, to: 'graphite://g' } }";
+const RUN: Epoch = Epoch([7; 16]);
+
+fn at(second: i64) -> Wall {
+    Wall(second * 1000)
+}
+
+fn tickets(numbers: impl IntoIterator<Item = u64>) -> NumberSet {
+    NumberSet::of_epoch(RUN, numbers.into_iter().map(|number| (number, number)).collect())
+}
+
+struct Node {
+    completeness: Completeness,
+    /// The tickets in its spool.
+    redeemed: NumberSet,
+    lost: Vec<Overdue>,
+}
+
+impl Node {
+    fn new(text: &str, name: &str) -> Self {
+        let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
+        let setup =
+            Setup::of_agent(&mesh, name).or_else(|_| Setup::of_consumer(&mesh, name, "/".into())).unwrap();
+        let completeness = Completeness::default();
+        completeness.follow(setup.marks);
+        Self { completeness, redeemed: NumberSet::default(), lost: Vec::new() }
+    }
+
+    /// Runs a round, and returns the marks of the first outlet. Its broker has confirmed the `issued` tickets.
+    fn round(&mut self, issued: &NumberSet, now: Wall) -> Marks {
+        let Self { completeness, redeemed, lost } = self;
+        let reading = Reading { wall: now, stepped: Offset(0) };
+        for (feed, ..) in completeness.missing() {
+            if let Some(overdue) = completeness.settle(&feed, redeemed, reading) {
+                completeness.settle(&feed, &overdue.tickets, reading);
+                lost.push(overdue);
+            }
+        }
+        let outlet = &completeness.plan().outlets[0];
+        completeness.pass(outlet, completeness.arrived(&outlet.queue, now), issued, now);
+        completeness.note_holes(now);
+        completeness.marks_of(&outlet.backlog).next().now_or_never().unwrap()
+    }
+
+    fn tell(&mut self, next: &Self, now: Wall) {
+        let name = self.completeness.plan().node.clone();
+        self.round(&NumberSet::default(), now)
+            .iter()
+            .for_each(|it| next.completeness.heard(Some(&name), it, now));
+    }
+
+    fn fetch(&self, marks: &Marks, now: Wall) {
+        marks.iter().for_each(|mark| self.completeness.heard(None, mark, now));
+    }
+
+    fn ask(&self, sharer: &Self, now: Wall) {
+        let page = serde_json::to_vec(&sharer.completeness.for_sharers()).unwrap();
+        self.completeness.learn(serde_json::from_slice(&page).unwrap(), now);
+    }
+
+    /// The time of `us` after a round.
+    fn complete(&mut self, now: Wall) -> CompleteShown {
+        self.round(&NumberSet::default(), now);
+        self.completeness.shown(now).into_iter().find(|it| it.origin == "us").unwrap()
+    }
+}
+
+#[test]
+fn the_time_is_the_earliest_of_all_ways_and_unknown_while_one_is_silent() {
+    let [mut us, mut h1, mut h2, mut eu] = ["us", "h1", "h2", "eu"].map(|name| Node::new(HUBS, name));
+    us.tell(&h1, at(11));
+    h1.tell(&eu, at(12));
+    let waits_for = Some("no mark has come from h2; releases before 0.2.0 send none".to_owned());
+    assert_eq!((eu.complete(at(13)).until_ms, eu.complete(at(13)).waits_for), (None, waits_for));
+    h2.tell(&eu, at(14));
+    assert_eq!(eu.complete(at(15)).until_ms, None, "h2 has not heard from the site");
+    us.tell(&h2, at(21));
+    h2.tell(&eu, at(22));
+    assert_eq!(eu.complete(at(23)).until_ms, Some(at(10)));
+}
+
+#[test]
+fn only_the_sender_of_a_feed_is_believed() {
+    let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
+    let other_mesh =
+        Node::new(&HUBS.replace("mesh: m", "mesh: other"), "us").round(&NumberSet::default(), at(5));
+    let own = us.round(&NumberSet::default(), at(5));
+    for (from, mark) in
+        [(Some("h2"), &own[0][..]), (None, &own[0]), (Some("us"), &other_mesh[0]), (Some("us"), b"{")]
+    {
+        h1.completeness.heard(from, mark, at(6));
+    }
+    assert_eq!(h1.completeness.arrived("/queue/graphite", at(7)).get("us"), None);
+}
+
+#[test]
+fn a_clock_that_was_ahead_does_not_vouch_for_the_future() {
+    let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
+    h1.completeness.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(10));
+    assert_eq!(h1.completeness.arrived("/queue/graphite", at(500))["us"], at(10));
+    us.tell(&h1, at(600));
+    assert_eq!(h1.completeness.arrived("/queue/graphite", at(700))["us"], at(600));
+}
+
+#[test]
+fn many_origins_need_several_marks() {
+    let name = "m".repeat(255);
+    let times = Times::from_iter((0..600).map(|number| (format!("{number:0>60}"), at(1_800_000_000))));
+    let run =
+        |run| NumberSet::of_epoch(Epoch([run; 16]), (1..=6).map(|it| (it << 40, (it << 40) + 5)).collect());
+    let tickets = (0..8).fold(NumberSet::default(), |all, number| all.and(&run(number)));
+    let marks = Mark::write([&name; 3], &times, &tickets, at(5));
+    assert!(marks.iter().all(|mark| mark.len() <= forwarder::wire::MARK_BYTES_MAX));
+    assert_eq!(Times::from_iter(marks.iter().flat_map(|mark| Mark::read(mark).unwrap().claim.times)), times);
+}
+
+/// A broker gives messages and marks to any consumer, in any order and more than once. Consumers crash and miss each other.
+#[test]
+fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
+    for seed in 0..100 {
+        let rng = &mut fastrand::Rng::with_seed(seed);
+        let mut us = Node::new(BROKER, "us");
+        let mut consumers = ["c1", "c2", "c3"].map(|name| Node::new(BROKER, name));
+        let (mut issued, mut queue, mut marks) = (NumberSet::default(), Vec::new(), Vec::new());
+        for second in 1..=300 {
+            let (now, is_calm) = (at(second), second > 280);
+            // The message of each second has the ticket of its number. Without a receipt it is none of the broker's.
+            if rng.u8(..10) > 0 {
+                issued = issued.and(&tickets([second.unsigned_abs()]));
+                queue.push(second);
+            }
+            marks.extend(rng.bool().then(|| us.round(&issued, now)));
+            while !queue.is_empty() && (is_calm || rng.bool()) {
+                let consumer = &mut consumers[rng.usize(..3)];
+                let taken = queue.swap_remove(rng.usize(..queue.len()));
+                consumer.redeemed = consumer.redeemed.and(&tickets([taken.unsigned_abs()]));
+            }
+            if let Some(mark) = if is_calm { marks.last() } else { rng.choice(&marks) } {
+                consumers[rng.usize(..3)].fetch(mark, now);
+            }
+            for own in 0..3 {
+                (0..3)
+                    .filter(|&it| it != own && (is_calm || rng.u8(..4) == 0))
+                    .for_each(|it| consumers[own].ask(&consumers[it], now));
+                if !is_calm && rng.u8(..50) == 0 {
+                    let saved =
+                        if rng.bool() { consumers[own].completeness.for_file() } else { Saved::default() };
+                    consumers[own].completeness = Node::new(BROKER, &format!("c{}", own + 1)).completeness;
+                    consumers[own].completeness.learn(saved, now);
+                }
+                let until = consumers[own].complete(now).until_ms;
+                assert!(
+                    queue.iter().all(|&waiting| Some(at(waiting)) >= until),
+                    "seed {seed}, second {second}"
+                );
+                assert!(second < 300 || until >= Some(at(280)), "seed {seed}: {until:?}");
+            }
+        }
+    }
+}
+
+/// `us` gives the broker a message and a mark every ten seconds. The broker loses the messages `lost`.
+fn lose_at_broker(lost: &[u64], is_sharer_asked: bool, backlog: Duration) -> Node {
+    let (mut us, mut c1) = (Node::new(BROKER, "us"), Node::new(BROKER, "c1"));
+    c1.completeness.set_unasked(HashMap::from_iter(
+        (!is_sharer_asked).then(|| ("c2".to_owned(), "no route".to_owned())),
+    ));
+    for number in 1..=LOST_AFTER.as_secs() / 10 + 20 {
+        let told = at(10 * number.cast_signed());
+        c1.redeemed = c1.redeemed.and(&tickets([number]).without(&tickets(lost.iter().copied())));
+        c1.fetch(&us.round(&tickets(1..=number), told), told + backlog);
+        c1.complete(told + backlog);
+    }
+    c1
+}
+
+#[test]
+fn messages_that_a_broker_has_lost_are_listed_before_the_time_goes_on() {
+    let mut c1 = lose_at_broker(&[5, 6], true, Duration::ZERO);
+    let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.and(&it.tickets));
+    assert_eq!(lost, tickets([5, 6]));
+    assert_eq!(c1.lost[0].accepted_at.map(|it| it.first), Some(at(39)));
+    assert_eq!(c1.complete(at(1400)).until_ms, Some(at(1399)));
+}
+
+#[test]
+fn nothing_is_lost_while_a_sharer_or_a_backlog_may_have_it() {
+    let mut c1 = lose_at_broker(&[5], false, Duration::ZERO);
+    let shown = c1.complete(at(1500));
+    assert_eq!((c1.lost.len(), shown.until_ms), (0, Some(at(39))));
+    assert_eq!(shown.waits_for.unwrap(), "c2 shares the broker's queue, and cannot be asked: no route");
+    assert_eq!(lose_at_broker(&[5], true, Duration::from_secs(600)).lost, []);
+}
+
+#[test]
+fn messages_from_before_the_first_mark_are_no_loss() {
+    assert_eq!(
+        lose_at_broker(&[1], true, Duration::ZERO).lost,
+        [Overdue { tickets: tickets([1]), accepted_at: None }]
+    );
+}
+
+#[test]
+fn a_hole_has_its_range_and_the_time_at_which_it_was_filled() {
+    let mut holes = Holes::default();
+    for (now, until) in
+        [(100, 90), (150, 90), (200, 90), (300, 90), (310, 150), (320, 200), (330, 320), (340, 330)]
+    {
+        let (origin, until_ms) = ("us".to_owned(), Some(at(until)));
+        holes.note(&[CompleteShown { origin, until_ms, ..CompleteShown::default() }], at(now));
+        holes = if now == 200 { Holes::of(holes.all()) } else { holes };
+    }
+    let (origin, filled_ms) = ("us".to_owned(), Some(at(330)));
+    assert_eq!(
+        holes.all(),
+        [Hole { origin, database: String::new(), first_ms: at(90), last_ms: at(300), filled_ms }]
+    );
+}

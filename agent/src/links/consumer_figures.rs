@@ -1,0 +1,63 @@
+//! Writes the times up to which Graphite is complete into that Graphite, once a minute. A consumer has no backlog for them. It
+//! needs none, because the next minute's figures replace those that are lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::batch::count_metrics;
+use forwarder::sink::graphite::{Graphite, Tcp};
+use forwarder::{
+    Batch, Clock, Encoding, Lease, LeaseKey, LeaseOwner, LinkState, LinkWatch, Part, Sink, SinkEnd,
+};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
+use topology::model::{Consumer, Database};
+
+use crate::completeness::Completeness;
+use crate::ingest::self_metrics::{INTERVAL, lines_of, next_minute};
+
+/// How long Graphite may take for the figures.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The owner of a batch that is not sent again.
+struct Nobody;
+
+impl LeaseOwner for Nobody {
+    fn release(&self, _: LeaseKey) {}
+}
+
+/// Writes the figures of `consumer` while its link, which has this `watch`, is up.
+pub(super) async fn keep_writing(
+    consumer: &Consumer,
+    completeness: &Completeness,
+    watch: &LinkWatch,
+    clock: &Clock,
+) {
+    let Database::Graphite(upstream) = &consumer.database else { return };
+    let (mut tick, mut minute) = (interval_at(Instant::now() + INTERVAL, INTERVAL), 0);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tick.tick().await;
+        minute = next_minute(minute, clock.now_seconds());
+        let lines = lines_of(&consumer.name, &completeness.figures(clock.now()), minute).lines;
+        if lines.is_empty() || watch.status().state != LinkState::Up {
+            continue;
+        }
+        let graphite = Graphite::new(&consumer.name, upstream, consumer.pacing, Arc::new(Tcp), |_: &[u8]| ());
+        if let Ok(Err(error)) = timeout(PATIENCE, write(&graphite, lines, clock.now_ms())).await {
+            tracing::debug!(%error, "Graphite did not take the consumer's own figures");
+        }
+    }
+}
+
+async fn write(graphite: &Graphite, lines: Vec<u8>, now_ms: i64) -> Result<(), SinkEnd> {
+    let raw_bytes = u32::try_from(lines.len()).unwrap_or(u32::MAX);
+    let part = Part { seq: 0, lines: count_metrics(&lines), raw_bytes, body: lines.into(), plain: None };
+    let batch =
+        Batch { label: None, encoding: Encoding::Plain, parts: vec![part], accepted_ms: now_ms..=now_ms };
+    let mut sink = graphite.open().await?;
+    sink.send(Lease::new(LeaseKey(0), batch, Arc::new(Nobody))).await?;
+    sink.hurry();
+    while matches!(sink.event().await?, forwarder::Event::Room) {}
+    sink.close().await;
+    Ok(())
+}

@@ -1,0 +1,219 @@
+//! Moves the times of [`Completeness`] on, in rounds: it asks the sharers, reads the spool, and saves the result.
+//!
+//! The order of the steps makes a mark true. A round first notes what has arrived, then reads what has not left, and last the
+//! tickets of what has.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use forwarder::tls::TlsOnce;
+use forwarder::{Clock, Wall};
+use tokio::fs;
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use topology::model::TlsClient;
+
+use crate::completeness::{Completeness, FILE, FarEnd, Outlet, Overdue, Plan, Saved};
+use crate::number_set::NumberSet;
+use crate::spool::{Currency, Spool, SpoolError, SpoolHandle, Unsent};
+use crate::survey::asker::{Asker, Place};
+use crate::survey::fetch::{Fetcher, NoAnswer};
+use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
+
+/// Each node on the way adds up to this much to the age of the time.
+pub(crate) const ROUND: Duration = Duration::from_secs(10);
+/// After a crash, the times are those of up to this long before, until new marks come.
+const SAVED_EVERY: Duration = Duration::from_secs(60);
+/// A backlog is read at so many slices a round, on average. That takes less than 1 % of a core.
+const SLICES_A_ROUND: u32 = 16;
+const SHARERS_AT_ONCE: usize = 8;
+
+/// The rounds of one node.
+pub(crate) struct Marking {
+    completeness: Completeness,
+    spool: SpoolHandle,
+    clock: Clock,
+    /// The backlogs that took several slices to read, by name.
+    long: HashMap<String, LongBacklog>,
+}
+
+struct LongBacklog {
+    /// The rounds before it is read again.
+    rests: u32,
+    /// See [`Unsent::ended`]. While that stays the same, reading it again tells nothing new.
+    ended: i64,
+}
+
+/// How a node asks its sharers.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Asking {
+    /// See [`topology::model::Member::machine`].
+    pub(super) machine: Option<String>,
+    pub(super) tls: TlsClient,
+}
+
+impl Marking {
+    pub(crate) fn new(completeness: Completeness, spool: SpoolHandle, clock: Clock) -> Self {
+        Self { completeness, spool, clock, long: HashMap::new() }
+    }
+
+    /// Runs a round every [`ROUND`] until `stop`. The file in `dir` keeps the times over a restart.
+    pub(super) async fn run(
+        mut self,
+        dir: PathBuf,
+        asking: watch::Receiver<Asking>,
+        stop: CancellationToken,
+    ) {
+        let mut saved = read(&dir).await;
+        self.completeness.learn(saved.clone(), self.clock.now());
+        let (mut tick, mut saved_at) = (interval(ROUND), Instant::now());
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        while !stop.is_cancelled() {
+            let round = async {
+                tick.tick().await;
+                let asking = asking.borrow().clone();
+                self.ask_sharers(asking).await;
+                self.round().await;
+            };
+            stop.run_until_cancelled(round).await;
+            if stop.is_cancelled() || saved_at.elapsed() >= SAVED_EVERY {
+                saved_at = Instant::now();
+                save(&dir, self.completeness.for_file(), &mut saved).await;
+            }
+        }
+    }
+
+    async fn ask_sharers(&self, Asking { machine, tls }: Asking) {
+        let Plan { mesh, sharers, .. } = &*self.completeness.plan();
+        let place = Place::Node { machine, shows_certificate: tls.identity.is_some() };
+        let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(tls)).with_large_pages(1, PAGE_BYTES_MAX);
+        let asker = Asker::new(mesh, place, fetcher).with_files(usize::MAX, sharers).at_most(SHARERS_AT_ONCE);
+        let mut unasked = HashMap::new();
+        let asked = asker.ask_all(
+            sharers.iter().collect(),
+            "marks.json",
+            |sharer, answer: Result<Saved, NoAnswer>| match answer {
+                Ok(known) => self.completeness.learn(known, self.clock.now()),
+                Err(why) => drop(unasked.insert(sharer.name.clone(), why.text)),
+            },
+        );
+        asked.await;
+        self.completeness.set_unasked(unasked);
+    }
+
+    /// Moves all times on as far as the spool allows.
+    pub(crate) async fn round(&mut self) {
+        for (feed, missing, ranges_max) in self.completeness.missing() {
+            let sender = feed.0.clone();
+            let redeemed = self.read(move |spool| spool.redeemed(&sender, &missing, ranges_max)).await;
+            let overdue =
+                redeemed.and_then(|tickets| self.completeness.settle(&feed, &tickets, self.clock.read()));
+            if let Some(overdue) = overdue
+                && self.list(&feed.0, &overdue).await
+            {
+                self.completeness.settle(&feed, &overdue.tickets, self.clock.read());
+            }
+        }
+        let plan = self.completeness.plan();
+        self.long.retain(|backlog, _| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog));
+        for outlet in &plan.outlets {
+            self.pass(outlet).await;
+        }
+        self.completeness.note_holes(self.clock.now());
+    }
+
+    /// Lists messages of `sender` as lost. Returns false if that has to be tried again.
+    async fn list(&self, sender: &str, Overdue { tickets, accepted_at }: &Overdue) -> bool {
+        let messages = tickets.count();
+        let Some(accepted_at) = accepted_at else {
+            tracing::info!(
+                sender,
+                messages,
+                "the broker got messages before this node kept records; the time covers only later ones"
+            );
+            return true;
+        };
+        self.spool.lose_at_broker(messages, *accepted_at, self.clock.now()).await.unwrap_or(false)
+    }
+
+    /// Finds the times that have passed `outlet`. `None` if they stay as they are.
+    async fn pass(&mut self, outlet: &Outlet) -> Option<()> {
+        let mut times = self.completeness.arrived(&outlet.queue, self.clock.now());
+        if !outlet.backlog.is_empty() {
+            let unsent = self.unsent(&outlet.backlog).await?;
+            times
+                .iter_mut()
+                .for_each(|(origin, time)| *time = unsent.oldest(origin).unwrap_or(Wall::MAX).min(*time));
+        }
+        let tickets = match outlet.leads_to.clone() {
+            FarEnd::Broker(queue) => self.read(move |spool| spool.issued(&queue)).await?,
+            FarEnd::Node | FarEnd::Database(_) => NumberSet::default(),
+        };
+        self.completeness.pass(outlet, times, &tickets, self.clock.now());
+        Some(())
+    }
+
+    /// Reads the unsent batches of `backlog`, unless it is long and was read lately.
+    async fn unsent(&mut self, backlog: &str) -> Option<Unsent> {
+        if let Some(LongBacklog { rests: rests @ 1.., .. }) = self.long.get_mut(backlog) {
+            *rests -= 1;
+            return None;
+        }
+        let name = backlog.to_owned();
+        let mut unsent = self.read(move |spool| spool.unsent(&name)).await??;
+        if self.long.get(backlog).is_some_and(|long| long.ended == unsent.ended) {
+            return None;
+        }
+        self.long.remove(backlog);
+        let mut slices = 0;
+        while !unsent.is_read() {
+            unsent = self.read(move |spool| spool.read_unsent(unsent.clone())).await??;
+            slices += 1;
+        }
+        if slices > 2 {
+            self.long.insert(
+                backlog.to_owned(),
+                LongBacklog { rests: slices / SLICES_A_ROUND, ended: unsent.ended },
+            );
+        }
+        Some(unsent)
+    }
+
+    /// `None` after an error. The status shows that.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
+    ) -> Option<T> {
+        self.spool.read_at(Currency::Recent, read).await.ok()?.ok()
+    }
+}
+
+/// The state in `dir`. Without a readable file the times are unknown until new marks come.
+async fn read(dir: &Path) -> Saved {
+    fs::read(dir.join(FILE))
+        .await
+        .ok()
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .unwrap_or_default()
+}
+
+/// Writes `state` into `dir`, unless it has nothing new. An older file is still true, so this needs no fsync and may fail.
+async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
+    if (&state.feeds, &state.holes) == (&saved.feeds, &saved.holes) {
+        return;
+    }
+    let (file, new) = (dir.join(FILE), dir.join(FILE).with_extension("new"));
+    let written = async {
+        fs::write(&new, serde_json::to_vec(&state)?).await?;
+        fs::rename(&new, &file).await
+    };
+    match written.await {
+        Ok(()) => *saved = state,
+        Err(error) => {
+            tracing::debug!(file = %file.display(), %error, "cannot save the marks");
+            drop(fs::remove_file(&new).await);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Puts together up to when each database is complete for each site. That is the earliest time of all nodes that write the site's
+//! metrics there.
+
+use std::collections::{BTreeMap, HashMap};
+
+use forwarder::Wall;
+use serde::Serialize;
+
+use super::NodeShown;
+use crate::survey::seen::{Complete, Seen};
+
+/// The time of a site in one database.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct CompleteIn {
+    pub(crate) database: String,
+    /// `None` if a writer does not know it, or does not answer.
+    pub(crate) until_ms: Option<Wall>,
+    behind_seconds: Option<u64>,
+    /// Why the time is late or unknown.
+    pub(crate) waits_for: Option<String>,
+}
+
+/// Gives each site its times, the earliest first.
+pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], now: Wall) {
+    let mut sites = HashMap::<&str, BTreeMap<&str, CompleteIn>>::new();
+    for writer in &seen.roster.members {
+        let node = &seen.nodes[&*writer.name];
+        for ((origin, database), Complete { until, waits_for }) in &node.complete {
+            let untold = || match node.answer {
+                Ok(_) => {
+                    format!("{} does not tell it; it has an older release or another topology", writer.name)
+                }
+                Err(_) => format!("{} writes its metrics, and cannot be asked", writer.name),
+            };
+            let waits_for = waits_for.clone().or_else(|| until.is_none().then(untold));
+            let behind_seconds = until.map(|until| now.since(until).as_secs());
+            let time = CompleteIn { database: database.clone(), until_ms: *until, behind_seconds, waits_for };
+            let earliest = sites.entry(origin).or_default().entry(database).or_insert_with(|| time.clone());
+            if time.until_ms < earliest.until_ms {
+                *earliest = time;
+            }
+        }
+    }
+    for node in nodes {
+        node.complete = sites.remove(&*node.name).unwrap_or_default().into_values().collect();
+        node.complete.sort_by_key(|time| time.until_ms);
+    }
+}

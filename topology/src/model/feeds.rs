@@ -1,0 +1,260 @@
+//! Follows each queue through the mesh, to tell which backlogs of which agents feed a node. A node has all metrics of an
+//! origin up to some time only if each of its feeds says so.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use super::{Agent, Entry, Link, ListedDatabase, Mesh, Node};
+
+/// Stands for the link in the name of a backlog that subscribers fetch.
+const SUBSCRIBERS: &str = "subscribers";
+
+/// A backlog of another agent whose metrics come to a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Feed {
+    /// That agent.
+    pub sender: String,
+    /// The name of the backlog there.
+    pub backlog: String,
+    /// The queue that gets the metrics here.
+    pub queue: String,
+    /// The agents whose metrics it may have, sorted.
+    pub origins: Vec<String>,
+    /// Whether its metrics pass a broker.
+    pub is_through_broker: bool,
+    /// The other nodes to which that broker may give them, sorted.
+    pub sharers: Vec<String>,
+}
+
+/// A queue of a node.
+type Place<'m> = (&'m str, &'m str);
+
+/// A backlog: its agent, its link, and its queue at that agent.
+#[derive(Debug, Clone, Copy)]
+struct Backlog<'m> {
+    sender: &'m Agent,
+    /// `None` if subscribers fetch it.
+    link: Option<&'m Link>,
+    queue: &'m str,
+}
+
+/// The ways into each queue of each node.
+#[derive(Debug)]
+pub(crate) struct Feeds<'m> {
+    mesh: &'m Mesh,
+    agents: HashMap<&'m str, &'m Agent>,
+    /// The backlogs that links bring.
+    brought: HashMap<Place<'m>, Vec<Backlog<'m>>>,
+    /// The nodes that a queue is fetched from.
+    fetched: HashMap<Place<'m>, Vec<&'m str>>,
+    /// The nodes that fetch a queue.
+    fetchers: HashMap<Place<'m>, Vec<&'m str>>,
+}
+
+/// The name of the backlog that `link` has for `queue`. That of the `default` queue has the name of its link, so it keeps its
+/// content when other queues are added.
+pub fn backlog_name(link: &str, queue: &str, default: &str) -> String {
+    if queue == default { link.to_owned() } else { format!("{link}:{queue}") }
+}
+
+/// RabbitMQ has two names for a queue.
+fn place<'m>(node: &'m str, queue: &'m str) -> Place<'m> {
+    (node, queue.strip_prefix("/amq").filter(|rest| rest.starts_with("/queue/")).unwrap_or(queue))
+}
+
+impl<'m> Feeds<'m> {
+    pub(crate) fn of(mesh: &'m Mesh) -> Self {
+        let agents = mesh.agents.iter().map(|agent| (&*agent.name, agent)).collect();
+        let (brought, fetched, fetchers) = Default::default();
+        let mut feeds = Self { mesh, agents, brought, fetched, fetchers };
+        for sender in &mesh.agents {
+            for link in &sender.forward {
+                for (to, carried) in link.to.iter().flat_map(|to| link.queues.iter().map(move |it| (to, it)))
+                {
+                    let backlog = Backlog { sender, link: Some(link), queue: &carried.queue };
+                    feeds.brought.entry(place(to, &carried.destination)).or_default().push(backlog);
+                }
+            }
+        }
+        for node in mesh.nodes() {
+            for (from, queue) in fetches(node) {
+                feeds.fetched.entry(place(node.name, queue)).or_default().push(from);
+                feeds.fetchers.entry(place(from, queue)).or_default().push(node.name);
+            }
+        }
+        feeds
+    }
+
+    /// The feeds of `node`.
+    pub(crate) fn leading_to(&self, node: Node<'m>) -> Vec<Feed> {
+        let own = self.mesh.queues.iter().map(|queue| &*queue.name);
+        let queues: BTreeSet<&str> = own.chain(fetches(node).into_iter().map(|(_, queue)| queue)).collect();
+        let mut feeds = BTreeMap::new();
+        for queue in queues {
+            for Backlog { sender, link, queue: carried } in self.backlogs_into(node.name, queue) {
+                let backlog = match link {
+                    Some(link) => backlog_name(&link.name, carried, &self.mesh.queue),
+                    None => format!("{SUBSCRIBERS}:{carried}"),
+                };
+                let to_broker = link.filter(|link| link.upstream.is_broker());
+                let mut sharers = to_broker.map(|link| self.sharers(link, queue)).unwrap_or_default();
+                sharers.retain(|name| name != node.name);
+                let feed = Feed {
+                    sender: sender.name.clone(),
+                    backlog: backlog.clone(),
+                    queue: queue.to_owned(),
+                    origins: self.origins(&sender.name, carried).into_iter().map(str::to_owned).collect(),
+                    is_through_broker: to_broker.is_some(),
+                    sharers,
+                };
+                feeds.insert((&sender.name, backlog), feed);
+            }
+        }
+        feeds.into_values().collect()
+    }
+
+    /// The backlogs of `agent` that a node gets: from the agent itself, or from a broker.
+    pub(crate) fn out_of(&self, agent: &'m Agent) -> BTreeSet<String> {
+        let mut backlogs = BTreeSet::new();
+        for link in &agent.forward {
+            for carried in link.queues.iter() {
+                let is_taken = |to: &'m String| {
+                    self.agents.contains_key(&**to)
+                        || self.fetchers.contains_key(&place(to, &carried.destination))
+                };
+                if link.to.iter().any(is_taken) {
+                    backlogs.insert(backlog_name(&link.name, &carried.queue, &self.mesh.queue));
+                }
+            }
+        }
+        let queues = self.mesh.queues.iter().map(|queue| &queue.name);
+        let fetched = queues.filter(|queue| self.fetchers.contains_key(&place(&agent.name, queue)));
+        backlogs.extend(fetched.map(|queue| format!("{SUBSCRIBERS}:{queue}")));
+        backlogs
+    }
+
+    /// The agents whose metrics `node` writes, by the name of the database.
+    pub(crate) fn written_by(&self, node: Node<'m>) -> BTreeMap<String, BTreeSet<String>> {
+        let mut queues = BTreeSet::new();
+        match node.entry {
+            Entry::Agent(agent) => {
+                for link in &agent.forward {
+                    if let Some(database) = ListedDatabase::of_link(link, node.host) {
+                        queues.extend(
+                            link.queues.iter().map(|carried| (database.name.clone(), &carried.queue)),
+                        );
+                    }
+                }
+            }
+            Entry::Consumer(consumer) => {
+                queues.insert((ListedDatabase::of(&consumer.database, node.host).name, &consumer.queue));
+            }
+        }
+        let mut written = BTreeMap::<_, BTreeSet<_>>::new();
+        for (database, queue) in queues {
+            let origins = self.origins(node.name, queue).into_iter().map(str::to_owned);
+            written.entry(database).or_default().extend(origins);
+        }
+        written
+    }
+
+    fn backlogs_into(&self, node: &'m str, queue: &'m str) -> Vec<Backlog<'m>> {
+        let brought = |node| self.brought.get(&place(node, queue)).into_iter().flatten().copied();
+        let mut backlogs: Vec<_> = brought(node).collect();
+        for &from in self.fetched.get(&place(node, queue)).into_iter().flatten() {
+            match self.agents.get(from) {
+                Some(sender) => backlogs.push(Backlog { sender, link: None, queue }),
+                None => backlogs.extend(brought(from)),
+            }
+        }
+        backlogs
+    }
+
+    /// The agents whose metrics come into `queue` of `node`. A consumer takes no metrics in.
+    fn origins(&self, node: &'m str, queue: &'m str) -> BTreeSet<&'m str> {
+        let (mut seen, mut to_see) = (HashSet::new(), vec![(node, queue)]);
+        while let Some((node, queue)) = to_see.pop() {
+            if seen.insert((node, queue)) {
+                to_see.extend(self.backlogs_into(node, queue).iter().map(|it| (&*it.sender.name, it.queue)));
+            }
+        }
+        let is_origin = |name: &&str| self.agents.get(name).is_some_and(|agent| !agent.is_consumer);
+        seen.into_iter().map(|(node, _)| node).filter(is_origin).collect()
+    }
+
+    /// The nodes that share the messages that `link` sends to `queue`. Each subscriber of a topic or an exchange gets all.
+    fn sharers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
+        if ["/topic/", "/exchange/"].iter().any(|kind| queue.starts_with(kind)) {
+            return Vec::new();
+        }
+        let fetchers = link.to.iter().filter_map(|to| self.fetchers.get(&place(to, queue))).flatten();
+        BTreeSet::from_iter(fetchers).into_iter().map(|name| (*name).to_owned()).collect()
+    }
+}
+
+/// The queues that `node` fetches, each after the name of its agent or broker.
+fn fetches(node: Node<'_>) -> Vec<Place<'_>> {
+    match node.entry {
+        Entry::Agent(agent) => agent.collect.iter().map(|it| (&*it.from, &*it.queue)).collect(),
+        Entry::Consumer(consumer) => vec![(&consumer.from, &consumer.queue)],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Topology;
+
+    const TEXT: &str = "mesh: m
+queues: [/queue/billing]
+brokers: { mq: { urls: [stomp://mq] }, spare: { urls: [stomp://spare] }, foreign: { urls: [stomp://foreign] } }
+agents:
+  dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1 } }
+  asia: { host: asia, forward: [{ name: hubs, to: [us, eu] }, { to: foreign }] }
+  us: { host: us, open: true, listen: { stomp: 0.0.0.0:1 }, collect: dmz, forward: { name: out, to: [mq, spare] } }
+  eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { name: db, to: 'graphite://g' } }
+consumers:
+  c1: { host: c1, from: mq, graphite: [g] }
+  c2: { host: c2, from: spare, graphite: [g] }
+  bills: { host: bills, from: mq, queue: /queue/billing, graphite: [b] }";
+
+    fn feeds(node: &str) -> Vec<String> {
+        let view = Topology::parse(TEXT).unwrap_or_else(|faults| panic!("{faults}")).view(node);
+        let shown = |it: &super::Feed| {
+            format!("{} {}: {} | {}", it.sender, it.backlog, it.origins.join(" "), it.sharers.join(" "))
+        };
+        view.feeds.iter().map(shown).collect()
+    }
+
+    #[test]
+    fn each_queue_has_its_own_feeds_and_origins() {
+        let at_us = [
+            "asia hubs: asia | ",
+            "asia hubs:/queue/billing: asia | ",
+            "dmz subscribers:/queue/graphite: dmz | ",
+        ];
+        assert_eq!(feeds("us"), at_us);
+        assert_eq!(feeds("c1"), ["us out: asia dmz us | c2"]);
+        assert_eq!(feeds("bills"), ["us out:/queue/billing: asia us | "]);
+    }
+
+    #[test]
+    fn a_broker_that_no_node_fetches_from_gets_no_marks() {
+        let mesh = Topology::parse(TEXT).unwrap();
+        assert_eq!(Vec::from_iter(mesh.view("asia").marked), ["hubs", "hubs:/queue/billing"]);
+        assert_eq!(Vec::from_iter(mesh.view("dmz").marked), ["subscribers:/queue/graphite"]);
+    }
+
+    #[test]
+    fn the_roster_knows_whose_metrics_each_node_writes() {
+        let roster = Topology::parse(TEXT).unwrap().roster();
+        let written = roster.members.iter().flat_map(|member| {
+            member.written.iter().map(|(database, origins)| format!("{} {database} {origins:?}", member.name))
+        });
+        let expected = [
+            r#"eu g:2003 {"asia", "eu"}"#,
+            r#"c1 g:2003 {"asia", "dmz", "us"}"#,
+            r#"c2 g:2003 {"asia", "dmz", "us"}"#,
+            r#"bills b:2003 {"asia", "us"}"#,
+        ];
+        assert_eq!(Vec::from_iter(written), expected);
+    }
+}

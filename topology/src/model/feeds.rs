@@ -205,15 +205,15 @@ mod tests {
 
     const TEXT: &str = "mesh: m
 queues: [/queue/billing]
-brokers: { mq: { urls: [stomp://mq] }, spare: { urls: [stomp://spare] }, foreign: { urls: [stomp://foreign] } }
+brokers: { mq: { urls: [stomp://mq] }, foreign: { urls: [stomp://foreign] } }
 agents:
   dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1 } }
   asia: { host: asia, forward: [{ name: hubs, to: [us, eu] }, { to: foreign }] }
-  us: { host: us, open: true, listen: { stomp: 0.0.0.0:1 }, collect: dmz, forward: { name: out, to: [mq, spare] } }
+  us: { host: us, open: true, listen: { stomp: 0.0.0.0:1 }, collect: dmz, forward: { name: out, to: mq } }
   eu: { host: eu, open: true, listen: { stomp: 0.0.0.0:1 }, forward: { name: db, to: 'graphite://g' } }
 consumers:
   c1: { host: c1, from: mq, graphite: [g] }
-  c2: { host: c2, from: spare, graphite: [g] }
+  c2: { host: c2, from: mq, graphite: [g] }
   bills: { host: bills, from: mq, queue: /queue/billing, graphite: [b] }";
 
     fn feeds(node: &str) -> Vec<String> {

@@ -22,20 +22,19 @@ import urllib.request
 from pathlib import Path
 
 HOST = "127.0.0.1"
-ROUNDS, LINES = 60, 1_000_000
+ROUNDS, LINES = 30, 1_000_000
 # The number of series, and whether they come in another order each time.
-LOADS = ((10_000, False), (100_000, False), (1_000_000, False), (100_000, True))
-IDLE = [{"drop": f"collectd.*.debug{number}.**"} for number in range(25)]
-IDLE += [{"rename": f"servers{number}.*.cpu.**", "to": "cpu.$1.$2"} for number in range(25)]
+LOADS = ((100_000, False), (1_000_000, False), (100_000, True))
+IDLE = [{"drop": rf"regex \.debug{number}\.[0-9]+$"} for number in range(25)]
+IDLE += [{"rename": rf"regex ^servers{number}\.([^.]+)\.cpu\.", "to": "cpu.$1."} for number in range(25)]
+# The new names are as long as the old ones, so that they cost as much on their further way.
 CASES = {
     "no rules": [],
     "no rules again": [],
-    "50 rules that change no name": IDLE,
-    "the same, but the last one begins with `**`": [*IDLE[1:], {"drop": "**.request_id.*"}],
-    "the last of 50 drops 1 % of the metrics": [*IDLE[1:], {"drop": "collectd.*.plugin7.**"}],
-    "the last of 50 drops all": [*IDLE[1:], {"drop": "collectd.**"}],
-    "the last of 50 renames 1 %": [*IDLE[1:], {"rename": "collectd.*.plugin7.**", "to": "seven.$1.$2"}],
-    "the last of 50 renames all": [*IDLE[1:], {"rename": "collectd.**", "to": "hosts.$1"}],
+    "50 expressions that change no name": IDLE,
+    "the last one renames 1 %": [*IDLE[1:], {"rename": r"regex \.plugin(7)\.", "to": ".module$1."}],
+    "the last one drops all": [*IDLE[1:], {"drop": r"regex ^collectd\."}],
+    "the last one renames all": [*IDLE[1:], {"rename": r"regex ^collectd\.([^.]+)", "to": "machines.${1:upper}"}],
 }
 
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod census;
 mod dead_letters;
+mod decisions;
 pub mod graphite;
 pub mod intake;
 mod name_list;

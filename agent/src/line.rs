@@ -36,8 +36,8 @@ use std::io::Write;
 
 use memchr::memchr;
 
-pub(crate) use checked::Revision;
 pub use checked::{Checked, REFUSED_KEPT_MAX, Refused};
+pub(crate) use checked::{Revision, fault_of_new_name};
 pub use forwarder::batch::LINE_BYTES_MAX;
 pub(crate) use hint::hint;
 pub(crate) use secrets::hide as hide_secret;

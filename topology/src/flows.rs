@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use crate::groups::grouped;
 use crate::model::{
     Agent, Consumer, Database, Endpoint, Entry, ListenKey, Machine, Mesh, Node, PollTarget, Protocol, Proxy,
-    StompUpstream, Transport, Upstream, is_loopback,
+    StompUpstream, Upstream, is_loopback,
 };
 
 /// Opens the optional connections. Each node may show the whole mesh, and one flow for each pair would be millions.
@@ -127,7 +127,9 @@ impl Mesh {
         for node @ Node { name, host, listen, .. } in self.nodes() {
             opened.extend(node.dials().iter().flat_map(|dial| flows_of_dial((name, host), dial)));
             accepted.extend(
-                listen.ports.iter().flat_map(|(key, address)| from_clients(name, host, *key, *address)),
+                listen.ports.iter().flat_map(|(key, address)| {
+                    from_clients(name, host, *key, *address, listen.has_udp(*key))
+                }),
             );
         }
         joined(opened).chain(accepted).chain(self.optional_flows()).collect()
@@ -139,7 +141,7 @@ impl Mesh {
         let pages = self.nodes().filter(|_| has_others).filter_map(|Node { name, host, listen, .. }| {
             listen
                 .addresses(Protocol::Pages)
-                .find_map(|it| from_clients(name, host, Protocol::Pages.plain(), it).next())
+                .find_map(|it| from_clients(name, host, Protocol::Pages.plain(), it, false).next())
         });
         let purpose = "optional: status for /mesh";
         let mut flows: Vec<_> =
@@ -215,13 +217,14 @@ fn from_clients<'m>(
     host: Option<&'m str>,
     key: ListenKey,
     address: SocketAddr,
+    has_udp: bool,
 ) -> impl Iterator<Item = Flow<'m>> {
     let ip = address.ip().to_canonical();
     let to_host = host.map(str::to_owned).or_else(|| (!ip.is_unspecified()).then(|| ip.to_string()));
-    let protocols: &[&str] = match key.transport() {
+    let protocols: &[&str] = match has_udp {
         _ if ip.is_loopback() => &[],
-        Transport::TcpAndUdp => &["tcp", "udp"],
-        _ => &["tcp"],
+        true => &["tcp", "udp"],
+        false => &["tcp"],
     };
     protocols.iter().map(move |protocol| Flow {
         from: None,

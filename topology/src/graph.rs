@@ -120,7 +120,7 @@ fn parts(mesh: &Mesh) -> (Vec<Node>, Vec<Arrow>) {
 fn way_and_patterns(hop: &Hop<'_>, stop: &Stop<'_>) -> (String, Vec<String>) {
     match hop.way {
         Way::Link(link) => {
-            (format!("link {}", link.name), link.patterns.iter().map(ToString::to_string).collect())
+            (format!("link {}", link.name), link.takes.patterns.iter().map(ToString::to_string).collect())
         }
         Way::Fetch => (format!("{stop} fetches them"), Vec::new()),
         Way::Write => (format!("{} writes them", hop.from), Vec::new()),

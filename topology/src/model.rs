@@ -2,12 +2,15 @@
 //!
 //! Names are resolved: a [`Link`] carries the addresses of the node it leads to. No other code looks them up.
 
+mod expression;
 mod feeds;
 mod label_template;
+mod link_filter;
 mod listen;
 mod lookup;
 mod machine;
 mod name_template;
+mod new_name;
 mod node;
 mod paths;
 mod pattern;
@@ -29,20 +32,22 @@ pub(crate) use feeds::Feeds;
 pub use feeds::{Feed, backlog_name};
 pub(crate) use label_template::LabelPart;
 pub use label_template::{LabelTemplate, Series};
+pub use link_filter::{LinkFilter, takes_metrics_of};
 pub use listen::*;
 pub use lookup::NoSuchNode;
 pub(crate) use machine::{ListenerIndex, Machine, is_loopback};
 pub(crate) use name_template::NamePart;
 pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
+pub use new_name::NewName;
 pub use node::{Entry, Node};
 pub use paths::Paths;
-pub use pattern::{Pattern, PatternError, takes_metrics_of};
+pub use pattern::{Pattern, PatternError};
 pub use pattern_list::PatternList;
 pub(crate) use ring::Relay;
 pub use ring::{Ring, RingHash, RingPlace, Store, Stores};
 pub use roster::{ListedBroker, ListedDatabase, Member, Roster};
 pub(crate) use routes::untagged;
-pub use routes::{LinkFilter, QueueLink, Routes, StoredName};
+pub use routes::{QueueLink, Routes, StoredName};
 pub use rule::{Action, Rule, Ruling, apply_rules, try_rules};
 pub use store_link::{StoreLink, heirs_of_stores};
 pub use upstream::*;
@@ -394,8 +399,8 @@ pub struct Link {
     pub to: Vec<String>,
     /// The far end.
     pub upstream: Upstream,
-    /// Metric name patterns. Empty: the link takes the metrics that no other link's `match` takes.
-    pub patterns: Vec<Pattern>,
+    /// The metrics that it takes.
+    pub takes: LinkFilter,
     /// Its store, if it is one of the links that a `ring` stands for. It takes only the names that the ring gives to this store.
     pub ring: Option<RingPlace>,
     /// The queues that it carries, each over a connection of its own. Never empty. All links that carry every queue share

@@ -2,7 +2,6 @@
 //!
 //! A checked mesh has no cycle, so every way ends.
 
-use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::mem::discriminant;
@@ -10,7 +9,7 @@ use std::mem::discriminant;
 use crate::groups::grouped;
 use crate::model::{
     Database, Endpoint, Link, LinkFilter, ListenerIndex, Mesh, Paths, Pattern, Protocol, QueueLink, Routes,
-    Rule, Ruling, Upstream, User, is_loopback, try_rules,
+    Rule, Ruling, StoredName, Upstream, User, is_loopback, try_rules,
 };
 
 /// A place where a metric can be.
@@ -49,6 +48,8 @@ pub struct Hop<'m> {
     pub way: Way<'m>,
     /// The places that may be next. A metric goes to one of them: to the first that works, or to the one whose turn it is.
     pub to: Vec<Stop<'m>>,
+    /// The name that the rules of its link give the metric, if that is another one.
+    pub new_name: Option<String>,
 }
 
 /// How a metric travels from one place to the next.
@@ -100,7 +101,12 @@ pub struct Ruled<'m> {
 impl<'m> Hop<'m> {
     /// The `match` of its link.
     pub(crate) fn patterns(&self) -> &'m [Pattern] {
-        if let Way::Link(link) = self.way { &link.patterns } else { &[] }
+        if let Way::Link(link) = self.way { &link.takes.patterns } else { &[] }
+    }
+
+    /// The metrics that take it. Nodes that fetch get all.
+    fn takes(&self) -> LinkFilter {
+        if let Way::Link(link) = self.way { link.takes.clone() } else { LinkFilter::everything() }
     }
 }
 
@@ -137,14 +143,14 @@ pub struct Hops<'m> {
     users: HashMap<(&'m str, &'m str), &'m User>,
     from: HashMap<Stop<'m>, (Routes, Vec<Hop<'m>>)>,
     paths: Paths<'m>,
-    stored_name: fn(&[u8]) -> Cow<'_, [u8]>,
+    stored_name: StoredName,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
 }
 
 impl<'m> Hops<'m> {
-    /// Collects the hops of `mesh`. `stored_name` is a [`StoredName`](crate::model::StoredName).
-    pub fn of(mesh: &'m Mesh, stored_name: fn(&[u8]) -> Cow<'_, [u8]>) -> Hops<'m> {
+    /// Collects the hops of `mesh`.
+    pub fn of(mesh: &'m Mesh, stored_name: StoredName) -> Hops<'m> {
         let users = mesh
             .agents
             .iter()
@@ -166,8 +172,8 @@ impl<'m> Hops<'m> {
     pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
         let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
             let rights = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
-            (&own.to, own.patterns(), discriminant(&own.way))
-                == (&theirs.to, theirs.patterns(), discriminant(&theirs.way))
+            (&own.to, own.takes(), discriminant(&own.way))
+                == (&theirs.to, theirs.takes(), discriminant(&theirs.way))
                 && own.to.iter().all(|to| rights(self, own, to) == rights(other, theirs, to))
         };
         let (own, theirs) = (self.all_from(stop), other.all_from(stop));
@@ -205,11 +211,17 @@ impl<'m> Hops<'m> {
                     }
                     let hops = self.next(&stop, &name);
                     if hops.is_empty() {
-                        ends.push(stop);
+                        ends.push(match stop {
+                            Stop::Queue { node, .. } if self.from.contains_key(&stop) => Stop::Dropped(node),
+                            _ => stop,
+                        });
                         continue;
                     }
-                    let next = hops.iter().flat_map(|hop| hop.to.clone());
-                    let next: Vec<_> = next.map(|stop| Visit::Begin(stop, name.clone())).collect();
+                    let next = hops.iter().flat_map(|hop| {
+                        let name = hop.new_name.as_ref().unwrap_or(&name);
+                        hop.to.iter().map(|stop| Visit::Begin(stop.clone(), name.clone()))
+                    });
+                    let next = Vec::from_iter(next);
                     visits.push(Visit::End(hops));
                     visits.extend(next);
                 }
@@ -228,7 +240,9 @@ impl<'m> Hops<'m> {
     /// The effect of the rules at `stop` on the metric `name`. `None` if no rule matches.
     fn ruled(&self, stop: &Stop<'m>, name: &str) -> Option<Ruled<'m>> {
         let (Stop::Queue { node, .. } | Stop::Consumer(node)) = *stop else { return None };
-        let (ruling, rules) = try_rules(self.rules.get(node)?, name.as_bytes());
+        let all = *self.rules.get(node)?;
+        let (ruling, applied) = try_rules(all, name.as_bytes());
+        let rules = Vec::from_iter(applied.into_iter().map(|number| &all[number]));
         let name = match ruling {
             Ruling::Passed(name) => Some(String::from_utf8_lossy(&name).into_owned()),
             Ruling::Dropped => None,
@@ -240,7 +254,17 @@ impl<'m> Hops<'m> {
     pub fn next(&self, stop: &Stop<'m>, name: &str) -> Vec<Hop<'m>> {
         let Some((routes, hops)) = self.from.get(stop) else { return Vec::new() };
         let taken = routes.links_for(name.as_bytes(), self.stored_name);
-        taken.iter().map(|&hop| self.with_refusals(&hops[hop], name)).collect()
+        let taken = taken.iter().map(|(hop, there)| {
+            let there = String::from_utf8_lossy(there);
+            let mut hop = self.with_refusals(&hops[*hop], &there);
+            if let Way::Link(Link { upstream: Upstream::Database(Database::Graphite(graphite)), .. }) =
+                hop.way
+            {
+                hop.to.rotate_left(graphite.spread.first_choice(there.as_bytes(), graphite.endpoints.len()));
+            }
+            Hop { new_name: (there != name).then(|| there.into_owned()), ..hop }
+        });
+        taken.collect()
     }
 
     /// The hop, with the dead letters of each agent that refuses the metric `name`.
@@ -266,13 +290,11 @@ impl<'m> Hops<'m> {
     }
 }
 
-/// The routes over the `hops` of one place. Nodes that fetch get all metrics.
+/// The routes over the `hops` of one place.
 fn routes(hops: &[Hop<'_>]) -> Routes {
-    let links = hops.iter().enumerate().map(|(number, hop)| match hop.way {
-        Way::Link(link) => {
-            QueueLink { link: number, takes: LinkFilter::of(&link.patterns), ring: link.ring.clone() }
-        }
-        Way::Fetch | Way::Write => QueueLink { link: number, takes: LinkFilter::Everything, ring: None },
+    let links = hops.iter().enumerate().map(|(number, hop)| {
+        let ring = if let Way::Link(link) = hop.way { link.ring.clone() } else { None };
+        QueueLink { link: number, takes: hop.takes(), ring }
     });
     Routes::new(&links.collect::<Vec<_>>())
 }
@@ -287,6 +309,7 @@ impl Mesh {
         let writes = self.consumers.iter().map(|consumer| Hop {
             from: Stop::Consumer(&consumer.name),
             way: Way::Write,
+            new_name: None,
             to: self.databases(&listeners, &consumer.database, consumer.host.as_deref()),
         });
         let writes: Vec<_> = writes.collect();
@@ -300,6 +323,7 @@ impl Mesh {
                 Hop {
                     from: Stop::Queue { node: &agent.name, queue: &carried.queue },
                     way: Way::Link(link),
+                    new_name: None,
                     to,
                 }
             })
@@ -321,7 +345,12 @@ impl Mesh {
         let copies = serving.flat_map(|agent| self.queues.iter().map(|queue| (&*agent.name, &*queue.name)));
         let copies =
             copies.filter(move |copy| !known.contains(copy)).map(|it| (it, vec![Stop::Subscribers(it.0)]));
-        let hop = |((node, queue), to)| Hop { from: Stop::Queue { node, queue }, way: Way::Fetch, to };
+        let hop = |((node, queue), to)| Hop {
+            from: Stop::Queue { node, queue },
+            way: Way::Fetch,
+            to,
+            new_name: None,
+        };
         fetched.into_iter().chain(copies).map(hop)
     }
 

@@ -84,10 +84,9 @@ impl Census {
             return;
         }
         let refused = checked.names().enumerate().filter(|(_, name)| !counter.admits(name, name));
-        let refused = Vec::from_iter(refused.map(|(line, _)| (line, ())));
-        if !refused.is_empty() {
-            checked.revise(refused, |(), _| Revision::Refused(Reason::TooManySeries));
-        }
+        checked.revise(Vec::from_iter(
+            refused.map(|(line, _)| (line, Revision::Refused(Reason::TooManySeries))),
+        ));
     }
 
     /// Begins the next period and the next day when they are due. Call this about once a second.

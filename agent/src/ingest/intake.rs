@@ -27,7 +27,7 @@ use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::{Incoming, OpenBatch};
 use crate::ingest::pace::{CommitPace, Patience, Rounds};
 use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
-use crate::ingest::route::Router;
+use crate::ingest::route::{Piece, Router};
 use crate::ingest::rules::Rules;
 use crate::ingest::taps::Taps;
 use crate::ingest::transit::{RefusedLines, Transit};
@@ -271,11 +271,11 @@ impl Intake {
             }
         };
         let Routes { router, shared_batches, .. } = &*routing.routes;
-        let broken = self.admit(from, router, checked);
+        let (pieces, broken) = self.admit(from, router, routing.queue, checked);
         let mut commits = Vec::new();
-        for piece in router.pieces(routing.queue, &checked.lines) {
+        for piece in pieces {
             let shared_batch = &shared_batches[piece.link_set];
-            let mut rest = Incoming::new(&piece, checked, from.input);
+            let mut rest = Incoming::new(&piece, from.input);
             let mut filled = shared_batch.fill(&mut rest, chain, self.now());
             loop {
                 let Filled { bytes, commit, is_full } = filled;
@@ -301,8 +301,14 @@ impl Intake {
         PendingCommit(commits)
     }
 
-    /// Counts the lines of a producer, and applies the rules and the limit of series. Returns how many lines a rule has broken.
-    fn admit(&self, from: &Sender, router: &Router, checked: &mut Checked) -> u64 {
+    /// Counts the lines of a producer, and applies the rules, the limit of series and the routes. Also returns how many lines a rule has broken.
+    fn admit<'a>(
+        &self,
+        from: &Sender,
+        router: &Router,
+        queue: usize,
+        checked: &'a mut Checked,
+    ) -> (Vec<Piece<'a>>, u64) {
         let mut broken = 0;
         if from.input != Input::Own {
             self.0.producers.sent(from, checked.line_count(), &checked.lines, checked.timestamps);
@@ -310,7 +316,8 @@ impl Intake {
             self.0.census.admit_lines(from, checked);
         }
         self.0.taps.copy(from, &checked.lines);
-        broken
+        let (pieces, broken_for_links) = router.sort(queue, checked);
+        (pieces, broken + broken_for_links)
     }
 
     /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
@@ -332,10 +339,10 @@ impl Intake {
                 Ok(queue) => queue,
                 Err(error) => return PendingCommit::failed(error),
             };
-            let broken = self.admit(from, router, checked);
-            for piece in router.pieces(queue, &checked.lines) {
+            let (pieces, broken) = self.admit(from, router, queue, checked);
+            for piece in pieces {
                 self.seal_waiting(&shared_batches[piece.link_set]).await;
-                let mut rest = Incoming::new(&piece, checked, from.input);
+                let mut rest = Incoming::new(&piece, from.input);
                 while !rest.lines.is_empty() {
                     let mut open = OpenBatch::default();
                     open.fill(&mut rest, self.now());

@@ -7,7 +7,7 @@ use forwarder::{Period, Wall};
 use tokio::time::Instant;
 
 use crate::ingest::route::Piece;
-use crate::line::{Checked, Input};
+use crate::line::Input;
 use crate::spool::{Commit, NewDeadLetter, RawBatch};
 
 /// Lines of all connections that will share one row and one commit.
@@ -29,9 +29,8 @@ pub(super) struct Incoming<'a> {
 }
 
 impl<'a> Incoming<'a> {
-    /// A `piece` of the lines in `checked`.
-    pub(super) fn new(piece: &'a Piece<'_>, checked: &Checked, input: Input) -> Self {
-        Self { lines: &piece.lines, copies: piece.copies, timestamps: checked.timestamps, input }
+    pub(super) fn new(piece: &'a Piece<'_>, input: Input) -> Self {
+        Self { lines: &piece.lines, copies: piece.copies, timestamps: piece.timestamps, input }
     }
 }
 

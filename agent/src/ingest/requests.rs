@@ -100,8 +100,9 @@ impl<'a> Sorter<'a> {
             Item::Family { name, bytes } => {
                 if self.rights.allows_name(name) && self.router.rules().rule_on(name, 0) != Ruling::Dropped {
                     self.router
-                        .sets_for(self.queue, name)
-                        .for_each(|set| self.cutter(set).0.add_family(bytes));
+                        .sets_for(self.queue, name, 0)
+                        .into_iter()
+                        .for_each(|(set, _)| self.cutter(set).0.add_family(bytes));
                 }
             }
         }
@@ -122,9 +123,7 @@ impl<'a> Sorter<'a> {
     }
 
     fn add_series(&mut self, mut series: Series<'_>) {
-        if series.labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
-            > LABELS_BYTES_MAX
-        {
+        if !has_room(&series.labels) {
             return self.refuse(Reason::TooLong, &quote(&series.labels), &series.points);
         }
         let Some(name) = series.name() else {
@@ -145,15 +144,23 @@ impl<'a> Sorter<'a> {
         match self.router.rules().rule_on(name.as_bytes(), series.points.len() as u64) {
             Ruling::Dropped => {}
             Ruling::Passed(Cow::Borrowed(same)) if same == name.as_bytes() => self.keep(&series, &name),
-            Ruling::Passed(new) => self.rename(series, &name, &String::from_utf8_lossy(&new)),
+            Ruling::Passed(new) => self.rename(series, &name, &new, Self::keep),
         }
     }
 
-    fn rename(&mut self, series: Series<'_>, old: &str, new: &str) {
-        let labels = labels_of(new, &[]);
+    /// Passes the series with its `new` name to `then`, or refuses it.
+    fn rename(
+        &mut self,
+        series: Series<'_>,
+        old: &str,
+        new: &[u8],
+        then: impl FnOnce(&mut Self, &Series<'_>, &str),
+    ) {
+        let new = String::from_utf8_lossy(new);
+        let labels = labels_of(&new, &[]);
         let series = series.with_labels(&labels);
-        match series.name().filter(|_| !new.is_empty() && !new.starts_with(';')) {
-            Some(name) => self.keep(&series, &name),
+        match series.name().filter(|_| !new.is_empty() && !new.starts_with(';') && has_room(&series.labels)) {
+            Some(name) => then(self, &series, &name),
             None => {
                 self.taken.broken += series.points.len() as u64;
                 self.refuse(Reason::Name, old, &series.points);
@@ -173,12 +180,19 @@ impl<'a> Sorter<'a> {
                 return self.refuse(Reason::TooManySeries, name, &series.points);
             }
         }
-        for (place, link_set) in self.router.sets_for(self.queue, name.as_bytes()).enumerate() {
-            let (cutter, copies) = self.cutter(link_set);
-            let too_large = cutter.add(series, name.len());
-            match place {
-                0 => self.refuse(Reason::TooLong, name, &too_large),
-                _ => *copies += u32::try_from(series.points.len() - too_large.len()).unwrap_or(0),
+        let mut is_copy = false;
+        for (link_set, new) in self.router.sets_for(self.queue, name.as_bytes(), series.points.len() as u64) {
+            let mut cut = |sorter: &mut Self, series: &Series<'_>, name: &str| {
+                let (cutter, copies) = sorter.cutter(link_set);
+                let too_large = cutter.add(series, name.len());
+                match std::mem::replace(&mut is_copy, true) {
+                    false => sorter.refuse(Reason::TooLong, name, &too_large),
+                    true => *copies += u32::try_from(series.points.len() - too_large.len()).unwrap_or(0),
+                }
+            };
+            match new {
+                None => cut(self, series, name),
+                Some(new) => self.rename(series.clone(), name, &new, cut),
             }
         }
     }
@@ -213,6 +227,10 @@ impl<'a> Sorter<'a> {
         }
         pieces
     }
+}
+
+fn has_room(labels: &[Label<'_>]) -> bool {
+    labels.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() <= LABELS_BYTES_MAX
 }
 
 fn has_time(time_ms: i64) -> bool {

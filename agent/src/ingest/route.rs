@@ -5,11 +5,15 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use forwarder::exporter_label;
-use memchr::{memchr, memchr_iter};
+use memchr::memchr;
+use parking_lot::Mutex;
+use smallvec::{SmallVec, smallvec};
 use topology::model::Routes;
 pub use topology::model::{LinkFilter, QueueLink};
 
+use crate::ingest::decisions::Decisions;
 use crate::ingest::rules::Rules;
+use crate::line::{Checked, fault_of_new_name};
 use crate::spool::LinkSet;
 
 /// A piece begins with this much memory, which holds its share of a usual read.
@@ -23,6 +27,7 @@ pub struct Router {
     stores: Vec<usize>,
     queues: Vec<QueueRoutes>,
     rules: Arc<Rules>,
+    decisions: Arc<Mutex<Decisions>>,
 }
 
 /// The routes of one queue.
@@ -42,13 +47,21 @@ pub struct Piece<'a> {
     pub lines: Cow<'a, [u8]>,
     /// How many of them count in another piece.
     pub copies: u32,
+    /// Bounds of their timestamps.
+    pub timestamps: Option<(i64, i64)>,
 }
 
 impl Router {
     /// A router for these queues, without rules. The links of each queue are in the order of the topology file.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
         let stores = queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| it.link).collect();
-        let mut router = Self { link_sets: Vec::new(), stores, queues: Vec::new(), rules: Arc::default() };
+        let mut router = Self {
+            link_sets: Vec::new(),
+            stores,
+            queues: Vec::new(),
+            rules: Arc::default(),
+            decisions: Arc::default(),
+        };
         for (queue, links) in queues.iter().enumerate() {
             let routes = Routes::new(links);
             let first_set = router.link_sets.len();
@@ -62,7 +75,7 @@ impl Router {
 
     /// A router for one queue, whose lines all go to one link.
     pub fn to_one_link() -> Self {
-        Self::new(&[vec![QueueLink { link: 0, takes: LinkFilter::Rest, ring: None }]])
+        Self::new(&[vec![QueueLink { link: 0, takes: LinkFilter::default(), ring: None }]])
     }
 
     /// The same router with these rules.
@@ -70,7 +83,7 @@ impl Router {
         Self { rules: rules.into(), ..self }
     }
 
-    /// The rules to apply before [`Self::pieces`].
+    /// The rules to apply before [`Self::sort`].
     pub(crate) fn rules(&self) -> &Arc<Rules> {
         &self.rules
     }
@@ -88,37 +101,105 @@ impl Router {
     /// The link set that gets every metric of a queue unchanged, if there is one.
     pub(crate) fn set_for_all(&self, queue: usize) -> Option<usize> {
         let QueueRoutes { routes, first_set } = &self.queues[queue];
-        (self.rules.is_empty() && routes.link_sets().len() == 1).then_some(*first_set)
+        (self.rules.is_empty() && !routes.reads_names()).then_some(*first_set)
     }
 
-    /// The link sets for a metric of a queue with this `name`. All but the first get a copy.
-    pub(crate) fn sets_for(&self, queue: usize, name: &[u8]) -> impl Iterator<Item = usize> {
+    /// The link sets for a series of a queue with so many `metrics`. All but the first get a copy. Each comes with the name that
+    /// the series has there, if that is a new one.
+    pub(crate) fn sets_for(
+        &self,
+        queue: usize,
+        name: &[u8],
+        metrics: u64,
+    ) -> SmallVec<[(usize, Option<Vec<u8>>); 2]> {
         let QueueRoutes { routes, first_set } = &self.queues[queue];
-        routes.sets_for(name, exporter_label::for_graphite).map(move |set| first_set + set)
-    }
-
-    /// Sorts `lines` of a queue by their link sets.
-    pub fn pieces<'a>(&self, queue: usize, lines: &'a [u8]) -> Vec<Piece<'a>> {
-        let QueueRoutes { routes, first_set } = &self.queues[queue];
-        let empty = |set| Piece { link_set: first_set + set, lines: Cow::default(), copies: 0 };
-        let mut pieces: Vec<Piece<'a>> = (0..routes.link_sets().len()).map(empty).collect();
-        if let [only] = &mut pieces[..] {
-            only.lines = lines.into();
-        } else {
-            let mut start = 0;
-            for end in memchr_iter(b'\n', lines).map(|lf| lf + 1) {
-                let line = &lines[std::mem::replace(&mut start, end)..end];
-                let name = &line[..memchr(b' ', line).unwrap_or(line.len())];
-                for (place, set) in routes.sets_for(name, exporter_label::for_graphite).enumerate() {
-                    let own = pieces[set].lines.to_mut();
-                    own.reserve(if own.is_empty() { PIECE_BYTES.min(lines.len()) } else { 0 });
-                    own.extend_from_slice(line);
-                    pieces[set].copies += u32::from(place > 0);
-                }
-            }
+        if !routes.reads_names() {
+            return smallvec![(*first_set, None)];
         }
+        let mut decisions = self.decisions.lock();
+        let decision = decisions.look_up(queue, std::iter::once(name), metrics, decider(routes))[0];
+        self.ways(decision, name, metrics)
+            .map(|(set, new)| (first_set + set, (new != name).then(|| new.to_vec())))
+            .collect()
+    }
+
+    /// Sorts the lines of a queue by their link sets. Where the rules of a link break a line, `checked` gets it as a refused
+    /// one. Also returns how many lines broke.
+    pub(crate) fn sort<'a>(&self, queue: usize, checked: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
+        let QueueRoutes { routes, first_set } = &self.queues[queue];
+        let timestamps = checked.timestamps;
+        let piece = |set, lines| Piece { link_set: first_set + set, lines, copies: 0, timestamps };
+        if !routes.reads_names() {
+            return (Vec::from_iter((checked.count() > 0).then(|| piece(0, checked.lines[..].into()))), 0);
+        }
+        let mut pieces = Vec::from_iter((0..routes.link_sets().len()).map(|set| piece(set, Cow::default())));
+        let (mut decisions, mut broken) = (self.decisions.lock(), Vec::new());
+        let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
+        for ((name, rest), decision) in checked.split_lines().zip(decisions) {
+            let (mut is_copy, mut fault) = (false, None);
+            for (set, new) in self.ways(decision, name, 1) {
+                if let Some(reason) = fault_of_new_name(new, rest).filter(|_| new != name) {
+                    fault = Some(reason);
+                    continue;
+                }
+                let own = pieces[set].lines.to_mut();
+                own.reserve(if own.is_empty() { PIECE_BYTES.min(checked.lines.len()) } else { 0 });
+                own.extend_from_slice(new);
+                own.extend_from_slice(rest);
+                pieces[set].copies += u32::from(std::mem::replace(&mut is_copy, true));
+            }
+            broken.extend(fault.map(|reason| (reason, [name, rest.trim_ascii_end()].concat())));
+        }
+        broken.iter().for_each(|(reason, line)| checked.refuse(*reason, line));
         pieces.retain(|piece| !piece.lines.is_empty());
-        pieces
+        (pieces, broken.len() as u64)
+    }
+
+    /// Reads the decision for so many `metrics` with this `name`: each of their sets, and the name that they have there.
+    #[inline]
+    fn ways<'d>(
+        &self,
+        (sets, text): (&'d [usize], &'d [u8]),
+        name: &'d [u8],
+        metrics: u64,
+    ) -> impl Iterator<Item = (usize, &'d [u8])> {
+        if sets.is_empty() {
+            self.rules.count_unrouted(metrics);
+        }
+        let mut rest = text;
+        sets.iter().map(move |&set| match rest.is_empty() {
+            true => (set, name),
+            false => {
+                let end = memchr(b' ', rest).unwrap_or(0);
+                let new;
+                (new, rest) = (&rest[..end], &rest[end + 1..]);
+                (set, new)
+            }
+        })
+    }
+
+    /// Sorts `lines` that are stored as they are.
+    #[cfg(test)]
+    pub(crate) fn pieces(&self, queue: usize, lines: &[u8]) -> Vec<Piece<'static>> {
+        if let Some(link_set) = self.set_for_all(queue).filter(|_| !lines.is_empty()) {
+            return vec![Piece { link_set, lines: lines.to_vec().into(), copies: 0, timestamps: None }];
+        }
+        let mut checked = Checked::default();
+        crate::line::check_accepted(lines, 0, &mut checked);
+        let pieces = self.sort(queue, &mut checked).0.into_iter();
+        pieces.map(|piece| Piece { lines: piece.lines.into_owned().into(), ..piece }).collect()
+    }
+}
+
+/// Chooses the sets for a name. If it has a new name in one of them, the text has its name in each, with a blank behind it.
+fn decider(routes: &Routes) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
+    |name, text| {
+        let (sets, names): (_, Vec<_>) =
+            routes.sets_for(name, exporter_label::for_graphite).into_iter().unzip();
+        if names.iter().any(|new| **new != *name) {
+            names.iter().for_each(|new| text.extend(new.iter().chain(b" ")));
+        }
+        sets
     }
 }
 
@@ -129,7 +210,7 @@ mod tests {
     use super::*;
 
     fn matching(link: usize, pattern: &str) -> QueueLink {
-        QueueLink { link, takes: LinkFilter::Matching(vec![Pattern::parse(pattern).unwrap()]), ring: None }
+        QueueLink { link, takes: LinkFilter::matching([Pattern::parse(pattern).unwrap()]), ring: None }
     }
 
     fn way(link: usize, takes: LinkFilter) -> QueueLink {
@@ -153,14 +234,14 @@ mod tests {
 
     #[test]
     fn without_patterns_every_link_takes_everything() {
-        let ways = [vec![way(0, LinkFilter::Rest), way(1, LinkFilter::Rest)]];
+        let ways = [vec![way(0, LinkFilter::default()), way(1, LinkFilter::default())]];
         check(&ways, 0, "a 1 1\nb 1 1\n", &[(&[0, 1], "a 1 1\nb 1 1\n")]);
         check(&ways, 0, "", &[]);
     }
 
     #[test]
     fn the_first_pattern_that_matches_takes_a_line() {
-        let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::Rest), matching(2, "**")]];
+        let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::default()), matching(2, "**")]];
         check(
             &ways,
             0,
@@ -171,7 +252,8 @@ mod tests {
 
     #[test]
     fn subscribers_also_get_the_lines_that_links_take() {
-        let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::Rest), way(2, LinkFilter::Everything)]];
+        let ways =
+            [vec![matching(0, "a.*"), way(1, LinkFilter::default()), way(2, LinkFilter::everything())]];
         check(&ways, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);
     }
 
@@ -184,7 +266,7 @@ mod tests {
         let mesh = topology::Topology::parse(&text).unwrap();
         let links = mesh.agents[0].forward.iter().enumerate();
         let links =
-            links.map(|(link, it)| QueueLink { ring: it.ring.clone(), ..way(link, LinkFilter::Rest) });
+            links.map(|(link, it)| QueueLink { ring: it.ring.clone(), ..way(link, LinkFilter::default()) });
         let lines: String = (0..1000).map(|host| format!("web{host}.load 1 1\n")).collect();
         let pieces = Router::new(&[links.collect()]).pieces(0, lines.as_bytes());
         let sum = |count: fn(&Piece<'_>) -> u32| pieces.iter().map(count).sum::<u32>();
@@ -194,8 +276,26 @@ mod tests {
 
     #[test]
     fn each_queue_has_its_own_link_sets() {
-        let ways = [vec![way(0, LinkFilter::Rest)], vec![way(1, LinkFilter::Rest)]];
+        let ways = [vec![way(0, LinkFilter::default())], vec![way(1, LinkFilter::default())]];
         check(&ways, 0, "a 1 1\n", &[(&[0], "a 1 1\n")]);
         check(&ways, 1, "a 1 1\n", &[(&[1], "a 1 1\n")]);
+    }
+
+    #[test]
+    fn the_rules_of_links_rename_drop_and_break_lines() {
+        let text = "mesh: m\nagents: { a: { forward: [{ name: g, to: 'graphite://g', rules: [{ rename: a*, to: $1 }, { drop: d }] },
+            { name: h, to: 'graphite://h', match: a*, copy: true }] } }";
+        let links = topology::Topology::parse(text).unwrap().agents.remove(0).forward.into_iter();
+        let router = Router::new(&[links.enumerate().map(|(link, it)| way(link, it.takes)).collect()]);
+        for round in 1..3 {
+            let mut checked = Checked::default();
+            crate::line::check_accepted(b"ab 1 1\na 2 1\nd 3 1\nc 4 1\n", 0, &mut checked);
+            let (pieces, broken) = router.sort(0, &mut checked);
+            let pieces =
+                Vec::from_iter(pieces.iter().map(|it| (str::from_utf8(&it.lines).unwrap(), it.copies)));
+            assert_eq!(pieces, [("b 1 1\nc 4 1\n", 0), ("ab 1 1\na 2 1\n", 1)]);
+            assert_eq!((broken, &*checked.refused[0].line), (1, &b"a 2 1"[..]));
+            assert_eq!(router.rules.shown()[0].metrics, round);
+        }
     }
 }

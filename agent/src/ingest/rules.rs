@@ -1,18 +1,15 @@
 //! Applies the `rules` of a node to checked lines, and counts what each rule takes.
-//!
-//! The same names come again and again, and no rule changes most of them. `Untouched` remembers those, so the patterns read only
-//! new names, and names that a rule drops or renames.
 
-mod untouched;
-
+use std::borrow::Cow;
 use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 
+use crate::ingest::decisions::Decisions;
 use crate::line::{Checked, Revision};
-use untouched::Untouched;
 
 /// The most rules that a status lists. `/metrics` has all.
 pub(crate) const RULES_SHOWN: usize = 10;
@@ -23,14 +20,14 @@ pub struct Rules {
     rules: Vec<Rule>,
     /// `None` without rules.
     state: Option<Mutex<State>>,
+    unrouted: AtomicU64,
 }
 
 #[derive(Debug)]
 struct State {
     patterns: PatternList,
-    untouched: Untouched,
-    /// By rule, the metrics that it has dropped or renamed. The count of a `keep` means nothing.
-    taken: Vec<u64>,
+    /// The rules that apply to a name, and its new name with a blank behind it.
+    decisions: Decisions,
 }
 
 /// A rule that drops or renames, in `/status.json`.
@@ -49,10 +46,13 @@ impl Rules {
     pub fn new(rules: &[Rule]) -> Self {
         let state = || State {
             patterns: PatternList::new(rules.iter().map(|rule| &rule.pattern)),
-            untouched: Untouched::default(),
-            taken: vec![0; rules.len()],
+            decisions: Decisions::default(),
         };
-        Self { rules: rules.to_vec(), state: (!rules.is_empty()).then(state).map(Mutex::new) }
+        Self {
+            rules: rules.to_vec(),
+            state: (!rules.is_empty()).then(state).map(Mutex::new),
+            ..Self::default()
+        }
     }
 
     /// Drops and renames the lines of `checked`. A line that is no metric with its new name is broken, and gets refused. Returns how
@@ -61,11 +61,8 @@ impl Rules {
         let Some(state) = &self.state else { return 0 };
         let refused_before = checked.refused_count();
         let state = &mut *state.lock();
-        let touched = state.touched(&self.rules, checked.names());
-        checked.revise(touched, |first, name| match state.rule_on(&self.rules, name, first, 1) {
-            Ruling::Passed(name) => Revision::Named(name),
-            Ruling::Dropped => Revision::Dropped,
-        });
+        let decisions = state.look_up(&self.rules, checked.names(), 1).into_iter().enumerate();
+        checked.revise(decisions.filter_map(|(line, decision)| Some((line, self.revision(decision)?))));
         checked.refused_count() - refused_before
     }
 
@@ -77,24 +74,45 @@ impl Rules {
     pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
         let Some(state) = &self.state else { return Ruling::Passed(name.into()) };
         let state = &mut *state.lock();
-        match state.touched(&self.rules, std::iter::once(name))[..] {
-            [(_, first)] => state.rule_on(&self.rules, name, first, metrics),
-            _ => Ruling::Passed(name.into()),
+        match self.revision(state.look_up(&self.rules, std::iter::once(name), metrics)[0]) {
+            None => Ruling::Passed(name.into()),
+            Some(Revision::Named(new)) => Ruling::Passed(new.to_vec().into()),
+            Some(_) => Ruling::Dropped,
         }
+    }
+
+    /// `None` if the metric goes on as it is.
+    #[inline]
+    fn revision<'d>(&self, (applied, text): (&[usize], &'d [u8])) -> Option<Revision<'d>> {
+        match text {
+            [name @ .., _] => Some(Revision::Named(name)),
+            [] => matches!(self.rules[*applied.last()?].action, Action::Drop).then_some(Revision::Dropped),
+        }
+    }
+
+    /// Whether a `clean` applies to a `name` as it was sent.
+    pub(crate) fn cleans(&self, name: &[u8]) -> bool {
+        self.rules.iter().any(|rule| matches!(rule.action, Action::Clean(_)) && rule.takes(name))
+    }
+
+    /// Counts `metrics` that the rules of links have left without a link.
+    pub(super) fn count_unrouted(&self, metrics: u64) {
+        self.unrouted.fetch_add(metrics, Ordering::Relaxed);
     }
 
     /// The rules that drop or rename, with their counts.
     pub(crate) fn shown(&self) -> Vec<RuleShown> {
-        let shown = |(rule, metrics): (&Rule, u64)| {
-            let action = match rule.action {
-                Action::Drop => "drop",
-                Action::Rename(_) => "rename",
-                Action::Keep => return None,
-            };
-            Some(RuleShown { rule: rule.to_string(), action: action.to_owned(), metrics })
-        };
-        let taken = self.state.as_ref().map(|state| state.lock().taken.clone()).unwrap_or_default();
-        self.rules.iter().zip(taken).filter_map(shown).collect()
+        let shown = |rule, action: &str, metrics| RuleShown { rule, action: action.to_owned(), metrics };
+        let taken = self.state.as_ref().map(|state| state.lock().decisions.metrics()).unwrap_or_default();
+        let rules = self.rules.iter().enumerate().filter(|(_, rule)| rule.action != Action::Keep);
+        let rules = rules.map(|(number, rule)| {
+            let action = if rule.renames() { "rename" } else { "drop" };
+            shown(rule.to_string(), action, taken.get(&number).copied().unwrap_or(0))
+        });
+        let unrouted = self.unrouted.load(Ordering::Relaxed);
+        rules
+            .chain((unrouted > 0).then(|| shown("drop for each link".to_owned(), "drop", unrouted)))
+            .collect()
     }
 
     /// Returns the rules that have taken most metrics, in the order of the topology.
@@ -108,29 +126,19 @@ impl Rules {
 }
 
 impl State {
-    /// Applies the `rules` from the number `first` on, which takes `name`. Each rule that does counts so many `metrics`.
-    fn rule_on<'n>(&mut self, rules: &[Rule], name: &'n [u8], first: usize, metrics: u64) -> Ruling<'n> {
-        apply_rules(rules, name, |from, path| {
-            let number = if from == 0 { first } else { self.patterns.first(from, path)? };
-            self.taken[number] += metrics;
-            Some(number)
-        })
-    }
-
-    /// The numbers of the `names` that a rule drops or renames, each with the number of the first such rule.
-    fn touched<'n>(&mut self, rules: &[Rule], names: impl Iterator<Item = &'n [u8]>) -> Vec<(usize, usize)> {
-        // Each step has its own short loop, so that the cache misses of many names overlap.
-        let mut names: Vec<_> =
-            names.enumerate().map(|(line, name)| (line, name, self.untouched.fingerprint(name))).collect();
-        names.retain(|&(.., fingerprint)| !self.untouched.contains(fingerprint));
-        let mut touched = Vec::new();
-        for (line, name, fingerprint) in names {
-            match self.patterns.first(0, name) {
-                Some(rule) if rules[rule].action != Action::Keep => touched.push((line, rule)),
-                _ => self.untouched.insert(fingerprint),
+    fn look_up<'n>(
+        &mut self,
+        rules: &[Rule],
+        names: impl Iterator<Item = &'n [u8]> + Clone,
+        metrics: u64,
+    ) -> Vec<(&[usize], &[u8])> {
+        self.decisions.look_up(0, names, metrics, |name, text| {
+            let (ruling, applied) = apply_rules(rules, name, |from, name| self.patterns.first(from, name));
+            if let Ruling::Passed(Cow::Owned(new)) = ruling {
+                text.extend(new.iter().chain(b" "));
             }
-        }
-        touched
+            applied
+        })
     }
 }
 
@@ -194,7 +202,7 @@ mod tests {
         #[test]
         fn no_shortcut_changes_a_result(
             names in prop::collection::vec("[ab][abé.]{0,20}(;t=a)?", 0..300),
-            first in prop::sample::select(&["{ drop: '**.a' }", "{ drop: a.a* }", "{ keep: [ba**, b] }"][..]),
+            first in prop::sample::select(&["{ drop: '**.a' }", "{ drop: a.a* }", "{ rename: regex é, to: a, times: all }", "{ keep: [ba**, b] }"][..]),
         ) {
             let rules = rules(&format!("[{first}, {{ rename: 'b*.**', to: $2x }}, {{ drop: ax }}]"));
             let line = |name: &[u8]| [name, b" 1 1700000000\n"].concat();

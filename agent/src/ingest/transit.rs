@@ -130,8 +130,9 @@ impl Transit<'_> {
         self.router.rules().apply(checked);
         self.taps.copy(self.from, &checked.lines);
         let timestamps = checked.timestamps.unwrap_or_default();
-        let pieces = self.router.pieces(self.queue, &checked.lines);
+        let (pieces, broken) = self.router.sort(self.queue, checked);
         if let [piece] = &pieces[..]
+            && broken == 0
             && piece.lines == content
             && !self.router.is_store(piece.link_set)
         {
@@ -155,7 +156,7 @@ impl Transit<'_> {
             return Sorted::Changed(Vec::new());
         };
         *checked = taken.refused;
-        let is_whole = matches!(&pieces[..], [only] if only.piece.content == content);
+        let is_whole = taken.broken == 0 && matches!(&pieces[..], [only] if only.piece.content == content);
         let mut sealed = Vec::new();
         for RoutedPiece { link_set, piece, mut copies } in pieces {
             self.taps.copy(self.from, &piece.content);

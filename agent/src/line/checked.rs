@@ -1,7 +1,5 @@
 //! The result of checking lines, and later changes to it.
 
-use std::borrow::Cow;
-
 use super::{LINE_BYTES_MAX, Reason, secrets};
 
 /// How many refused lines a [`Checked`] keeps. Further ones are only counted, so
@@ -47,7 +45,7 @@ struct Lengths {
 #[derive(Debug)]
 pub(crate) enum Revision<'n> {
     /// The line stays, with this name. It is refused if it is no metric with it.
-    Named(Cow<'n, [u8]>),
+    Named(&'n [u8]),
     /// The line goes without a trace.
     Dropped,
     Refused(Reason),
@@ -72,34 +70,30 @@ impl Checked {
     }
 
     /// The names of the lines that passed, with their tags.
-    pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+    pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &[u8]> + Clone {
+        self.split_lines().map(|(name, _)| name)
+    }
+
+    /// The same, each with the rest of its line.
+    pub(crate) fn split_lines(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
         let mut rest = &self.lines[..];
         self.lengths.iter().map(move |lengths| {
             let line;
             (line, rest) = rest.split_at(lengths.line.into());
-            &line[..lengths.name.into()]
+            line.split_at(lengths.name.into())
         })
     }
 
-    /// Asks `decide` about the lines with these rising `numbers`. It gets the note beside the number, and the name. The lines between
-    /// them are copied in one piece.
-    pub(crate) fn revise<Note>(
-        &mut self,
-        numbers: impl IntoIterator<Item = (usize, Note)>,
-        mut decide: impl FnMut(Note, &[u8]) -> Revision<'_>,
-    ) {
+    /// Revises the lines with these rising numbers. The lines between them are copied in one piece.
+    pub(crate) fn revise<'n>(&mut self, revisions: impl IntoIterator<Item = (usize, Revision<'n>)>) {
         let old = std::mem::take(&mut self.lines);
         // The line `next` begins at `end`. The bytes before `copied` are done.
         let (mut next, mut end, mut copied) = (0, 0, 0);
         let mut has_gaps = false;
-        for (number, note) in numbers {
+        for (number, revision) in revisions {
             let start = end + self.lengths[next..number].iter().map(|it| usize::from(it.line)).sum::<usize>();
             (next, end) = (number + 1, start + usize::from(self.lengths[number].line));
-            let (name, rest) = old[start..end].split_at(self.lengths[number].name.into());
-            let revision = decide(note, name);
-            if matches!(&revision, Revision::Named(new) if **new == *name) {
-                continue;
-            }
+            let rest = &old[start + usize::from(self.lengths[number].name)..end];
             if copied == 0 {
                 self.lines.reserve(old.capacity());
             }
@@ -119,15 +113,17 @@ impl Checked {
     }
 
     /// Adds `line` as the `revision` says, and returns what it takes in `lines`. `rest` is its part behind the name.
+    #[inline]
     fn follow(&mut self, revision: Revision<'_>, line: &[u8], rest: &[u8]) -> Lengths {
         let reason = match revision {
-            Revision::Named(name) if matches!(name.first(), None | Some(b';')) => Reason::Name,
-            Revision::Named(name) if name.len() + rest.len() > LINE_BYTES_MAX + 1 => Reason::TooLong,
-            Revision::Named(name) => {
-                self.lines.extend_from_slice(&name);
-                self.lines.extend_from_slice(rest);
-                return Lengths::new(name.len(), name.len() + rest.len());
-            }
+            Revision::Named(name) => match fault_of_new_name(name, rest) {
+                Some(reason) => reason,
+                None => {
+                    self.lines.extend_from_slice(name);
+                    self.lines.extend_from_slice(rest);
+                    return Lengths::new(name.len(), name.len() + rest.len());
+                }
+            },
             Revision::Dropped => return Lengths::new(0, 0),
             Revision::Refused(reason) => reason,
         };
@@ -196,6 +192,15 @@ impl Checked {
         self.lengths.push(Lengths::new(name_bytes, line_bytes));
         let (earliest, latest) = self.timestamps.unwrap_or((timestamp, timestamp));
         self.timestamps = Some((earliest.min(timestamp), latest.max(timestamp)));
+    }
+}
+
+/// Why a line is no metric with a `name` that rules have made. `rest` is its part behind the name.
+#[inline]
+pub(crate) fn fault_of_new_name(name: &[u8], rest: &[u8]) -> Option<Reason> {
+    match name.first() {
+        None | Some(b';') => Some(Reason::Name),
+        Some(_) => (name.len() + rest.len() > LINE_BYTES_MAX + 1).then_some(Reason::TooLong),
     }
 }
 

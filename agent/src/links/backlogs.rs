@@ -50,7 +50,7 @@ impl Backlogs {
                 };
                 ways[queue].push(QueueLink {
                     link: all.len(),
-                    takes: LinkFilter::of(&link.patterns),
+                    takes: link.takes.clone(),
                     ring: link.ring.clone(),
                 });
                 all.push(Backlog {
@@ -60,7 +60,7 @@ impl Backlogs {
                         name: backlog_name(&link.name, &declared.name, &mesh.queues[0].name),
                         leads_to: link.to.join(","),
                         series: 0,
-                        patterns: link.patterns.clone(),
+                        takes: link.takes.clone(),
                         ring: link.ring.clone(),
                         max_size_bytes: least(link.max_size_bytes, of_queue),
                         fresh_first: link.pacing.fresh_first,
@@ -72,7 +72,7 @@ impl Backlogs {
                 });
             }
             if agent.serve {
-                ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::Everything, ring: None });
+                ways[queue].push(QueueLink { link: all.len(), takes: LinkFilter::everything(), ring: None });
                 let nodes = || mesh.fetchers[queue].iter();
                 all.push(Backlog {
                     queue,

@@ -13,7 +13,7 @@ use forwarder::tls::TlsFiles;
 use futures_util::future::try_join_all;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
-use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport};
+use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol};
 
 use crate::clients::{Clients, bind, files};
 use crate::ingest::{graphite, post, remote_write};
@@ -131,9 +131,9 @@ impl Sockets {
         let tcp = |key: ListenKey| {
             listen.ports.get(&key).map(|&address| bind::tcp(key.name(), address)).transpose()
         };
-        let (plain, udp) = match protocol.row().transport {
-            Transport::TcpAndUdp => listen.plain(protocol).map(graphite::bind).transpose()?.unzip(),
-            _ => (tcp(protocol.plain())?, None),
+        let (plain, udp) = match listen.has_udp(protocol.plain()) {
+            true => listen.plain(protocol).map(graphite::bind).transpose()?.unzip(),
+            false => (tcp(protocol.plain())?, None),
         };
         let unix = match &listen.unix {
             Some(path) if protocol == Protocol::Unix => Some(graphite::UnixSocket::bind(path).await?),

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use topology::model::{Hold, Pattern, RingPlace, StoreLink, WhenFull};
+use topology::model::{Hold, LinkFilter, RingPlace, StoreLink, WhenFull};
 
 use crate::figures::ShellWord;
 
@@ -110,8 +110,8 @@ pub struct LinkConfig {
     pub leads_to: String,
     /// The series from which its batches get their numbers. It is the same for all links of a set.
     pub series: u8,
-    /// Its `match`; empty if it has none.
-    pub patterns: Vec<Pattern>,
+    /// The metrics that it takes. Subscribers have the default.
+    pub takes: LinkFilter,
     /// Its store, if it belongs to a ring.
     pub ring: Option<RingPlace>,
     /// Once the backlog exceeds this many stored bytes, the link drops its own oldest batches.

@@ -154,8 +154,7 @@ impl Spool {
 
     fn copy_slice(&mut self, now: Wall) -> Result<(), SpoolError> {
         let Some(salvage) = self.records.salvages.first_mut() else { return Ok(()) };
-        let rings = self.config.links.iter().map(|link| link.ring.as_ref());
-        let links: Vec<_> = self.links.iter().map(|link| link.row).zip(rings).collect();
+        let links: Vec<_> = self.links.iter().map(|link| link.row).zip(&self.config.links).collect();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let slice = salvage.copy_slice(&tx, &links, now)?;
         tx.commit()?;

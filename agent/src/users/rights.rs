@@ -84,13 +84,10 @@ impl Rights {
         if self.prefixes().is_none() {
             return;
         }
-        checked.revise((from as usize..checked.count() as usize).map(|line| (line, ())), |(), name| {
-            if self.allows_name(name) {
-                Revision::Named(name.into())
-            } else {
-                Revision::Refused(Reason::NotAllowed)
-            }
-        });
+        let refused =
+            checked.names().enumerate().skip(from as usize).filter(|(_, name)| !self.allows_name(name));
+        checked
+            .revise(Vec::from_iter(refused.map(|(line, _)| (line, Revision::Refused(Reason::NotAllowed)))));
     }
 
     /// Whether only some names are allowed.

@@ -193,11 +193,6 @@ impl ListenKey {
         let row = self.protocol.row();
         row.tls.filter(|_| self.is_tls).unwrap_or(row.plain).0
     }
-
-    /// The sockets of this listener.
-    pub fn transport(self) -> Transport {
-        if self.is_tls { Transport::Tcp } else { self.protocol.row().transport }
-    }
 }
 
 impl fmt::Display for ListenKey {
@@ -213,9 +208,16 @@ pub struct Listen {
     pub ports: BTreeMap<ListenKey, SocketAddr>,
     /// The path of the listener for [`Protocol::Unix`].
     pub unix: Option<PathBuf>,
+    /// Whether it leaves the ports of UDP to other programs.
+    pub lacks_udp: bool,
 }
 
 impl Listen {
+    /// Whether the listener `key` takes UDP, too.
+    pub fn has_udp(&self, key: ListenKey) -> bool {
+        key.protocol.row().transport == Transport::TcpAndUdp && !key.is_tls && !self.lacks_udp
+    }
+
     /// The address of the listener for `protocol` without TLS.
     pub fn plain(&self, protocol: Protocol) -> Option<SocketAddr> {
         self.ports.get(&protocol.plain()).copied()

@@ -119,8 +119,8 @@ impl<'m> Paths<'m> {
 
     /// Whether `from` sends the metrics of every queue to `to`.
     fn hands_on_all(&self, from: &Agent, to: &str) -> bool {
-        // A link with `match` may take only a part of a batch, and the parts get new numbers.
-        if from.forward.iter().any(|link| !link.patterns.is_empty()) {
+        // A link with `match` or rules may take only a part of a batch, and the parts get new numbers.
+        if from.forward.iter().any(|link| link.takes.reads_names()) {
             return false;
         }
         let queues = &self.mesh.queues;
@@ -139,11 +139,11 @@ fn keeps_numbers(agent: &Agent) -> bool {
     agent.rules.is_empty() && agent.forward.iter().all(|link| link.ring.is_none())
 }
 
-/// The links without a `match` that lead from an agent to the node `to`, and to no other one.
+/// The links without `match` and rules that lead from an agent to the node `to`, and to no other one.
 fn links_to<'a>(from: &'a Agent, to: &'a str) -> impl Iterator<Item = &'a Link> {
     from.forward
         .iter()
-        .filter(move |link| link.patterns.is_empty() && matches!(&*link.to, [only] if only == to))
+        .filter(move |link| !link.takes.reads_names() && matches!(&*link.to, [only] if only == to))
 }
 
 #[cfg(test)]

@@ -3,31 +3,53 @@
 use std::error::Error;
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
 use smallvec::{SmallVec, smallvec};
 
-/// The parts of a name that the stars of a pattern stand for.
+use super::expression::Expression;
+
+/// The parts of a name that the stars or the groups of a pattern stand for.
 pub(super) type Caught = SmallVec<[Range<usize>; 4]>;
 
 /// A metric name pattern in the style of Graphite. `*` matches within a segment, and `**` also matches dots.
 /// Both may match nothing. A pattern must match the whole name up to its first tag (`;`).
-#[derive(Debug, Clone, PartialEq, Eq)]
+///
+/// After the word `regex` and a blank, it is a regular expression, which may match anywhere before the tags. After `regex+tags`,
+/// it may also match in them.
+#[derive(Debug, Clone)]
 pub struct Pattern {
     text: String,
-    /// The place of each `*` and each `**` in the text.
+    /// The place of each `*` and each `**` in the text, unless it is an expression.
     stars: Box<[Range<usize>]>,
+    expression: Option<Arc<Expression>>,
 }
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for Pattern {}
 
 impl Pattern {
     /// Checks and keeps a pattern.
     ///
     /// # Errors
     ///
-    /// Rejects patterns that no metric name can match, regular expressions, and the other wildcards of
+    /// Rejects patterns that no metric name can match, regular expressions without `regex`, and the other wildcards of
     /// Graphite (`?`, `[a-z]`, `{a,b}`).
     pub fn parse(text: &str) -> Result<Pattern, PatternError> {
-        let error = |reason, fix| Err(PatternError { reason, fix });
-        if text.is_empty() {
+        let error = |reason: &str, fix| Err(PatternError { reason: reason.to_owned(), fix });
+        if let Some((word @ ("regex" | "regex+tags"), expression)) = text.split_once(' ') {
+            match Expression::parse(expression.trim_start(), word == "regex+tags") {
+                Ok(it) => {
+                    Ok(Pattern { text: text.to_owned(), stars: Box::default(), expression: Some(it.into()) })
+                }
+                Err(why) => error(&format!("is no valid expression: {why}"), "docs/rules.md has the syntax"),
+            }
+        } else if text.is_empty() {
             error("is empty and would match nothing", "write `**` for every metric")
         } else if is_regular_expression(text) {
             error("is a regular expression, and would match nothing", REGULAR_EXPRESSION_FIX)
@@ -42,7 +64,7 @@ impl Pattern {
         } else {
             let firsts = text.match_indices('*').map(|(at, _)| at).filter(|&at| !text[..at].ends_with('*'));
             let stars = firsts.map(|at| at..at + if text[at..].starts_with("**") { 2 } else { 1 }).collect();
-            Ok(Pattern { text: text.to_owned(), stars })
+            Ok(Pattern { text: text.to_owned(), stars, expression: None })
         }
     }
 
@@ -58,12 +80,24 @@ impl Pattern {
 
     /// Whether a metric name matches. The time grows with the length of the name.
     pub fn matches(&self, name: impl AsRef<[u8]>) -> bool {
-        let name = name.as_ref();
-        self.catch(without_tags(name)).is_some()
+        let seen = self.seen(name.as_ref());
+        self.expression
+            .as_ref()
+            .map_or_else(|| self.catch(seen).is_some(), |expression| expression.is_in(seen))
+    }
+
+    /// Whether it is a regular expression.
+    pub fn is_expression(&self) -> bool {
+        self.expression.is_some()
+    }
+
+    /// The part of `name` that it reads.
+    fn seen<'n>(&self, name: &'n [u8]) -> &'n [u8] {
+        if self.expression.as_ref().is_some_and(|it| it.sees_tags) { name } else { without_tags(name) }
     }
 
     /// The parts of `path` that the stars stand for, if it matches. An earlier star takes as much as it can.
-    pub(super) fn catch(&self, path: &[u8]) -> Option<Caught> {
+    fn catch(&self, path: &[u8]) -> Option<Caught> {
         let text = self.text.as_bytes();
         let (Some(first), Some(last)) = (self.stars.first(), self.stars.last()) else {
             return (path == text).then(Caught::new);
@@ -93,14 +127,35 @@ impl Pattern {
         }
     }
 
-    /// A name that it matches.
-    pub(crate) fn sample(&self) -> String {
-        self.text.replace("**", "any.metric").replace('*', "any")
+    /// The groups of the first matches in `name`, at most so many `times`. Group 0 is the whole match.
+    pub(super) fn groups_in(&self, name: &[u8], times: usize) -> Vec<Caught> {
+        let seen = self.seen(name);
+        let Some(expression) = &self.expression else {
+            return Vec::from_iter(
+                self.catch(seen).map(|stars| std::iter::once(0..seen.len()).chain(stars).collect()),
+            );
+        };
+        let matches = expression.matches_in(seen).take(times);
+        matches.map(|found| found.iter().map(|group| group.map_or(0..0, Range::from)).collect()).collect()
     }
 
-    /// How many times it has `*` or `**`.
-    pub(crate) fn stars(&self) -> usize {
-        self.stars.len()
+    /// A name that it matches.
+    pub(crate) fn sample(&self) -> String {
+        match &self.expression {
+            Some(expression) => expression.sample.clone(),
+            None => self.text.replace("**", "any.metric").replace('*', "any"),
+        }
+    }
+
+    /// How many groups it has. Each `*` and each `**` is one.
+    pub(super) fn groups(&self) -> usize {
+        self.expression.as_deref().map_or(self.stars.len(), Expression::groups)
+    }
+
+    /// The group with this number or `name`.
+    pub(super) fn group(&self, name: &str) -> Option<usize> {
+        let number = name.parse().ok().filter(|&number| number <= self.groups());
+        number.or_else(|| self.expression.as_ref()?.group(name))
     }
 }
 
@@ -114,22 +169,7 @@ fn rightmost(text: &[u8], path: &[u8]) -> Option<usize> {
     path.windows(text.len()).rposition(|window| window[0] == text[0] && window == text)
 }
 
-/// Whether a link would get the metrics of a link that is gone, so that it may take over the backlog. `links` has the
-/// `match` of each link of the queue, in order, and `heir` is the number of one. `gone` is the `match` of the old link.
-pub fn takes_metrics_of(links: &[&[Pattern]], heir: usize, gone: &[&str]) -> bool {
-    let gone = if gone.is_empty() { &["**"] } else { gone };
-    // No pattern has a blank, so only stars match one. These names stand for the short and the long ones of a pattern.
-    let segments = [" ".to_owned(), [" "; 64].join(".")];
-    let mut names =
-        gone.iter().flat_map(|gone| segments.iter().map(|any| gone.replace("**", any).replace('*', " ")));
-    names.all(|name| match links.iter().position(|link| link.iter().any(|pattern| pattern.matches(&name))) {
-        Some(taker) => taker == heir,
-        None => links[heir].is_empty(),
-    })
-}
-
-const REGULAR_EXPRESSION_FIX: &str =
-    "write the whole name, with `*` within a segment and `**` across dots, such as `web.**`";
+const REGULAR_EXPRESSION_FIX: &str = "put `regex ` in front of it, or write the whole name, with `*` within a segment and `**` across dots, such as `web.**`";
 
 /// Whether the text contains characters that regular expressions often have and metric names never have.
 /// `web.*` could be either, and counts as a pattern.
@@ -151,7 +191,7 @@ impl fmt::Display for Pattern {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PatternError {
     /// The reason why the text is no pattern.
-    pub reason: &'static str,
+    pub reason: String,
     /// How to fix it.
     pub fix: &'static str,
 }
@@ -235,6 +275,15 @@ mod tests {
         check("disk.(C)*", "disk.(C)used", true);
     }
 
+    #[test]
+    fn an_expression_matches_its_sample() {
+        for text in
+            [r"regex ^web[0-9]{2}\.(cpu|disk)\.[^.]+$", r"regex+tags (?i);dc=\w+\b", r"regex (?-u:\d)x?"]
+        {
+            check(text, &Pattern::parse(text).unwrap().sample(), true);
+        }
+    }
+
     /// The definition of a match and of what the stars catch, written as simply as possible. It is slow.
     fn defined<'n>(pattern: &str, name: &'n str) -> Option<Vec<&'n str>> {
         let (rest, most) = match (pattern.strip_prefix("**"), pattern.strip_prefix('*')) {
@@ -261,6 +310,7 @@ mod tests {
     /// A matcher that backtracks would not end.
     #[test]
     fn many_stars_take_no_long_time() {
+        check("regex (a*)*b", &"a".repeat(4000), false);
         for piece in ["a*", "a**", "a*.**", "a**a*"] {
             for name in ["a", "a.", "aaaaaaa."] {
                 check(&format!("*b{}", piece.repeat(100)), &name.repeat(4000 / name.len()), false);

@@ -15,39 +15,45 @@ const STATES_BYTES_MAX: usize = 1 << 20;
 
 /// Patterns in order.
 #[derive(Debug)]
-pub struct PatternList(Vec<Group>);
+pub struct PatternList {
+    groups: Vec<Group>,
+    /// The regular expressions, with their numbers. Each has an automaton of its own.
+    expressions: Vec<(usize, Pattern)>,
+}
 
 impl PatternList {
     /// Compiles `patterns`. That takes about 15 µs for each.
     pub fn new<'p>(patterns: impl Iterator<Item = &'p Pattern>) -> Self {
-        let expressions: Vec<String> = patterns.map(expression).collect();
-        Self(
-            expressions
-                .chunks(GROUP_PATTERNS_MAX)
-                .zip((0..).step_by(GROUP_PATTERNS_MAX))
-                .map(Group::new)
-                .collect(),
-        )
+        let (expressions, others): (Vec<_>, Vec<_>) =
+            patterns.cloned().enumerate().partition(|(_, it)| it.is_expression());
+        Self { groups: others.chunks(GROUP_PATTERNS_MAX).map(Group::new).collect(), expressions }
     }
 
     /// The number of the first pattern that matches `name`. Patterns before `from` do not count.
     pub fn first(&mut self, from: usize, name: &[u8]) -> Option<usize> {
         let path = without_tags(name);
-        self.0.iter_mut().skip(from / GROUP_PATTERNS_MAX).find_map(|group| group.first(from, path))
+        let mut groups = self.groups.iter_mut().filter(|group| group.numbers.last() >= Some(&from));
+        let first = groups.find_map(|group| group.first(from, path));
+        let earlier = from..first.unwrap_or(usize::MAX);
+        let expression =
+            self.expressions.iter().find(|(number, it)| earlier.contains(number) && it.matches(name));
+        expression.map(|&(number, _)| number).or(first)
     }
 }
 
 #[derive(Debug)]
 struct Group {
-    /// The number of its first pattern in the list.
-    offset: usize,
+    /// The numbers of its patterns in the list.
+    numbers: Vec<usize>,
     automaton: DFA,
     states: Cache,
 }
 
 impl Group {
     #[expect(clippy::expect_used, reason = "the syntax is always right, and no limit is set")]
-    fn new((expressions, offset): (&[String], usize)) -> Self {
+    fn new(patterns: &[(usize, Pattern)]) -> Self {
+        let (numbers, expressions): (_, Vec<_>) =
+            patterns.iter().map(|(number, it)| (number, expression(it))).unzip();
         let automaton = DFA::builder()
             .configure(
                 DFA::config()
@@ -57,20 +63,20 @@ impl Group {
             )
             .syntax(syntax::Config::new().unicode(false).utf8(false).dot_matches_new_line(true))
             .thompson(thompson::Config::new().utf8(false))
-            .build_many(expressions)
+            .build_many(&expressions)
             .expect("patterns compile");
-        Self { offset, states: automaton.create_cache(), automaton }
+        Self { numbers, states: automaton.create_cache(), automaton }
     }
 
     /// Reads `path` until no further pattern can match.
     #[expect(clippy::expect_used, reason = "only an automaton that is told to give up has errors")]
     fn first(&mut self, from: usize, path: &[u8]) -> Option<usize> {
         const NO_ERROR: &str = "the automaton never gives up";
-        let Self { offset, automaton, states } = self;
+        let Self { numbers, automaton, states } = self;
         let earliest = |so_far: Option<usize>, states: &Cache, state| {
             let places = 0..automaton.match_len(states, state);
             let numbers =
-                places.map(|place| *offset + automaton.match_pattern(states, state, place).as_usize());
+                places.map(|place| numbers[automaton.match_pattern(states, state, place).as_usize()]);
             numbers.filter(|&number| number >= from).chain(so_far).min()
         };
         let mut state =
@@ -112,7 +118,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_list_agrees_with_its_patterns(
-            texts in vec("(\\*{0,2}[aé(.]){0,4}\\*{0,2}", 0..12),
+            texts in vec("(\\*{0,2}[aé(.]){0,4}\\*{0,2}|regex [aé.]{3}", 0..12),
             names in vec("[aé(.]{0,8}", 20),
             from in 0..8usize,
         ) {
@@ -146,6 +152,6 @@ mod tests {
         for (number, word) in words.iter().enumerate() {
             assert_eq!(list.first(0, format!("web.{word}.load").as_bytes()), Some(number));
         }
-        assert!(list.0.iter().all(|group| group.states.clear_count() == 0));
+        assert!(list.groups.iter().all(|group| group.states.clear_count() == 0));
     }
 }

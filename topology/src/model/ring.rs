@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use md5::{Digest as _, Md5};
 
-use super::Endpoint;
+use super::pattern::without_tags;
+use super::{Endpoint, Rule, Ruling, try_rules};
 
 /// Each store has this many points on the circle. carbon has no setting for it.
 const POINTS_EACH: usize = 100;
@@ -23,10 +24,10 @@ pub struct Ring {
     replicas: usize,
     hash: RingHash,
     relay: Relay,
+    /// These rename a metric only for its hash.
+    hash_as: Vec<Rule>,
     /// By position on the circle: the stores of the names up to that position. Empty for the jump hash.
     points: Vec<(u32, Stores)>,
-    /// The first point in each 256th of the circle. A binary search among all points costs more than the hash.
-    sectors: Vec<u16>,
     /// The numbers of the stores, in the order of the jump hash.
     buckets: Vec<usize>,
 }
@@ -106,9 +107,12 @@ impl Ring {
             (circle[at].0, chosen.iter().map(|store| 1 << store).sum())
         };
         let points = (0..circle.len()).map(point).collect();
-        let first_of =
-            |sector: u32| circle.partition_point(|&(at, _)| at < sector << 8).try_into().unwrap_or(0);
-        Self { stores, replicas, hash, relay, points, sectors: (0..256).map(first_of).collect(), buckets }
+        Self { stores, replicas, hash, relay, hash_as: Vec::new(), points, buckets }
+    }
+
+    /// The same ring, which hashes the names that these rules give.
+    pub(crate) fn hashing_as(self, hash_as: Vec<Rule>) -> Self {
+        Self { hash_as, ..self }
     }
 
     /// The stores, in the order of the file.
@@ -133,14 +137,14 @@ impl Ring {
 
     /// The stores that keep the metric `name`, with its tags.
     pub fn stores_of(&self, name: &[u8]) -> Stores {
-        let tags = (self.relay == Relay::C).then(|| name.iter().position(|&byte| byte == b';')).flatten();
-        let name = &name[..tags.unwrap_or(name.len())];
+        let ruling = try_rules(&self.hash_as, name).0;
+        let name = if let Ruling::Passed(new) = &ruling { new } else { name };
+        let name = if self.relay == Relay::C { without_tags(name) } else { name };
         if self.hash == RingHash::JumpFnv1a {
             return self.jump(name);
         }
         let position = self.hash.position(name, self.relay);
-        let later = &self.points[self.sectors[position as usize >> 8].into()..];
-        later.iter().find(|&&(at, _)| at >= position).unwrap_or(&self.points[0]).1
+        self.points[self.points.partition_point(|&(at, _)| at < position) % self.points.len()].1
     }
 
     /// Each further replica goes to one of the remaining stores, by a hash of the hash. Bytes have a sign, as in C on x86.
@@ -227,15 +231,18 @@ impl RingHash {
             let digest = Md5::digest(text);
             return u16::from_be_bytes([digest[0], digest[1]]).into();
         }
-        // The bytes of carbon-c-relay have a sign.
-        let widen = |byte: u8| match relay {
-            Relay::C => i32::from(i8::from_ne_bytes([byte])).cast_unsigned(),
-            _ => byte.into(),
-        };
-        let hash =
-            text.iter().fold(0x811c_9dc5, |hash: u32, &byte| (hash ^ widen(byte)).wrapping_mul(0x100_0193));
+        let hash = fnv1a(text, relay);
         (hash >> 16) ^ (hash & 0xffff)
     }
+}
+
+/// FNV-1a with 32 bits. The bytes of carbon-c-relay have a sign.
+pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
+    let widen = |byte: u8| match relay {
+        Relay::C => i32::from(i8::from_ne_bytes([byte])).cast_unsigned(),
+        _ => byte.into(),
+    };
+    text.iter().fold(0x811c_9dc5, |hash: u32, &byte| (hash ^ widen(byte)).wrapping_mul(0x100_0193))
 }
 
 impl Store {

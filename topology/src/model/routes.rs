@@ -1,15 +1,20 @@
 //! Decides which links of a queue get a metric. The agent, the salvage of a spool, and the commands `route` and `plan` all ask here.
 //!
-//! The first link whose `match` fits takes the metric alone. If none fits, every link without a `match` does. The links of a ring
-//! count as one, and share the names. Subscribers get every metric.
+//! The first link whose `match` fits takes the metric. If none fits, every link without a `match` does. Copies and subscribers
+//! get it in either case. Then the rules of each of these links apply. The links of a ring count as one, and share the names.
 //!
-//! Links that get the same names form a set, and share their batches. Each store of a ring is a set of its own, so a replica is a
-//! copy. With a set for each choice of stores, 12 stores would have 66 sets, and their batches only a few lines.
+//! Links that get a metric under the same name form a set, and share a batch. Each store of a ring is a set of its own, so a
+//! replica is a copy. With a set for each choice of stores, 12 stores would have 66 sets, and their batches only a few lines.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{Pattern, Ring, RingPlace};
+use super::{LinkFilter, Ring, RingPlace, Ruling, try_rules};
+
+/// Each copy doubles the number of sets. So many unions serve all choices among seven copies beside one other link. Further
+/// copies have batches of their own.
+const UNIONS_MAX: usize = 256;
 
 /// One link of a queue, and the metrics that it takes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,47 +27,26 @@ pub struct QueueLink {
     pub ring: Option<RingPlace>,
 }
 
-/// Which metrics of a queue a link takes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LinkFilter {
-    /// All metrics, including those that other links take.
-    Everything,
-    /// The metrics that match no pattern of another link.
-    Rest,
-    /// The metrics that match one of these patterns, unless an earlier link has taken them.
-    Matching(Vec<Pattern>),
-}
-
-impl LinkFilter {
-    /// The filter of a link with this `match`.
-    pub fn of(patterns: &[Pattern]) -> Self {
-        if patterns.is_empty() { Self::Rest } else { Self::Matching(patterns.to_vec()) }
-    }
-}
-
 /// The routes of one queue.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Routes {
     link_sets: Vec<Vec<usize>>,
-    /// For names that match no pattern.
-    rest: Choice,
-    /// Tried in order.
-    matching: Vec<(Vec<Pattern>, Choice)>,
+    branches: Vec<Branch>,
+    /// For a set, and that of a later branch: the set with the links of both.
+    unions: HashMap<(usize, usize), usize>,
 }
 
-/// The link sets for the names of one `match`, or for all others.
+/// A ring, or links that always get the same metrics.
 #[derive(Debug, Clone)]
-struct Choice {
-    /// The set of the links that get all these names. A ring that gets them alone has none.
-    whole: Option<usize>,
-    /// The ring that shares them, and the set of its first store. Those of the other stores follow.
-    ring: Option<(Arc<Ring>, usize)>,
+struct Branch {
+    takes: LinkFilter,
+    ring: Option<Arc<Ring>>,
+    /// Its set, or that of its first store. Those of the other stores follow.
+    set: usize,
 }
 
 /// Gives the name that Graphite stores for a metric. A ring hashes that name, as a relay in front of Graphite does.
-pub trait StoredName: Fn(&[u8]) -> Cow<'_, [u8]> + Copy {}
-
-impl<F: Fn(&[u8]) -> Cow<'_, [u8]> + Copy> StoredName for F {}
+pub type StoredName = fn(&[u8]) -> Cow<'_, [u8]>;
 
 /// The [`StoredName`] of a metric without tags.
 pub(crate) fn untagged(name: &[u8]) -> Cow<'_, [u8]> {
@@ -72,18 +56,46 @@ pub(crate) fn untagged(name: &[u8]) -> Cow<'_, [u8]> {
 impl Routes {
     /// The routes over these `links`, which are in the order of the topology file.
     pub fn new(links: &[QueueLink]) -> Self {
-        let those = |takes: LinkFilter| links.iter().filter(move |link| link.takes == takes);
-        let always: Vec<_> = those(LinkFilter::Everything).collect();
-        let mut link_sets = Vec::new();
-        let mut choice = |own: Vec<&QueueLink>| Choice::new(&[&*own, &*always].concat(), &mut link_sets);
-        let rest = choice(those(LinkFilter::Rest).collect());
-        let mut matching = Vec::new();
-        for group in links.chunk_by(|_, next| next.ring.as_ref().is_some_and(|place| place.store > 0)) {
-            if let LinkFilter::Matching(patterns) = &group[0].takes {
-                matching.push((patterns.clone(), choice(group.iter().collect())));
-            }
+        let mut routes = Self::default();
+        if links.iter().all(|link| !link.takes.reads_names() && link.ring.is_none()) {
+            routes.add(&LinkFilter::default(), None, links.iter().map(|link| link.link).collect());
+            return routes;
         }
-        Self { link_sets, rest, matching }
+        // A name takes only one branch that is not optional, apart from rings. So these need no unions with each other.
+        let is_optional = |takes: &LinkFilter| !takes.is_exclusive() && *takes != LinkFilter::default();
+        let mut links = Vec::from_iter(links);
+        links.sort_by_key(|link| (is_optional(&link.takes), link.takes.is_exclusive()));
+        links.iter().for_each(|link| routes.add(&link.takes, link.ring.as_ref(), vec![link.link]));
+
+        let Self { link_sets, branches, unions } = &mut routes;
+        let mut sets: Vec<usize> = Vec::new();
+        for branch in branches.iter().filter(|branch| branch.ring.is_none()) {
+            let wanted = if is_optional(&branch.takes) { sets.len() } else { 0 };
+            for place in 0..wanted.min(UNIONS_MAX - unions.len()) {
+                unions.insert((sets[place], branch.set), link_sets.len());
+                sets.push(link_sets.len());
+                link_sets.push([&link_sets[sets[place]][..], &link_sets[branch.set]].concat());
+            }
+            sets.push(branch.set);
+        }
+        link_sets.iter_mut().for_each(|set| set.sort_unstable());
+        routes
+    }
+
+    /// Adds `links` to their branch, or to a new one.
+    fn add(&mut self, takes: &LinkFilter, place: Option<&RingPlace>, links: Vec<usize>) {
+        let is_same = |branch: &&Branch| branch.ring.is_none() && branch.takes == *takes;
+        if place.is_none()
+            && !takes.is_exclusive()
+            && let Some(branch) = self.branches.iter().find(is_same)
+        {
+            return self.link_sets[branch.set].extend(links);
+        }
+        if place.is_none_or(|place| place.store == 0) {
+            let ring = place.map(|place| Arc::clone(&place.ring));
+            self.branches.push(Branch { takes: takes.clone(), ring, set: self.link_sets.len() });
+        }
+        self.link_sets.push(links);
     }
 
     /// Every set of links that a name can get. Each set is sorted.
@@ -91,55 +103,106 @@ impl Routes {
         &self.link_sets
     }
 
-    /// The numbers of the link sets for the metric `name`. There is at least one.
-    #[inline]
-    pub fn sets_for<S: StoredName>(
-        &self,
-        name: &[u8],
-        stored_name: S,
-    ) -> impl Iterator<Item = usize> + use<S> {
-        let takes =
-            |(patterns, _): &&(Vec<Pattern>, Choice)| patterns.iter().any(|pattern| pattern.matches(name));
-        let Choice { whole, ring } =
-            self.matching.iter().find(takes).map_or(&self.rest, |(_, choice)| choice);
-        let (mut stores, first_set) = ring
-            .as_ref()
-            .map_or((0, 0), |(ring, first_set)| (ring.stores_of(&stored_name(name)), *first_set));
-        (*whole).into_iter().chain(std::iter::from_fn(move || {
-            let store = stores.checked_ilog2()?;
-            stores ^= 1 << store;
-            Some(first_set + store as usize)
-        }))
+    /// Whether the name of a metric matters. Otherwise the first set gets all metrics unchanged.
+    pub fn reads_names(&self) -> bool {
+        self.link_sets.len() > 1 || self.branches.iter().any(|branch| branch.takes.reads_names())
     }
 
-    /// The links that get the metric `name`, sorted.
-    pub fn links_for(&self, name: &[u8], stored_name: impl StoredName) -> Vec<usize> {
-        let mut links: Vec<usize> =
-            self.sets_for(name, stored_name).flat_map(|set| &self.link_sets[set]).copied().collect();
+    /// The numbers of the link sets for the metric `name`, each with the name that it has there. Only rules leave it without any.
+    pub fn sets_for<'n>(&self, name: &'n [u8], stored_name: StoredName) -> Vec<(usize, Cow<'n, [u8]>)> {
+        let mut sets: Vec<(usize, Cow<'_, [u8]>)> = Vec::new();
+        for Branch { takes, ring, set } in self.branches_for(name) {
+            let Ruling::Passed(name) = try_rules(&takes.rules, name).0 else { continue };
+            if let Some(ring) = ring {
+                let stores = ring.stores_of(&stored_name(&name));
+                let stores = (0..ring.stores().len()).filter(|store| stores >> store & 1 == 1);
+                sets.extend(stores.map(|store| (set + store, name.clone())));
+                continue;
+            }
+            let mut namesakes = sets.iter_mut().filter(|(_, other)| *other == name);
+            match namesakes.find_map(|(earlier, _)| Some((*self.unions.get(&(*earlier, *set))?, earlier))) {
+                Some((union, earlier)) => *earlier = union,
+                None => sets.push((*set, name)),
+            }
+        }
+        sets
+    }
+
+    fn branches_for(&self, name: &[u8]) -> impl Iterator<Item = &Branch> {
+        let taker =
+            self.branches.iter().find(|branch| branch.takes.is_exclusive() && branch.takes.matches(name));
+        self.branches.iter().filter(move |Branch { takes, set, .. }| match taker {
+            _ if takes.is_copy => takes.matches(name),
+            Some(taker) => taker.set == *set,
+            None => takes.patterns.is_empty(),
+        })
+    }
+
+    /// The links that get the metric `name`, sorted, each with the name that it has there.
+    pub fn links_for<'n>(&self, name: &'n [u8], stored_name: StoredName) -> Vec<(usize, Cow<'n, [u8]>)> {
+        let mut links = Vec::new();
+        for (set, name) in self.sets_for(name, stored_name) {
+            links.extend(self.link_sets[set].iter().map(|&link| (link, name.clone())));
+        }
         links.sort_unstable();
         links
     }
 }
 
-impl Choice {
-    /// Adds the link sets for names that go to these `links`. At most one ring is among them.
-    fn new(links: &[&QueueLink], link_sets: &mut Vec<Vec<usize>>) -> Self {
-        let set_of = |store: Option<usize>| {
-            let links = links.iter().filter(|link| link.ring.as_ref().map(|place| place.store) == store);
-            let mut set: Vec<usize> = links.map(|link| link.link).collect();
-            set.sort_unstable();
-            set
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Topology;
+
+    /// The sets of a `name` among links with these `keys`.
+    fn sets(keys: &[impl AsRef<str>], name: &str) -> Vec<String> {
+        let link = |(number, keys): (usize, &str)| match keys.contains("ring") {
+            true => format!("{{ name: l{number}, {keys} }}"),
+            false => format!("{{ name: l{number}, to: 'graphite://g{number}', {keys} }}"),
         };
-        let ring = links.iter().find_map(|link| link.ring.as_ref()).map(|RingPlace { ring, .. }| {
-            let first_set = link_sets.len();
-            link_sets.extend((0..ring.stores().len()).map(Some).map(set_of));
-            (Arc::clone(ring), first_set)
-        });
-        let others = set_of(None);
-        let whole = (ring.is_none() || !others.is_empty()).then(|| {
-            link_sets.push(others);
-            link_sets.len() - 1
-        });
-        Self { whole, ring }
+        let links = Vec::from_iter(keys.iter().map(AsRef::as_ref).enumerate().map(link)).join(", ");
+        let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ forward: [{links}] }} }}")).unwrap();
+        let links = mesh.agents[0].forward.iter().enumerate();
+        let links =
+            links.map(|(link, it)| QueueLink { link, takes: it.takes.clone(), ring: it.ring.clone() });
+        let routes = Routes::new(&Vec::from_iter(links));
+        let sets = routes.sets_for(name.as_bytes(), untagged).into_iter();
+        sets.map(|(set, name)| format!("{:?} {}", routes.link_sets[set], name.escape_ascii())).collect()
+    }
+
+    #[test]
+    fn a_copy_takes_nothing_away_and_shares_the_batch() {
+        let links = ["match: a*, copy: true", "match: '*b'", "", "match: '*b'", "copy: true"];
+        assert_eq!(sets(&links, "a"), ["[0, 2, 4] a"]);
+        assert_eq!(sets(&links, "ab"), ["[0, 1, 4] ab"]);
+        assert_eq!(sets(&links, "c"), ["[2, 4] c"]);
+    }
+
+    #[test]
+    fn the_rules_of_a_link_concern_no_other_one() {
+        let links = ["rules: [{ drop: [a, d] }]", "rules: [{ rename: b, to: x }, { drop: d }]"];
+        assert_eq!(sets(&links, "a"), ["[1] a"]);
+        assert_eq!(sets(&links, "b"), ["[0] b", "[1] x"]);
+        assert_eq!(sets(&links, "c"), ["[0, 1] c"]);
+        assert_eq!(sets(&links, "d"), [""; 0]);
+    }
+
+    #[test]
+    fn each_ring_gets_the_metric() {
+        let links = [
+            "graphite: { ring: [a, b], replicas: 2 }",
+            "graphite: { ring: [c] }, rules: [{ rename: m, to: n }]",
+        ];
+        assert_eq!(sets(&links, "m"), ["[0] m", "[1] m", "[2] n"]);
+    }
+
+    #[test]
+    fn beyond_seven_copies_a_link_has_its_own_batches() {
+        let copies = (1..10).map(|digit| format!("match: '*{digit}*', copy: true"));
+        let links = Vec::from_iter(std::iter::once(String::new()).chain(copies));
+        assert_eq!(
+            sets(&links, "123456789"),
+            ["[0, 1, 2, 3, 4, 5, 6, 7] 123456789", "[8] 123456789", "[9] 123456789"]
+        );
     }
 }

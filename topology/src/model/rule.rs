@@ -2,29 +2,35 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::Arc;
 
-use super::Pattern;
-use super::pattern::{Caught, without_tags};
+use super::pattern::without_tags;
+use super::{NewName, Pattern};
 
-/// One rule of an agent or a consumer.
+/// One rule of an agent, a consumer or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
     /// The names that it applies to.
     pub pattern: Pattern,
+    /// The exceptions among them.
+    pub unless: Arc<[Pattern]>,
     /// Its effect on them.
     pub action: Action,
 }
 
-/// The effect of a rule.
+/// The effect of a rule. After one that changes a name, the later rules see the new name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// The metric ends here.
     Drop,
     /// The metric goes on, and no later rule applies.
     Keep,
-    /// The metric gets this name, and keeps its tags. `$1` to `$9` stand for what the stars of the pattern caught. Later rules
-    /// see the new name.
-    Rename(String),
+    /// The metric gets this name.
+    Rename(NewName),
+    /// The name is cleaned as carbon-c-relay does it. These signs stay, besides the usual ones.
+    Clean(String),
+    /// The tags are sorted as carbon does it.
+    SortTags,
 }
 
 /// The result of all rules for one name.
@@ -36,104 +42,161 @@ pub enum Ruling<'n> {
     Passed(Cow<'n, [u8]>),
 }
 
-/// Applies `rules` to a name with its tags. `first` finds the first rule that matches a name without tags, from a number on.
-/// Each rule that it finds is applied.
+impl Rule {
+    /// Whether it applies to `name`.
+    pub fn takes(&self, name: &[u8]) -> bool {
+        self.pattern.matches(name) && !self.spares(name)
+    }
+
+    fn spares(&self, name: &[u8]) -> bool {
+        self.unless.iter().any(|pattern| pattern.matches(name))
+    }
+
+    /// Whether it can change a name.
+    pub fn renames(&self) -> bool {
+        !matches!(self.action, Action::Drop | Action::Keep)
+    }
+}
+
+/// Applies `rules` to a name with its tags, and also returns the numbers of those that had an effect. `first` finds the first
+/// rule whose pattern matches a name, from a number on.
 pub fn apply_rules<'n>(
     rules: &[Rule],
     name: &'n [u8],
     mut first: impl FnMut(usize, &[u8]) -> Option<usize>,
-) -> Ruling<'n> {
-    let tags = &name[without_tags(name).len()..];
-    let (mut name, mut from) = (Cow::Borrowed(name), 0);
-    while from < rules.len()
-        && let path = &name[..name.len() - tags.len()]
-        && let Some(number) = first(from, path)
-    {
-        let Rule { pattern, action } = &rules[number];
-        match action {
-            Action::Drop => return Ruling::Dropped,
-            Action::Keep => break,
-            Action::Rename(to) => {
-                name = filled(to, &name, &pattern.catch(path).unwrap_or_default(), tags).into()
-            }
-        }
+) -> (Ruling<'n>, Vec<usize>) {
+    let (mut name, mut from, mut applied) = (Cow::Borrowed(name), 0, Vec::new());
+    while let Some(number) = first(from, &name) {
+        let rule = &rules[number];
         from = number + 1;
+        let new = match &rule.action {
+            _ if rule.spares(&name) => continue,
+            Action::Drop | Action::Keep => {
+                applied.push(number);
+                return (
+                    if rule.action == Action::Drop { Ruling::Dropped } else { Ruling::Passed(name) },
+                    applied,
+                );
+            }
+            Action::Rename(to) => to.of(&name, &rule.pattern),
+            Action::Clean(allowed) => cleaned(&name, allowed),
+            Action::SortTags => with_sorted_tags(&name),
+        };
+        if new != *name {
+            applied.push(number);
+            name = new.into();
+        }
     }
-    Ruling::Passed(name)
+    (Ruling::Passed(name), applied)
 }
 
-/// Applies `rules` one by one, and also returns those that matched. For a few names, that is faster than to compile them.
-pub fn try_rules<'r, 'n>(rules: &'r [Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<&'r Rule>) {
-    let mut matched = Vec::new();
-    let ruling = apply_rules(rules, name, |from, path| {
-        let number = (from..rules.len()).find(|&number| rules[number].pattern.matches(path))?;
-        matched.push(&rules[number]);
-        Some(number)
+/// Does the same, and tries the `rules` one by one. For a few names, that is faster than to compile them.
+pub fn try_rules<'n>(rules: &[Rule], name: &'n [u8]) -> (Ruling<'n>, Vec<usize>) {
+    apply_rules(rules, name, |from, name| {
+        (from..rules.len()).find(|&number| rules[number].pattern.matches(name))
+    })
+}
+
+/// Removes empty segments, and writes `_` for each unusual byte. As in carbon-c-relay, tags stay, and so does a dot before them.
+fn cleaned(name: &[u8], allowed: &str) -> Vec<u8> {
+    let (path, tags) = name.split_at(without_tags(name).len());
+    let is_usual = |byte: &u8| {
+        byte.is_ascii_alphanumeric() || b".-_:#".contains(byte) || allowed.as_bytes().contains(byte)
+    };
+    let path = path.iter().skip_while(|&&byte| byte == b'.');
+    let mut clean: Vec<u8> = path.map(|byte| if is_usual(byte) { *byte } else { b'_' }).collect();
+    clean.dedup_by(|byte, before| [*before, *byte] == *b"..");
+    clean.pop_if(|last| *last == b'.' && tags.is_empty());
+    clean.extend_from_slice(tags);
+    clean
+}
+
+/// Tags with one name keep their order, because the last one counts. Packetboat's own tags stay at the end.
+fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
+    let mut parts: Vec<&[u8]> = name.split(|&byte| byte == b';').collect();
+    parts[1..].sort_by_key(|&tag| match tag.starts_with(b"packetboat%") {
+        true => (true, None),
+        false => (false, tag.split_inclusive(|&byte| byte == b'=').next()),
     });
-    (ruling, matched)
-}
-
-/// The new name `to`, with the `caught` parts of the `old` name in their places, and with the `tags`.
-fn filled(to: &str, old: &[u8], caught: &Caught, tags: &[u8]) -> Vec<u8> {
-    let mut name = Vec::with_capacity(to.len() + old.len());
-    let mut parts = to.as_bytes().split(|&byte| byte == b'$');
-    name.extend_from_slice(parts.next().unwrap_or_default());
-    for (digit, text) in parts.filter_map(<[u8]>::split_first) {
-        let part = caught.get(usize::from(digit.wrapping_sub(b'1'))).cloned().unwrap_or_default();
-        name.extend_from_slice(&old[part]);
-        name.extend_from_slice(text);
-    }
-    name.extend_from_slice(tags);
-    name
+    parts.join(&b';')
 }
 
 /// As metrics, status and routes name it, such as `drop web.**`.
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pattern = &self.pattern;
         match &self.action {
-            Action::Drop => write!(f, "drop {}", self.pattern),
-            Action::Keep => write!(f, "keep {}", self.pattern),
-            Action::Rename(to) => write!(f, "rename {} to {to}", self.pattern),
-        }
+            Action::Drop => write!(f, "drop {pattern}"),
+            Action::Keep => write!(f, "keep {pattern}"),
+            Action::Rename(to) => write!(f, "rename {pattern} to {to}"),
+            Action::Clean(allowed) if allowed.is_empty() => write!(f, "clean {pattern}"),
+            Action::Clean(allowed) => write!(f, "clean {pattern} and allow {allowed}"),
+            Action::SortTags => write!(f, "sort_tags {pattern}"),
+        }?;
+        self.unless.iter().try_for_each(|pattern| write!(f, " unless {pattern}"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Topology;
 
-    fn check(rules: &[(&str, Action)], name: &str, expected: Option<&str>, expected_rules: &[usize]) {
-        let rule = |(pattern, action): &(&str, Action)| Rule {
-            pattern: Pattern::parse(pattern).unwrap(),
-            action: action.clone(),
-        };
-        let rules: Vec<_> = rules.iter().map(rule).collect();
-        let (ruling, applied) = try_rules(&rules, name.as_bytes());
-        assert_eq!(
-            ruling,
-            expected.map_or(Ruling::Dropped, |name| Ruling::Passed(name.as_bytes().into())),
-            "{name}"
-        );
-        assert!(applied.into_iter().eq(expected_rules.iter().map(|&number| &rules[number])), "{name}");
-    }
-
-    fn rename(to: &str) -> Action {
-        Action::Rename(to.to_owned())
+    fn ruled(rules: &str, name: &str) -> (String, Vec<usize>) {
+        let mesh = Topology::parse(&format!("mesh: m\nagents: {{ a: {{ rules: [{rules}] }} }}"));
+        match try_rules(&mesh.unwrap_or_else(|faults| panic!("{faults}")).agents[0].rules, name.as_bytes()) {
+            (Ruling::Passed(name), applied) => (String::from_utf8(name.into()).unwrap(), applied),
+            (Ruling::Dropped, applied) => ("(dropped)".to_owned(), applied),
+        }
     }
 
     #[test]
     fn drop_and_keep_end_the_list_and_rename_goes_on() {
         let rules =
-            [("old.**", rename("web.$1")), ("web.debug.on", Action::Keep), ("web.debug.**", Action::Drop)];
-        check(&rules, "db.load", Some("db.load"), &[]);
-        check(&rules, "old.load", Some("web.load"), &[0]);
-        check(&rules, "old.debug.on", Some("web.debug.on"), &[0, 1]);
-        check(&rules, "old.debug.a.b", None, &[0, 2]);
+            "{ rename: old.**, to: web.$1 }, { keep: web.debug.on }, { drop: web.debug.** }, { clean: '**' }";
+        for (name, new, applied) in [
+            ("db.load", "db.load", &[][..]),
+            ("old.load", "web.load", &[0]),
+            ("old.debug.on", "web.debug.on", &[0, 1]),
+            ("old.debug.a.b", "(dropped)", &[0, 2]),
+        ] {
+            assert_eq!(ruled(rules, name), (new.to_owned(), applied.to_vec()));
+        }
     }
 
     #[test]
-    fn a_new_name_has_what_the_stars_caught_and_keeps_the_tags() {
-        let rules = [("srv-*.**.cpu*", rename("cpu$30.$2.$1.$1"))];
-        check(&rules, "srv-é.a.cpu.b.cpu7;dc=eu.cpu", Some("cpu70.a.cpu.b.é.é;dc=eu.cpu"), &[0]);
+    fn each_rule_gives_its_name() {
+        for (rule, name, new) in [
+            (
+                "rename: srv-*.**.cpu*, to: cpu$30.$2.$1.$1",
+                "srv-é.a.cpu.b.cpu7;dc=eu.cpu",
+                "cpu70.a.cpu.b.é.é;dc=eu.cpu",
+            ),
+            ("rename: a.**, to: '${1:upper:nodots}.$0$$'", "a.b.c", "B_C.a.b.c$"),
+            ("rename: 'regex [0-9]+', to: N", "a1.b22;c=3", "aN.b22;c=3"),
+            ("rename: 'regex [0-9]+', to: '', times: all", "a1.b22;c=3", "a.b;c=3"),
+            ("rename: 'regex+tags [0-9]', to: N, times: 3", "a1.b2;c=34", "aN.bN;c=N4"),
+            ("rename: 'regex ^', to: eu.", "a", "eu.a"),
+            ("rename: 'regex x*', to: '-', times: all", "éa", "-é-a-"),
+            (
+                r"rename: 'regex ^(?<host>\w+)(-x)?\.(.*)', to: '$3$2;host=${host:lower}'",
+                "WEB.load;a=b",
+                "load;host=web;a=b",
+            ),
+            ("drop: 'regex (?i)DEBUG$'", "a.debug;b=c", "(dropped)"),
+            ("drop: a.*, unless: [a.x, 'regex y']", "a.y", "a.y"),
+            ("drop: a.*, unless: [a.x, 'regex y']", "a.z", "(dropped)"),
+            ("clean: '**'", "..df./var..[é]%#:-.", "df._var._____#:-"),
+            ("clean: '**', allow: /%", "a/(%).;b=c..(", "a/_%_.;b=c..("),
+            ("sort_tags: '**'", "m;b=2;a=9;b=1;a1=0", "m;a1=0;a=9;b=2;b=1"),
+        ] {
+            assert_eq!(ruled(&format!("{{ {rule} }}"), name).0, new, "{rule}");
+        }
+    }
+
+    #[test]
+    fn no_name_grows_without_end() {
+        let doubling = "{ rename: '**', to: $1$1 }, { rename: regex ^a, to: aa, times: all }, ".repeat(40);
+        assert!((60_000..140_000).contains(&ruled(&doubling, "a").0.len()));
     }
 }

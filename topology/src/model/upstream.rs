@@ -4,6 +4,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use super::pattern::without_tags;
+use super::ring::{Relay, fnv1a};
 use super::{LabelTemplate, TlsClient};
 
 /// How to connect to a STOMP upstream, and which headers to send there.
@@ -238,10 +240,33 @@ pub struct PrometheusUpstream {
 pub struct GraphiteUpstream {
     /// Interchangeable addresses, such as two carbon-clickhouse of one ClickHouse. Never empty.
     pub endpoints: Vec<Endpoint>,
+    /// Which of them gets a metric.
+    pub spread: Spread,
     /// The most connections to one endpoint that wait for a receipt.
     pub connections: usize,
     /// The signal that counts as Graphite's receipt.
     pub confirm: GraphiteConfirm,
+}
+
+/// How the endpoints of a Graphite share the metrics. While one has failed, the next one that works stands in for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Spread {
+    /// Each gets metrics until it has no room.
+    InTurn,
+    /// The first gets all.
+    Failover,
+    /// Each name has its own, the same as with `any_of` of carbon-c-relay.
+    ByName,
+}
+
+impl Spread {
+    /// The first choice for the metric `name` among so many `endpoints`.
+    pub fn first_choice(self, name: &[u8], endpoints: usize) -> usize {
+        match self {
+            Self::InTurn | Self::Failover => 0,
+            Self::ByName => fnv1a(without_tags(name), Relay::C) as usize % endpoints,
+        }
+    }
 }
 
 /// The signal that counts as Graphite's receipt.

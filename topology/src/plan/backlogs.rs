@@ -6,7 +6,7 @@ use super::change::Effect::{self, Drop, Orphan, Refuse, Reroute};
 use super::change::{Bound, Effects, Limit, tighter};
 use crate::check::measures::{write_duration, write_size};
 use crate::model::{
-    Agent, Hold, Link, Mesh, Pattern, Queue, SPOOL_BYTES_DEFAULT, StoreLink, WhenFull, heirs_of_stores,
+    Agent, Hold, Link, LinkFilter, Mesh, Queue, SPOOL_BYTES_DEFAULT, StoreLink, WhenFull, heirs_of_stores,
     takes_metrics_of,
 };
 
@@ -165,8 +165,8 @@ impl<'m> Backlog<'m> {
         (self.link_name(), &self.queue.name)
     }
 
-    fn patterns(&self) -> &'m [Pattern] {
-        self.link.map_or(&[], |link| &link.patterns)
+    fn takes(&self) -> LinkFilter {
+        self.link.map(|link| link.takes.clone()).unwrap_or_default()
     }
 
     /// The size at which it acts as `when_full` says, because of its link or its queue.
@@ -201,9 +201,8 @@ impl<'m> Backlog<'m> {
             return false;
         }
         let of_queue = || all.iter().filter(|other| other.queue.name == self.queue.name);
-        let links: Vec<_> = of_queue().map(Self::patterns).collect();
-        let gone: Vec<_> = gone.patterns().iter().map(Pattern::as_str).collect();
+        let links: Vec<_> = of_queue().map(Self::takes).collect();
         let heir = of_queue().position(|other| other.key() == self.key());
-        heir.is_some_and(|heir| takes_metrics_of(&links, heir, &gone))
+        heir.is_some_and(|heir| takes_metrics_of(&links, heir, &gone.takes().stored()))
     }
 }

@@ -43,6 +43,9 @@ pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>)
     for (key, address) in before.ports.iter().filter(|&listener| !is_covered(listener, now)) {
         effects.add(Refuse, format!("clients of `{key}` at {address} need another address"));
     }
+    if now.lacks_udp && before.ports.keys().any(|&key| before.has_udp(key)) {
+        effects.add(Refuse, "takes no UDP any more");
+    }
     if let Some(path) = before.unix.as_ref().filter(|_| before.unix != now.unix) {
         effects.add(Refuse, format!("clients of `unix` at {} need another address", path.display()));
     }

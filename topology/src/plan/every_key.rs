@@ -50,7 +50,8 @@ agents:
     forward: { name: p, to: 'prometheus+https://p', proxy: &proxy { url: 'http://proxy:3128', login: l, passcode_file: /p } }
     collect: { from: mq, proxy: *proxy }
   e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
-  r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
+  r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }, { rename: regex e, to: f }, { clean: g }, { sort_tags: h }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
+  s: { host: s, forward: [{ name: g, to: 'graphite://g', match: regex ^a+ }, { name: h, to: ['graphite://h', 'graphite://i'] }] }
 consumers:
   q: { from: mq, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB } }
   c:
@@ -80,6 +81,16 @@ agents.r.rules.0.keep | x | Note r: no longer has the rule `keep a`
 agents.r.rules.1.drop | x | Drop r: has the new rule `drop x`
 agents.r.rules.2.rename | x | Note r: has the new rule `rename x to d`
 agents.r.rules.2.to | x | Note r: has the new rule `rename c to x`
+agents.r.rules.1.unless | x | Drop r: has the new rule `drop b unless x`
+agents.r.rules.3.times | all | Note r: has the new rule `rename regex e to f everywhere`
+agents.r.rules.4.{clean,allow} | / | Note r: has the new rule `clean
+agents.r.rules.5.sort_tags | x | Note r: has the new rule `sort_tags x`
+agents.r.forward.rules | [{ drop: x }] | Drop r: `graphite` has the new rule `drop x`
+agents.r.forward.graphite.hash_as | [{ rename: x, to: y }] | Note r: has another ring
+consumers.q.graphite.hash_as | [{ rename: x, to: y }] | Note q: has another ring
+agents.s.forward.0.copy | true | Reroute s: `regex ^a+`
+agents.s.forward.1.spread | by_name | Note s: `h` gives some names to another Graphite
+agents.a.listen.udp | false | Refuse a: takes no UDP
 agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: has another ring
 agents.r.forward.graphite.relay | carbon-c-relay | Note r: has another ring
 agents.r.forward.graphite.replicas | 1 | Note r: has another ring
@@ -263,7 +274,10 @@ fn looser_limits_drop_nothing() {
 
 /// Adds the paths of all keys below `shape` that have no keys of their own. `*` stands for a name.
 fn leaves(shape: Shape, path: &str, found: &mut BTreeSet<String>) {
+    let are_rules = path.ends_with(".rules.") || path.ends_with(".hash_as.");
     match shape {
+        // All lists of rules have the keys of an agent's.
+        _ if are_rules && path != "agents.*.rules." => drop(found.insert(path.to_owned())),
         Shape::Map(keys) => {
             keys.iter().for_each(|key| leaves(key.shape, &format!("{path}{}.", key.name), found))
         }

@@ -6,7 +6,7 @@ use super::change::Effect::{Drop, Note};
 use super::change::{Effects, tighter};
 use crate::model::{
     Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, Ring, Rule, Ruling,
-    StompUpstream, Upstream, try_rules,
+    Spread, StompUpstream, StoreLink, Upstream, try_rules,
 };
 
 const IN_CLEAR: &str = "no longer encrypts its connection";
@@ -15,6 +15,10 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
     let links: HashMap<_, _> = before.forward.iter().map(|link| (&link.name, link)).collect();
     for (old, new) in now.forward.iter().filter_map(|new| Some((links.get(&new.name)?, new))) {
         let mut notes = pacing(old.pacing, new.pacing);
+        if new.ring.as_ref().is_none_or(|place| place.store == 0) {
+            let name = StoreLink::ring_of(&new.name).unwrap_or_else(|| new.name.clone());
+            rules(effects, &format!("`{name}` "), &old.takes.rules, &new.takes.rules);
+        }
         match (&old.upstream, &new.upstream) {
             (Upstream::Database(old), Upstream::Database(new)) => notes.extend(database(old, new)),
             (Upstream::Stomp(old_stomp), Upstream::Stomp(stomp)) => {
@@ -34,7 +38,7 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
         notes.iter().flatten().for_each(|note| effects.add(Note, format!("`{}` {note}", new.name)));
     }
     polls(effects, before, now);
-    rules(effects, &before.rules, &now.rules);
+    rules(effects, "", &before.rules, &now.rules);
     if rings(before).any(|ring| !rings(now).any(|new| new.places_names_as(ring))) {
         let text = "has another ring, so names move to other stores; let its backlog drain first, and move their files";
         effects.add(Note, text);
@@ -50,10 +54,11 @@ pub(super) fn consumer(effects: &mut Effects<'_>, before: &Consumer, now: &Consu
     notes.extend(database(&before.database, &now.database));
     notes.push(encryption(&before.broker, &now.broker));
     notes.into_iter().flatten().for_each(|note| effects.add(Note, note));
-    rules(effects, &before.rules, &now.rules);
+    rules(effects, "", &before.rules, &now.rules);
 }
 
-fn rules(effects: &mut Effects<'_>, before: &[Rule], now: &[Rule]) {
+/// Compares the rules of a node, or those of the `link` with which each text then begins.
+fn rules(effects: &mut Effects<'_>, link: &str, before: &[Rule], now: &[Rule]) {
     let [old, new] = [before, now].map(|rules| rules.iter().map(Rule::to_string).collect::<HashSet<_>>());
     // A `keep` that goes, for example, lets a later `drop` take its metrics.
     let is_now_dropped = |rule: &Rule| {
@@ -64,13 +69,13 @@ fn rules(effects: &mut Effects<'_>, before: &[Rule], now: &[Rule]) {
     let effect = |drops| if drops { Drop } else { Note };
     for rule in now.iter().filter(|rule| !old.contains(&rule.to_string())) {
         let effect = effect(rule.action == Action::Drop || is_now_dropped(rule));
-        effects.add(effect, format!("has the new rule `{rule}`"));
+        effects.add(effect, format!("{link}has the new rule `{rule}`"));
     }
     for rule in before.iter().filter(|rule| !new.contains(&rule.to_string())) {
-        effects.add(effect(is_now_dropped(rule)), format!("no longer has the rule `{rule}`"));
+        effects.add(effect(is_now_dropped(rule)), format!("{link}no longer has the rule `{rule}`"));
     }
     if old == new && before != now {
-        effects.add(effect(now.iter().any(is_now_dropped)), "has its rules in another order");
+        effects.add(effect(now.iter().any(is_now_dropped)), format!("{link}has its rules in another order"));
     }
 }
 
@@ -115,10 +120,17 @@ fn encryption(before: &StompUpstream, now: &StompUpstream) -> Option<String> {
 
 fn database(before: &Database, now: &Database) -> Vec<Option<String>> {
     match (before, now) {
-        (Database::Graphite(old), Database::Graphite(new)) => vec![when(
-            old.confirm != new.confirm && new.confirm == GraphiteConfirm::Kernel,
-            "takes a weaker receipt; a Graphite that dies loses what it has not read",
-        )],
+        (Database::Graphite(old), Database::Graphite(new)) => vec![
+            when(
+                old.confirm != new.confirm && new.confirm == GraphiteConfirm::Kernel,
+                "takes a weaker receipt; a Graphite that dies loses what it has not read",
+            ),
+            when(
+                [old.spread, new.spread].contains(&Spread::ByName)
+                    && (old.spread, &old.endpoints) != (new.spread, &new.endpoints),
+                "gives some names to another Graphite",
+            ),
+        ],
         (Database::Prometheus(old), Database::Prometheus(new)) => vec![
             when(old.labels != new.labels, "has other `labels`, so its metrics begin new series"),
             when(old.headers != new.headers, "has other `headers`, which may name another tenant"),

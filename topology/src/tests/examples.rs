@@ -145,7 +145,7 @@ fn the_smallest_example_uses_the_defaults() {
         name: "eu".to_owned(),
         to: vec!["eu".to_owned()],
         upstream: Upstream::Stomp(eu.clone()),
-        patterns: Vec::new(),
+        takes: Default::default(),
         ring: None,
         queues: [LinkQueue {
             queue: "/queue/graphite".to_owned(),
@@ -165,6 +165,7 @@ fn the_smallest_example_uses_the_defaults() {
         region: None,
         host: None,
         listen: Listen {
+            lacks_udp: false,
             ports: [(Protocol::Stomp, 61613), (Protocol::Graphite, 2003), (Protocol::Pages, 9613)]
                 .map(|(protocol, port)| (protocol.plain(), loopback(port)))
                 .into(),
@@ -221,6 +222,7 @@ fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
 fn the_direct_example_sends_straight_to_graphite() {
     let mesh = example("direct.yaml");
     let expected = GraphiteUpstream {
+        spread: crate::model::Spread::Failover,
         endpoints: vec![endpoint("graphite.example.net", 2003)],
         connections: 2,
         confirm: GraphiteConfirm::HalfClose,
@@ -236,7 +238,7 @@ fn the_dmz_example_forwards_through_the_agent_at_the_edge() {
     let Upstream::Stomp(edge) = &mesh.agent("dmz-web").unwrap().forward[0].upstream else { panic!() };
     assert_eq!(edge.endpoints, [endpoint("packetboat-1.eu.example.net", 61613)]);
     let security = &mesh.agent("eu-edge").unwrap().forward[0];
-    assert!(security.patterns[1].matches("db1.sshd.logins.failed"));
+    assert!(security.takes.patterns[1].matches("db1.sshd.logins.failed"));
     assert_eq!((security.max_size_bytes, security.when_full), (Some(1 << 30), WhenFull::DropOldest));
 }
 

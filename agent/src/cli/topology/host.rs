@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use ::topology::flows::{Dial, Server};
 use ::topology::model::{
-    Database, Endpoint, Entry, ListenKey, Node, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream,
-    TlsServer, Transport,
+    Database, Endpoint, Entry, Node, PasscodeHash, PollTarget, SPOOL_BYTES_DEFAULT, StompUpstream, TlsServer,
 };
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
@@ -105,7 +104,7 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
         checks.push(Check::new(
             "listener",
             format!("{key} {address}"),
-            ready(listen(key, address, &process)),
+            ready(listen(address, node.listen.has_udp(key), &process)),
         ));
     }
     if let Some(path) = &node.listen.unix {
@@ -165,13 +164,9 @@ fn used_bytes(dir: &Path) -> u64 {
 }
 
 /// Checks that a port is free, or that the running node has it.
-fn listen(key: ListenKey, address: SocketAddr, process: &str) -> Result<String> {
+fn listen(address: SocketAddr, has_udp: bool, process: &str) -> Result<String> {
     let bound = TcpListener::bind(address).map(drop);
-    let bound = if key.transport() == Transport::TcpAndUdp {
-        bound.and_then(|()| UdpSocket::bind(address).map(drop))
-    } else {
-        bound
-    };
+    let bound = if has_udp { bound.and_then(|()| UdpSocket::bind(address).map(drop)) } else { bound };
     match bound {
         Ok(()) => Ok("is free".to_owned()),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {

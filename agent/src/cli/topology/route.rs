@@ -103,7 +103,8 @@ fn fields(name: &str, route: Option<&Route<'_>>) -> String {
     };
     let links: Vec<_> = route.iter().flat_map(|route| &route.hops).filter_map(link).collect();
     let names = route.iter().flat_map(|route| &route.ruled).filter_map(|ruled| ruled.name.as_deref());
-    let mut names: Vec<_> = names.filter(|new| *new != name).collect();
+    let of_links = route.iter().flat_map(|route| &route.hops).filter_map(|hop| hop.new_name.as_deref());
+    let mut names: Vec<_> = names.chain(of_links).filter(|new| *new != name).collect();
     names.dedup();
     let names = if names.is_empty() { String::new() } else { format!("\t{}", names.join(",")) };
     format!("{}\t{outcome}\t{}\t{}{names}", OneLine(name), ends.join(","), links.join(","))
@@ -128,7 +129,8 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
             Way::Fetch => "is drained by".to_owned(),
             Way::Write => "writes to".to_owned(),
         };
-        (place(&hop.from), way, hop.to.iter().map(place).collect::<Vec<_>>().join(" or "))
+        let new_name = hop.new_name.as_ref().map(|name| format!(", as {name}")).unwrap_or_default();
+        (place(&hop.from), way, hop.to.iter().map(place).collect::<Vec<_>>().join(" or ") + &new_name)
     };
     let rows: Vec<_> = route.hops.iter().map(row).collect();
     let from_width = rows.iter().map(|(from, ..)| from.len()).max().unwrap_or(0);
@@ -157,6 +159,9 @@ fn show(out: &mut impl Write, name: &str, queue: &str, route: &Route<'_>) -> io:
                 out,
                 "KEPT     by {node}: a copy waits for subscribers; if there are none, remove `serve` from {node}"
             )?,
+            Stop::Dropped(node) if !route.ruled.iter().any(|it| it.node == *node && it.name.is_none()) => {
+                writeln!(out, "DROPPED  by {node}: the `rules` of its links leave it no way")?;
+            }
             Stop::Database(..) | Stop::Consumer(_) | Stop::Dropped(_) => {}
         }
     }

@@ -20,6 +20,7 @@ use crate::clients::{Clients, ConnectionPermit};
 use crate::ingest::graphite::server::{Arrival, serve};
 use crate::ingest::graphite::session::{self, SharedState, set_up};
 use crate::ingest::graphite::wire::Wire;
+use crate::ingest::intake::Intake;
 use crate::line::Input;
 use crate::tls::Listeners;
 
@@ -34,13 +35,19 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Takes metrics from the connections of `listener` until the stop, and returns once every session has ended.
 pub(crate) async fn serve_pickle(listener: Listeners, clients: Clients, shared: SharedState) {
-    serve(PickleListener { listener, budget: Budget::new(BUDGET_BYTES) }, Input::Pickle, clients, shared)
-        .await;
+    serve(
+        PickleListener { listener, budget: Budget::new(BUDGET_BYTES), intake: shared.intake.clone() },
+        Input::Pickle,
+        clients,
+        shared,
+    )
+    .await;
 }
 
 struct PickleListener {
     listener: Listeners,
     budget: Budget,
+    intake: Intake,
 }
 
 impl Accept for PickleListener {
@@ -49,7 +56,17 @@ impl Accept for PickleListener {
     async fn accept(&self) -> io::Result<Self::Accepted> {
         let (stream, peer, _) = self.listener.accept().await?;
         let (budget, client) = (self.budget.clone(), peer.ip());
-        Ok((PickleWire { stream, budget, client, length: Vec::new(), message: None }, peer))
+        Ok((
+            PickleWire {
+                stream,
+                budget,
+                intake: self.intake.clone(),
+                client,
+                length: Vec::new(),
+                message: None,
+            },
+            peer,
+        ))
     }
 }
 
@@ -81,6 +98,7 @@ impl Arrival for (PickleWire, SocketAddr) {
 struct PickleWire {
     stream: TcpStream,
     budget: Budget,
+    intake: Intake,
     client: IpAddr,
     /// The bytes of the next message's length, as far as they have come.
     length: Vec<u8>,
@@ -147,7 +165,7 @@ impl Wire for PickleWire {
             Some(true) => {
                 self.length.clear();
                 if let Some((message, _share)) = self.message.take() {
-                    match decode::to_lines(&message, into) {
+                    match decode::to_lines(&message, &self.intake.rules(), into) {
                         // The next message is still in its place, so only this one is refused. This line is its dead letter.
                         Err(why @ (Refusal::Instruction(_) | Refusal::Form)) => writeln!(into, "({why})")?,
                         other => other?,

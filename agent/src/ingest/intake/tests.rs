@@ -165,7 +165,7 @@ async fn commits_of(
     test: impl AsyncFnOnce(&Intake, &SpoolHandle),
 ) -> u64 {
     let route = |(link, letter)| {
-        let takes = LinkFilter::Matching(vec![Pattern::parse(&format!("{letter}.*")).unwrap()]);
+        let takes = LinkFilter::matching([Pattern::parse(&format!("{letter}.*")).unwrap()]);
         QueueLink { link, takes, ring: None }
     };
     let router = Router::new(&[links.chars().enumerate().map(route).collect()]);

@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 
 use forwarder::exporter_label;
 use rusqlite::{Connection, OptionalExtension, params};
-use topology::model::{LinkFilter, Pattern, QueueLink, RingPlace, Routes};
+use topology::model::{LinkFilter, QueueLink, RingPlace, Routes, Rule};
 
 use super::body;
+use crate::spool::LinkConfig;
 use crate::spool::tables::schema::{self, ASIDE, WAITING};
 
 /// The link, the state and the reason of a delivery.
 type DeliveryRow = (i64, i64, Option<String>);
 
-/// A link of the topology: its row, and its store if it belongs to a ring.
-pub(super) type KnownLink<'c> = (i64, Option<&'c RingPlace>);
+/// A link of the topology: its row, and its settings.
+pub(super) type KnownLink<'c> = (i64, &'c LinkConfig);
 
 /// The links of a queue. A removed link counts while the tallies miss batches of it, or if the queue has no other.
 const LINKS_OF_QUEUE: &str = "
@@ -28,8 +29,9 @@ const LINKS_OF_QUEUE: &str = "
 struct Candidate<'c> {
     row: i64,
     is_declared: bool,
-    takes_everything: bool,
-    patterns: Vec<Pattern>,
+    /// Whether the names of a batch cannot tell if the link had it.
+    is_unclear: bool,
+    takes: LinkFilter,
     ring: Option<&'c RingPlace>,
 }
 
@@ -81,14 +83,18 @@ fn candidates<'c>(
     let place = |row: i64| links.iter().position(|link| link.0 == row);
     let mut rows = tx.prepare_cached(LINKS_OF_QUEUE)?;
     let rows = rows.query_map([queue], |row| {
-        let patterns = row.get_ref(3)?.as_str()?.split_whitespace().flat_map(Pattern::parse).collect();
-        let ring = place(row.get(0)?).and_then(|place| links[place].1);
+        let known = place(row.get(0)?).map(|place| links[place].1);
+        let stored = LinkFilter::from_stored(row.get_ref(3)?.as_str()?);
+        // A stored name may be a new one already. So a link that renames gets every batch, and so does an unknown filter.
+        let takes =
+            stored.or(known.map(|link| link.takes.clone())).filter(|it| !it.rules.iter().any(Rule::renames));
+        let is_of_subscribers: bool = row.get(2)?;
         Ok(Candidate {
             row: row.get(0)?,
             is_declared: row.get(1)?,
-            takes_everything: row.get(2)?,
-            patterns,
-            ring,
+            is_unclear: takes.is_none(),
+            takes: takes.filter(|_| !is_of_subscribers).unwrap_or_else(LinkFilter::everything),
+            ring: known.and_then(|link| link.ring.as_ref()),
         })
     })?;
     let mut all = rows.collect::<Result<Vec<_>, _>>()?;
@@ -99,23 +105,25 @@ fn candidates<'c>(
 /// The links that take a line of `body`. Without its lines, these are all of them.
 fn route(links: &[Candidate<'_>], body: Option<&[u8]>) -> BTreeSet<i64> {
     let has_declared = links.iter().any(|link| link.is_declared);
-    let is_present = |link: &Candidate<'_>| link.is_declared || !has_declared;
-    let names_matter = links.iter().any(|link| !link.patterns.is_empty() || link.ring.is_some());
+    let is_present = |link: &Candidate<'_>| link.is_declared || link.is_unclear || !has_declared;
+    let names_matter = links.iter().any(|link| link.takes.reads_names() || link.ring.is_some());
     let Some(lines) = body.filter(|_| names_matter).and_then(body::lines) else {
         return links.iter().filter(|link| is_present(link)).map(|link| link.row).collect();
     };
     // A removed link gets only the names of its own `match`.
-    let routed = links.iter().enumerate().filter(|(_, link)| is_present(link) || !link.patterns.is_empty());
+    let routed = links.iter().enumerate().filter(|(_, link)| is_present(link) || link.takes.reads_names());
     let routed = routed.map(|(number, link)| QueueLink {
         link: number,
-        takes: if link.takes_everything { LinkFilter::Everything } else { LinkFilter::of(&link.patterns) },
+        takes: link.takes.clone(),
         ring: link.ring.cloned(),
     });
     let routes = Routes::new(&routed.collect::<Vec<_>>());
     let names = lines
         .split_inclusive(|&byte| byte == b'\n')
         .filter_map(|line| line.split(|&byte| byte == b' ').next());
-    let of_names: Vec<_> = names.map(|name| routes.links_for(name, exporter_label::for_graphite)).collect();
+    let of_names = names.map(|name| routes.links_for(name, exporter_label::for_graphite));
+    let of_names: Vec<Vec<usize>> =
+        of_names.map(|links| links.iter().map(|(link, _)| *link).collect()).collect();
     let any: BTreeSet<usize> = of_names.iter().flatten().copied().collect();
     // A store has batches of its own, so it takes all of their lines, unless the ring has changed.
     let may_own = |link: &usize| links[*link].ring.is_none() || of_names.iter().all(|of| of.contains(link));

@@ -12,7 +12,7 @@
 //! archive link would send days of metrics twice.
 
 use rusqlite::{Connection, params};
-use topology::model::{Pattern, StoreLink, heirs_of_stores, takes_metrics_of};
+use topology::model::{LinkFilter, StoreLink, heirs_of_stores, takes_metrics_of};
 
 use crate::spool::{LinkConfig, SpoolConfig};
 
@@ -49,7 +49,7 @@ struct LinkRow {
 struct Declared<'a> {
     name: &'a str,
     queue: &'a str,
-    patterns: &'a [Pattern],
+    takes: &'a LinkFilter,
 }
 
 impl LinkRows {
@@ -139,7 +139,7 @@ impl LinkRows {
             .map(|link| Declared {
                 name: &config.links[link].name,
                 queue: config.queue_of(link),
-                patterns: &config.links[link].patterns,
+                takes: &config.links[link].takes,
             })
             .collect();
         let is_same = |row: &LinkRow, link: &Declared<'_>| row.queue == link.queue && row.name == link.name;
@@ -263,7 +263,7 @@ impl LinkRow {
     fn declare(&mut self, link: Option<&LinkConfig>) {
         self.is_declared = link.is_some();
         let Some(link) = link else { return };
-        self.patterns = Some(link.patterns.iter().map(Pattern::as_str).collect::<Vec<_>>().join(" "));
+        self.patterns = Some(link.takes.stored());
         self.is_hold_inherited =
             link.hold.is_none() && (self.is_hold_inherited || self.adopted_from.is_some());
         if !self.is_hold_inherited {
@@ -277,9 +277,10 @@ impl LinkRow {
         if [&self.name, declared[heir].name].into_iter().any(|name| StoreLink::parse(name).is_some()) {
             return false;
         }
-        let links = declared.iter().map(|link| if link.queue == self.queue { link.patterns } else { &[] });
-        let gone: Vec<&str> = self.patterns.iter().flat_map(|all| all.split_whitespace()).collect();
-        takes_metrics_of(&links.collect::<Vec<_>>(), heir, &gone)
+        let links = declared
+            .iter()
+            .map(|link| if link.queue == self.queue { link.takes.clone() } else { LinkFilter::default() });
+        takes_metrics_of(&links.collect::<Vec<_>>(), heir, self.patterns.as_deref().unwrap_or_default())
     }
 
     fn has_batches(&self) -> bool {

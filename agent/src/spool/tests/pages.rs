@@ -195,7 +195,7 @@ fn batches_with_damaged_deliveries_follow_match() {
     for is_removed in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut both = two_links(dir.path());
-        both.links[1].patterns = vec![topology::model::Pattern::parse("m*").unwrap()];
+        both.links[1].takes = topology::model::LinkFilter::from_stored("m*").unwrap();
         both.link_sets[0].links = vec![0];
         let mut spool = Spool::open(both.clone(), Wall(0)).unwrap();
         append_now(&mut spool, "web.a 1 1\n");

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing};
+use topology::model::{Endpoint, GraphiteConfirm, GraphiteUpstream, Pacing, Spread};
 
 use super::connection::{Action, ConnectionId, Input, Timer};
 use super::queue::{OnLine, Queue};
@@ -31,8 +31,7 @@ pub(super) struct Pool {
     name: String,
     settings: Settings,
     receivers: Vec<Receiver>,
-    /// The receiver that gets the next lines if it has room.
-    turn: usize,
+    spread: Spread,
     work: Work,
     /// The bytes that the pump may send before the pool must advance.
     room: usize,
@@ -56,12 +55,13 @@ impl Pool {
         let settings = Settings { confirm: upstream.confirm, carriers_max, is_in_order };
         let receiver =
             |(number, endpoint): (usize, &Endpoint)| Receiver::new(number, endpoint.clone(), settings);
-        let queue = Queue::new(on_long_name);
+        let first_choices = if upstream.spread == Spread::ByName { upstream.endpoints.len() } else { 1 };
+        let queue = Queue::new(first_choices, on_long_name);
         Self {
             name: name.to_owned(),
             settings,
             receivers: upstream.endpoints.iter().enumerate().map(receiver).collect(),
-            turn: 0,
+            spread: upstream.spread,
             work: Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false },
             room: 0,
             full_since: None,
@@ -97,11 +97,13 @@ impl Pool {
         let timer = Timer { now, next: Cell::new(None) };
         self.settle(&timer);
         self.receivers.iter_mut().for_each(|receiver| receiver.maintain(&mut self.work, &timer));
-        if self.work.queue.has_waiting()
-            && let Some(next) = self.next_with_room(&timer)
-        {
-            self.receivers[next].feed(&mut self.work, &timer);
+        self.choose_takers(&timer);
+        for (number, receiver) in self.receivers.iter_mut().enumerate() {
+            if self.work.queue.next_for(number).is_some() && receiver.room(&timer) > 0 {
+                receiver.feed(&mut self.work, &timer);
+            }
         }
+        self.choose_takers(&timer);
         self.measure_room(&timer);
         if self.settings.confirm == GraphiteConfirm::HalfClose {
             let has_stopped = self.has_stopped(&timer);
@@ -120,21 +122,27 @@ impl Pool {
         }
     }
 
-    /// The receiver for the next lines. They take turns, each until it has no room. In strict order, no other one has a turn
-    /// while one has lines.
-    fn next_with_room(&mut self, timer: &Timer) -> Option<usize> {
-        let count = self.receivers.len();
-        let is_taken = self.settings.is_in_order && self.receivers.get(self.turn)?.is_loaded();
-        let mut in_turn = (0..if is_taken { 1 } else { count }).map(|step| (self.turn + step) % count);
-        self.turn = in_turn.find(|&number| self.receivers[number].room(timer) > 0)?;
-        Some(self.turn)
+    /// Chooses the receivers for the next lines. In strict order, none gives way while it has lines.
+    fn choose_takers(&mut self, timer: &Timer) {
+        let Self { receivers, settings, spread, work, .. } = self;
+        let from = |first: usize| (first..receivers.len()).chain(0..first);
+        for (first_choice, taker) in work.queue.takers.iter_mut().enumerate() {
+            let next = match spread {
+                _ if receivers.len() == 1 || settings.is_in_order && receivers[*taker].is_loaded() => None,
+                Spread::InTurn => from(*taker).find(|&number| receivers[number].room(timer) > 0),
+                Spread::Failover | Spread::ByName => {
+                    from(first_choice).find(|&number| !receivers[number].has_failed(timer))
+                }
+            };
+            *taker = next.unwrap_or(*taker);
+        }
     }
 
     fn measure_room(&mut self, timer: &Timer) {
         let takes_more = !self.work.queue.has_waiting() && !self.is_heavy();
-        let next = self.next_with_room(timer).filter(|_| takes_more);
+        let rooms = self.work.queue.takers.iter().map(|&taker| self.receivers[taker].room(timer));
         let had_room = self.room > 0;
-        self.room = next.map_or(0, |next| self.receivers[next].room(timer));
+        self.room = rooms.min().filter(|_| takes_more).unwrap_or(0);
         if self.room > 0 && !had_room {
             self.due_at = self.due_at.max(timer.now);
             self.work.queue.events.push_back(Event::Room);

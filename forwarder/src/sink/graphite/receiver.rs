@@ -143,6 +143,11 @@ impl Receiver {
         self.session.retry_at.is_none() && self.standing().is_some_and(has_lasted)
     }
 
+    /// Whether another receiver should stand in for it. One that only dials its first connection has not failed.
+    pub(super) fn has_failed(&self, timer: &Timer) -> bool {
+        self.session.retry_at.is_some() || self.is_doubted(timer.now) && !self.is_up(timer)
+    }
+
     /// Whether it is up, and has no lines that it does not seem to read.
     pub(super) fn is_reading(&self, timer: &Timer) -> bool {
         let is_quiet = |since: Instant| timer.reached(since + LATE);
@@ -282,8 +287,10 @@ impl Receiver {
             room = connection.share.0.min(BATCH_RAW_BYTES_MAX);
         }
         let (mut text, mut pieces) = (Vec::new(), Vec::new());
-        while text.len() < room && work.queue.has_waiting() {
-            pieces.extend(work.queue.next_piece(room - text.len(), &mut text));
+        while text.len() < room
+            && let Some(place) = work.queue.next_for(self.last_id.0)
+        {
+            pieces.extend(work.queue.take_piece(place, room - text.len(), &mut text));
         }
         if text.is_empty() {
             // Graphite has no use for any of these lines.
@@ -702,7 +709,7 @@ mod tests {
             Settings { confirm: GraphiteConfirm::HalfClose, carriers_max: 4, is_in_order: false },
         );
         let mut receiver = Receiver::new(0, SocketAddr::from(([127, 0, 0, 1], 2003)).into(), settings);
-        let queue = Queue::new(Box::new(|_| ()));
+        let queue = Queue::new(1, Box::new(|_| ()));
         let mut work = Work { queue, actions: Vec::new(), errors: Vec::new(), has_progress: false };
         for (number, kind, asked_after) in [(1, Kind::Carrier, 0), (2, Kind::Probe, 2), (3, Kind::Probe, 12)]
         {

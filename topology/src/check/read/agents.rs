@@ -65,7 +65,6 @@ impl<'c> AgentDraft<'c> {
         let forward = items("forward");
         let links: Vec<_> = forward.iter().flat_map(|at| LinkDraft::read(at, queues, settings)).collect();
         links::check_names(&links);
-        links::check_rings(&links);
         // With a faulty link, it is unknown which queues and metrics the links take.
         let forward_at = section.get("forward").filter(|_| links.len() == forward.len()).cloned();
         let mut model = Agent {

@@ -12,7 +12,7 @@ use super::section::{Key, Section, Shape};
 use super::spools::{self, Spool};
 use super::value::{Checked, Parsed, Value, refused, wrong};
 use super::{addresses, graphite, prometheus, rules, tls};
-use crate::model::{Consumer, Database, Endpoint, HttpUrl, Queue, Ring, StompUpstream};
+use crate::model::{Consumer, Database, Endpoint, HttpUrl, Queue, Ring, Spread, StompUpstream};
 use crate::names::plain;
 use crate::yaml::Node;
 
@@ -73,7 +73,7 @@ impl<'c> ConsumerDraft<'c> {
         let from = section.need("from", "name the broker or agent to drain", node_name);
         let ring = ring(&section, name);
         let database = match &ring {
-            Ok(Some((ring, _))) => graphite::pool(&section, ring.endpoints(), CONNECTIONS),
+            Ok(Some((ring, _))) => graphite::pool(&section, ring.endpoints(), Spread::Failover, CONNECTIONS),
             Ok(None) => database(&section),
             Err(_) => None,
         };
@@ -121,7 +121,9 @@ fn ring<'c>(section: &Section<'c>, name: &str) -> Checked<Option<(Arc<Ring>, Spo
 }
 
 fn database(section: &Section<'_>) -> Option<Database> {
-    let pool = |endpoints: Checked<_>| graphite::pool(section, endpoints.unwrap_or_default(), CONNECTIONS);
+    let pool = |endpoints: Checked<_>| {
+        graphite::pool(section, endpoints.unwrap_or_default(), Spread::InTurn, CONNECTIONS)
+    };
     let Some(to) = section.get("to") else {
         let fix = "write a list such as [127.0.0.1:2003], or name the database under `to`";
         return pool(

@@ -3,10 +3,12 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::addresses;
 use super::section::{Key, Section, Shape};
 use super::value::{Checked, Parsed, Value, every, refused, wrong};
-use crate::model::{Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Store};
+use super::{addresses, rules};
+use crate::model::{
+    Action, Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Rule, Spread, Store,
+};
 use crate::names::plain;
 
 /// A larger pool does not make carbon faster.
@@ -44,6 +46,11 @@ pub(crate) const RING_KEYS: &[Key] = &[
         Shape::Flag,
         "Whether the replicas of a metric are on different hosts. By default on for carbon-relay, and off for the other relays.",
     ),
+    Key::new(
+        "hash_as",
+        rules::RULES.shape,
+        "Rules that rename a metric only for the hash, as `route using` of carbon-c-relay does.",
+    ),
 ];
 const HASHES: [(&str, RingHash); 3] =
     [("carbon_ch", RingHash::Carbon), ("fnv1a_ch", RingHash::Fnv1a), ("jump_fnv1a_ch", RingHash::JumpFnv1a)];
@@ -56,11 +63,17 @@ const RELAYS: [(&str, Relay); 4] = [
 const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
 
 /// Reads the pool of connections to `endpoints`. It has so many `connections` by default. `None` without endpoints.
-pub(crate) fn pool(section: &Section<'_>, endpoints: Vec<Endpoint>, connections: usize) -> Option<Database> {
+pub(crate) fn pool(
+    section: &Section<'_>,
+    endpoints: Vec<Endpoint>,
+    spread: Spread,
+    connections: usize,
+) -> Option<Database> {
     let connections = section.value("connections", |at| at.count(CONNECTIONS_MAX)).unwrap_or(connections);
     let confirm = section.value("confirm", |at| at.choice(&RECEIPTS)).unwrap_or(GraphiteConfirm::HalfClose);
     (!endpoints.is_empty()).then_some(Database::Graphite(GraphiteUpstream {
         endpoints,
+        spread,
         connections,
         confirm,
     }))
@@ -72,6 +85,7 @@ pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {
     let replicas = section.read("replicas", |at| at.count(REPLICAS_MAX));
     let is_diverse = section.read("diverse_replicas", Value::flag);
     let relay = relay(&section, hash);
+    let hash_as = section.value("hash_as", hash_as).unwrap_or_default();
     let stores = section.need("ring", RING_FIX, |at| stores(at, hash?, relay?))?;
     let replicas = replicas?.unwrap_or(1);
     if hash? == RingHash::JumpFnv1a && is_diverse? == Some(true) {
@@ -86,7 +100,15 @@ pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {
         let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
         return Err(at.fault_at("replicas", "is more than the ring has hosts", fix));
     }
-    Ok(Arc::new(Ring::new(stores, replicas, hash?, relay?, is_diverse)))
+    Ok(Arc::new(Ring::new(stores, replicas, hash?, relay?, is_diverse).hashing_as(hash_as)))
+}
+
+fn hash_as(at: &Value<'_>) -> Checked<Vec<Rule>> {
+    let rules = rules::read(at)?;
+    if rules.iter().any(|rule| rule.action == Action::Drop) {
+        return Err(at.fault("cannot drop metrics", "move the `drop` into `rules`"));
+    }
+    Ok(rules)
 }
 
 /// Only carbon-c-relay has the jump hash, so that needs no `relay`.
@@ -210,10 +232,6 @@ consumers: { c: { from: mq, graphite: { ring: [a, b], replicas: 2 }, spool: { ma
             &text("{ graphite: 'a:2003' }"),
             "line 3: agents.a.forward.graphite: is no map with a `ring`; write `to: graphite://HOST:PORT` for one Graphite, or \
              `graphite: { ring: [a:2003, b:2003] }` for a cluster",
-        );
-        check(
-            &text("[{ graphite: { ring: [a, b] } }, { name: two, graphite: { ring: [c, d] } }]"),
-            "line 3: agents.a.forward[1]: is a second ring for the same metrics; let another agent write to it, or give one a `match`",
         );
     }
 }

@@ -11,7 +11,7 @@ use super::value::{Checked, Parsed, Value, every, refused};
 use super::{addresses, graphite, measures, prometheus, queues, rules, tls};
 use crate::groups::repeats;
 use crate::model::{
-    Database, Encoding, Endpoint, HttpUrl, Link, Pattern, Queue, Ring, SpoolSettings, Upstream,
+    Database, Encoding, Endpoint, HttpUrl, Link, Pattern, Queue, Ring, SpoolSettings, Spread, Upstream,
 };
 use crate::names::plain;
 use crate::yaml::Node;
@@ -20,15 +20,19 @@ keys! { Link:
     Key::new(
         "to",
         TEXTS,
-        "The next hop: a broker, an agent, a list of agents in failover order, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write.",
+        "The next hop: a broker, an agent, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write. Agents or Graphites may form a failover list.",
     ),
+    Key::new("spread", Shape::Choice(&SPREADS), "Which Graphite of a list gets a metric: by default the first that works, or one by its name."),
     Key::new("graphite", Shape::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
     Key::new("name", Shape::Text, "The name of the link and its backlog, by default that of the next hop."),
     Key::new(
         "match",
         rules::PATTERNS,
         "The metrics that the link takes, such as web.**. `*` stays within a segment. Without it, the link takes the others.",
-    ) => patterns = rules::patterns,
+    ) => takes.patterns = rules::patterns,
+    Key::new("copy", Shape::Flag, "The link takes copies, so the other links get what they would get without it.")
+        => takes.is_copy = Value::flag,
+    Key { about: "Rules for this link alone. They apply after `match`.", ..rules::RULES } => takes.rules = rules::read,
     Key::new("queue", Shape::Text, "The only queue that the link carries, by default all."),
     LOGIN,
     PASSCODE_FILE,
@@ -59,6 +63,7 @@ keys! { Link:
 }
 const ENCODINGS: [(&str, Encoding); 3] =
     [("plain", Encoding::Plain), ("zstd", Encoding::Zstd), ("remote_write", Encoding::RemoteWrite)];
+const SPREADS: [(&str, Spread); 2] = [("failover", Spread::Failover), ("by_name", Spread::ByName)];
 /// A next hop, a map, or a list of them.
 pub(crate) const SHAPE: Shape = Shape::AnyOf(&[
     Shape::Text,
@@ -97,8 +102,8 @@ pub(crate) struct LinkDraft<'c> {
 pub(crate) enum Target<'c> {
     /// Names of nodes in failover order, never empty. `resolve` checks that they exist, and that several are all agents.
     Nodes(Vec<Named<'c>>),
-    /// The address of a Graphite.
-    Graphite(Endpoint),
+    /// The addresses of Graphites that share one backlog. Never empty.
+    Graphite(Vec<Endpoint>),
     /// The stores of a Graphite cluster.
     Ring(Arc<Ring>),
     /// The address that takes Prometheus remote write.
@@ -150,19 +155,20 @@ impl<'c> LinkDraft<'c> {
 
     /// A faulty `match` counts as none, because nobody knows which metrics it would take.
     pub(crate) fn takes_what_is_left(&self) -> bool {
-        self.model.patterns.is_empty() || self.model.patterns.iter().any(Pattern::matches_all)
+        self.model.takes.patterns.is_empty() || self.model.takes.patterns.iter().any(Pattern::matches_all)
     }
 }
 
 /// The database that a link leads to. It checks the keys of each kind, whatever the target is.
 fn database(dial: &DialDraft<'_>, target: &Checked<Target<'_>>) -> Option<Database> {
     let (endpoints, url) = match target {
-        Ok(Target::Graphite(endpoint)) => (vec![endpoint.clone()], None),
+        Ok(Target::Graphite(endpoints)) => (endpoints.clone(), None),
         Ok(Target::Ring(ring)) => (ring.endpoints(), None),
         Ok(Target::Prometheus(url)) => (Vec::new(), Some(url.clone())),
         Ok(Target::Nodes(_)) | Err(_) => (Vec::new(), None),
     };
-    graphite::pool(&dial.section, endpoints, CONNECTIONS).or(prometheus::database(dial, url))
+    let spread = dial.section.value("spread", |at| at.choice(&SPREADS)).unwrap_or(Spread::Failover);
+    graphite::pool(&dial.section, endpoints, spread, CONNECTIONS).or(prometheus::database(dial, url))
 }
 
 fn target<'c>(section: &Section<'c>) -> Checked<Target<'c>> {
@@ -170,28 +176,36 @@ fn target<'c>(section: &Section<'c>) -> Checked<Target<'c>> {
         (Some(at), None) if matches!(at.node(), Node::Map(_)) => graphite::ring(at).map(Target::Ring),
         (Some(at), None) => Err(at.fault("is no map with a `ring`", RING_FIX)),
         (Some(at), Some(_)) => Err(at.fault("is a second next hop beside `to`", "write one link for each")),
-        (None, Some(at)) if matches!(at.node(), Node::List(_)) => failover_list(at).map(Target::Nodes),
+        (None, Some(at)) if matches!(at.node(), Node::List(_)) => failover_list(at),
         (None, _) => section.need("to", TO_FIX, one_target),
     }
 }
 
-fn failover_list<'c>(at: &Value<'c>) -> Checked<Vec<Named<'c>>> {
+fn failover_list<'c>(at: &Value<'c>) -> Checked<Target<'c>> {
     let items = at.items("name agents in failover order, such as [eu-a, eu-b]")?;
-    let nodes = every(items.iter().map(|item| match one_target(item)? {
-        Target::Nodes(mut nodes) => Ok(nodes.remove(0)),
-        _ => Err(item.fault("is a URL in a failover list", "write one link for each database")),
+    let (mut nodes, mut graphites) = (Vec::new(), Vec::new());
+    let names = every(items.iter().map(|item| match one_target(item)? {
+        Target::Nodes(node) if graphites.is_empty() => {
+            nodes.extend(node);
+            item.string()
+        }
+        Target::Graphite(graphite) if nodes.is_empty() => {
+            graphites.extend_from_slice(&graphite);
+            Ok(graphite[0].to_string())
+        }
+        _ => Err(item.fault("does not fit into this list", "list only agents, or only Graphites")),
     }))?;
-    if let Some(((name, at), _)) = repeats(nodes.iter().map(|node| (node.0, node))).next() {
+    if let Some(((name, at), _)) = repeats(names.iter().zip(&items).map(|named| (named.0, named))).next() {
         return Err(at.wrong(name, "is named twice", "keep one of the two"));
     }
-    Ok(nodes)
+    Ok(if graphites.is_empty() { Target::Nodes(nodes) } else { Target::Graphite(graphites) })
 }
 
 fn one_target<'c>(at: &Value<'c>) -> Checked<Target<'c>> {
     let name = at.text()?;
     at.parse(|text| match scheme(text)? {
         None => Ok(Target::Nodes(vec![(name, at.clone())])),
-        Some("graphite") => addresses::graphite(text).map(Target::Graphite),
+        Some("graphite") => addresses::graphite(text).map(|endpoint| Target::Graphite(vec![endpoint])),
         Some(scheme) => match prometheus::url(text)? {
             Some(url) => Ok(Target::Prometheus(url)),
             None => refused(format!("{}:// is not supported", plain(scheme)), TO_FIX),
@@ -234,6 +248,9 @@ fn name(section: &Section<'_>, target: &Checked<Target<'_>>) -> Checked<String> 
 }
 
 fn check_options(section: &Section<'_>, target: &Target<'_>) {
+    if !matches!(target, Target::Graphite(_)) {
+        section.refuse(&["spread"], "anything but a list of Graphites");
+    }
     match target {
         Target::Nodes(_) => section.refuse(NOT_FOR_STOMP, "a STOMP upstream"),
         Target::Prometheus(_) => section.refuse(NOT_FOR_PROMETHEUS, "Prometheus remote write"),
@@ -254,15 +271,6 @@ pub(crate) fn check_names(links: &[LinkDraft<'_>]) {
     for (link, first) in repeats(named.map(|link| (&link.model.name, link))) {
         let message = format!("`{}` is the name of {} too", link.model.name, first.dial.section.at.place());
         link.dial.section.fault("name", message, "give each link a `name` of its own");
-    }
-}
-
-/// Reports two rings that would both get the same metrics.
-pub(crate) fn check_rings(links: &[LinkDraft<'_>]) {
-    let rings = links.iter().filter(|link| matches!(link.target, Ok(Target::Ring(_))));
-    if let Some(second) = rings.filter(|link| !link.dial.section.has("match")).nth(1) {
-        let fix = "let another agent write to it, or give one a `match`";
-        second.dial.section.at.fault("is a second ring for the same metrics", fix);
     }
 }
 

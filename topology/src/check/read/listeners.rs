@@ -14,12 +14,12 @@ use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_
 pub(crate) const AGENT_KEYS: &[Key] = filled(&keys(true));
 pub(crate) const CONSUMER_KEYS: &[Key] = filled(&keys(false));
 
-/// Room for both keys of each protocol, and the number of keys in it.
-type Keys = ([Key; 2 * PROTOCOLS.len()], usize);
+/// Room for both keys of each protocol and for `udp`, and the number of keys in it.
+type Keys = ([Key; 2 * PROTOCOLS.len() + 1], usize);
 
 /// The keys of all protocols, with or without those that take metrics in.
 const fn keys(with_inputs: bool) -> Keys {
-    let mut keys = [Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len()];
+    let mut keys = [Key::new("", Shape::Text, ""); 2 * PROTOCOLS.len() + 1];
     let mut count = 0;
     let mut rows = PROTOCOLS;
     while let [row, rest @ ..] = rows {
@@ -33,7 +33,8 @@ const fn keys(with_inputs: bool) -> Keys {
             }
         }
     }
-    (keys, count)
+    keys[count] = Key::new("udp", Shape::Flag, "Whether `graphite` takes UDP, too. It does by default.");
+    (keys, count + with_inputs as usize)
 }
 
 const fn filled((keys, count): &Keys) -> &[Key] {
@@ -55,6 +56,7 @@ pub(crate) struct Listeners<'c> {
     ports: BTreeMap<ListenKey, Checked<Listener<'c>>>,
     /// The path of its Unix socket, and its place in the file.
     pub(crate) unix: Option<(PathBuf, Value<'c>)>,
+    lacks_udp: bool,
 }
 
 impl<'c> Listeners<'c> {
@@ -66,7 +68,7 @@ impl<'c> Listeners<'c> {
                 let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, row.default_port?));
                 Some((key, Ok(Listener { at: agent.at.clone(), owner, key, is_default: true, addr })))
             });
-            return Ok(Listeners { ports: defaults.collect(), unix: None });
+            return Ok(Listeners { ports: defaults.collect(), unix: None, lacks_udp: false });
         };
         let section = Section::open(at, AGENT_KEYS)?;
 
@@ -84,10 +86,11 @@ impl<'c> Listeners<'c> {
     }
 
     fn read(section: &Section<'c>, owner: &'c str) -> Listeners<'c> {
-        let mut listeners = Listeners { ports: BTreeMap::new(), unix: None };
+        let lacks_udp = section.value("udp", Value::flag) == Some(false);
+        let mut listeners = Listeners { ports: BTreeMap::new(), unix: None, lacks_udp };
         for key in ListenKey::all() {
             let Some(at) = section.get(key.name()).cloned() else { continue };
-            if key.transport() == Transport::Unix {
+            if key.protocol.row().transport == Transport::Unix {
                 listeners.unix = unix_path(&at).ok().map(|path| (path, at));
                 continue;
             }
@@ -102,7 +105,7 @@ impl<'c> Listeners<'c> {
     /// The addresses of those that could be read.
     pub(crate) fn listen(&self) -> Listen {
         let ports = self.all().map(|listener| (listener.key, listener.addr)).collect();
-        Listen { ports, unix: self.unix.clone().map(|(path, _)| path) }
+        Listen { ports, unix: self.unix.clone().map(|(path, _)| path), lacks_udp: self.lacks_udp }
     }
 
     pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {

@@ -1,33 +1,62 @@
-//! Reads the `rules` of an agent or a consumer.
+//! Reads the `rules` of an agent, a consumer or a link.
+
+use std::sync::Arc;
 
 use super::section::{Key, Section, Shape};
 use super::value::{Checked, Parsed, Value, every, wrong};
-use crate::model::{Action, Pattern, Rule};
+use crate::model::{Action, NewName, Pattern, Rule};
 use crate::names::plain;
 use crate::text::has_stray_invisible;
 use crate::yaml::Node;
 
 pub(crate) const PATTERNS: Shape = Shape::AnyOf(&[Shape::Scalar, Shape::List(&Shape::Scalar)]);
 const KEYS: &[Key] = &[
-    Key::new("drop", PATTERNS, "Drop the metrics with these names, such as web.debug.**."),
+    Key::new(
+        "drop",
+        PATTERNS,
+        "Drop the metrics with these names, such as web.debug.** or regex ^web[0-9]+.",
+    ),
     Key::new("keep", PATTERNS, "Let these metrics pass. No later rule applies to them."),
     Key::new("rename", PATTERNS, "Give these metrics the name in `to`. Later rules see the new name."),
-    Key::new("to", Shape::Scalar, "The new name. $1 to $9 stand for what the stars of `rename` caught."),
+    Key::new("to", Shape::Scalar, "The new name. $1 to $9 stand for the stars or groups of `rename`."),
+    Key::new(
+        "times",
+        Shape::AnyOf(&[Shape::Count(TIMES_MAX), Shape::Choice(&ALL)]),
+        "How many matches of an expression `rename` replaces, by default 1.",
+    ),
+    Key::new(
+        "clean",
+        PATTERNS,
+        "Remove empty segments from these names, and write _ for unusual signs, as carbon-c-relay does.",
+    ),
+    Key::new("allow", Shape::Text, "Further signs that `clean` keeps, as in the -c of carbon-c-relay."),
+    Key::new(
+        "sort_tags",
+        PATTERNS,
+        "Sort the tags of these metrics, so that their order does not choose the store.",
+    ),
+    Key::new("unless", PATTERNS, "The rule does not apply to these names."),
 ];
+const ACTIONS: [&str; 5] = ["drop", "keep", "rename", "clean", "sort_tags"];
+/// The keys that only one action has.
+const OPTIONS: [(&str, &str); 3] = [("to", "rename"), ("times", "rename"), ("allow", "clean")];
+const ALL: [(&str, usize); 1] = [("all", usize::MAX)];
+/// No line has more bytes.
+const TIMES_MAX: usize = 4096;
 pub(crate) const RULES: Key =
     Key::new("rules", Shape::List(&Shape::Map(KEYS)), "Rules that drop, keep and rename metrics, in order.");
 const FIX: &str = "write { drop: PATTERN }, { keep: PATTERN } or { rename: PATTERN, to: NAME }";
 /// `docs/limits.md` has the memory that so many patterns take.
 const RULES_MAX: usize = 10_000;
 
-/// Reads the rules of a node. An entry with several patterns gives one rule for each.
+/// Reads a list of rules. An entry with several patterns gives one rule for each.
 pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let items = match at.node() {
         Node::List(list) if list.is_empty() => Vec::new(),
         _ => at.items(&format!("write a list, and in each item {}", &FIX["write ".len()..]))?,
     };
     let entries = every(items.iter().map(entry))?;
-    let is_final = |rule: &Rule| rule.pattern.matches_all() && !matches!(rule.action, Action::Rename(_));
+    let is_final = |rule: &Rule| rule.pattern.matches_all() && rule.unless.is_empty() && !rule.renames();
     if let Some(never) =
         entries.iter().position(|rules| rules.iter().any(is_final)).and_then(|last| items.get(last + 1))
     {
@@ -44,7 +73,7 @@ pub(crate) fn read(at: &Value<'_>) -> Checked<Vec<Rule>> {
 
 fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
     let section = Section::open(at, KEYS)?;
-    let mut given = ["drop", "keep", "rename"].into_iter().filter_map(|key| Some((key, section.get(key)?)));
+    let mut given = ACTIONS.into_iter().filter_map(|key| Some((key, section.get(key)?)));
     let (key, patterns) = match (given.next(), given.next()) {
         (Some((key, names)), None) => (key, no_expression(names, patterns(names)?)?),
         (None, _) => return Err(at.fault("does nothing", FIX)),
@@ -52,17 +81,49 @@ fn entry(at: &Value<'_>) -> Checked<Vec<Rule>> {
             return Err(other.fault("is a second action in one rule", "begin a new item with `-`"));
         }
     };
-    let action = match (key, section.get("to")) {
-        ("rename", _) => Action::Rename(section.need("to", "write the new name, such as web.$1", |at| {
-            at.parse(|text| new_name(text, &patterns))
-        })?),
-        (_, Some(to)) => {
-            return Err(to.fault(format!("has no effect beside `{key}`"), "remove it, or write `rename`"));
+    for (option, action) in OPTIONS.into_iter().filter(|(_, action)| *action != key) {
+        let fix = format!("remove it, or write `{action}`");
+        section.read(option, |at| Err::<(), _>(at.fault(format!("has no effect beside `{key}`"), fix)))?;
+    }
+    let unless: Arc<[Pattern]> = section.value("unless", self::patterns).unwrap_or_default().into();
+    let rule =
+        |pattern| Ok(Rule { action: action(&section, key, &pattern)?, pattern, unless: Arc::clone(&unless) });
+    patterns.into_iter().map(rule).collect()
+}
+
+fn action(section: &Section<'_>, key: &str, pattern: &Pattern) -> Checked<Action> {
+    Ok(match key {
+        "drop" => Action::Drop,
+        "keep" => Action::Keep,
+        "clean" => Action::Clean(section.read("allow", |at| at.parse(signs))?.unwrap_or_default()),
+        "sort_tags" => Action::SortTags,
+        _ => {
+            let times = section.read("times", |at| match at.node() {
+                _ if !pattern.is_expression() => Err(at.fault(
+                    "has no effect, because a pattern matches the whole name",
+                    "write `rename: regex …`",
+                )),
+                Node::Number(_) => at.count(TIMES_MAX),
+                _ => at.choice(&ALL),
+            })?;
+            let parse = |text| new_name(text, pattern, times.unwrap_or(1));
+            Action::Rename(section.need(
+                "to",
+                "write the new name, such as web.$1",
+                |at| match at.node() {
+                    Node::Text(text) if text.is_empty() && pattern.is_expression() => at.checked(parse("")),
+                    _ => at.parse(parse),
+                },
+            )?)
         }
-        ("drop", None) => Action::Drop,
-        (_, None) => Action::Keep,
-    };
-    Ok(patterns.into_iter().map(|pattern| Rule { pattern, action: action.clone() }).collect())
+    })
+}
+
+fn signs(text: &str) -> Parsed<String> {
+    if text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(text.to_owned());
+    }
+    wrong(text, "has blanks, or signs beyond ASCII", "write signs such as '/%'")
 }
 
 /// One pattern or a list of them.
@@ -74,32 +135,20 @@ pub(crate) fn patterns(at: &Value<'_>) -> Checked<Vec<Pattern>> {
 
 /// Refuses `node_.*`, as Prometheus has it. As a pattern it would match none of the names that it means.
 fn no_expression(at: &Value<'_>, patterns: Vec<Pattern>) -> Checked<Vec<Pattern>> {
-    let mut starts = patterns.iter().filter_map(|pattern| pattern.as_str().strip_suffix("_.*"));
+    let mut starts =
+        patterns.iter().filter(|it| !it.is_expression()).filter_map(|it| it.as_str().strip_suffix("_.*"));
     let Some(start) = starts.find(|start| !start.contains('.')).map(plain) else { return Ok(patterns) };
     Err(at.fault(format!("`{start}_.*` is a regular expression"), format!("write `{start}_*`")))
 }
 
-fn new_name(text: &str, patterns: &[Pattern]) -> Parsed<String> {
-    if text.is_empty()
-        || text.contains(|char: char| char.is_whitespace() || char.is_control() || char == ';')
-        || has_stray_invisible(text)
-    {
-        return wrong(text, "is no name of a metric", "write a name without blanks and tags");
+fn new_name(text: &str, pattern: &Pattern, times: usize) -> Parsed<NewName> {
+    if text.contains(|char: char| char.is_whitespace() || char.is_control()) || has_stray_invisible(text) {
+        return wrong(text, "is no name of a metric", "write a name without blanks");
     }
     if text.contains(['*', '\\']) {
-        return wrong(text, "has `*` or `\\`", "write $1 for what the first star caught, $2 for the second");
+        return wrong(text, "has `*` or `\\`", "write $1 for the first star or group, $2 for the second");
     }
-    for after in text.split('$').skip(1) {
-        let Some(number @ 1..) = after.chars().next().and_then(|char| char.to_digit(10)) else {
-            return wrong(text, "has a `$` without a number", "write $1 to $9");
-        };
-        if let Some(short) = patterns.iter().find(|pattern| pattern.stars() < number as usize) {
-            let message =
-                format!("has ${number}, but `{}` catches only {}", plain(short.as_str()), short.stars());
-            return wrong(text, message, "each `*` and each `**` counts as one");
-        }
-    }
-    Ok(text.to_owned())
+    NewName::parse(text, pattern, times).or_else(|(flaw, fix)| wrong(text, flaw, fix))
 }
 
 #[cfg(test)]
@@ -125,6 +174,22 @@ mod tests {
             ("[{ drop: a, keep: b }]", "[0].keep: is a second action in one rule; begin a new item with `-`"),
             ("[{ drop: a, to: b }]", "[0].to: has no effect beside `drop`; remove it, or write `rename`"),
             ("[{ keep: [up, node_.*] }]", "[0].keep: `node_.*` is a regular expression; write `node_*`"),
+            (
+                "[{ drop: regex (a }]",
+                "[0].drop: `regex (a` is no valid expression: unclosed group; docs/rules.md has the syntax",
+            ),
+            (
+                "[{ rename: a*, to: '${1:low}' }]",
+                "[0].to: `${1:low}` has the unknown change `low`; write lower, upper or nodots",
+            ),
+            (
+                "[{ rename: a, to: b, times: all }]",
+                "[0].times: has no effect, because a pattern matches the whole name; write `rename: regex …`",
+            ),
+            (
+                "[{ clean: a, allow: é }]",
+                "[0].allow: `é` has blanks, or signs beyond ASCII; write signs such as '/%'",
+            ),
             ("[{ rename: a }]", "[0].to: is missing; write the new name, such as web.$1"),
             (
                 "[{ rename: a.*, to: b.$2 }]",
@@ -133,12 +198,9 @@ mod tests {
             ("[{ rename: a.*, to: b$ }]", "[0].to: `b$` has a `$` without a number; write $1 to $9"),
             (
                 "[{ rename: a.*, to: b.* }]",
-                "[0].to: `b.*` has `*` or `\\`; write $1 for what the first star caught, $2 for the second",
+                "[0].to: `b.*` has `*` or `\\`; write $1 for the first star or group, $2 for the second",
             ),
-            (
-                "[{ rename: a, to: b c }]",
-                "[0].to: `b c` is no name of a metric; write a name without blanks and tags",
-            ),
+            ("[{ rename: a, to: b c }]", "[0].to: `b c` is no name of a metric; write a name without blanks"),
             (
                 "[{ drop: '**' }, { keep: a }]",
                 "[1]: is never reached, because the rule before it takes every name; move it up",

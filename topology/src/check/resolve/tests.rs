@@ -91,7 +91,7 @@ fn a_failover_list_may_name_only_agents() {
         "is a broker in a failover list; a broker has its own list: name it alone, with all its `urls`";
     check_to("[us, d]", &format!("[0]: `us` {broker}"));
     check_to("[d, us]", &format!("[1]: `us` {broker}"));
-    check_to("[d, graphite://g]", "[1]: is a URL in a failover list; write one link for each database");
+    check_to("[d, graphite://g]", "[1]: does not fit into this list; list only agents, or only Graphites");
     check_to("[d, d]", "[1]: `d` is named twice; keep one of the two");
     check_to("[]", ": is an empty list; name agents in failover order, such as [eu-a, eu-b]");
     check_to("[d, a]", "[1]: `a` would forward to itself; name the broker or agent that comes next");

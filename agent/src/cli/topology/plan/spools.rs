@@ -126,7 +126,7 @@ fn stored_once(
     for link in links {
         let (name, queue) = link.name.split_once(':').unwrap_or((&link.name, default_queue));
         let [subscribed, shared, matched] = queues.entry(queue).or_default();
-        match agent.forward.iter().any(|it| it.name == name && it.patterns.is_empty()) {
+        match agent.forward.iter().any(|it| it.name == name && !it.takes.reads_names()) {
             _ if name == "subscribers" => *subscribed = of(link),
             true => *shared = larger(*shared, of(link)),
             false => *matched = sum(*matched, of(link)),

@@ -6,6 +6,8 @@
 
 use std::io::{self, Write};
 
+use crate::ingest::rules::Rules;
+
 use foldhash::HashMap;
 use forwarder::exporter_label::sample::Shortest;
 
@@ -48,12 +50,19 @@ impl From<Refusal> for io::Error {
     }
 }
 
-/// Adds a line to `lines` for each metric of `pickle`, or none at all. The line rule judges the fields.
-pub(super) fn to_lines(pickle: &[u8], lines: &mut Vec<u8>) -> Result<(), Refusal> {
+/// Adds a line to `lines` for each metric of `pickle`, or none at all. The line rule judges the fields. No line can
+/// carry a name with blanks to the `rules`, so their `clean` replaces these here.
+pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Result<(), Refusal> {
     let (mut machine, before) = (Machine { rest: pickle, ..Machine::default() }, lines.len());
     let metrics = machine.run()?;
     let written = machine.items(metrics)?.iter().try_for_each(|metric| {
         match machine.fields(*metric) {
+            Ok([name, value, time]) if memchr::memchr2(b' ', b'\t', name).is_some() && rules.cleans(name) => {
+                let name = Vec::from_iter(
+                    name.iter().map(|&byte| if matches!(byte, b' ' | b'\t') { b'_' } else { byte }),
+                );
+                write_line([&name, value, time], lines);
+            }
             Ok(fields) => write_line(fields, lines),
             // This line is its dead letter.
             Err(why) => writeln!(lines, "({why})").unwrap_or_default(),
@@ -335,7 +344,7 @@ mod tests {
 
     fn lines(pickle: &[u8]) -> Result<String, Refusal> {
         let mut lines = Vec::new();
-        let result = to_lines(pickle, &mut lines);
+        let result = to_lines(pickle, &Rules::default(), &mut lines);
         assert!(result.is_ok() || lines.is_empty());
         result.map(|()| String::from_utf8_lossy(&lines).into_owned())
     }
@@ -424,5 +433,13 @@ mod tests {
         ) {
             drop(lines(&program));
         }
+    }
+
+    #[test]
+    fn a_rule_that_cleans_replaces_blanks() {
+        let mesh = topology::Topology::parse("mesh: m\nagents: { a: { rules: [{ clean: a** }] } }").unwrap();
+        let (rules, mut lines) = (Rules::new(&mesh.agents[0].rules), Vec::new());
+        to_lines(b"]U\x04a b K\x02K\x01\x86\x86aU\x03b aK\x02K\x01\x86\x86a.", &rules, &mut lines).unwrap();
+        assert_eq!(lines, b"a_b_ 1 2\nb a 1 2\n");
     }
 }

@@ -12,8 +12,8 @@ fn a_forward_is_a_link_or_a_list_of_links() {
     assert_eq!(agent("forward: { to: eu }").forward, agent("forward: [eu]").forward);
     check_agent(
         "forward: [5]",
-        "line 4: agents.a.forward[0]: is the number 5, and a map is wanted; write a map with keys like `to`, `graphite`, `name`, \
-             `match`, `queue`, `login`, `passcode_file`, `tls`, `proxy`, `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, `fresh_first`, `max_rate`, `max_age`, `hold`",
+        "line 4: agents.a.forward[0]: is the number 5, and a map is wanted; write a map with keys like `to`, `spread`, `graphite`, `name`, \
+             `match`, `copy`, `rules`, `queue`, `login`, `passcode_file`, `tls`, `proxy`, `prefer_first`, `encoding`, `max_size`, `when_full`, `connections`, `confirm`, `headers`, `labels`, `fresh_first`, `max_rate`, `max_age`, `hold`",
     );
     let fix = "name a broker, an agent, graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
     check_agent("forward: {}", &format!("line 4: agents.a.forward.to: is missing; {fix}"));

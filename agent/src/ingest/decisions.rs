@@ -1,0 +1,161 @@
+//! Remembers what was decided for each name. The same names come again and again, so patterns, expressions and the hash of a ring
+//! read only the new ones. The rules of a node have such a memory, and so have its routes.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hasher as _};
+
+use foldhash::fast::RandomState;
+
+use crate::ingest::name_list::{Fingerprint, NAMES_MAX, NameList};
+
+/// The most bytes of all texts: a million usual names.
+const TEXTS_BYTES_MAX: usize = 64 << 20;
+/// Everything is forgotten once the different choices take so many bytes. Usually there are only a few.
+const CHOICES_BYTES_MAX: usize = 8 << 20;
+/// A full memory is emptied after it has turned this many names away. That frees the room of unused names.
+const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX as usize;
+
+/// A decision is a choice of numbers, such as those of rules, and a text, such as a new name.
+#[derive(Debug, Default)]
+pub(super) struct Decisions {
+    names: NameList,
+    /// One for each name. Those of the last look-up that had no room follow.
+    entries: Vec<Entry>,
+    texts: Vec<u8>,
+    /// Each choice once, with the metrics for which it was looked up.
+    choices: Vec<(Vec<usize>, u64)>,
+    choice_numbers: HashMap<Vec<usize>, u32>,
+    choices_bytes: usize,
+    /// By number, the metrics of the forgotten choices.
+    earlier_metrics: HashMap<usize, u64>,
+    turned_away: usize,
+    /// Random, so that no sender can choose a name with the fingerprint of another one.
+    key: RandomState,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    choice: u32,
+    /// Its text begins where that of the entry before ends.
+    text_end: u32,
+}
+
+impl Decisions {
+    /// Returns the decision for each of the `names` in a `queue`, and counts so many `metrics` for it. For a new name, `decide`
+    /// appends the text and returns the choice.
+    pub(super) fn look_up<'n>(
+        &mut self,
+        queue: usize,
+        names: impl Iterator<Item = &'n [u8]> + Clone,
+        metrics: u64,
+        mut decide: impl FnMut(&[u8], &mut Vec<u8>) -> Vec<usize>,
+    ) -> Vec<(&[usize], &[u8])> {
+        const NEW: usize = usize::MAX;
+        self.make_room();
+        // Each step has its own short loop, so that the cache misses of many names overlap.
+        let fingerprints = Vec::from_iter(names.clone().map(|name| self.fingerprint(queue, name)));
+        let mut places =
+            Vec::from_iter(fingerprints.iter().map(|&name| self.names.find(name).unwrap_or(NEW)));
+        if places.contains(&NEW) {
+            for ((place, fingerprint), name) in places.iter_mut().zip(fingerprints).zip(names) {
+                if *place == NEW {
+                    *place = self.names.find(fingerprint).unwrap_or_else(|| {
+                        let choice = decide(name, &mut self.texts);
+                        self.add(fingerprint, choice)
+                    });
+                }
+            }
+        }
+        places.iter().for_each(|&place| self.choices[self.entries[place].choice as usize].1 += metrics);
+        let decisions = places.into_iter().map(|place| {
+            let Entry { choice, text_end } = self.entries[place];
+            (&self.choices[choice as usize].0[..], &self.texts[self.text_start(place)..text_end as usize])
+        });
+        decisions.collect()
+    }
+
+    /// By number, the metrics for which it was chosen.
+    pub(super) fn metrics(&self) -> HashMap<usize, u64> {
+        let mut sums = self.earlier_metrics.clone();
+        for (numbers, metrics) in &self.choices {
+            numbers.iter().for_each(|&number| *sums.entry(number).or_default() += metrics);
+        }
+        sums
+    }
+
+    #[inline]
+    fn fingerprint(&self, queue: usize, name: &[u8]) -> Fingerprint {
+        let mut hasher = self.key.build_hasher();
+        hasher.write(name);
+        Fingerprint(hasher.finish() ^ queue as u64)
+    }
+
+    #[inline]
+    fn text_start(&self, place: usize) -> usize {
+        self.entries.get(place.wrapping_sub(1)).map_or(0, |before| before.text_end as usize)
+    }
+
+    /// Adds the decision whose text was just appended. Returns its place.
+    fn add(&mut self, name: Fingerprint, choice: Vec<usize>) -> usize {
+        let short = |number| u32::try_from(number).unwrap_or(u32::MAX);
+        let choice = *self.choice_numbers.entry(choice).or_insert_with_key(|choice| {
+            self.choices_bytes += 2 * (64 + size_of_val(&choice[..]));
+            self.choices.push((choice.clone(), 0));
+            short(self.choices.len() - 1)
+        });
+        self.turned_away += usize::from(self.texts.len() > TEXTS_BYTES_MAX || !self.names.push(name));
+        self.entries.push(Entry { choice, text_end: short(self.texts.len()) });
+        self.entries.len() - 1
+    }
+
+    fn make_room(&mut self) {
+        if self.turned_away > TURNED_AWAY_MAX || self.choices_bytes > CHOICES_BYTES_MAX {
+            *self = Self { earlier_metrics: self.metrics(), ..Self::default() };
+        }
+        self.entries.truncate(self.names.names().len());
+        self.texts.truncate(self.text_start(self.entries.len()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Looks up names whose texts have a MiB each. Returns how many were new.
+    fn new_among(decisions: &mut Decisions, queue: usize, names: &[u8]) -> usize {
+        let mut new = 0;
+        let found = decisions.look_up(queue, names.chunks(1), 1, |name, text| {
+            new += 1;
+            text.append(&mut vec![name[0]; 1 << 20]);
+            vec![usize::from(name[0] % 2)]
+        });
+        for (&name, (choice, text)) in names.iter().zip(found) {
+            assert_eq!((choice, text.len(), text[0]), (&[usize::from(name % 2)][..], 1 << 20, name));
+        }
+        new
+    }
+
+    #[test]
+    fn a_name_is_decided_once_in_each_queue() {
+        let mut decisions = Decisions::default();
+        assert_eq!([0, 0, 1].map(|queue| new_among(&mut decisions, queue, &[1, 2, 1])), [2, 0, 2]);
+    }
+
+    #[test]
+    fn a_full_memory_still_answers_and_counts() {
+        let (mut decisions, names) = (Decisions::default(), Vec::from_iter(0..70));
+        assert_eq!([(); 3].map(|()| new_among(&mut decisions, 0, &names)), [70, 6, 6]);
+        decisions.turned_away += TURNED_AWAY_MAX;
+        assert_eq!([(); 2].map(|()| new_among(&mut decisions, 0, &[0, 69])), [2, 0]);
+        assert_eq!(decisions.metrics(), [(0, 107), (1, 107)].into());
+    }
+
+    #[test]
+    fn similar_names_have_different_fingerprints() {
+        let mut decisions = Decisions::default();
+        for number in 0..NAMES_MAX {
+            let name = format!("collectd.web{:03}.plugin{}.used", number / 100, number % 100);
+            assert!(decisions.names.push(decisions.fingerprint(0, name.as_bytes())));
+        }
+    }
+}

@@ -111,13 +111,12 @@ fn cleaned(name: &[u8], allowed: &str) -> Vec<u8> {
     clean
 }
 
-/// Tags with one name keep their order, because the last one counts. Packetboat's own tags stay at the end.
+/// Tags with one name keep their order, because the last one counts. Packetboat's own tags are the first or the last, and stay there.
 fn with_sorted_tags(name: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = name.split(|&byte| byte == b';').collect();
-    parts[1..].sort_by_key(|&tag| match tag.starts_with(b"packetboat%") {
-        true => (true, None),
-        false => (false, tag.split_inclusive(|&byte| byte == b'=').next()),
-    });
+    for tags in parts[1..].split_mut(|tag| tag.starts_with(b"packetboat%")) {
+        tags.sort_by_key(|&tag| tag.split_inclusive(|&byte| byte == b'=').next());
+    }
     parts.join(&b';')
 }
 
@@ -188,6 +187,11 @@ mod tests {
             ("drop: a.*, unless: [a.x, 'regex y']", "a.z", "(dropped)"),
             ("clean: '**'", "..df./var..[é]%#:-.", "df._var._____#:-"),
             ("clean: '**', allow: /%", "a/(%).;b=c..(", "a/_%_.;b=c..("),
+            (
+                "sort_tags: '**'",
+                "m;packetboat%v=1;z=1;a=1;packetboat%b=1",
+                "m;packetboat%v=1;a=1;z=1;packetboat%b=1",
+            ),
             ("sort_tags: '**'", "m;b=2;a=9;b=1;a1=0", "m;a1=0;a=9;b=2;b=1"),
         ] {
             assert_eq!(ruled(&format!("{{ {rule} }}"), name).0, new, "{rule}");

@@ -227,6 +227,10 @@ impl Broker {
         until(START_LIMIT, &format!("{name} in {}", folder.display()), || {
             when(says(&folder, name.as_bytes()).unwrap_or(false), "not yet")
         });
+        if self.kind == Kind::RabbitMq4 {
+            // The log of a quorum queue has its name at once. The table of names is written up to 500 ms later.
+            self.control(&["eval", "[dets:sync(Table) || Table <- dets:all()], catch mnesia:sync_log()."]);
+        }
     }
 
     /// kill -9.

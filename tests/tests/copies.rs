@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::net::UdpSocket;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tests::load::plaintext;
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
@@ -14,6 +14,7 @@ use tests::scratch::Scratch;
 use tests::short_or_full;
 use tests::sink::Sink;
 use tests::wait::{until, when};
+use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(120);
 

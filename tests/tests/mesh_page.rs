@@ -123,8 +123,12 @@ fn rabbitmq_tells_its_queue_and_its_alarms(kind: Kind) {
     consumers.iter_mut().for_each(Packetboat::kill);
     let points = Points::new("managed", 1, 1);
     plaintext(us.graphite(), &points, points.all()).unwrap();
-    let (cause, effect) = ("both consumers of mq are dead", "nobody drains /queue/graphite; 1 message waits");
-    sees(&agent, cause, |mesh| worst_says(mesh, cause) && worst_says(mesh, effect));
+    let (cause, effect) = ("both consumers of mq are dead", "nobody drains /queue/graphite");
+    sees(&agent, cause, |mesh| {
+        // A mark joins the metric every 10 s.
+        let waiting = node(mesh, "mq")["queues"][0]["messages"].as_u64().unwrap_or(0);
+        waiting > 0 && worst_says(mesh, cause) && worst_says(mesh, &format!("{effect}; {waiting} message"))
+    });
     let page = status_of_all(&topology);
     assert!(page.lines().nth(2).unwrap().starts_with(&format!("CRITICAL  {cause}: nobody drains")), "{page}");
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use forwarder::{LinkState, Wall};
 
-use crate::status::problems::{self, Problem, Severity, Subject};
+use crate::status::problems::{self, Problem, Severity, Subject, Tense};
 use crate::survey::digest::Digest;
+use crate::survey::fetch::Cause;
 use crate::survey::seen::{Seen, SeenNode};
 
 /// A clock that is further than this from the others is wrong. A survey takes less.
@@ -67,6 +68,20 @@ impl<'s> Blame<'s> {
             Subject::Node(name) => problem.severity == Severity::Critical && self.expired.contains(&**name),
             _ => false,
         }
+    }
+
+    /// Whether `problem` is that of a link that is down, and all of whose next hops are dead.
+    pub(super) fn leads_to_dead(&self, problem: &Problem, digest: &Digest) -> bool {
+        let (Subject::Link(name), Tense::Present) = (&problem.subject, problem.tense) else { return false };
+        let is_dead = |node| {
+            self.seen
+                .nodes
+                .get(node)
+                .is_some_and(|it| it.answer.as_ref().is_err_and(|why| why.cause == Cause::Refused))
+        };
+        let mut links =
+            digest.figures.links.iter().filter(|link| link.name == *name && link.database_name.is_none());
+        links.any(|link| link.state == LinkState::Down && link.node.split(',').all(is_dead))
     }
 
     fn has_wrong_clock(&self, digest: &Digest) -> bool {

@@ -56,7 +56,9 @@ fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<Me
         Level::Ok if has_link(|state| state == LinkState::Paused) => shown.state = NodeState::Paused,
         _ => {}
     }
-    problems.retain(|it| !blame.is_caused_by_certificate(&it.problem, digest));
+    problems.retain(|it| {
+        !blame.is_caused_by_certificate(&it.problem, digest) && !blame.leads_to_dead(&it.problem, digest)
+    });
     problems
 }
 

@@ -326,3 +326,18 @@ fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
     );
     assert_eq!(judged(seen), ["eu, certificate /c: bad", "eu critical, us critical, mq unknown"]);
 }
+
+#[test]
+fn a_dead_node_and_the_links_to_it_are_one_problem() {
+    let roster = roster();
+    let mut seen = seen(&roster);
+    let links = json!([{ "name": "eu", "state": "down", "next_hops": [{ "kind": "agent", "name": "eu" }] }]);
+    answers(
+        &mut seen,
+        "us",
+        json!({ "problems": [problem("warning", "present", "link eu", 1)], "links": links }),
+    );
+    fails(&mut seen, "eu", Cause::Refused);
+    seen.brokers.insert("mq", Ok(queue(0, 2)));
+    assert_eq!(judged(seen), ["agent eu is dead: it refuses the connection", "eu dead, us warning"]);
+}

@@ -483,20 +483,37 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologiesdiffer
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
 
+      # The complete time stands still, and no other alert tells why.
+      - alert: PacketboatDataLate
+        expr: >-
+          time() - label_replace(mesh_origin_database:packetboat_complete_until:timestamp, "node", "$1", "origin", "(.+)") > 30 * 60
+          and on (mesh, origin, database) changes(mesh_origin_database:packetboat_complete_until:timestamp[30m]) == 0
+          unless on () ALERTS{alertname=~"Packetboat.+", alertname!~"PacketboatDataLate|PacketboatDistant.+", alertstate="firing"}
+          unless on () packetboat_link_paused == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A database may lack metrics of a site.
+          description: >-
+            {{ $labels.database }} is complete for {{ $labels.node }} only until {{ $value | humanizeDuration }} ago.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdatalate
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+
       # An example of an alert that waits for late data. It watches the targets of a distant Prometheus that has the external
-      # label `packetboat_origin` with the name of its agent. It compares their last sample with the complete time and not
+      # label `packetboat_origin` with the name of its agent. It compares their last answer with the complete time and not
       # with the present, so a site that is cut off raises nothing here.
       - alert: PacketboatDistantTargetSilent
         expr: >-
           label_replace(min by (origin) (mesh_origin_database:packetboat_complete_until:timestamp), "node", "$1", "origin", "(.+)")
           - on (node) group_right
-          label_replace(max_over_time(timestamp(up{packetboat_origin!=""})[1d:1m]), "node", "$1", "packetboat_origin", "(.+)")
+          label_replace(max_over_time((timestamp(up{packetboat_origin!=""}) and up{packetboat_origin!=""} == 1)[1d:1m]),
+          "node", "$1", "packetboat_origin", "(.+)")
           > 5 * 60
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A distant target has no samples, although the data of its site is complete.
+          summary: A distant target does not answer, although the data of its site is complete.
           description: >-
-            {{ $labels.node }} has got no sample of {{ $labels.instance }} for {{ $value | humanizeDuration }}.
+            {{ $labels.node }} has got no answer of {{ $labels.instance }} for {{ $value | humanizeDuration }}.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdistanttargetsilent
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29

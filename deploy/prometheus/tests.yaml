@@ -566,7 +566,7 @@ tests:
     interval: 1m
     input_series:
       - series: up{instance="web1", packetboat_origin="us"}
-        values: 1x9 _x30 1x29
+        values: 1x9 0x19 _x10 1x29
       - series: up{instance="web2", packetboat_origin="asia"}
         values: 1x9 _x30 1x29
       - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="us", database="db"}
@@ -592,4 +592,19 @@ tests:
         expr: max by (origin) (mesh_origin_database:packetboat_complete_until:timestamp{origin="asia"})
         exp_samples:
           - { labels: '{origin="asia"}', value: 540 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: the complete time stands still without another alert
+    interval: 1m
+    input_series:
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="us", database="db"}
+        values: 0+60x9 540x49 3600+60x9
+      - series: packetboat_complete_writers{instance="a:9613", origin="us", database="db"}
+        values: 1x69
+    promql_expr_test:
+      - { eval_time: 39m, expr: *firing }
+      - eval_time: 55m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
       - { eval_time: 69m, expr: *firing }

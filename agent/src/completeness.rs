@@ -38,7 +38,7 @@ pub(crate) use feed::{Overdue, Proof};
 pub(crate) use holes::Hole;
 use holes::Holes;
 pub(crate) use mark::Times;
-use mark::{Mark, advance};
+use mark::{Mark, STEP_MIN, advance};
 
 /// The time of a healthy mesh is less than this behind.
 pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
@@ -56,6 +56,10 @@ pub(crate) struct Plan {
     pub(crate) node: String,
     /// Whether producers send to this node.
     pub(crate) is_origin: bool,
+    /// All nodes of the mesh.
+    pub(crate) sites: BTreeSet<String>,
+    /// Whether it or a sharer is a consumer without a `host`, which may run on several hosts under one name.
+    pub(crate) may_have_twins: bool,
     /// Whether it writes its own figures as metrics.
     pub(crate) has_figures: bool,
     /// How long a line may wait for its commit.
@@ -113,6 +117,28 @@ pub(crate) struct Saved {
     pub(crate) holes: Vec<Hole>,
 }
 
+/// When the oldest metrics were accepted that have not left a backlog.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Oldest {
+    pub(crate) by_site: HashMap<String, Wall>,
+    /// For batches that name no site. Besides this node's own metrics, those of a ring have the lines of any site.
+    pub(crate) of_any_site: Option<Wall>,
+}
+
+impl Oldest {
+    fn of(&self, site: &str) -> Option<Wall> {
+        self.by_site.get(site).copied().into_iter().chain(self.of_any_site).min()
+    }
+}
+
+/// A sharer that gave no answer.
+#[derive(Debug)]
+pub(crate) struct Unasked {
+    pub(crate) why: String,
+    /// Whether it runs without having the page, as a node of 0.1.0 does.
+    pub(crate) keeps_no_records: bool,
+}
+
 /// The times of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Completeness(Arc<Mutex<State>>);
@@ -127,8 +153,8 @@ struct State {
     /// The times that have left, by backlog.
     passed: HashMap<String, Times>,
     marks: HashMap<String, watch::Sender<Marks>>,
-    /// Why sharers gave no answer in the last round, by name.
-    unasked: HashMap<String, String>,
+    /// Those of the last round, by name.
+    unasked: HashMap<String, Unasked>,
     holes: Holes,
 }
 
@@ -140,7 +166,7 @@ impl Completeness {
         let ranges_max = RANGES_MIN.max(RANGES_MAX / plan.feeds.len().max(1));
         for feed in &plan.feeds {
             let key = (feed.sender.clone(), feed.backlog.clone());
-            let proof = earlier.remove(&key).map(FeedState::into_proof).unwrap_or_default();
+            let proof = earlier.remove(&key).map(|it| it.into_proof(feed)).unwrap_or_default();
             state.feeds.insert(key, FeedState::new(feed.clone(), proof, ranges_max));
         }
         state.origins = plan.feeds.iter().flat_map(|feed| feed.origins.iter().cloned()).collect();
@@ -161,8 +187,9 @@ impl Completeness {
 
     /// Takes a `mark` that the agent `from` has sent itself, or one from a broker. Ignores one that belongs to no feed.
     pub(crate) fn heard(&self, from: Option<&str>, mark: &[u8], now: Wall) {
-        let Some(mark) = Mark::read(mark) else { return };
+        let Some(mut mark) = Mark::read(mark) else { return };
         let state = &mut *self.0.lock();
+        mark.claim.times.retain(|origin, _| state.plan.sites.contains(origin));
         let Some(feed) = state.feeds.get_mut(&(mark.sender.clone(), mark.backlog.clone())) else { return };
         let expected = (!feed.feed.is_through_broker).then_some(&*mark.sender);
         if mark.mesh == state.plan.mesh && from == expected {
@@ -190,7 +217,8 @@ impl Completeness {
         }
         let is_own = known.name == state.plan.node;
         for (sender, backlogs) in known.feeds {
-            for (backlog, proof) in backlogs {
+            for (backlog, mut proof) in backlogs {
+                proof.keep_to(&state.plan.sites);
                 let feed = state.feeds.get_mut(&(sender.clone(), backlog));
                 if let Some(feed) = feed.filter(|it| is_own || it.feed.sharers.contains(&known.name)) {
                     feed.learn(proof, now);
@@ -203,7 +231,7 @@ impl Completeness {
     }
 
     /// Notes which sharers gave no answer in this round, and why.
-    pub(crate) fn set_unasked(&self, unasked: HashMap<String, String>) {
+    pub(crate) fn set_unasked(&self, unasked: HashMap<String, Unasked>) {
         self.0.lock().unasked = unasked;
     }
 
@@ -221,12 +249,18 @@ impl Completeness {
         tickets: &NumberSet,
         now: Reading,
     ) -> Option<Overdue> {
-        let State { feeds, unasked, .. } = &mut *self.0.lock();
+        let State { plan, feeds, unasked, .. } = &mut *self.0.lock();
         let feed = feeds.get_mut(key)?;
         feed.redeem(tickets);
         feed.settle(now.wall);
-        let are_all_asked = feed.feed.sharers.iter().all(|sharer| !unasked.contains_key(sharer));
-        feed.overdue(are_all_asked, now)
+        let unasked = Vec::from_iter(feed.feed.sharers.iter().filter_map(|sharer| unasked.get(sharer)));
+        let overdue = feed.overdue(unasked.is_empty(), now);
+        let has_twin = overdue.is_some() && plan.may_have_twins && feed.keeps_missing();
+        if has_twin || unasked.iter().any(|sharer| sharer.keeps_no_records) {
+            feed.note_unrecorded();
+            return overdue.map(|overdue| Overdue { accepted_at: None, ..overdue });
+        }
+        overdue
     }
 
     /// For each origin, the time before which all its metrics for `queue` are in the spool or have left it.
@@ -235,7 +269,7 @@ impl Completeness {
         let Plan { node, is_origin, commit_time, .. } = &*state.plan;
         let mut times = BTreeMap::from_iter(is_origin.then_some((node, Some(now - *commit_time))));
         for feed in state.feeds.values().filter(|it| it.feed.queue == queue) {
-            for origin in &feed.feed.origins {
+            for origin in feed.origins() {
                 let told = feed.time_of(origin);
                 times.entry(origin).and_modify(|time| *time = told.min(*time)).or_insert(told);
             }
@@ -243,10 +277,30 @@ impl Completeness {
         times.into_iter().filter_map(|(origin, time)| Some((origin.clone(), time?))).collect()
     }
 
+    /// Holds the `times` that have arrived back to the `oldest` metrics that have not left.
+    pub(crate) fn hold_back(&self, times: &mut Times, oldest: &Oldest, now: Wall) {
+        let State { plan, origins, .. } = &*self.0.lock();
+        // A site that now takes another way may still have batches here.
+        for site in
+            oldest.by_site.keys().filter(|site| !origins.contains(*site) && plan.sites.contains(*site))
+        {
+            times.entry(site.clone()).or_insert(now);
+        }
+        times.retain(|origin, time| {
+            let Some(oldest) = oldest.of(origin) else { return true };
+            *time = oldest.min(*time);
+            // Once the clock was set back, the age of a batch is unknown.
+            *origin != plan.node || oldest.since(now) < STEP_MIN
+        });
+    }
+
     /// Notes the `times` that have passed `outlet`, and tells them its next hop. A broker has confirmed these `tickets`.
     pub(crate) fn pass(&self, outlet: &Outlet, times: Times, tickets: &NumberSet, now: Wall) {
-        let State { plan, passed, marks, .. } = &mut *self.0.lock();
+        let State { plan, origins, passed, marks, .. } = &mut *self.0.lock();
         let passed = passed.entry(outlet.backlog.clone()).or_default();
+        passed.retain(|origin, _| {
+            *origin == plan.node || origins.contains(origin) || times.contains_key(origin)
+        });
         advance(passed, times, now);
         if !matches!(outlet.leads_to, FarEnd::Database(_)) {
             let told = Mark::write([&plan.mesh, &plan.node, &outlet.backlog], passed, tickets, now);
@@ -270,7 +324,7 @@ impl Completeness {
         let state = self.0.lock();
         let mut feeds = HashMap::<_, Vec<_>>::new();
         for feed in state.feeds.values() {
-            feed.feed.origins.iter().for_each(|origin| feeds.entry(origin).or_default().push(feed));
+            feed.origins().for_each(|origin| feeds.entry(origin).or_default().push(feed));
         }
         let shown = |((database, origin), &writers): (&(String, String), _)| {
             let feeds = feeds.get(origin).map(Vec::as_slice).unwrap_or_default();
@@ -279,16 +333,19 @@ impl Completeness {
             let waits_for = is_late.then(|| state.waits_for(origin, feeds, now));
             CompleteShown { origin: origin.clone(), database: database.clone(), until_ms, writers, waits_for }
         };
-        state.plan.writers.iter().map(shown).collect()
+        state.writers().iter().map(shown).collect()
     }
 
-    /// The known times as figures for Graphite, each with the end of its name.
+    /// The times as figures for Graphite, each with the end of its name. An unknown one is 0, so `minSeries` cannot pass it over.
     pub(crate) fn figures(&self, now: Wall) -> Vec<(String, i64)> {
         let figure = |CompleteShown { origin, database, until_ms, .. }| {
-            Some((format!("complete_until.{}.{}", path_of(&database), path_of(&origin)), until_ms?.seconds()))
+            (
+                format!("complete_until.{}.{}", path_of(&database), path_of(&origin)),
+                until_ms.map_or(0, Wall::seconds),
+            )
         };
         let shown = if self.plan().has_figures { self.shown(now) } else { Vec::new() };
-        shown.into_iter().filter_map(figure).collect()
+        shown.into_iter().map(figure).collect()
     }
 
     /// The state that a restart needs.
@@ -314,13 +371,27 @@ impl Completeness {
 }
 
 impl State {
+    /// Those of the plan, and the former origins that still have metrics on the way.
+    fn writers(&self) -> BTreeMap<(String, String), usize> {
+        let mut writers = self.plan.writers.clone();
+        for outlet in &self.plan.outlets {
+            let FarEnd::Database(database) = &outlet.leads_to else { continue };
+            for origin in self.passed.get(&outlet.backlog).into_iter().flat_map(Times::keys) {
+                writers.entry((database.clone(), origin.clone())).or_insert(1);
+            }
+        }
+        writers
+    }
+
     /// The earliest time of all outlets that bring metrics of `origin` to `database`. These come over `feeds`.
     fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<Wall> {
+        let time = |outlet: &Outlet| self.passed.get(&outlet.backlog)?.get(origin).copied();
         let brings = |outlet: &&Outlet| {
             matches!(&outlet.leads_to, FarEnd::Database(name) if name == database)
-                && (origin == self.plan.node || feeds.iter().any(|it| it.feed.queue == outlet.queue))
+                && (origin == self.plan.node
+                    || time(outlet).is_some()
+                    || feeds.iter().any(|it| it.feed.queue == outlet.queue))
         };
-        let time = |outlet: &Outlet| self.passed.get(&outlet.backlog)?.get(origin).copied();
         self.plan.outlets.iter().filter(brings).map(time).min().flatten()
     }
 

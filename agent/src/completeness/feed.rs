@@ -3,9 +3,10 @@
 //! A mark from an agent counts at once. One that has passed a broker waits until each of its tickets is done, at this node or at
 //! one that shares the queue. Sharers take over each other's marks and tickets, so each of them comes to know the time.
 //!
-//! A broker may lose messages. Then their tickets are listed as lost, and the time goes on.
+//! A broker may lose messages. Then their tickets are listed as lost, and the time goes on. They are not listed if a node may have
+//! written them whose records cannot be read: one of 0.1.0, one that was removed, or this one on another host.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use forwarder::source::subscription::UNACKED_MAX;
@@ -13,8 +14,8 @@ use forwarder::{Period, Reading, Rounded, Steady, Wall};
 use serde::{Deserialize, Serialize};
 use topology::model::Feed;
 
-use super::LATE_AFTER;
 use super::mark::{Claim, Times, advance};
+use super::{LATE_AFTER, Unasked};
 use crate::figures::grouped;
 use crate::number_set::NumberSet;
 
@@ -31,8 +32,12 @@ pub(super) const LOST_AFTER: Duration = UNACKED_MAX.saturating_add(Duration::fro
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Proof {
-    /// Those of the marks that count.
+    /// Those of the marks that count. An origin that now takes another way stays until a mark without it counts.
     times: Times,
+    /// When the last of these marks was told.
+    counted_ms: Option<Wall>,
+    /// Up to this time on the sender's clock, a node may have taken messages whose records cannot be read.
+    unrecorded_ms: Option<Wall>,
     /// When the last mark was told.
     told_ms: Option<Wall>,
     /// The tickets of that mark. Later ones list the same runs.
@@ -43,12 +48,19 @@ pub(crate) struct Proof {
     waiting: BTreeMap<Wall, Claim>,
 }
 
+impl Proof {
+    /// Forgets all times but those of these `sites`.
+    pub(super) fn keep_to(&mut self, sites: &BTreeSet<String>) {
+        let all = self.waiting.values_mut().map(|claim| &mut claim.times).chain([&mut self.times]);
+        all.for_each(|times| times.retain(|origin, _| sites.contains(origin)));
+    }
+}
+
 /// Tickets that will never come.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Overdue {
     pub(crate) tickets: NumberSet,
-    /// When their metrics were accepted. `None` if they are older than the first mark that has counted. A node without
-    /// records may have written those.
+    /// When their metrics were accepted. `None` if a node may have written them whose records cannot be read.
     pub(crate) accepted_at: Option<Period>,
 }
 
@@ -71,8 +83,22 @@ impl FeedState {
         &self.proof
     }
 
-    pub(super) fn into_proof(self) -> Proof {
+    /// The proof with which the feed goes on as `next`.
+    pub(super) fn into_proof(mut self, next: &Feed) -> Proof {
+        if self.feed.sharers.iter().any(|sharer| !next.sharers.contains(sharer)) {
+            self.note_unrecorded();
+        }
         self.proof
+    }
+
+    /// Notes that a node takes messages now whose records cannot be read.
+    pub(super) fn note_unrecorded(&mut self) {
+        self.proof.unrecorded_ms = self.proof.told_ms.map(|told| told + LATE_AFTER / 2);
+    }
+
+    /// The origins whose metrics may come over this feed, some of them twice.
+    pub(super) fn origins(&self) -> impl Iterator<Item = &String> {
+        self.feed.origins.iter().chain(self.proof.times.keys())
     }
 
     /// The part that is worth saving.
@@ -86,7 +112,11 @@ impl FeedState {
     }
 
     /// Takes a mark that was `told` at this time.
-    pub(super) fn heard(&mut self, told: Wall, claim: Claim, now: Wall) {
+    pub(super) fn heard(&mut self, told: Wall, mut claim: Claim, now: Wall) {
+        if let Some(own) = claim.times.get_mut(&self.feed.sender) {
+            // A clock that is ahead must not hide a backlog.
+            *own = *own - told.since(now);
+        }
         self.note_latest(Some(told), &claim.tickets, now);
         self.wait(told, claim);
         self.settle(now);
@@ -94,8 +124,8 @@ impl FeedState {
 
     /// Takes over the `proof` of a sharer, or an earlier one of this node.
     pub(super) fn learn(&mut self, proof: Proof, now: Wall) {
-        let times = self.of_origins(proof.times);
-        advance(&mut self.proof.times, times, now);
+        self.count(proof.counted_ms, proof.times, now);
+        self.proof.unrecorded_ms = proof.unrecorded_ms.max(self.proof.unrecorded_ms);
         self.note_latest(proof.told_ms, &proof.listed, now);
         proof.waiting.into_iter().for_each(|(told, claim)| self.wait(told, claim));
         self.redeem(&proof.done);
@@ -109,14 +139,20 @@ impl FeedState {
         }
     }
 
-    fn of_origins(&self, mut times: Times) -> Times {
-        times.retain(|origin, _| self.feed.origins.binary_search(origin).is_ok());
-        times
+    /// Takes the `times` of a mark that counts. Only the latest mark knows which former origins still have metrics on this way.
+    fn count(&mut self, told: Option<Wall>, mut times: Times, now: Wall) {
+        let Proof { times: known, counted_ms, .. } = &mut self.proof;
+        let is_planned = |origin: &String| self.feed.origins.binary_search(origin).is_ok();
+        if told < Some(now).min(*counted_ms) {
+            times.retain(|origin, _| is_planned(origin));
+        } else if std::mem::replace(counted_ms, told) != told {
+            known.retain(|origin, _| is_planned(origin) || times.contains_key(origin));
+        }
+        advance(known, times, now);
     }
 
     /// Lets a mark wait. If too many do, the one that is nearest to its predecessor becomes a part of the next one.
     fn wait(&mut self, told: Wall, Claim { times, tickets }: Claim) {
-        let times = self.of_origins(times);
         let waiting = &mut self.proof.waiting;
         let claim = waiting.entry(told).or_default();
         advance(&mut claim.times, times, Wall::MAX);
@@ -138,10 +174,14 @@ impl FeedState {
 
     /// Lets the oldest marks count whose tickets are all done.
     pub(super) fn settle(&mut self, now: Wall) {
-        let Proof { times, done, waiting, .. } = &mut self.proof;
-        while let Some(oldest) = waiting.first_entry().filter(|it| it.get().tickets.without(done).is_empty())
+        while let Some(oldest) = self.proof.waiting.first_entry()
+            && oldest.get().tickets.without(&self.proof.done).is_empty()
         {
-            advance(times, oldest.remove().times, now);
+            let (told, Claim { times, tickets }) = oldest.remove_entry();
+            // Each cut of the link leaves a gap. No later mark lists those before this one's tickets.
+            let earlier = tickets.firsts().map(|(run, first)| (run.to_owned(), vec![(0, first)]));
+            self.proof.done = self.proof.done.and(&earlier.collect());
+            self.count(Some(told), times, now);
         }
     }
 
@@ -154,9 +194,16 @@ impl FeedState {
         self.wanted().without(&self.proof.done)
     }
 
+    /// Whether most of many marks lack messages of their own, as when another subscriber takes its share.
+    pub(super) fn keeps_missing(&self) -> bool {
+        let Proof { done, waiting, .. } = &self.proof;
+        let counts = Vec::from_iter(waiting.values().map(|claim| claim.tickets.without(done).count()));
+        counts.windows(2).filter(|two| two[0] < two[1]).count() > WAITING_MAX / 2
+    }
+
     /// The tickets that have not come for [`LOST_AFTER`], although the broker had no backlog and all sharers were asked.
     pub(super) fn overdue(&mut self, are_all_asked: bool, now: Reading) -> Option<Overdue> {
-        let Proof { times, told_ms, done, waiting, .. } = &self.proof;
+        let Proof { times, counted_ms, unrecorded_ms, told_ms, done, waiting, .. } = &self.proof;
         let earlier = std::mem::take(&mut self.stuck);
         if !are_all_asked || told_ms.is_none_or(|told| now.wall.since(told) >= FRESH_WITHIN) {
             return None;
@@ -168,7 +215,8 @@ impl FeedState {
             let (_, since) =
                 *self.stuck.entry(told).or_insert(*unchanged.unwrap_or(&(tickets.count(), now.steady())));
             if now.steady().since(since) >= LOST_AFTER && !tickets.is_empty() {
-                let accepted_at = times.values().min().map(|&first| Period::at(first).join(Period::at(told)));
+                let first = times.values().min().filter(|_| counted_ms > unrecorded_ms);
+                let accepted_at = first.map(|&first| Period::at(first).join(Period::at(told)));
                 overdue = Some(Overdue { tickets, accepted_at });
             }
         }
@@ -181,22 +229,25 @@ impl FeedState {
     }
 
     /// Why the time of `origin` is late or unknown.
-    pub(super) fn waits_for(&self, origin: &str, unasked: &HashMap<String, String>, now: Wall) -> String {
+    pub(super) fn waits_for(&self, origin: &str, unasked: &HashMap<String, Unasked>, now: Wall) -> String {
         let sender = &self.feed.sender;
         let missing =
             self.proof.waiting.values().next().map(|it| it.tickets.without(&self.proof.done).count());
         let age = self.proof.told_ms.map(|told| now.since(told));
         match (self.feed.sharers.iter().find_map(|sharer| unasked.get_key_value(sharer)), missing, age) {
-            (Some((sharer, why)), ..) => {
+            (Some((sharer, Unasked { why, .. })), ..) => {
                 format!("{sharer} shares the broker's queue, and cannot be asked: {why}")
             }
+            _ if self.keeps_missing() => format!(
+                "messages of {sender} keep missing; if a consumer runs on several hosts, give each a name of its own"
+            ),
             (_, Some(1), _) => format!("a message of {sender} has not come from the broker"),
             (_, Some(missing), _) => {
                 format!("{} messages of {sender} have not come from the broker", grouped(missing))
             }
             (.., None) => format!("no mark has come from {sender}; releases before 0.2.0 send none"),
             (.., Some(age)) if age >= LATE_AFTER / 2 => {
-                format!("the last mark from {sender} is {} old", Rounded(age))
+                format!("no mark of {sender} has got through for {}", Rounded(age))
             }
             _ if self.time_of(origin).is_none() => format!("{sender} does not know the time either"),
             _ => format!("its metrics have not left {sender} yet"),

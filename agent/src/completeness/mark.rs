@@ -1,6 +1,7 @@
 //! A mark as it travels: JSON in a header.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::Wall;
@@ -13,6 +14,9 @@ use crate::number_set::NumberSet;
 const TIMES_BYTES_MAX: usize = 3500;
 /// The bytes of a time in JSON, besides the name of its origin.
 const TIME_BYTES: usize = 18;
+
+/// Two tasks may read the clock in another order than they use it. A time that is further ahead shows a step of the clock.
+pub(super) const STEP_MIN: Duration = Duration::from_secs(2);
 
 /// For each origin, a time on its clock. An origin whose time is unknown has no entry.
 pub(crate) type Times = BTreeMap<String, Wall>;
@@ -64,12 +68,11 @@ impl Mark {
     }
 }
 
-/// Moves `times` on to the `later` ones. None goes back, and none stays ahead of `now`: a clock that was wrong once must not
-/// vouch for the future.
+/// Moves `times` on to the `later` ones, but not beyond `now`. None goes back, unless this node's clock was set back behind it.
 pub(super) fn advance(times: &mut Times, later: Times, now: Wall) {
+    times.retain(|_, time| time.since(now) < STEP_MIN);
     for (origin, later) in later {
-        let time = times.entry(origin).or_insert(later);
-        *time = later.max(*time);
+        let time = times.entry(origin).or_insert(Wall::MIN);
+        *time = later.min(now).max(*time);
     }
-    times.values_mut().for_each(|time| *time = now.min(*time));
 }

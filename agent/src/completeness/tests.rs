@@ -1,4 +1,4 @@
-//! Plays meshes without I/O. The spools are empty, so the marks alone decide.
+//! Plays meshes without I/O.
 
 use forwarder::{Epoch, Offset};
 use futures_util::FutureExt as _;
@@ -36,6 +36,7 @@ struct Node {
     /// The tickets in its spool.
     redeemed: NumberSet,
     lost: Vec<Overdue>,
+    unsent: Oldest,
 }
 
 impl Node {
@@ -45,12 +46,12 @@ impl Node {
             Setup::of_agent(&mesh, name).or_else(|_| Setup::of_consumer(&mesh, name, "/".into())).unwrap();
         let completeness = Completeness::default();
         completeness.follow(setup.marks);
-        Self { completeness, redeemed: NumberSet::default(), lost: Vec::new() }
+        Self { completeness, redeemed: NumberSet::default(), lost: Vec::new(), unsent: Oldest::default() }
     }
 
     /// Runs a round, and returns the marks of the first outlet. Its broker has confirmed the `issued` tickets.
     fn round(&mut self, issued: &NumberSet, now: Wall) -> Marks {
-        let Self { completeness, redeemed, lost } = self;
+        let Self { completeness, redeemed, lost, unsent } = self;
         let reading = Reading { wall: now, stepped: Offset(0) };
         for (feed, ..) in completeness.missing() {
             if let Some(overdue) = completeness.settle(&feed, redeemed, reading) {
@@ -59,7 +60,9 @@ impl Node {
             }
         }
         let outlet = &completeness.plan().outlets[0];
-        completeness.pass(outlet, completeness.arrived(&outlet.queue, now), issued, now);
+        let mut times = completeness.arrived(&outlet.queue, now);
+        completeness.hold_back(&mut times, unsent, now);
+        completeness.pass(outlet, times, issued, now);
         completeness.note_holes(now);
         completeness.marks_of(&outlet.backlog).next().now_or_never().unwrap()
     }
@@ -119,9 +122,9 @@ fn only_the_sender_of_a_feed_is_believed() {
 fn a_clock_that_was_ahead_does_not_vouch_for_the_future() {
     let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
     h1.completeness.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(10));
-    assert_eq!(h1.completeness.arrived("/queue/graphite", at(500))["us"], at(10));
+    assert_eq!(h1.completeness.arrived("/queue/graphite", at(500))["us"], at(9));
     us.tell(&h1, at(600));
-    assert_eq!(h1.completeness.arrived("/queue/graphite", at(700))["us"], at(600));
+    assert_eq!(h1.completeness.arrived("/queue/graphite", at(700))["us"], at(599));
 }
 
 #[test]
@@ -185,7 +188,8 @@ fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
 fn lose_at_broker(lost: &[u64], is_sharer_asked: bool, backlog: Duration) -> Node {
     let (mut us, mut c1) = (Node::new(BROKER, "us"), Node::new(BROKER, "c1"));
     c1.completeness.set_unasked(HashMap::from_iter(
-        (!is_sharer_asked).then(|| ("c2".to_owned(), "no route".to_owned())),
+        (!is_sharer_asked)
+            .then(|| ("c2".to_owned(), Unasked { why: "no route".to_owned(), keeps_no_records: false })),
     ));
     for number in 1..=LOST_AFTER.as_secs() / 10 + 20 {
         let told = at(10 * number.cast_signed());
@@ -237,4 +241,69 @@ fn a_hole_has_its_range_and_the_time_at_which_it_was_filled() {
         holes.all(),
         [Hole { origin, database: String::new(), first_ms: at(90), last_ms: at(300), filled_ms }]
     );
+}
+
+#[test]
+fn a_wrong_clock_hides_no_backlog() {
+    let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
+    us.unsent.of_any_site = Some(at(8700));
+    h1.completeness.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(1000));
+    // The clock is set right.
+    us.tell(&h1, at(1010));
+    assert_eq!(h1.completeness.arrived("/queue/graphite", at(1020))["us"], at(700));
+}
+
+#[test]
+fn a_site_that_has_moved_waits_for_its_former_hub() {
+    let [before, after] = ["h1", "h2"].map(|hub| HUBS.replace("[h1, h2]", hub));
+    let [mut us, mut h1, mut h2, mut eu] = ["us", "h1", "h2", "eu"].map(|name| Node::new(&before, name));
+    h1.unsent.by_site.insert("us".to_owned(), at(5));
+    us.tell(&h1, at(11));
+    h1.tell(&eu, at(12));
+    for Node { completeness, .. } in [&us, &h1, &h2, &eu] {
+        completeness.follow(Node::new(&after, &completeness.plan().node).completeness.plan());
+    }
+    us.tell(&h2, at(21));
+    h2.tell(&eu, at(22));
+    assert_eq!(eu.complete(at(23)).until_ms, Some(at(5)), "h1 is cut off");
+    h1.tell(&eu, at(24));
+    assert_eq!(eu.complete(at(25)).until_ms, Some(at(5)), "h1 still has batches");
+    h1.unsent = Oldest::default();
+    h1.tell(&eu, at(26));
+    assert_eq!(eu.complete(at(27)).until_ms, Some(at(20)));
+}
+
+#[test]
+fn the_gaps_of_many_cuts_take_no_room() {
+    let feed = Node::new(BROKER, "c1").completeness.plan().feeds[0].clone();
+    let mut feed = FeedState::new(feed, Proof::default(), RANGES_MIN);
+    for cut in 1..=2 * RANGES_MIN as u64 {
+        let now = at(cut.cast_signed());
+        feed.redeem(&tickets([2 * cut]));
+        let tickets = tickets((1..=cut).map(|it| 2 * it)).last(48);
+        feed.heard(now, mark::Claim { times: [("us".to_owned(), now)].into(), tickets }, now);
+        assert_eq!(feed.time_of("us"), Some(now));
+    }
+}
+
+/// Another subscriber takes every second message for half an hour. Returns how many `c1` lists as lost.
+fn listed_beside_another_subscriber(text: &str, is_old_sharer: bool) -> u64 {
+    let (mut us, mut c1) = (Node::new(text, "us"), Node::new(text, "c1"));
+    for number in 1..=400_u64 {
+        let (now, is_shared) = (at(10 * number.cast_signed()), (10..190).contains(&number));
+        let old = ("c2".to_owned(), Unasked { why: "404".to_owned(), keeps_no_records: true });
+        c1.completeness.set_unasked(HashMap::from_iter((is_old_sharer && is_shared).then_some(old)));
+        c1.redeemed = c1.redeemed.and(&tickets((!is_shared || number % 2 == 0).then_some(number)));
+        c1.fetch(&us.round(&tickets(1..=number), now), now);
+        c1.complete(now);
+    }
+    assert_eq!(c1.complete(at(4000)).until_ms, Some(at(3999)));
+    c1.lost.iter().filter(|it| it.accepted_at.is_some()).map(|it| it.tickets.count()).sum()
+}
+
+#[test]
+fn messages_that_an_old_sharer_or_a_twin_has_taken_are_no_loss() {
+    assert_eq!(listed_beside_another_subscriber(BROKER, false), 90);
+    assert_eq!(listed_beside_another_subscriber(BROKER, true), 0);
+    assert_eq!(listed_beside_another_subscriber(&BROKER.replace("host: c1, ", ""), false), 0);
 }

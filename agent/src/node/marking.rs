@@ -7,19 +7,19 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use forwarder::Clock;
 use forwarder::tls::TlsOnce;
-use forwarder::{Clock, Wall};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsClient;
 
-use crate::completeness::{Completeness, FILE, FarEnd, Outlet, Overdue, Plan, Saved};
+use crate::completeness::{Completeness, FILE, FarEnd, Outlet, Overdue, Plan, Saved, Unasked};
 use crate::number_set::NumberSet;
 use crate::spool::{Currency, Spool, SpoolError, SpoolHandle, Unsent};
 use crate::survey::asker::{Asker, Place};
-use crate::survey::fetch::{Fetcher, NoAnswer};
+use crate::survey::fetch::{Cause, Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
 
 /// Each node on the way adds up to this much to the age of the time.
@@ -42,8 +42,8 @@ pub(crate) struct Marking {
 struct LongBacklog {
     /// The rounds before it is read again.
     rests: u32,
-    /// See [`Unsent::ended`]. While that stays the same, reading it again tells nothing new.
-    ended: i64,
+    /// The result of the last reading.
+    unsent: Unsent,
 }
 
 /// How a node asks its sharers.
@@ -96,7 +96,10 @@ impl Marking {
             "marks.json",
             |sharer, answer: Result<Saved, NoAnswer>| match answer {
                 Ok(known) => self.completeness.learn(known, self.clock.now()),
-                Err(why) => drop(unasked.insert(sharer.name.clone(), why.text)),
+                Err(NoAnswer { cause, text }) => {
+                    let keeps_no_records = cause == Cause::Wrong;
+                    unasked.insert(sharer.name.clone(), Unasked { why: text, keeps_no_records });
+                }
             },
         );
         asked.await;
@@ -131,7 +134,8 @@ impl Marking {
             tracing::info!(
                 sender,
                 messages,
-                "the broker got messages before this node kept records; the time covers only later ones"
+                "messages at the broker have no record; a consumer of 0.1.0, a removed one, or one with the same name may have \
+                 written them"
             );
             return true;
         };
@@ -143,9 +147,7 @@ impl Marking {
         let mut times = self.completeness.arrived(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
             let unsent = self.unsent(&outlet.backlog).await?;
-            times
-                .iter_mut()
-                .for_each(|(origin, time)| *time = unsent.oldest(origin).unwrap_or(Wall::MAX).min(*time));
+            self.completeness.hold_back(&mut times, &unsent.oldest, self.clock.now());
         }
         let tickets = match outlet.leads_to.clone() {
             FarEnd::Broker(queue) => self.read(move |spool| spool.issued(&queue)).await?,
@@ -163,8 +165,12 @@ impl Marking {
         }
         let name = backlog.to_owned();
         let mut unsent = self.read(move |spool| spool.unsent(&name)).await??;
-        if self.long.get(backlog).is_some_and(|long| long.ended == unsent.ended) {
-            return None;
+        // A backlog that has only grown holds the times back. One that has not changed needs no reading.
+        if let Some(LongBacklog { unsent: last, .. }) = self.long.get(backlog)
+            && last.ended == unsent.ended
+            && last.accepted <= unsent.accepted
+        {
+            return (last.accepted == unsent.accepted).then(|| last.clone());
         }
         self.long.remove(backlog);
         let mut slices = 0;
@@ -175,7 +181,7 @@ impl Marking {
         if slices > 2 {
             self.long.insert(
                 backlog.to_owned(),
-                LongBacklog { rests: slices / SLICES_A_ROUND, ended: unsent.ended },
+                LongBacklog { rests: slices / SLICES_A_ROUND, unsent: unsent.clone() },
             );
         }
         Some(unsent)

@@ -328,6 +328,10 @@ fn plan_of_marks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
     let mut plan = Plan {
         mesh: mesh.name.clone(),
         node: node.to_owned(),
+        sites: members.iter().map(|member| member.name.clone()).collect(),
+        may_have_twins: members
+            .iter()
+            .any(|it| it.is_consumer && it.host.is_none() && (it.name == node || sharers.contains(&it.name))),
         has_figures: mesh.self_metrics,
         feeds: mesh.feeds.clone(),
         outlets,

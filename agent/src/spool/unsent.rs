@@ -1,10 +1,9 @@
 //! Reads what a mark of a backlog needs: the oldest metrics of each site that have not left, and the tickets of those that have.
 
-use std::collections::HashMap;
-
 use forwarder::{Epoch, Wall};
 use rusqlite::Connection;
 
+use crate::completeness::Oldest;
 use crate::number_set::NumberSet;
 use crate::spool::tables::schema::{self, StoredLink};
 use crate::spool::tables::seen::{self, Record};
@@ -30,22 +29,16 @@ const OLDEST_BY_HOPS: &str = "
 /// slices. Those that were there before the first slice, and still are after the last, are all counted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Unsent {
-    /// When the oldest metric of each site was accepted.
-    by_site: HashMap<String, Wall>,
-    /// The same for batches that name no site. Besides this node's own metrics, those of a ring have the lines of any site.
-    of_any_site: Option<Wall>,
+    pub(crate) oldest: Oldest,
     /// The links that are still to be read, the next one last. Each has the last batch that was read.
     to_read: Vec<(i64, i64)>,
-    /// The number of batches that had left the backlog before the first slice.
+    /// The number of batches that had come before the first slice.
+    pub(crate) accepted: i64,
+    /// The number of those that had left.
     pub(crate) ended: i64,
 }
 
 impl Unsent {
-    /// When the oldest metric was accepted that may be one of `site`.
-    pub(crate) fn oldest(&self, site: &str) -> Option<Wall> {
-        self.by_site.get(site).copied().into_iter().chain(self.of_any_site).min()
-    }
-
     pub(crate) fn is_read(&self) -> bool {
         self.to_read.is_empty()
     }
@@ -62,8 +55,8 @@ impl Unsent {
             while let Some(row) = rows.next()? {
                 let time = Wall(row.get(1)?);
                 let oldest = match row.get_ref(0)?.as_str_or_null()?.and_then(|hops| hops.split(',').next()) {
-                    None | Some("") => self.of_any_site.get_or_insert(time),
-                    Some(site) => self.by_site.entry(site.to_owned()).or_insert(time),
+                    None | Some("") => self.oldest.of_any_site.get_or_insert(time),
+                    Some(site) => self.oldest.by_site.entry(site.to_owned()).or_insert(time),
                 };
                 *oldest = time.min(*oldest);
             }
@@ -82,12 +75,16 @@ impl Spool {
         let own = links.iter().find(|link| link.name == backlog).filter(|_| self.records.salvages.is_empty());
         let Some(own) = own else { return Ok(None) };
         let is_gone = |link: &&StoredLink| !link.is_declared && link.queue == own.queue;
-        let to_read =
-            [own].into_iter().chain(links.iter().filter(is_gone)).map(|link| (link.row, 0)).collect();
-        let accounts = Accounts::read(&self.db, own.row)?;
-        let [accepted, waiting, aside] =
-            [Account::Accepted, Account::Backlog, Account::Aside].map(|it| accounts.get(it));
-        Ok(Some(Unsent { to_read, ended: accepted.minus(waiting).minus(aside).batches, ..Unsent::default() }))
+        let mut unsent = Unsent::default();
+        for link in [own].into_iter().chain(links.iter().filter(is_gone)) {
+            let accounts = Accounts::read(&self.db, link.row)?;
+            let [accepted, waiting, aside] =
+                [Account::Accepted, Account::Backlog, Account::Aside].map(|it| accounts.get(it));
+            unsent.to_read.push((link.row, 0));
+            unsent.accepted = unsent.accepted.saturating_add(accepted.batches);
+            unsent.ended = unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).batches);
+        }
+        Ok(Some(unsent))
     }
 
     /// Reads the next slice. `None` if the file turns out to be damaged.

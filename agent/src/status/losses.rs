@@ -160,8 +160,8 @@ fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
         ),
         Some(DropReason::AtBroker) => (
             "confirmed by the broker, and never fetched by a node; each message counts as one",
-            "check the broker for a purge, a limit or a foreign subscriber; a link with `hold` can send them again with \
-             `packetboat spool replay`",
+            "check the broker for a purge, a limit, or a subscriber that the topology lacks; a link with `hold` can send them \
+             again with `packetboat spool replay`",
         ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }

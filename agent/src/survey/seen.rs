@@ -37,7 +37,7 @@ pub(super) struct SeenNode {
     pub(super) heard: Option<Heard>,
     /// Since when the surveys have got no answer, if one got an answer before.
     pub(super) lost_since: Option<Wall>,
-    /// An entry for each origin and database that the topology lets it write.
+    /// An entry for each origin and database that the topology lets it write, and for former origins that it tells.
     pub(super) complete: BTreeMap<(String, String), Complete>,
 }
 
@@ -132,18 +132,17 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
     if let Some(node) = nodes.get_mut(name) {
         node.answer =
             answer.map(Digest::of).map_err(|why| NoAnswer { text: cut(&why.text, WHY_CHARS_MAX), ..*why });
-        for CompleteShown { origin, database, until_ms, waits_for, .. } in
-            answer.iter().flat_map(|it| &it.complete)
-        {
-            if let Some(known) = node.complete.get_mut(&(origin.clone(), database.clone())) {
-                *known = Complete {
-                    until: *until_ms,
-                    waits_for: waits_for.as_ref().map(|it| cut(it, WHY_CHARS_MAX)),
-                };
-            }
-        }
     }
     let Ok(status) = answer else { return };
+    for CompleteShown { origin, database, until_ms, waits_for, .. } in &status.complete {
+        if nodes.contains_key(&**origin)
+            && let Some(SeenNode { complete, .. }) = nodes.get_mut(name)
+            && complete.keys().any(|(_, known)| known == database)
+        {
+            let waits_for = waits_for.as_ref().map(|it| cut(it, WHY_CHARS_MAX));
+            complete.insert((origin.clone(), database.clone()), Complete { until: *until_ms, waits_for });
+        }
+    }
     let healths: HashMap<_, _> =
         status.neighbours_health.iter().map(|health| (&health.name, health)).collect();
     for neighbour in &status.neighbours {

@@ -8,9 +8,18 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::Epoch;
 use crate::batch::{Batch, Encoding};
 use crate::remote_write::LeftOut;
-use crate::wire::Ticket;
+
+/// Names one SEND to a broker. A batch that is sent again gets a new ticket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ticket {
+    /// It is drawn at random whenever a link starts.
+    pub run: Epoch,
+    /// Its number in the run, from 1.
+    pub number: u64,
+}
 
 /// Identifies a lease to its source, and the batch in it to a link. [`crate::Source`] says
 /// how long a batch keeps its key.

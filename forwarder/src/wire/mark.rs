@@ -16,6 +16,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use crate::batch::Epoch;
+pub use crate::batch::Ticket;
 
 /// The name of the header with a mark.
 pub const MARK: &str = "packetboat-mark";
@@ -62,15 +63,6 @@ impl MarkFeed {
         }
         pending().await
     }
-}
-
-/// Names one SEND to a broker. A batch that is sent again gets a new ticket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ticket {
-    /// It is drawn at random whenever a link starts.
-    pub run: Epoch,
-    /// Its number in the run, from 1.
-    pub number: u64,
 }
 
 impl fmt::Display for Ticket {

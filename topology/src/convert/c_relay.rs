@@ -1,279 +1,358 @@
-//! Reads the configuration of carbon-c-relay.
+//! Reads the configuration of carbon-c-relay. Its `conffile.y` has the grammar, and `router.c` the meaning.
+
+mod cluster;
+mod statements;
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::{self, Path};
+use std::rc::Rc;
 
-use super::expression::Piece;
-use super::{ALL, Draft, Files, NO_AGGREGATION, Place, STOP, Step, Target, split_destination};
+use regex_automata::meta::Regex;
+
+use super::condition::{Condition, regex};
+use super::expression::{Dialect, Expression};
+use super::relay::{Listener, Relay};
+use super::target::{Target, split_destination};
+use super::verify::Program;
+use super::{Draft, Host, Place, quoted};
 use crate::names::plain;
+use cluster::Cluster;
+use statements::bare;
 
 /// The words that begin a statement.
 pub(super) const STATEMENTS: [&str; 8] =
     ["cluster", "match", "rewrite", "aggregate", "send", "statistics", "listen", "include"];
-const INCLUDES_MAX: usize = 1000;
-const DEPTH_MAX: usize = 16;
+/// A `validate` that takes these values only asks for numbers.
+const VALUES: [&str; 6] = ["0", "1", "42", "1234567890", "0.25", "-3.5"];
+const CLIENT_CA: &str = "/etc/packetboat/client-ca.pem";
 
-struct Reader<'a> {
-    draft: &'a mut Draft,
-    files: Files<'a>,
-    clusters: HashMap<String, Vec<Target>>,
-    includes: usize,
-    has_listen: bool,
+/// A `match` or an `aggregate`.
+#[derive(Default)]
+struct Route<'s> {
+    expressions: &'s [&'s str],
+    validate: Option<&'s str>,
+    using: Option<&'s str>,
+    clusters: Vec<Cluster<'s>>,
+    stops: bool,
 }
 
-pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, files: Files<'_>) -> Result<(), String> {
-    let mut reader = Reader { draft, files, clusters: HashMap::new(), includes: 0, has_listen: false };
-    reader.file(file, text, 0)?;
-    let at = Place::new(file, 1);
-    if !reader.has_listen {
-        let is_near = |target: &Target| {
-            ["127.0.0.1:2003", "localhost:2003", "[::1]:2003"].iter().any(|near| target.entry.contains(near))
-        };
-        let port = if reader.clusters.values().flatten().any(is_near) { "2013" } else { "2003" };
-        draft.listen(&at, "graphite", "", port);
-        draft.check(
-            &at,
-            format!(
-                "there is no `listen`, so the agent takes port {port}; compare it with the -p of the relay"
-            ),
-        );
-    }
-    draft.check(&at, "carbon-c-relay replaces unusual letters by `_` and removes empty segments, and Packetboat does not; mend such names at their senders");
-    Ok(())
+enum Action<'s> {
+    Match(Route<'s>),
+    Aggregate(Route<'s>),
+    Rewrite(&'s str, &'s str),
 }
 
-/// The words of each statement, with its first line.
-fn statements(file: &Path, text: &str) -> Result<Vec<(Place, Vec<String>)>, String> {
-    let (mut all, mut words, mut start) = (Vec::new(), Vec::new(), 0);
-    for (line, number) in text.lines().zip(1..) {
-        let mut rest = line.chars().peekable();
-        while let Some(first) = rest.next().filter(|&char| char != '#') {
-            if words.is_empty() {
-                start = number;
+struct Reader<'s> {
+    draft: &'s mut Draft,
+    host: &'s dyn Host,
+    clusters: HashMap<&'s str, Cluster<'s>>,
+    /// By the name of a cluster and its `hash_as`.
+    targets: HashMap<(&'s str, Option<String>), Vec<Rc<Target>>>,
+    relay: Relay,
+}
+
+pub(super) fn read(
+    draft: &mut Draft,
+    file: &Path,
+    text: &str,
+    host: &dyn Host,
+) -> Result<Vec<Relay>, String> {
+    let statements = statements::read(draft, file, text, host)?;
+    let statements = Vec::from_iter(
+        statements.iter().map(|(at, words)| (at, Vec::from_iter(words.iter().map(String::as_str)))),
+    );
+    let relay = Relay { program: Some(Program::CRelay(file.to_owned())), ..Relay::default() };
+    let mut reader = Reader { draft, host, clusters: HashMap::new(), targets: HashMap::new(), relay };
+    let (mut actions, mut listens, mut figures) = (Vec::new(), Vec::new(), None);
+    for &(at, ref words) in &statements {
+        match words[..] {
+            [] => {}
+            ["cluster", name, kind, ref words @ ..] => {
+                if reader.clusters.insert(bare(name), Cluster { at, name: bare(name), kind, words }).is_some()
+                {
+                    return Err(format!("{at}: an earlier cluster is called `{}`, too", plain(bare(name))));
+                }
             }
-            match first {
-                ';' => all.push((Place::new(file, start), std::mem::take(&mut words))),
-                '"' => {
-                    let (mut word, open) =
-                        (String::new(), || format!("{}: a quote lacks its end", Place::new(file, number)));
-                    loop {
-                        match rest.next().ok_or_else(open)? {
-                            '"' => break words.push(word),
-                            '\\' => word.extend(rest.next()),
-                            char => word.push(char),
-                        }
-                    }
-                }
-                '=' => words.push("=".to_owned()),
-                _ if first.is_whitespace() => {}
-                _ => {
-                    let mut word = first.to_string();
-                    let belongs = |word: &str, char: char| match char {
-                        ' ' => word.ends_with('\\'),
-                        _ => !char.is_whitespace() && !";#\"=".contains(char),
-                    };
-                    while let Some(char) = rest.next_if(|&char| belongs(&word, char)) {
-                        word.push(char);
-                    }
-                    words.push(word);
-                }
+            ["match", ref rest @ ..] => actions.push((at, Action::Match(reader.route(at, rest)?))),
+            ["aggregate", ..] => actions.push((at, Action::Aggregate(reader.destinations(at, words)?))),
+            ["rewrite", old, "into", new] => actions.push((at, Action::Rewrite(bare(old), bare(new)))),
+            ["send", "statistics", ..] | ["statistics", ..] => {
+                figures = Some((at, reader.destinations(at, words)?))
+            }
+            ["listen", ref rest @ ..] => listens.push((at, rest)),
+            [first, ..] => {
+                return Err(format!("{at}: this `{}` is no statement of carbon-c-relay", plain(first)));
             }
         }
     }
-    if words.is_empty() {
-        Ok(all)
-    } else {
-        Err(format!("{}: the statement lacks its `;`", Place::new(file, start)))
+    let is_last = |(_, action): &(_, Action<'_>)| matches!(action, Action::Match(route) if route.is_last());
+    actions.truncate(actions.iter().position(is_last).map_or(usize::MAX, |last| last + 1));
+    while actions.pop_if(|(_, action)| action.is_idle()).is_some() {}
+    if let Some((at, _)) = actions.iter().find(|(_, action)| matches!(action, Action::Aggregate(_))) {
+        let ports = listens
+            .iter()
+            .flat_map(|(_, words)| *words)
+            .filter_map(|it| it.rsplit(':').next()?.parse::<u16>().ok());
+        reader.draft.taken_ports.extend(ports);
+        return Ok(reader.behind_aggregator(at, &actions));
+    }
+    let top = Place::new(file, 1);
+    reader.steps(&top, &actions);
+    figures.iter().for_each(|(at, route)| reader.figures(at, route));
+    reader.listeners(&top, &listens);
+    Ok(vec![reader.relay])
+}
+
+impl Route<'_> {
+    fn is_last(&self) -> bool {
+        self.stops && self.expressions.iter().any(|it| ["*", ".*", "^.*", "^.*$"].contains(&bare(it)))
     }
 }
 
-impl Reader<'_> {
-    fn file(&mut self, file: &Path, text: &str, depth: usize) -> Result<(), String> {
-        for (at, words) in statements(file, text)? {
-            match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-                [] => {}
-                ["cluster", name, kind, ref members @ ..] => {
-                    let targets = self.cluster(&at, name, kind, members);
-                    self.clusters.insert(name.to_owned(), targets);
-                }
-                ["match", ref rest @ ..] => self.route(&at, rest)?,
-                ["rewrite", expression, "into", new] => {
-                    if !expression.contains('(')
-                        && expression.replace("\\.", "").contains(['[', '.', '?', '|'])
-                    {
-                        self.draft.check(&at, "before version 3.9, the relay puts the new text in front of a name if the expression has no group; compare the names in Graphite");
-                    }
-                    self.draft.rename(&at, expression, replacement(new).as_deref(), false);
-                }
-                ["aggregate", ..] => self.draft.missing(&at, NO_AGGREGATION),
-                ["send", "statistics", ..] | ["statistics", ..] => {
-                    self.draft.check(&at, "an agent has other figures than the relay; see docs/monitoring.md for your dashboards");
-                }
-                ["listen", ref rest @ ..] => self.listen(&at, rest),
-                ["include", path] => {
-                    self.includes += 1;
-                    if depth == DEPTH_MAX || self.includes > INCLUDES_MAX {
-                        return Err(format!("{at}: the files include each other without end"));
-                    }
-                    let found = (self.files)(Path::new(path))
-                        .map_err(|cause| format!("{at}: cannot read {}: {cause}", plain(path)))?;
-                    if found.is_empty() {
-                        self.draft.check(
-                            &at,
-                            format!("no file fits {}; run this where the relay runs", plain(path)),
-                        );
-                    }
-                    found.iter().try_for_each(|(file, text)| self.file(file, text, depth + 1))?;
-                }
-                [first, ..] => {
-                    return Err(format!("{at}: this `{}` is no statement of carbon-c-relay", plain(first)));
-                }
+impl Action<'_> {
+    /// Whether it has no effect as the last one.
+    fn is_idle(&self) -> bool {
+        match self {
+            Self::Match(route) => route.clusters.is_empty(),
+            Self::Aggregate(_) => false,
+            Self::Rewrite(..) => true,
+        }
+    }
+}
+
+impl<'s> Reader<'s> {
+    /// Reads the `send to CLUSTER… [stop]` at the end of a statement.
+    fn destinations(&self, at: &Place, words: &[&str]) -> Result<Route<'s>, String> {
+        let start = words.windows(2).position(|two| matches!(two, ["send" | "statistics", "to"]));
+        let mut route = Route::default();
+        for name in start.map_or(&[][..], |start| &words[start + 2..]) {
+            match self.clusters.get(bare(name)) {
+                _ if ["stop", "blackhole", "\"blackhole"].contains(name) => route.stops = true,
+                Some(cluster) => route.clusters.push(*cluster),
+                None => return Err(format!("{at}: no earlier cluster is called `{}`", plain(bare(name)))),
             }
         }
-        Ok(())
+        Ok(route)
     }
 
-    fn cluster(&mut self, at: &Place, name: &str, kind: &str, words: &[&str]) -> Vec<Target> {
-        let draft = &mut *self.draft;
-        if kind == "file" {
-            draft.missing(at, "Packetboat writes no files of metrics; let a program subscribe to the agent");
-            return Vec::new();
-        }
-        let (mut members, mut replicas, mut rest) =
-            (Vec::<(String, String)>::new(), 1, words.iter().copied());
-        while let Some(word) = rest.next() {
-            match word {
-                "replication" => replicas = rest.next().and_then(|count| count.parse().ok()).unwrap_or(0),
-                "=" => {
-                    if let Some(((_, instance), new)) = members.last_mut().zip(rest.next()) {
-                        *instance = format!(":{new}");
-                    }
-                }
-                "proto" | "tcp" | "type" | "linemode" | "transport" | "plain" => {}
-                "dynamic" => draft.check(
-                    at,
-                    "no other store stands in for one that is away; its metrics wait, so give the spool room",
-                ),
-                "useall" => draft.missing(
-                    at,
-                    "`useall` sends to every address of a name; write one link for each address",
-                ),
-                "udp" | "syslog" | "gzip" | "lz4" | "snappy" | "ssl" | "mtls" => {
-                    draft.missing(at, format!("the link writes plain lines over TCP, without `{word}`; name such a port, or run an agent at the far end"));
-                    if word == "mtls" {
-                        rest.nth(1);
-                    }
-                }
-                _ if split_destination(word).1.is_empty() => {
-                    members.push((format!("{word}:2003"), String::new()))
-                }
-                _ => members.push((word.to_owned(), String::new())),
-            }
-        }
-        let stores: Vec<String> =
-            members.iter().map(|(address, instance)| format!("{address}{instance}")).collect();
-        let keys = |hash: &str| {
-            [format!("hash: {hash}"), format!("replicas: {replicas}"), "relay: carbon-c-relay".to_owned()]
-        };
-        match kind {
-            "carbon_ch" | "fnv1a_ch" | "jump_fnv1a_ch" => {
-                return Vec::from_iter(draft.ring(at, name, &stores, &keys(kind)));
-            }
-            "any_of" if members.len() > 1 => {
-                draft.missing(at, "`any_of` became a ring, which gives a name to another member; keep it for relays, and move the files of caches");
-                return Vec::from_iter(draft.ring(at, name, &stores, &keys("fnv1a_ch")));
-            }
-            "failover" if members.len() > 1 => {
-                draft.missing(at, "only the first member gets metrics, which wait while it is away; for failover, run an agent on each member and list these in `to`");
-                members.truncate(1);
-            }
-            "forward" | "any_of" | "failover" => {}
-            _ => {
-                draft.missing(
-                    at,
-                    format!("`{}` is no known kind of cluster; write its link yourself", plain(kind)),
-                );
-                members.clear();
-            }
-        }
-        let name =
-            |address: &str| if members.len() == 1 { name.to_owned() } else { format!("{name}-{address}") };
-        members.iter().filter_map(|(address, _)| draft.graphite(at, &name(address), address)).collect()
-    }
-
-    fn route(&mut self, at: &Place, words: &[&str]) -> Result<(), String> {
-        let (words, stops) = words.strip_suffix(&["stop"]).map_or((words, false), |words| (words, true));
+    fn route(&self, at: &Place, words: &'s [&'s str]) -> Result<Route<'s>, String> {
         let count = words.iter().take_while(|word| !["validate", "route", "send"].contains(word)).count();
         let (expressions, mut rest) = words.split_at(count);
-        if let ["validate", _, "else", _, after @ ..] = rest {
-            self.draft.missing(at, "rules see no values, so `validate` is left out; an agent keeps each line that is no metric as a dead letter");
-            rest = after;
+        let mut route = Route { expressions, ..self.destinations(at, rest)? };
+        if let ["validate", expression, "else", _, after @ ..] = rest {
+            (route.validate, rest) = (Some(bare(expression)), after);
         }
-        if let ["route", "using", _, after @ ..] = rest {
-            self.draft.missing(at, "a ring hashes the whole name, so names go to other stores than with `route using`; keep the relay behind the agent");
-            rest = after;
+        if let ["route", "using", name, after @ ..] = rest {
+            (route.using, rest) = (Some(bare(name)), after);
         }
-        let clusters = match rest {
-            [] => return Ok(()),
-            ["send", "to", clusters @ ..] if !clusters.is_empty() => clusters,
-            _ => return Err(format!("{at}: this `match` lacks `send to CLUSTER`")),
+        match rest {
+            [] | ["stop"] | ["send", "to", _, ..] if count > 0 => Ok(route),
+            _ => Err(format!("{at}: write this as `match EXPRESSION send to CLUSTER`")),
+        }
+    }
+
+    fn steps(&mut self, top: &Place, actions: &[(&Place, Action<'s>)]) {
+        self.relay.change(self.draft, top, "clean: \"**\"".to_owned());
+        self.draft.check(top, "the rule `clean` changes names as the relay does; if the relay runs with -c, add those signs as `allow`");
+        for (at, action) in actions {
+            match action {
+                Action::Match(route) => self.send(at, route),
+                Action::Rewrite(old, new) => {
+                    if let Some(rule) = self.rename(at, old, new) {
+                        self.relay.change(self.draft, at, rule);
+                    }
+                }
+                Action::Aggregate(_) => {}
+            }
+        }
+    }
+
+    fn send(&mut self, at: &Place, route: &Route<'s>) {
+        let is_passable = route.validate.is_none_or(|expression| self.validate(at, expression));
+        for expression in route.expressions.iter().map(|word| bare(word)) {
+            if expression.contains(';') {
+                self.draft.check(
+                    at,
+                    "the relay sees tags only if its -c has `;`; if it has, write `regex+tags` for `regex`",
+                );
+            }
+            let source = if expression == "*" { "" } else { expression };
+            let Some(when) = self.draft.condition(at, source, Dialect::Posix) else { continue };
+            let hash_as = route.using.and_then(|name| self.rename(at, expression, name));
+            let clusters = route.clusters.iter().filter(|_| is_passable);
+            let targets = clusters.flat_map(|cluster| self.targets(cluster, hash_as.clone())).collect();
+            self.relay.send(when, targets, route.stops || (!is_passable && route.clusters.is_empty()));
+        }
+    }
+
+    fn targets(&mut self, cluster: &Cluster<'s>, hash_as: Option<String>) -> Vec<Rc<Target>> {
+        let entry = self.targets.entry((cluster.name, hash_as));
+        entry
+            .or_insert_with_key(|(_, hash_as)| cluster.targets(self.draft, self.host, hash_as.as_deref()))
+            .clone()
+    }
+
+    /// Whether a metric can pass this test of its value and time. An agent has no such test, but takes only numbers anyway.
+    fn validate(&mut self, at: &Place, source: &str) -> bool {
+        let expression = self.draft.expression(at, source, Dialect::Posix);
+        let Some(regex) = expression.and_then(|it| Regex::new(&it.text).ok()) else { return true };
+        let refused = Vec::from_iter(
+            VALUES.into_iter().filter(|value| !regex.is_match(&format!("{value} 1789012345"))),
+        );
+        if refused == VALUES && source.replace("[[:", "").contains("[:space:]") {
+            self.draft.check(at, "no metric passes this `validate`, so it sends none; if it should, write `[[:space:]]`, and convert again");
+            return false;
+        }
+        match refused.first() {
+            None => self.draft.check(at, "an agent takes only numbers, so `validate` is left out; it may take more than the relay, such as exponents and names with tags"),
+            Some(value) => self.draft.missing(at, format!("this `validate` refuses values such as {value}, and an agent takes every number; remove it if that does no harm")),
+        }
+        true
+    }
+
+    /// The keys of the rule that replaces the first match of `old`.
+    fn rename(&mut self, at: &Place, old: &str, new: &str) -> Option<String> {
+        if !old.contains('(') && old.replace("\\.", "").contains(['[', '.', '?', '|', '*', '+']) {
+            self.draft.check(at, "without a group in the expression, the relay may replace another part of the name than the match; compare the names in Graphite");
+        }
+        let expression = self.draft.longest(at, if old == "*" { "^" } else { old })?;
+        let to = replacement(new, &expression);
+        Some(format!("rename: {}, to: {}", quoted(&regex(&expression.text, false)), quoted(&to)))
+    }
+
+    fn figures(&mut self, at: &Place, route: &Route<'s>) {
+        self.draft.check(
+            at,
+            "an agent has other figures than the relay; see docs/monitoring.md for your dashboards",
+        );
+        let clusters = route.clusters.iter().filter(|cluster| cluster.foreign_word().is_none());
+        self.relay.figures = clusters.flat_map(|cluster| self.targets(cluster, None)).collect();
+    }
+
+    /// The relay keeps all its statements, because any of them may come before an `aggregate` or work on its results. Only its
+    /// clusters change. A line does not tell which cluster it is for, so each has an agent.
+    fn behind_aggregator(&mut self, at: &Place, actions: &[(&Place, Action<'s>)]) -> Vec<Relay> {
+        let routes = actions.iter().filter_map(|(_, action)| match action {
+            Action::Match(route) | Action::Aggregate(route) => Some(route),
+            Action::Rewrite(..) => None,
+        });
+        let uses = routes
+            .flat_map(|route| route.clusters.iter().map(|it| (it, route.using.is_some() && it.is_ring())));
+        let mut uses = Vec::from_iter(uses);
+        uses.sort_by_key(|&(cluster, has_using)| (cluster.at, cluster.name, !has_using));
+        uses.dedup_by_key(|(cluster, _)| cluster.name);
+        for (cluster, _) in uses.extract_if(.., |(it, has_using)| *has_using || it.foreign_word().is_some()) {
+            self.draft
+                .check(cluster.at, "no agent can stand for this cluster behind the relay; leave it as it is");
+        }
+        self.draft.missing(at, "Packetboat does not aggregate, so the relay stays in front of the agent; change only the clusters that the other notes name");
+        let clusters =
+            Vec::from_iter(uses.into_iter().map(|(cluster, _)| (cluster, self.targets(cluster, None))));
+        let relay = |(cluster, targets): (&Cluster<'_>, _)| {
+            let (mut relay, address) = Relay::behind_aggregator(self.draft, cluster.at, "graphite");
+            self.draft.check(
+                cluster.at,
+                format!("replace this statement by `cluster \"{}\" forward {address};`", cluster.name),
+            );
+            relay.send(Condition::default(), targets, true);
+            Relay { instance: cluster.name.to_owned(), ..relay }
         };
-        let mut targets = Vec::new();
-        for name in clusters.iter().filter(|name| **name != "blackhole") {
-            let known = self
-                .clusters
-                .get(*name)
-                .ok_or_else(|| format!("{at}: no earlier cluster is called `{}`", plain(name)))?;
-            targets.extend_from_slice(known);
+        clusters.into_iter().filter(|(_, targets)| !targets.is_empty()).map(relay).collect()
+    }
+
+    fn listeners(&mut self, top: &Place, listens: &[(&Place, &[&str])]) {
+        for (at, words) in listens {
+            words.split(|word| *word == "type").for_each(|words| self.listen(at, words));
         }
-        let patterns = |expression: &&str| match *expression {
-            "*" => Some(vec![ALL.to_owned()]),
-            _ => self.draft.patterns(at, expression, false),
-        };
-        let names: Vec<String> = expressions.iter().filter_map(patterns).flatten().collect();
-        let stops = stops || clusters[0] == "blackhole";
-        match clusters {
-            _ if names.is_empty() => {}
-            ["blackhole"] => self.draft.step(at, Step::Drop(names)),
-            _ => self.draft.step(at, Step::Send { names, targets, skips: if stops { STOP } else { 0 } }),
+        if listens.is_empty() {
+            let port = self.draft.free_port(2003).to_string();
+            self.listen(top, &[&port, "proto", "tcp", &port, "proto", "udp"]);
+            self.draft.check(top, format!("there is no `listen`, so the agent takes port {port}; compare it with the -p of the relay"));
         }
-        Ok(())
+        self.relay.note_ipv6(self.draft);
     }
 
     fn listen(&mut self, at: &Place, words: &[&str]) {
-        self.has_listen = true;
-        if let Some(word) = words.iter().find(|word| ["gzip", "lz4", "snappy", "ssl", "mtls"].contains(word))
+        let Self { draft, relay, .. } = self;
+        if let Some(word) = words.iter().find(|word| ["gzip", "bzip2", "lzo", "lz4", "snappy"].contains(word))
         {
-            let fix = "for TLS, add `listen.graphite+tls` with a certificate; for compression, run an agent at the sender";
-            return self.draft.missing(at, format!("this listener has `{word}`; {fix}"));
+            return draft.missing(at, format!("an agent takes no `{word}`; replace the relays that send it by agents, which compress, too"));
         }
-        for three in words.windows(3) {
-            match *three {
-                [path, "proto", "unix"] => self.draft.listen_on(at, "unix", path.to_owned()),
-                [port, "proto", _] if port.parse::<u16>().is_ok() => {
-                    self.draft.listen(at, "graphite", "", port)
-                }
-                [address, "proto", _] => {
-                    let (host, port, _) = split_destination(address);
-                    self.draft.listen(at, "graphite", host, if port.is_empty() { "2003" } else { port });
-                }
-                _ => {}
+        let whole = |path: &str| path::absolute(bare(path)).unwrap_or_default().display().to_string();
+        let tls = words.windows(2).find(|two| ["ssl", "mtls"].contains(&two[0])).map(|two| {
+            let file = quoted(&whole(two[1]));
+            draft.check(at, format!("the agent takes TLS 1.2 and 1.3; let its user read {file}"));
+            let ca = (two[0] == "mtls").then(|| {
+                draft.check(
+                    at,
+                    format!("copy the certificates that the -C of the relay names to {CLIENT_CA}"),
+                );
+                format!(", client_ca: {CLIENT_CA}")
+            });
+            format!("cert: {file}, key: {file}{}", ca.unwrap_or_default())
+        });
+        let earlier = relay.listeners.len();
+        for three in words.windows(3).filter(|three| three[1] == "proto") {
+            let (host, port) = match split_destination(bare(three[0])) {
+                (port, "", _) if port.parse::<u16>().is_ok() => ("", port),
+                (host, "", _) => (host, "2003"),
+                (host, port, _) => (host, port),
+            };
+            match (three[2], &tls) {
+                ("unix", None) => relay.listeners.push(Listener::new(at, "unix", whole(three[0]))),
+                ("unix", Some(_)) => draft
+                    .missing(at, "an agent has no TLS on a Unix socket; add `listen.unix` for plain lines"),
+                ("udp", _) => relay.listen(draft, at, "udp", host, port),
+                (_, None) => relay.listen(draft, at, "graphite", host, port),
+                (_, Some(_)) => relay.listen(draft, at, "graphite+tls", host, port),
             }
         }
+        relay.listeners[earlier..].iter_mut().for_each(|listener| listener.tls.clone_from(&tls));
     }
 }
 
-/// Reads `\1` and `\g{1}`. `None` if the text changes the case or the dots of a group.
-fn replacement(text: &str) -> Option<Vec<Piece>> {
-    let mut parts = text.split('\\');
-    let mut pieces: Vec<Piece> = parts.next()?.chars().map(Piece::Letter).collect();
-    for part in parts {
-        let (number, letters) = match part.strip_prefix("g{") {
-            Some(rest) => rest.split_once('}')?,
-            None => part.split_at(part.find(|char: char| !char.is_ascii_digit()).unwrap_or(part.len())),
-        };
-        pieces.push(Piece::Group(number.parse().ok().filter(|number| *number > 0)?));
-        pieces.extend(letters.chars().map(Piece::Letter));
+/// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` reads them. A group that follows another at once
+/// inherits its changes, and can have none of its own. An unknown group is empty.
+fn replacement(text: &str, expression: &Expression) -> String {
+    #[derive(Default)]
+    struct Escape {
+        case: &'static str,
+        dots: &'static str,
+        number: Option<usize>,
+        has_g: bool,
     }
-    (!text.contains('$')).then_some(pieces)
+    let (mut to, mut escape) = (String::new(), None::<Escape>);
+    for char in text.chars().chain(['\n']) {
+        if let Some(Escape { case, dots, number, has_g }) = &mut escape {
+            let is_new = number.is_none() && case.is_empty() && dots.is_empty();
+            let group = number.unwrap_or(0);
+            match (char, char.to_digit(10)) {
+                (_, Some(digit)) => *number = Some(group.saturating_mul(10).saturating_add(digit as usize)),
+                ('_', _) if is_new => *case = ":lower",
+                ('^', _) if is_new => *case = ":upper",
+                ('.', _) if number.is_none() => *dots = ":nodots",
+                ('g', _) if group == 0 => *has_g = true,
+                ('{', _) if group == 0 && *has_g => {}
+                _ => {
+                    if group > 0 && expression.group(&group.to_string()).is_some() {
+                        to += &format!("${{{group}{case}{dots}}}");
+                    }
+                    *number = number.map(|_| 0);
+                    let is_brace = char == '}' && *has_g;
+                    escape.take_if(|_| char != '\\');
+                    if is_brace {
+                        continue;
+                    }
+                }
+            }
+        }
+        match char {
+            _ if escape.is_some() => {}
+            '\\' => escape = Some(Escape::default()),
+            '$' => to += "$$",
+            '\n' => {}
+            _ => to.push(char),
+        }
+    }
+    to
 }

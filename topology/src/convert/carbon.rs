@@ -1,280 +1,361 @@
-//! Reads the `[relay]` of carbon.conf, and the files beside it: relay-rules.conf, blacklist.conf and whitelist.conf.
+//! Reads the relays of carbon.conf, and the files beside it: relay-rules.conf, blacklist.conf and whitelist.conf.
 
+mod sections;
+
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
-use super::{ALL, Draft, Files, Place, STOP, Step, Target, split_destination};
-use crate::first::scalar;
+use super::condition::{Condition, without};
+use super::expression::Dialect;
+use super::relay::Relay;
+use super::target::{Target, address, split_destination};
+use super::verify::Program;
+use super::{Draft, Host, Place, quoted};
+use crate::model::is_loopback;
 use crate::names::plain;
-
-#[derive(Debug, Clone)]
-struct Section {
-    name: String,
-    at: Place,
-    /// Each key in capitals, with its value and its place.
-    keys: Vec<(String, String, Place)>,
-}
-
-impl Section {
-    fn get(&self, key: &str) -> Option<(&str, &Place)> {
-        self.keys.iter().rfind(|(other, ..)| other == key).map(|(_, value, at)| (&**value, at))
-    }
-
-    fn or<'s>(&'s self, key: &str, default: &'s str) -> (&'s str, &'s Place) {
-        self.get(key).unwrap_or((default, &self.at))
-    }
-
-    fn flag(&self, key: &str) -> Option<bool> {
-        self.get(key).map(|(value, _)| ["true", "yes", "on", "1"].contains(&&*value.to_lowercase()))
-    }
-
-    fn destinations(&self) -> (Vec<&str>, &Place) {
-        let (text, at) = self.or("DESTINATIONS", "");
-        (text.split(',').map(str::trim).filter(|it| !it.is_empty()).collect(), at)
-    }
-}
-
-/// Reads a file as Python's `configparser` does.
-fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> {
-    let (mut all, mut key_indent) = (Vec::<Section>::new(), usize::MAX);
-    for (whole, number) in text.lines().zip(1..) {
-        let (line, at) = (whole.trim(), Place::new(file, number));
-        let indent = whole.len() - whole.trim_start().len();
-        if line.is_empty() || line.starts_with(['#', ';']) {
-            continue;
-        }
-        if let Some((_, value, _)) =
-            all.last_mut().and_then(|last| last.keys.last_mut()).filter(|_| indent > key_indent)
-        {
-            *value += &format!("\n{line}");
-        } else if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) {
-            all.push(Section { name: name.to_owned(), at, keys: Vec::new() });
-        } else if let Some(((key, value), section)) = line.split_once(['=', ':']).zip(all.last_mut()) {
-            section.keys.push((key.trim().to_uppercase(), value.trim().to_owned(), at));
-            key_indent = indent;
-        } else {
-            return Err(format!("{at}: this is no [section], and no KEY = VALUE in one"));
-        }
-    }
-    let defaults: Vec<_> =
-        all.extract_if(.., |section| section.name == "DEFAULT").flat_map(|it| it.keys).collect();
-    all.iter_mut().for_each(|section| drop(section.keys.splice(..0, defaults.clone())));
-    Ok(all)
-}
-
-/// The settings of the relay: `[relay]`, overridden by carbon's default instance `a`. Without both, the first instance.
-fn relay(settings: &[Section]) -> Option<Section> {
-    let named = |name: &str| settings.iter().find(|section| section.name == name);
-    let first_instance = || settings.iter().find(|section| section.name.starts_with("relay:"));
-    let mut relay = named("relay:a").or(named("relay")).or_else(first_instance)?.clone();
-    let is_inherited = |(key, ..): &&(String, String, Place)| relay.get(key).is_none();
-    let inherited: Vec<_> =
-        named("relay").iter().flat_map(|common| &common.keys).filter(is_inherited).cloned().collect();
-    relay.keys.extend(inherited);
-    Some(relay)
-}
+use sections::{Section, instances, sections};
 
 struct Reader<'a> {
     draft: &'a mut Draft,
-    /// All sections of carbon.conf. There are none if it is missing.
-    settings: &'a [Section],
-    relay: &'a Section,
+    host: &'a dyn Host,
+    /// The file that the operator has named.
+    file: &'a Path,
+    names_rules: bool,
+    /// All programs of carbon.conf. There are none if it is missing.
+    daemons: Vec<Section>,
 }
 
-pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, files: Files<'_>) -> Result<(), String> {
-    let beside = |name: &str| match files(&file.with_file_name(name)) {
-        Ok(mut found) => Ok(found.pop()),
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(format!("cannot read {}: {cause}", file.with_file_name(name).display())),
-    };
-    let parsed = |name: &str| beside(name)?.map(|(file, text)| sections(&file, &text)).transpose();
+pub(super) fn read(
+    draft: &mut Draft,
+    file: &Path,
+    text: &str,
+    host: &dyn Host,
+) -> Result<Vec<Relay>, String> {
     let given = sections(file, text)?;
-    let is_settings = given.iter().any(|section| {
-        section.name.split(':').next() == Some("relay")
-            && section.get("PATTERN").or(section.get("DEFAULT")).is_none()
+    let names_rules = given.iter().any(|section| section.get("PATTERN").or(section.get("DEFAULT")).is_some());
+    let mut reader = Reader { draft, host, file, names_rules, daemons: Vec::new() };
+    let settings = if names_rules {
+        reader.sections(&file.with_file_name("carbon.conf"))?.unwrap_or_default()
+    } else {
+        given
+    };
+    let all =
+        ["cache", "aggregator-cache", "relay", "aggregator"].map(|program| instances(&settings, program));
+    reader.daemons = all.concat();
+    let ports =
+        reader.daemons.iter().flat_map(|it| ["LINE", "PICKLE"].map(|kind| it.port(kind).0.parse::<u16>()));
+    reader.draft.taken_ports.extend(ports.flatten());
+
+    let [.., mut relays, mut aggregators] = all;
+    if relays.is_empty() && names_rules {
+        return Ok(vec![reader.rules_alone()?]);
+    }
+    aggregators.retain(|it| {
+        relays.is_empty()
+            || reader.aggregates(it)
+            || reader.has_entries(it.or("REWRITE_RULES", "rewrite-rules.conf").0)
     });
-    let (settings, rules) =
-        if is_settings { (given, None) } else { (parsed("carbon.conf")?.unwrap_or_default(), Some(given)) };
-    let unknown = Section { name: String::new(), at: Place::new(file, 1), keys: Vec::new() };
-    let relay = relay(&settings);
-    let mut reader = Reader { draft, settings: &settings, relay: relay.as_ref().unwrap_or(&unknown) };
-    match &relay {
-        Some(_) => reader.settings(),
-        None => {
-            reader.draft.listen(&unknown.at, "graphite", "", "2013");
-            reader.draft.listen(&unknown.at, "pickle", "", "2014");
-            reader.draft.check(&unknown.at, "no carbon.conf with [relay] is beside this file, so the agent takes the ports 2013 and 2014; compare them");
+    // carbon.conf comes with a [relay] and an [aggregator], so only their other files tell which of them run.
+    let count = relays.len();
+    relays.retain(|relay| aggregators.is_empty() || !reader.stays_for(relay, &aggregators));
+    let is_behind = relays.is_empty() || relays.len() < count;
+    aggregators.retain(|aggregator| {
+        let is_served = relays.iter().any(|relay| feeds(aggregator, relay));
+        if !is_behind && !is_served {
+            reader
+                .draft
+                .check(&aggregator.at, "this aggregator does not write to the relay, so it stays as it is");
         }
-    }
-    if reader.relay.flag("USE_WHITELIST") == Some(true) {
-        reader.list(beside("blacklist.conf")?, Step::Drop);
-        reader.list(beside("whitelist.conf")?, Step::Only);
-    }
-    match reader.relay.or("RELAY_METHOD", "rules") {
-        ("rules", at) => {
-            let (name, name_at) = reader.relay.or("RELAY_RULES", "relay-rules.conf");
-            if rules.is_some() && reader.relay.get("RELAY_RULES").is_some() && !file.ends_with(name) {
-                reader.draft.check(
-                    name_at,
-                    format!("the relay reads {}, and not this file of rules; compare them", plain(name)),
-                );
-            }
-            let missing =
-                || format!("{at}: the relay routes by rules; put its {} beside this file", plain(name));
-            reader.rules(&rules.map_or_else(|| parsed(name)?.ok_or_else(missing), Ok)?)?;
-        }
-        ("consistent-hashing", _) => reader.ring(),
-        (other, at) => reader.draft.missing(
-            at,
-            format!("Packetboat has no `{}`; keep the relay, and put an agent before it", plain(other)),
-        ),
-    }
-    Ok(())
+        is_behind && !is_served
+    });
+    let mut found = relays.iter().map(|it| reader.relay(it, count == 1)).collect::<Result<Vec<_>, _>>()?;
+    let groups = aggregators.chunk_by(|one, other| one.get("DESTINATIONS") == other.get("DESTINATIONS"));
+    found.extend(groups.map(|group| reader.behind_aggregators(group)));
+    Ok(found)
+}
+
+/// Whether one program of carbon.conf writes to another on the same host.
+fn feeds(sender: &Section, receiver: &Section) -> bool {
+    let (own, _) = receiver.port(if writes_lines(sender) { "LINE" } else { "PICKLE" });
+    sender
+        .destinations()
+        .0
+        .into_iter()
+        .map(split_destination)
+        .any(|(host, port, _)| is_loopback(host) && port == own)
+}
+
+fn writes_lines(settings: &Section) -> bool {
+    settings.or("DESTINATION_PROTOCOL", "pickle").0 == "line"
+}
+
+fn instance(settings: &Section) -> &str {
+    settings.name.split_once(':').map_or("a", |(_, instance)| instance)
 }
 
 impl Reader<'_> {
-    fn settings(&mut self) {
-        let (draft, relay) = (&mut *self.draft, self.relay);
-        let udp = (relay.flag("ENABLE_UDP_LISTENER") == Some(true)).then_some(("graphite", "UDP", "2003"));
-        for (key, kind, usual) in
-            [("graphite", "LINE", "2003"), ("pickle", "PICKLE", "2004")].into_iter().chain(udp)
+    fn text(&self, file: &Path) -> Result<Option<String>, String> {
+        match self.host.read(file) {
+            Ok(text) => Ok(Some(text)),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(format!("cannot read {}: {cause}", file.display())),
+        }
+    }
+
+    fn sections(&self, file: &Path) -> Result<Option<Vec<Section>>, String> {
+        self.text(file)?.map(|text| sections(file, &text)).transpose()
+    }
+
+    /// Whether the file with this `name` has more than comments and headings. One that cannot be read may have.
+    fn has_entries(&self, name: &str) -> bool {
+        let is_entry = |line: &str| line.contains('=') && !line.trim_start().starts_with('#');
+        self.text(&self.file.with_file_name(name))
+            .map_or(true, |text| text.unwrap_or_default().lines().any(is_entry))
+    }
+
+    fn aggregates(&self, settings: &Section) -> bool {
+        self.has_entries(settings.or("AGGREGATION_RULES", "aggregation-rules.conf").0)
+    }
+
+    /// Whether no agent replaces this `relay`, because it writes to one of the `aggregators`, or cannot run.
+    fn stays_for(&mut self, relay: &Section, aggregators: &[Section]) -> bool {
+        let method = relay.or("RELAY_METHOD", "rules").0;
+        if method == "rules"
+            && !self.names_rules
+            && !self.has_entries(relay.or("RELAY_RULES", "relay-rules.conf").0)
         {
-            let (port, at) = relay.or(&format!("{kind}_RECEIVER_PORT"), usual);
-            draft.listen(at, key, relay.or(&format!("{kind}_RECEIVER_INTERFACE"), "").0, port);
+            self.draft
+                .check(&relay.at, "this relay has no file of rules, so it cannot run, and gets no agent");
+            return true;
         }
-        for (key, value, at) in &relay.keys {
-            let fix = match (&**key, &*value.to_lowercase()) {
-                (_, "" | "false" | "0" | "none") | ("DESTINATION_PROTOCOL", "line" | "pickle") => continue,
-                ("DESTINATION_PROTOCOL" | "DESTINATION_TRANSPORT", _) => {
-                    "name a port for plain lines, or run an agent at the far end"
-                }
-                ("DYNAMIC_ROUTER", _) => "metrics wait for their store, so give the spool room",
-                ("TAG_RELAY_NORMALIZED", _) => "let the senders sort their tags",
-                ("DESTINATION_POOL_REPLICAS", _) => "set `connections` of the link",
-                ("ENABLE_AMQP" | "PROTOBUF_RECEIVER_PORT", _) => {
-                    "let these senders use lines, pickles or STOMP"
-                }
-                ("MIN_TIMESTAMP_RESOLUTION", _) => "set it in the caches",
-                _ => continue,
-            };
-            draft.missing(at, format!("Packetboat has nothing like this {key}; {fix}"));
-        }
-        for other in self.settings.iter().filter(|section| section.name != relay.name) {
-            let (udp_port, at) = other.or("UDP_RECEIVER_PORT", "2003");
-            if other.name.starts_with("relay:") {
-                draft.missing(
-                    &other.at,
-                    format!(
-                        "only [{}] is read; convert a copy that has this instance as [relay:a]",
-                        plain(&relay.name)
-                    ),
-                );
-            } else if other.name != "relay"
-                && other.flag("ENABLE_UDP_LISTENER") == Some(true)
-                && udp_port == relay.or("LINE_RECEIVER_PORT", "2003").0
-            {
-                draft.missing(at, "the agent takes UDP on the line port of the relay, so it cannot start; turn ENABLE_UDP_LISTENER off here");
-            }
-        }
-    }
-
-    /// A list with an expression that has no patterns is left out as a whole, if it would drop too much otherwise.
-    fn list(&mut self, file: Option<(PathBuf, String)>, step: fn(Vec<String>) -> Step) {
-        let Some((file, text)) = file else { return };
-        let lines =
-            text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#') && !line.trim().is_empty());
-        let found: Vec<_> = lines
-            .map(|(line, number)| self.draft.patterns(&Place::new(&file, number), line.trim(), true))
-            .collect();
-        let (at, is_whole) = (Place::new(&file, 1), found.iter().all(Option::is_some));
-        match step(found.into_iter().flatten().flatten().collect()) {
-            Step::Only(_) if !is_whole => self.draft.missing(
-                &at,
-                "a part of the list would drop too much, so all names pass; write it as `keep` rules",
-            ),
-            Step::Only(names) | Step::Drop(names) if names.is_empty() => {}
-            Step::Only(names) if names.iter().any(|pattern| pattern == ALL) => {}
-            step => self.draft.step(&at, step),
-        }
-    }
-
-    /// The destination with its line port. The caches of this carbon.conf tell which one belongs to a pickle port.
-    fn store(&mut self, at: &Place, destination: &str) -> String {
-        if self.relay.or("DESTINATION_PROTOCOL", "pickle").0 == "line" {
-            return destination.to_owned();
-        }
-        let known = |port: &str| {
-            let has_port =
-                |section: &&Section| section.get("PICKLE_RECEIVER_PORT").is_some_and(|(own, _)| own == port);
-            Some(self.settings.iter().find(has_port)?.get("LINE_RECEIVER_PORT")?.0.to_owned())
-        };
-        self.draft.line_port(at, destination, known)
-    }
-
-    fn ring(&mut self) {
-        let relay = self.relay;
-        let (destinations, at) = relay.destinations();
-        let stores: Vec<String> =
-            destinations.iter().map(|destination| self.store(at, destination)).collect();
-        let is_diverse = relay.flag("DIVERSE_REPLICAS").unwrap_or(true);
-        let mut hosts: Vec<&str> = stores.iter().map(|store| split_destination(store).0).collect();
-        hosts.sort_unstable();
-        hosts.dedup();
-        // carbon makes fewer replicas if it has too few places for them.
-        let wanted = relay.or("REPLICATION_FACTOR", "1").0.parse().unwrap_or(0);
-        let replicas = if is_diverse { hosts.len() } else { stores.len() }.min(wanted);
-        let keys = [
-            format!("hash: {}", scalar(relay.or("ROUTER_HASH_TYPE", "carbon_ch").0)),
-            format!("replicas: {replicas}"),
-            format!("diverse_replicas: {is_diverse}"),
-        ];
-        let targets = Vec::from_iter(self.draft.ring(at, "graphite", &stores, &keys));
-        self.draft.step(at, Step::Send { names: vec![ALL.to_owned()], targets, skips: STOP });
-    }
-
-    /// The default rule is the last one, wherever it stands.
-    fn rules(&mut self, rules: &[Section]) -> Result<(), String> {
-        for rule in rules {
-            let Some((expression, at)) = rule.get("PATTERN") else { continue };
-            let Some(names) = self.draft.patterns(at, expression, true) else { continue };
-            if names.iter().any(|pattern| pattern.contains(char::is_alphabetic)) {
-                self.draft.check(at, "carbon ignores the case of letters here, and Packetboat does not; add a pattern for each other spelling in use");
-            }
-            let targets = self.targets(rule);
-            self.draft.step(
-                at,
-                Step::Send {
-                    names,
-                    targets,
-                    skips: if rule.flag("CONTINUE") == Some(true) { 0 } else { STOP },
-                },
+        let stays = method.contains("aggregated") || aggregators.iter().any(|it| feeds(relay, it));
+        if stays {
+            self.draft.check(
+                &relay.at,
+                "this relay writes to an aggregator, whose sums a backlog would spoil; leave it as it is",
             );
         }
-        let default = rules.iter().find(|rule| rule.flag("DEFAULT") == Some(true));
-        let default = default.ok_or_else(|| {
-            format!(
-                "{}: no rule has `default = true`, which carbon needs",
-                rules.first().unwrap_or(self.relay).at
-            )
-        })?;
-        let targets = self.targets(default);
-        self.draft.step(&default.at, Step::Send { names: vec![ALL.to_owned()], targets, skips: STOP });
+        stays
+    }
+
+    /// These aggregators have the same destinations. An aggregator always hashes.
+    fn behind_aggregators(&mut self, group: &[Section]) -> Relay {
+        let first = &group[0];
+        let targets = self.ring(first);
+        let key = if writes_lines(first) { "graphite" } else { "pickle" };
+        let (mut relay, address) = Relay::behind_aggregator(self.draft, &first.at, key);
+        for Section { at, name, .. } in group {
+            self.draft.missing(at, format!("Packetboat does not aggregate, so the aggregator stays in front of the agent; in [{}], set `DESTINATIONS = {address}` and `REPLICATION_FACTOR = 1`", plain(name)));
+        }
+        relay.send(Condition::default(), targets, true);
+        Relay { instance: first.name.clone(), ..relay }
+    }
+
+    fn rules_alone(&mut self) -> Result<Relay, String> {
+        let (mut relay, at) = (Relay::default(), Place::new(self.file, 1));
+        self.rules(
+            &mut relay,
+            &Section { name: String::new(), at: at.clone(), keys: Vec::new() },
+            self.file,
+        )?;
+        let lines = self.draft.free_port(2013);
+        let pickles = self.draft.free_port(lines + 1);
+        relay.listen(self.draft, &at, "graphite", "", &lines.to_string());
+        relay.listen(self.draft, &at, "pickle", "", &pickles.to_string());
+        self.draft.check(&at, format!("no carbon.conf with [relay] is beside this file, so the agent takes the ports {lines} and {pickles}; compare them"));
+        Ok(relay)
+    }
+
+    fn relay(&mut self, settings: &Section, is_only: bool) -> Result<Relay, String> {
+        let (rules, instance) = (self.rules_file(settings, is_only), instance(settings).to_owned());
+        let file =
+            if self.names_rules { self.file.with_file_name("carbon.conf") } else { self.file.to_owned() };
+        let program = Some(Program::Carbon { file, instance: instance.clone(), rules: rules.clone() });
+        let mut relay = Relay { instance, program, ..Relay::default() };
+        let udp = (settings.flag("ENABLE_UDP_LISTENER") == Some(true)).then_some(("udp", "UDP"));
+        for (key, kind) in [("graphite", "LINE"), ("pickle", "PICKLE")].into_iter().chain(udp) {
+            let (port, at) = settings.port(kind);
+            relay.listen(self.draft, at, key, settings.or(&format!("{kind}_RECEIVER_INTERFACE"), "").0, port);
+        }
+        self.other_keys(settings);
+        if settings.flag("USE_WHITELIST") == Some(true) {
+            self.lists(&mut relay)?;
+        }
+        if settings.flag("TAG_RELAY_NORMALIZED") == Some(true) {
+            relay.change(self.draft, &settings.at, "sort_tags: \"**\"".to_owned());
+        }
+        match settings.or("RELAY_METHOD", "rules") {
+            ("rules" | "relay-rules", _) => self.rules(&mut relay, settings, &rules)?,
+            ("constant", _) => relay.send(Condition::default(), self.targets(settings, settings), true),
+            ("consistent-hashing", _) => relay.send(Condition::default(), self.ring(settings), true),
+            ("aggregated-consistent-hashing", at) if !self.aggregates(settings) => {
+                self.draft.check(at, "no rules for aggregation are beside this file, so the ring hashes each name as it is; make sure that the relay has none");
+                relay.send(Condition::default(), self.ring(settings), true);
+            }
+            (other, at) if other.contains("aggregated") => self.draft.missing(at, "this relay writes to aggregators, whose sums a backlog would spoil; keep it, and convert the carbon.conf of the aggregators"),
+            (other, at) => self.draft.missing(at, format!("Packetboat has no `{}`; keep the relay, and put an agent before it", plain(other))),
+        }
+        Ok(relay)
+    }
+
+    /// A file of rules that the operator names counts, unless several relays have their own.
+    fn rules_file(&mut self, settings: &Section, is_only: bool) -> PathBuf {
+        match settings.get("RELAY_RULES") {
+            Some((name, at)) if self.names_rules && is_only => {
+                if !self.file.ends_with(name) {
+                    self.draft.check(
+                        at,
+                        format!("the relay reads {}, and not this file of rules; compare them", plain(name)),
+                    );
+                }
+                self.file.to_owned()
+            }
+            Some((name, _)) => self.file.with_file_name(name),
+            None if self.names_rules => self.file.to_owned(),
+            None => self.file.with_file_name("relay-rules.conf"),
+        }
+    }
+
+    fn other_keys(&mut self, settings: &Section) {
+        for (key, ..) in &settings.keys {
+            let (value, at) = settings.or(key, "");
+            let (is_missing, fix) = match (&**key, &*value.to_lowercase()) {
+                (_, "" | "false" | "no" | "off" | "0" | "none")
+                | ("DESTINATION_PROTOCOL", "line" | "pickle") => continue,
+                ("DESTINATION_PROTOCOL", _) | ("DESTINATION_TRANSPORT", "ssl") => {
+                    (true, "name a port for plain lines, or run an agent at the far end")
+                }
+                ("DYNAMIC_ROUTER", _) => (false, "metrics wait for their store, so give the spool room"),
+                ("DESTINATION_POOL_REPLICAS", _) => (false, "set `connections` of the link"),
+                ("ENABLE_AMQP" | "PROTOBUF_RECEIVER_PORT", _) => {
+                    (true, "let these senders use lines, pickles or STOMP")
+                }
+                ("MIN_TIMESTAMP_RESOLUTION", seconds) => (seconds != "1", "set it in the caches"),
+                _ => continue,
+            };
+            let note = if is_missing { Draft::missing } else { Draft::check };
+            note(self.draft, at, format!("Packetboat has nothing like this {key}; {fix}"));
+        }
+    }
+
+    /// The conditions of a list. `None` stands for a line without a translation.
+    fn list(&mut self, file: &Path) -> Result<Vec<Option<Condition>>, String> {
+        let (text, mut found) = (self.text(file)?.unwrap_or_default(), Vec::new());
+        for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#')) {
+            let at = Place::new(file, number);
+            match line.trim() {
+                "" => {}
+                line if line.starts_with(['*', '+', '?']) => self
+                    .draft
+                    .check(&at, "carbon skips this line, which is no expression; so does the topology"),
+                line => found.push(self.draft.condition(&at, line, Dialect::Python)),
+            }
+        }
+        Ok(found)
+    }
+
+    /// An empty whitelist lets all names pass.
+    fn lists(&mut self, relay: &mut Relay) -> Result<(), String> {
+        let [black, white] = ["blacklist.conf", "whitelist.conf"].map(|name| self.file.with_file_name(name));
+        self.list(&black)?.into_iter().flatten().for_each(|when| relay.drop(when));
+        let allowed = self.list(&white)?;
+        let (simple, further): (Vec<_>, Vec<_>) =
+            allowed.iter().partition(|it| it.as_ref().is_some_and(Condition::is_simple));
+        let none = simple.into_iter().flatten().flat_map(|it| it.all.clone()).collect();
+        let others = further
+            .iter()
+            .try_fold(vec![Condition { all: Vec::new(), none }], |left, it| without(left, it.as_ref()?));
+        match others.filter(|others| others.iter().all(|it| it.all.len() <= 1)) {
+            _ if allowed.is_empty() => {}
+            Some(others) => others.into_iter().for_each(|when| relay.drop(when)),
+            None => self.draft.missing(
+                &Place::new(&white, 1),
+                "a part of the list would drop too much, so all names pass; write it as `keep` rules",
+            ),
+        }
         Ok(())
     }
 
-    fn targets(&mut self, rule: &Section) -> Vec<Target> {
-        let ((destinations, at), (known, _)) = (rule.destinations(), self.relay.destinations());
+    /// The destination with its line port. The programs of this carbon.conf tell which one belongs to a pickle port.
+    fn store(&mut self, settings: &Section, at: &Place, destination: &str) -> String {
+        if writes_lines(settings) {
+            return destination.to_owned();
+        }
+        let port = split_destination(destination).1;
+        let is_receiver = |it: &&Section| it.name != settings.name && it.port("PICKLE").0 == port;
+        let Some(receiver) = self.daemons.iter().find(is_receiver) else {
+            return self.draft.line_port(at, destination, None);
+        };
+        let mut known = receiver.get("LINE_RECEIVER_PORT").and_then(|(line, _)| line.parse().ok());
+        if known == Some(0)
+            && let Ok(pickle) = port.parse::<u16>()
+        {
+            let line = *known.insert(pickle.wrapping_add(10_000));
+            self.draft.missing(receiver.port("LINE").1, format!("[{}] takes only pickles, and Packetboat writes lines; set `LINE_RECEIVER_PORT = {line}` there on each host, and restart it", plain(&receiver.name)));
+        }
+        self.draft.line_port(at, destination, known)
+    }
+
+    fn ring(&mut self, settings: &Section) -> Vec<Rc<Target>> {
+        let (destinations, at) = settings.destinations();
+        let stores = Vec::from_iter(destinations.iter().map(|it| self.store(settings, at, it)));
+        if stores.len() > 1 && stores.iter().all(|store| address(store) == address(&stores[0])) {
+            return Vec::from_iter(self.draft.graphite(at, "graphite", &stores[0], 1));
+        }
+        let is_diverse = settings.flag("DIVERSE_REPLICAS").unwrap_or(true);
+        let hosts: HashSet<&str> = stores.iter().map(|store| split_destination(store).0).collect();
+        // carbon makes fewer replicas if it has too few places for them.
+        let wanted = settings.or("REPLICATION_FACTOR", "1").0.parse().unwrap_or(0).min(stores.len());
+        let replicas = if is_diverse { wanted.min(hosts.len()) } else { wanted };
+        let hash = settings.get("ROUTER_HASH_TYPE").map(|(hash, _)| hash).filter(|hash| !hash.is_empty());
+        if hash.is_none() && replicas < stores.len() {
+            let differs =
+                wanted > 1 && hosts.len() < stores.len() && settings.get("DIVERSE_REPLICAS").is_none();
+            let more = String::from_iter(
+                differs.then(|| format!(", and write `diverse_replicas: false` and `replicas: {wanted}`")),
+            );
+            self.draft.check(at, format!("carbon 0.9 gives some names to other stores than this ring; if it has filled them, add `relay: carbon-relay-0.9`{more}"));
+        }
+        let keys = format!(
+            "hash: {}, replicas: {replicas}, diverse_replicas: {is_diverse}",
+            quoted(hash.unwrap_or("carbon_ch"))
+        );
+        Vec::from_iter(self.draft.ring(at, "graphite", &stores, &keys))
+    }
+
+    /// The default rule is the last one, wherever it stands.
+    fn rules(&mut self, relay: &mut Relay, settings: &Section, file: &Path) -> Result<(), String> {
+        let (_, at) = settings.or("RELAY_METHOD", "");
+        let rules = self
+            .sections(file)?
+            .ok_or_else(|| format!("{at}: the relay routes by rules, and {} is missing", file.display()))?;
+        let default = rules.iter().find(|rule| rule.flag("DEFAULT") == Some(true));
+        let default = default.ok_or_else(|| {
+            format!("{}: no rule has `default = true`, which carbon needs", Place::new(file, 1))
+        })?;
+        for rule in rules.iter().filter(|rule| rule.get("PATTERN").is_some()).chain([default]) {
+            let (expression, at) = rule.or("PATTERN", "");
+            if !relay.has_ended()
+                && let Some(when) = self.draft.condition(at, expression, Dialect::PythonAnyCase)
+            {
+                relay.send(when, self.targets(settings, rule), rule.flag("CONTINUE") != Some(true));
+            }
+        }
+        Ok(())
+    }
+
+    fn targets(&mut self, settings: &Section, rule: &Section) -> Vec<Rc<Target>> {
+        let ((destinations, at), (known, _)) = (rule.destinations(), settings.destinations());
         let mut targets = Vec::new();
         for destination in &destinations {
-            if !known.is_empty() && !known.contains(destination) {
-                self.draft.check(at, format!("the relay skips {}, which its DESTINATIONS lack; add a link if it should get metrics", plain(destination)));
-                continue;
+            if known.is_empty() || known.contains(destination) {
+                let store = self.store(settings, at, destination);
+                targets.extend(self.draft.graphite(at, &rule.name, &store, destinations.len()));
+            } else {
+                self.draft.check(at, format!("the relay skips {}, which its DESTINATIONS lack; if it should get metrics, add it there, and convert again", plain(destination)));
             }
-            let store = self.store(at, destination);
-            let (host, port, _) = split_destination(&store);
-            let name =
-                if destinations.len() == 1 { rule.name.clone() } else { format!("{}-{store}", rule.name) };
-            targets.extend(self.draft.graphite(at, &name, &format!("{host}:{port}")));
         }
         targets
     }

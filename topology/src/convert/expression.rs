@@ -1,357 +1,270 @@
-//! Turns regular expressions into patterns. It knows only the syntax that means the same in POSIX, Python and Go.
+//! Translates the regular expressions of POSIX, Python and Go into those of a topology.
 
-use std::iter::Peekable;
-use std::str::Chars;
+use std::cmp::Reverse;
+use std::collections::{HashSet, VecDeque};
 
-use super::{ALL, Draft, Place, Step};
-use crate::model::Pattern;
+use regex_automata::hybrid::dfa::DFA;
+use regex_automata::util::{start, syntax};
+use regex_automata::{Anchored, MatchKind};
+use regex_syntax::hir::{Hir, HirKind};
+
+use super::condition::{Condition, Names};
+use super::{Draft, Place};
 use crate::names::plain;
 
-/// An expression may stand for so many patterns.
-const PATTERNS_MAX: usize = 256;
-const BYTES_MAX: usize = 1024;
+/// The search for a name with a longer match ends after so many pairs of states.
+const STATES_MAX: usize = 2000;
 
+/// The syntax of an expression. All but `Posix` also search the tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Part {
-    Letter(char),
-    /// `[^.]*`, or `.*` if it `crosses` dots. With `+` it is `filled`.
-    Star {
-        crosses: bool,
-        filled: bool,
-    },
-    Start,
-    End,
-    /// The start or the end of the group with this number.
-    Edge(usize),
+pub(super) enum Dialect {
+    /// Extended expressions, as glibc reads them.
+    Posix,
+    Python,
+    /// Python's, without regard to case.
+    PythonAnyCase,
+    Go,
 }
 
-const ANY: Part = Part::Star { crosses: true, filled: false };
-const DOT: Part = Part::Letter('.');
+/// A valid expression in the syntax of a topology.
+pub(super) struct Expression {
+    pub(super) text: String,
+    pub(super) tree: Hir,
+}
 
-/// One way through the alternatives of an expression.
-type Way = Vec<Part>;
-/// The error says why there are no patterns.
-type Exact<T> = Result<T, String>;
-
-/// A piece of the text that replaces a match.
-#[derive(Debug)]
-pub(super) enum Piece {
-    Letter(char),
-    Group(usize),
+impl Expression {
+    /// The number of the group with this number or `name`.
+    pub(super) fn group(&self, name: &str) -> Option<usize> {
+        fn named(tree: &Hir, name: &str) -> Option<usize> {
+            match tree.kind() {
+                HirKind::Capture(it) if it.name.as_deref() == Some(name) => Some(it.index as usize),
+                kind => kind.subs().iter().find_map(|part| named(part, name)),
+            }
+        }
+        let groups = self.tree.properties().explicit_captures_len();
+        name.parse().ok().filter(|number| *number <= groups).or_else(|| named(&self.tree, name))
+    }
 }
 
 impl Draft {
-    /// The patterns for the names in which `expression` finds a match. Some relays also search the tags: `sees_tags`.
-    pub(super) fn patterns(&mut self, at: &Place, expression: &str, sees_tags: bool) -> Option<Vec<String>> {
-        let found = ways(expression).and_then(|ways| {
-            let mut patterns = ways.iter().map(|way| pattern(&whole(way)?)).collect::<Exact<Vec<_>>>()?;
-            patterns.dedup();
-            Ok((ways, patterns))
-        });
-        let fix = "write patterns for it; until then the topology treats these names like all others";
-        let (ways, patterns) =
-            found.map_err(|why| self.missing(at, format!("`{}` {why}; {fix}", plain(expression)))).ok()?;
-        if patterns.iter().any(|pattern| pattern == ALL) {
-            return Some(vec![ALL.to_owned()]);
-        }
-        let is_prefix =
-            |pattern: &String| pattern.strip_suffix(ALL).is_some_and(|start| !start.contains('*'));
-        self.compare(at, expression, &ways, sees_tags && !patterns.iter().all(is_prefix));
-        Some(patterns)
-    }
-
-    /// Adds the step that replaces the match of `expression`.
-    pub(super) fn rename(&mut self, at: &Place, expression: &str, new: Option<&[Piece]>, sees_tags: bool) {
-        let found = ways(expression).and_then(|ways| {
-            Ok((renames(&ways, new.ok_or("has a replacement with more than letters and groups")?)?, ways))
-        });
-        match found {
-            Ok((renames, ways)) => {
-                self.compare(at, expression, &ways, sees_tags);
-                self.step(at, Step::Rename(renames));
-            }
-            Err(why) => self.missing(
-                at,
-                format!("`{}` {why}; write `rename` rules for the names that you have", plain(expression)),
-            ),
-        }
-    }
-
-    fn compare(&mut self, at: &Place, expression: &str, ways: &[Way], tags_matter: bool) {
-        let expression = plain(expression);
-        if ways.iter().flatten().any(|part| matches!(part, Part::Star { filled: true, .. })) {
-            self.check(at, format!("the pattern for `{expression}` also matches an empty segment, as in a..b; make sure that no name has one"));
-        }
-        if tags_matter {
-            self.check(at, format!("the relay matches `{expression}` with the tags of a name, and Packetboat without them; try your tagged names"));
-        }
-    }
-}
-
-/// An expression that matches this text.
-pub(super) fn escaped(text: &str) -> String {
-    text.chars()
-        .flat_map(|char| char.is_ascii_punctuation().then_some('\\').into_iter().chain([char]))
-        .collect()
-}
-
-fn ways(expression: &str) -> Exact<Vec<Way>> {
-    if expression.len() > BYTES_MAX {
-        return Err("is too long".to_owned());
-    }
-    let mut parser = Parser { rest: expression.chars().peekable(), groups: 0 };
-    let ways = parser.alternatives()?;
-    if parser.rest.next().is_some() { Err("has a `)` too many".to_owned()) } else { Ok(ways) }
-}
-
-struct Parser<'t> {
-    rest: Peekable<Chars<'t>>,
-    groups: usize,
-}
-
-impl Parser<'_> {
-    fn takes(&mut self, wanted: char) -> bool {
-        self.rest.next_if_eq(&wanted).is_some()
-    }
-
-    fn alternatives(&mut self) -> Exact<Vec<Way>> {
-        let (mut all, mut ways) = (Vec::new(), vec![Way::new()]);
-        while let Some(char) = self.rest.next_if(|&char| char != ')') {
-            if char == '|' {
-                all.append(&mut std::mem::replace(&mut ways, vec![Way::new()]));
-                continue;
-            }
-            let mut next = self.atom(char)?;
-            if self.takes('?') {
-                if matches!(next[..], [ref way] if matches!(way[..], [Part::Star { .. }])) {
-                    return Err("has a lazy repetition".to_owned());
-                }
-                next.push(Way::new());
-            }
-            if all.len() + ways.len() * next.len() > PATTERNS_MAX {
-                return Err(format!("needs more than {PATTERNS_MAX} patterns"));
-            }
-            ways =
-                ways.iter().flat_map(|way| next.iter().map(move |more| [&way[..], more].concat())).collect();
-        }
-        all.append(&mut ways);
-        Ok(all)
-    }
-
-    fn atom(&mut self, char: char) -> Exact<Vec<Way>> {
-        let part = match char {
-            '^' => Part::Start,
-            '$' => Part::End,
-            '.' => self.star(true).ok_or("has a `.` that matches any letter (a dot is `\\.`)")?,
-            '(' => return self.group(),
-            '[' => return self.class(),
-            '\\' => match self.rest.next() {
-                Some(char) if char.is_ascii_punctuation() && !"<>`'*".contains(char) => Part::Letter(char),
-                other => return Err(format!("has `\\{}`, which patterns lack", other.unwrap_or(' '))),
-            },
-            '*' | '+' | '?' | '{' => {
-                return Err(format!("repeats with `{char}` in a way that patterns lack"));
-            }
-            _ => Part::Letter(char),
-        };
-        Ok(vec![vec![part]])
-    }
-
-    fn star(&mut self, crosses: bool) -> Option<Part> {
-        self.rest.next_if(|char| "*+".contains(*char)).map(|char| Part::Star { crosses, filled: char == '+' })
-    }
-
-    fn group(&mut self) -> Exact<Vec<Way>> {
-        let mut edge = Vec::new();
-        if !self.takes('?') {
-            self.groups += 1;
-            edge.push(Part::Edge(self.groups));
-        } else if !self.takes(':') {
-            return Err("has `(?`, which patterns lack".to_owned());
-        }
-        let ways = self.alternatives()?;
-        if !self.takes(')') {
-            return Err("lacks a `)`".to_owned());
-        }
-        Ok(ways.iter().map(|way| [&edge[..], way, &edge].concat()).collect())
-    }
-
-    fn class(&mut self) -> Exact<Vec<Way>> {
-        let inside: String = std::iter::from_fn(|| self.rest.next_if(|&char| char != ']')).collect();
-        let unknown = || format!("has `[{}]`, which patterns lack", plain(&inside));
-        if !self.takes(']') || inside.is_empty() {
-            return Err(unknown());
-        }
-        if ["^.", "^\\."].contains(&&*inside) {
-            return Ok(vec![vec![self.star(false).ok_or_else(unknown)?]]);
-        }
-        let (mut letters, mut rest) = (Vec::new(), inside.as_bytes());
-        while let [first, after @ ..] = rest {
-            let last;
-            (last, rest) = if let [b'-', last, after @ ..] = after { (last, after) } else { (first, after) };
-            letters.extend(*first..=*last);
-        }
-        if letters.is_empty()
-            || !letters.iter().all(|letter| letter.is_ascii_alphanumeric() || b"._-:".contains(letter))
+    /// `None` comes with a note.
+    pub(super) fn expression(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Expression> {
+        let text = tokens(source, dialect).concat();
+        if dialect == Dialect::Posix
+            && ["\\d", "\\D", "[\\w", "*?", "+?"].iter().any(|it| source.contains(it))
+            && !is_perl(source)
         {
-            return Err(unknown());
+            self.check(at, format!("`{}` is read as libc does, where `\\d` is the letter d and no repetition is lazy; if `carbon-c-relay -v` names another library, copy the expression as it is", plain(source)));
         }
-        Ok(letters.into_iter().map(|letter| vec![Part::Letter(letter.into())]).collect())
-    }
-}
-
-fn without_edges(way: &[Part]) -> Way {
-    way.iter().copied().filter(|part| !matches!(part, Part::Edge(_))).collect()
-}
-
-/// The letters and stars for the whole name.
-fn whole(way: &[Part]) -> Exact<Way> {
-    let mut parts = without_edges(way);
-    match parts.first() {
-        Some(Part::Start) => drop(parts.remove(0)),
-        _ => parts.insert(0, ANY),
-    }
-    match parts.last() {
-        Some(Part::End) => drop(parts.pop()),
-        _ => parts.push(ANY),
-    }
-    // A star may stand for a `+` only where the difference is an empty segment.
-    for (at, part) in parts.iter().enumerate() {
-        let (before, after) = (parts[..at].last(), parts.get(at + 1));
-        let is_open = |other: Option<&Part>, at_end: bool| other == Some(&ANY) && at_end;
-        let begins = before.is_none_or(|part| *part == DOT)
-            || (at == 1 && is_open(before, matches!(part, Part::Star { crosses: true, .. })));
-        let ends = after.is_none_or(|part| *part == DOT) || is_open(after, at + 2 == parts.len());
-        match part {
-            Part::Star { filled: true, .. } if !(begins && ends) => {
-                return Err("needs at least one letter at a `+`, and a star does not".to_owned());
-            }
-            Part::Start | Part::End => return Err("has `^` or `$` in its middle".to_owned()),
-            _ => {}
-        }
-    }
-    Ok(parts)
-}
-
-/// Stars that follow each other become one.
-fn pattern(parts: &[Part]) -> Exact<String> {
-    let is_star = |part: &Part| matches!(part, Part::Star { .. });
-    let text = |run: &[Part]| match run {
-        [Part::Letter(letter)] => letter.to_string(),
-        _ if run.iter().any(|part| matches!(part, Part::Star { crosses: true, .. })) => ALL.to_owned(),
-        _ => "*".to_owned(),
-    };
-    let text: String = parts.chunk_by(|one, next| is_star(one) && is_star(next)).map(text).collect();
-    Pattern::parse(&text).map_err(|error| format!("gives a pattern that {}", error.reason))?;
-    Ok(text)
-}
-
-fn renames(ways: &[Way], new: &[Piece]) -> Exact<Vec<(String, String)>> {
-    let mut all: Vec<(String, String)> = Vec::new();
-    for way in ways {
-        whole(way)?;
-        let parts = without_edges(way);
-        let stars = || parts.iter().enumerate().filter(|(_, part)| matches!(part, Part::Star { .. }));
-        let crosses = |part: &Part| matches!(part, Part::Star { crosses: true, .. });
-        let is_bounded = |at: usize| match parts.get(at + 1) {
-            None | Some(&(DOT | Part::End)) => true,
-            next => crosses(&parts[at]) && matches!(next, Some(Part::Letter(_))),
+        let why = match regex_syntax::parse(&text) {
+            Ok(tree) => return Some(Expression { text, tree }),
+            Err(regex_syntax::Error::Parse(error)) => error.kind().to_string(),
+            Err(regex_syntax::Error::Translate(error)) => error.kind().to_string(),
+            Err(other) => other.to_string(),
         };
-        let is_clear =
-            stars().filter(|(_, part)| crosses(part)).count() <= 1 && stars().all(|(at, _)| is_bounded(at));
-        let head: &[Part] = match (parts.first(), parts.last()) {
-            (Some(Part::Start), _) if is_clear => &[],
-            (Some(first), _) if is_clear && crosses(first) => &[],
-            (_, Some(Part::End)) if stars().count() == 0 => &[ANY],
-            _ => return Err("may match at several places of a name".to_owned()),
-        };
-        let tails: &[&[Part]] = match parts.last() {
-            Some(Part::End | Part::Star { crosses: true, .. }) => &[&[]],
-            Some(Part::Star { .. }) => &[&[], &[DOT, ANY]],
-            _ => &[&[ANY]],
-        };
-        for tail in tails {
-            let (names, to) = rename(head, way, tail, new)?;
-            // Rules apply one after the other, so no later one may fit a name of an earlier one.
-            if all.iter().any(|(earlier, result)| {
-                overlap(earlier, &names) || overlap(&results(earlier, result), &names)
-            }) {
-                return Err("needs several rules, which would rename a name twice".to_owned());
-            }
-            all.push((names, to));
-        }
+        self.missing(
+            at,
+            format!("`{}` is left out: {why}; write it in another way, and convert again", plain(source)),
+        );
+        None
     }
-    Ok(all)
-}
 
-/// The pattern and the new name. `head` and `tail` are the parts of the name around the match, which stay.
-fn rename(head: &[Part], way: &[Part], tail: &[Part], new: &[Piece]) -> Exact<(String, String)> {
-    let parts = [head, way, tail].concat();
-    let mut stars = 0;
-    let text = |part: &Part| match part {
-        Part::Letter(letter) => letter.to_string(),
-        Part::Star { .. } => {
-            stars += 1;
-            format!("${stars}")
+    pub(super) fn names(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Names> {
+        let Expression { text, tree } = self.expression(at, source, dialect)?;
+        Some(Names::of(&text, &tree, dialect != Dialect::Posix, dialect == Dialect::PythonAnyCase))
+    }
+
+    /// The condition that `source` finds a match. A negative look-ahead at a fixed place becomes an exception.
+    pub(super) fn condition(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Condition> {
+        let (mut source, mut none) = (source.to_owned(), Vec::new());
+        while let Some((rest, exception)) = without_look_ahead(&source) {
+            none.push(self.names(at, &exception, dialect)?);
+            source = rest;
         }
-        _ => String::new(),
-    };
-    let texts: Vec<String> = parts.iter().map(text).collect();
-    let mut to = texts[..head.len()].concat();
-    for piece in new {
-        match piece {
-            Piece::Letter(letter) => to.push(*letter),
-            Piece::Group(group) => {
-                let mut edges = (0..parts.len()).filter(|&at| parts[at] == Part::Edge(*group));
-                to.extend(edges.next().zip(edges.next()).map(|(start, end)| texts[start..end].concat()));
+        Some(Condition { none, ..self.names(at, &source, dialect)?.into() })
+    }
+
+    /// A POSIX expression whose match is replaced. POSIX takes the longest match, and a topology the first alternative that fits. So
+    /// longer alternatives move to the front where that matters.
+    pub(super) fn longest(&mut self, at: &Place, source: &str) -> Option<Expression> {
+        let mut expression = self.expression(at, source, Dialect::Posix)?;
+        if let Some(name) = cut_short(&expression.text).filter(|_| !is_perl(source)) {
+            let sorted = longest_first(&tokens(source, Dialect::Posix));
+            match cut_short(&sorted) {
+                None => expression.text = sorted,
+                Some(_) => self.check(at, format!("the relay replaces the longest match of `{}`, and Packetboat a shorter one in names such as `{name}`; try your names with --verify", plain(source))),
             }
         }
+        Some(expression)
     }
-    to += &texts[parts.len() - tail.len()..].concat();
-    if stars > 9 || parts.contains(&Part::Letter('$')) {
-        return Err("has more than nine stars, or a `$`".to_owned());
-    }
-    let shown: Way =
-        parts.into_iter().filter(|part| matches!(part, Part::Letter(_) | Part::Star { .. })).collect();
-    Ok((pattern(&shown)?, to))
 }
 
-/// A pattern for all new names of a rule.
-pub(super) fn results(pattern: &str, to: &str) -> String {
-    let stars: Vec<&str> = pieces(pattern).into_iter().filter(|piece| piece.starts_with('*')).collect();
-    let filled = |text: String, (star, number): (&&str, usize)| text.replace(&format!("${number}"), star);
-    stars.iter().zip(1..).fold(to.to_owned(), filled)
+/// libc refuses `(?`, so a carbon-c-relay that takes it has PCRE or Oniguruma.
+fn is_perl(source: &str) -> bool {
+    source.replace("\\(", "").contains("(?")
 }
 
-/// The letters and stars of a pattern.
-fn pieces(pattern: &str) -> Vec<&str> {
-    let (mut all, mut rest) = (Vec::new(), pattern);
-    while let Some(first) = rest.chars().next() {
-        let piece;
-        (piece, rest) = rest.split_at(if rest.starts_with(ALL) { 2 } else { first.len_utf8() });
-        all.push(piece);
+/// Splits `^a\.(?!b)c` into `^a\.c` and `^a\.(?:b)`. It also knows `^((?!b).)*$`.
+fn without_look_ahead(source: &str) -> Option<(String, String)> {
+    let (before, after) = source.split_once("(?!")?;
+    let (after, mut depth) = (tokens(after, Dialect::Python), 1);
+    let depths = Vec::from_iter(after.iter().map(|token| {
+        depth += i32::from(token == "(") - i32::from(token == ")");
+        depth
+    }));
+    let end = depths.iter().position(|depth| *depth == 0)?;
+    let (inner, rest) = (after[..end].concat(), after[end + 1..].concat());
+    if ["^(", "^(?:"].contains(&before) && [".)*$", ".)+$"].contains(&&*rest) {
+        return Some((String::new(), inner));
+    }
+    let segments = before.replace("[^.]+\\.", "").replace("[^.]*\\.", "");
+    let is_fixed = before.starts_with('^') && !segments.contains(['*', '+', '?', '{', '(', '|']);
+    let has_choice = after.iter().zip(depths).any(|(token, depth)| token == "|" && depth == 0);
+    (is_fixed && !has_choice && !rest.starts_with(['*', '+', '?', '{']))
+        .then(|| (format!("{before}{rest}"), format!("{before}(?:{inner})")))
+}
+
+/// The signs, escapes and classes of `source`, each in the syntax of a topology.
+fn tokens(source: &str, dialect: Dialect) -> Vec<String> {
+    let dialect = if dialect == Dialect::Posix && is_perl(source) { Dialect::Go } else { dialect };
+    let (mut all, mut rest) = (Vec::<String>::new(), source);
+    while let Some(char) = next(&mut rest) {
+        let repeats = |token: &String| token.starts_with(['*', '+', '?', '{']);
+        all.push(match char {
+            '\\' => escape(&mut rest, dialect),
+            '[' => class(&mut rest, dialect),
+            '{' => count(&mut rest, dialect).unwrap_or_else(|| letter('{')),
+            '?' if dialect == Dialect::Posix && all.last().is_some_and(repeats) => "{0,1}".to_owned(),
+            _ if char.is_whitespace() => letter(char),
+            _ => char.to_string(),
+        });
     }
     all
 }
 
-/// Whether some name matches both patterns.
-pub(super) fn overlap(one: &str, other: &str) -> bool {
-    let (one, other) = (pieces(one), pieces(other));
-    let takes = |star: &str, letter: &str| star == ALL || (star == "*" && letter != ".");
-    // Whether the first pieces of both can match the same text.
-    let mut reached = vec![vec![false; other.len() + 2]; one.len() + 2];
-    reached[0][0] = true;
-    for at in 0..=one.len() {
-        for other_at in 0..=other.len() {
-            if !reached[at][other_at] {
-                continue;
+fn next(rest: &mut &str) -> Option<char> {
+    rest.chars().next().inspect(|char| *rest = &rest[char.len_utf8()..])
+}
+
+fn letter(char: char) -> String {
+    match char.is_whitespace() {
+        true => format!("\\x{{{:x}}}", u32::from(char)),
+        false => regex_syntax::escape(&char.to_string()),
+    }
+}
+
+/// Reads what follows a backslash.
+fn escape(rest: &mut &str, dialect: Dialect) -> String {
+    use Dialect::{Go, Posix};
+    let Some(char) = next(rest) else { return "\\".to_owned() };
+    let mut up_to = |end: &str| {
+        let text;
+        (text, *rest) = rest.split_once(end).unwrap_or((rest, ""));
+        text
+    };
+    match (char, dialect) {
+        ('w', Posix | Go) => "[0-9A-Za-z_]".to_owned(),
+        ('W', Posix | Go) => "[^0-9A-Za-z_]".to_owned(),
+        ('d', Go) => "[0-9]".to_owned(),
+        ('Q', Go) => up_to("\\E").chars().map(letter).collect(),
+        ('s' | 'S' | 'b' | 'B' | '<' | '>' | '1'..='9', Posix) => format!("\\{char}"),
+        ('`', Posix) => "^".to_owned(),
+        ('\'', Posix) => "$".to_owned(),
+        _ if dialect == Posix || !char.is_ascii_alphanumeric() => letter(char),
+        ('Z', _) => "$".to_owned(),
+        _ => match rest.split_once('}').filter(|_| "pPx".contains(char) && rest.starts_with('{')) {
+            Some((name, after)) => {
+                *rest = after;
+                format!("\\{char}{name}}}")
             }
-            let (this, that) =
-                (one.get(at).copied().unwrap_or_default(), other.get(other_at).copied().unwrap_or_default());
-            reached[at + 1][other_at] |= this.starts_with('*') || takes(that, this);
-            reached[at][other_at + 1] |= that.starts_with('*') || takes(this, that);
-            reached[at + 1][other_at + 1] |= this == that;
+            None => format!("\\{char}"),
+        },
+    }
+}
+
+/// Reads what follows a `{`, if that is a number of repetitions.
+fn count(rest: &mut &str, dialect: Dialect) -> Option<String> {
+    let (numbers, after) = rest.split_once('}')?;
+    let zero = if numbers.starts_with(',') && dialect != Dialect::Go { "0" } else { "" };
+    let numbers = format!("{zero}{numbers}");
+    let (least, most) = numbers.split_once(',').unwrap_or((&numbers, ""));
+    (!least.is_empty() && least.bytes().chain(most.bytes()).all(|byte| byte.is_ascii_digit())).then(|| {
+        *rest = after;
+        format!("{{{numbers}}}")
+    })
+}
+
+/// Reads what follows a `[`. In POSIX, a backslash is a letter there.
+fn class(rest: &mut &str, dialect: Dialect) -> String {
+    let open = rest.strip_prefix('^').inspect(|after| *rest = after).map_or("[", |_| "[^");
+    let (mut items, mut starts_range) = (Vec::<String>::new(), false);
+    while let Some(char) = next(rest) {
+        let has_names =
+            matches!(dialect, Dialect::Posix | Dialect::Go) && char == '[' && rest.starts_with(':');
+        let is_set =
+            char == '\\' && dialect != Dialect::Posix && rest.starts_with(['w', 'W', 'd', 'D', 's', 'S']);
+        let item = match (char, has_names.then(|| rest.split_once(":]")).flatten()) {
+            (_, Some((name, after))) => {
+                *rest = after;
+                format!("[{name}:]")
+            }
+            (']', _) if !items.is_empty() => return format!("{open}{}]", items.concat()),
+            ('\\', _) if dialect != Dialect::Posix => escape(rest, dialect),
+            ('-', _) if starts_range && !rest.starts_with(']') => "-".to_owned(),
+            ('.' | '+' | '|', _) => char.to_string(),
+            _ => letter(char),
+        };
+        starts_range = !is_set && !has_names && item != "-" && items.last().is_none_or(|last| last != "-");
+        items.push(item);
+    }
+    format!("{open}{}", items.concat())
+}
+
+/// Sorts the alternatives of each group by their length, unless they have groups, whose numbers would change.
+fn longest_first(tokens: &[String]) -> String {
+    let (mut text, mut is_open) = (String::new(), true);
+    for part in tokens.split_inclusive(|token| token == "(" || token == ")") {
+        let end = part.last().filter(|last| ["(", ")"].contains(&last.as_str())).map_or("", String::as_str);
+        let mut choices = Vec::from_iter(part[..part.len() - end.len()].split(|token| token == "|"));
+        if is_open && end != "(" {
+            choices.sort_by_key(|choice| Reverse(choice.len()));
+        }
+        text += &Vec::from_iter(choices.iter().map(|choice| choice.concat())).join("|");
+        text += end;
+        is_open = end == "(";
+    }
+    text
+}
+
+/// Finds a name that `expression` can match whole, but of which its first match is only a part. It walks two automata side by side.
+fn cut_short(expression: &str) -> Option<String> {
+    let automaton = |kind| {
+        // A cleared cache would make the states that are kept here invalid.
+        let config = DFA::config().match_kind(kind).minimum_cache_clear_count(Some(0));
+        let syntax = syntax::Config::new().unicode(false).utf8(false);
+        let automaton = DFA::builder().configure(config).syntax(syntax).build(expression).ok()?;
+        let mut cache = automaton.create_cache();
+        let start = automaton.start_state(&mut cache, &start::Config::new().anchored(Anchored::Yes)).ok()?;
+        Some((automaton, cache, start))
+    };
+    let (first, mut first_cache, first_start) = automaton(MatchKind::LeftmostFirst)?;
+    let (any, mut any_cache, any_start) = automaton(MatchKind::All)?;
+    let mut letters = Vec::from_iter((b'a'..=b'z').chain(b'A'..=b'Z').chain(*b"0123456789.-_:#"));
+    letters.dedup_by_key(|letter| any.byte_classes().get(*letter));
+    let (mut seen, mut open) = (HashSet::new(), VecDeque::from([(first_start, any_start, String::new())]));
+    while let Some((one, other, name)) = open.pop_front().filter(|_| seen.len() < STATES_MAX) {
+        if any.next_eoi_state(&mut any_cache, other).ok()?.is_match()
+            && !first.next_eoi_state(&mut first_cache, one).ok()?.is_match()
+        {
+            return Some(name);
+        }
+        for &letter in &letters {
+            let one = first.next_state(&mut first_cache, one, letter).ok()?;
+            let other = any.next_state(&mut any_cache, other, letter).ok()?;
+            if seen.insert((one, other)) {
+                open.push_back((one, other, format!("{name}{}", char::from(letter))));
+            }
         }
     }
-    reached[one.len()][other.len()]
+    None
 }

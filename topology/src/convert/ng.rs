@@ -1,170 +1,169 @@
-//! Reads the configuration of carbon-relay-ng. Only this module names `toml`.
+//! Reads the configuration of carbon-relay-ng. The relay drops, renames, aggregates and routes, in this order.
+
+mod table;
 
 use std::path::Path;
 
-use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use regex_syntax::escape;
 
-use super::expression::{Piece, escaped};
-use super::{ALL, Draft, NO_AGGREGATION, Place, Step, split_destination};
+use super::condition::{Condition, regex, without};
+use super::expression::{Dialect, Expression};
+use super::relay::Relay;
+use super::target::split_destination;
+use super::{Draft, Host, Place, quoted};
 use crate::names::plain;
+use table::{Entry, Table};
 
-const CONDITIONS: [&str; 7] = ["prefix", "sub", "substr", "regex", "notprefix", "notsub", "notregex"];
+const CONDITIONS: [&str; 6] = ["prefix", "sub", "regex", "notprefix", "notsub", "notregex"];
+const ROUTES: [&str; 4] = ["sendAllMatch", "sendFirstMatch", "consistentHashing", "consistentHashing-v2"];
+const TOO_MANY: &str = "these conditions exclude each other in too many ways; split the route";
 
-type Value<'t> = Spanned<DeValue<'t>>;
-/// Keys in small letters, with their values.
-type Options<'t> = Vec<(String, &'t str)>;
-
-struct Route<'t> {
-    at: Place,
-    kind: &'t str,
-    key: &'t str,
-    options: Options<'t>,
-    destinations: Vec<(Place, &'t str)>,
-}
-
-/// The relay ignores the case of keys.
-fn get<'v, 't>(table: &'v Value<'t>, key: &str) -> Option<&'v Value<'t>> {
-    let mut entries = table.get_ref().as_table()?.iter();
-    entries.find(|(other, _)| other.get_ref().eq_ignore_ascii_case(key)).map(|(_, value)| value)
-}
-
-fn text_of<'v>(table: &'v Value<'_>, key: &str) -> &'v str {
-    get(table, key).and_then(|value| value.get_ref().as_str()).unwrap_or_default()
-}
-
-fn items<'v, 't>(table: &'v Value<'t>, key: &str) -> impl Iterator<Item = &'v Value<'t>> + use<'v, 't> {
-    get(table, key).and_then(|value| value.get_ref().as_array()).into_iter().flat_map(|array| array.iter())
-}
-
-fn string<'v>(value: &'v Value<'_>) -> &'v str {
-    value.get_ref().as_str().unwrap_or_default()
-}
-
-/// The relay first drops, then renames, then routes. In each stage, the commands of `[init]` come first.
-pub(super) fn read(draft: &mut Draft, file: &Path, text: &str) -> Result<(), String> {
-    let place =
-        |byte: usize| Place::new(file, 1 + text.bytes().take(byte).filter(|&byte| byte == b'\n').count());
-    let at = |value: &Value<'_>| place(value.span().start);
-    let top = DeTable::parse(text).map_err(|error| {
-        format!("{}: this is no TOML: {}", place(error.span().map_or(0, |span| span.start)), error.message())
-    })?;
-    let top = Spanned::new(top.span(), DeValue::Table(top.into_inner()));
-    for (key, name) in [("graphite", "listen_addr"), ("pickle", "pickle_addr")] {
-        if let Some(value) = get(&top, name).filter(|value| !string(value).is_empty()) {
-            let (host, port, _) = split_destination(string(value));
-            draft.listen(&at(value), key, host, port);
+pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Result<Relay, String> {
+    let text = expanded(draft, file, text, host);
+    let (table, mut relay) = (Table::read(draft, file, &text)?, Relay::default());
+    if let Some(at) = table.aggregations.first() {
+        return Ok(behind_aggregator(draft, at, &table));
+    }
+    settings(draft, &mut relay, &table, file);
+    for block in &table.blocks {
+        if CONDITIONS.iter().all(|key| block.get(key).is_empty()) {
+            draft.missing(&block.at, "this entry is not known; write a `drop` rule");
+        } else {
+            alternatives(draft, block).into_iter().for_each(|when| relay.drop(when));
         }
     }
-    let is_on = |value: &&Value<'_>| value.get_ref().as_bool() == Some(true);
-    if let Some(value) = get(&top, "validate_order").filter(is_on) {
+    for rewriter in &table.rewriters {
+        if let Some(rule) = rename(draft, rewriter) {
+            relay.change(draft, &rewriter.at, rule);
+        }
+    }
+    table.routes.iter().for_each(|it| route(draft, &mut relay, it));
+    Ok(relay)
+}
+
+/// The relay puts its host in for `${HOST}`, and takes one pair of braces from each other variable.
+fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> String {
+    let name = host.read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
+    let (name, mut result) = (name.trim().split('.').next().unwrap_or_default(), String::new());
+    for (line, number) in text.split_inclusive('\n').zip(1..) {
+        let mut parts = line.split('$');
+        result.extend(parts.next());
+        for part in parts {
+            let (variable, rest) = variable(part);
+            if variable != "HOST" {
+                result.extend(["$", variable, rest]);
+                continue;
+            }
+            result.extend([name, rest]);
+            if !["#", "instance"].iter().any(|start| line.trim_start().starts_with(start)) {
+                draft.check(
+                    &Place::new(file, number),
+                    format!("HOST has become `{name}`; run this where the relay runs"),
+                );
+            }
+        }
+    }
+    result
+}
+
+/// Splits the text behind a `$` into a name and the rest.
+fn variable(text: &str) -> (&str, &str) {
+    let end = text.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(text.len());
+    text.strip_prefix('{').and_then(|inner| inner.split_once('}')).unwrap_or(text.split_at(end))
+}
+
+/// The agent takes over the routes, which come after all else.
+fn behind_aggregator(draft: &mut Draft, at: &Place, table: &Table) -> Relay {
+    let (mut routed, mut keys) = (Relay::default(), Vec::new());
+    for entry in table.routes.iter().filter(|it| ROUTES.contains(&it.get("type"))) {
+        route(draft, &mut routed, entry);
+        keys.push(format!("`{}`", plain(entry.get("key"))));
+    }
+    let ports = table.settings.values().filter_map(|(_, it)| split_destination(it).1.parse::<u16>().ok());
+    draft.taken_ports.extend(ports);
+    let (relay, address) = Relay::behind_aggregator(draft, at, "graphite");
+    let fix = match keys.is_empty() {
+        true => "it has no route to a Graphite, so keep it as it is".to_owned(),
+        false => format!(
+            "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` and `destinations = ['{address}']`",
+            keys.join(", ")
+        ),
+    };
+    draft.missing(
+        at,
+        format!("Packetboat does not aggregate, so the relay stays in front of the agent; {fix}"),
+    );
+    Relay { steps: routed.steps, ..relay }
+}
+
+fn settings(draft: &mut Draft, relay: &mut Relay, table: &Table, file: &Path) {
+    let get = |key: &str| table.settings.get(key).filter(|(_, value)| !value.is_empty());
+    for (key, name) in [("graphite", "listen_addr"), ("udp", "listen_addr"), ("pickle", "pickle_addr")] {
+        if let Some((at, address)) = get(name) {
+            let (host, port, _) = split_destination(address);
+            relay.listen(draft, at, key, host, port);
+        }
+    }
+    relay.note_ipv6(draft);
+    if relay.listeners.is_empty() {
         draft.missing(
-            &at(value),
+            &Place::new(file, 1),
+            "the relay has no port for senders; set `listen_addr`, and convert again",
+        );
+    }
+    if let Some((at, _)) = get("validate_order") {
+        draft.missing(
+            at,
             "an agent also takes points that are older than the last one; make sure that the database does",
         );
     }
-    if let Some(value) = get(&top, "amqp").and_then(|amqp| get(amqp, "amqp_enabled")).filter(is_on) {
+    if let Some((at, _)) = get("amqp_enabled") {
         draft.missing(
-            &at(value),
+            at,
             "Packetboat speaks no AMQP; turn on STOMP in the broker, and `collect` from its queue",
         );
     }
-    draft.check(&place(0), "carbon-relay-ng refuses names with unusual letters, and Packetboat passes them on; drop them with rules");
-    items(&top, "aggregation").for_each(|value| draft.missing(&at(value), NO_AGGREGATION));
+    if get("validation_level_legacy").is_none_or(|(_, level)| level != "none") {
+        draft.check(&Place::new(file, 1), "carbon-relay-ng refuses names with unusual letters, and Packetboat passes them on; `{ drop: 'regex [^!-~]' }` drops those beyond ASCII");
+    }
+}
 
-    let (mut blocks, mut rewriters, mut routes) = (Vec::new(), Vec::new(), Vec::new());
-    // Early versions have the list of commands in place of the table.
-    let commands = get(&top, "init").into_iter().flat_map(|init| items(init, "cmds"));
-    for command in commands.chain(items(&top, "init")) {
-        // Two blanks come before each destination.
-        let mut parts = string(command).trim().split("  ").map(str::trim).filter(|part| !part.is_empty());
-        match parts.next().unwrap_or_default().split(' ').collect::<Vec<_>>()[..] {
-            ["addBlock" | "addBlack", kind, value] => blocks.push((at(command), kind, value)),
-            ["addRewriter", old, new, _] => rewriters.push((at(command), old, new, "")),
-            ["addRoute", kind, key, ref rest @ ..] => {
-                let destinations = parts.map(|part| (at(command), part)).collect();
-                routes.push(Route {
-                    at: at(command),
-                    kind,
-                    key,
-                    options: options(rest.iter().copied()),
-                    destinations,
-                });
-            }
-            ["addAgg", ..] => draft.missing(&at(command), NO_AGGREGATION),
-            _ => draft.missing(
-                &at(command),
-                "this command is not known; write its effect as a [[route]], and convert again",
+/// The names that meet all conditions of an `entry`. There are none if one of them has no translation.
+fn alternatives(draft: &mut Draft, entry: &Entry) -> Vec<Condition> {
+    let all = CONDITIONS.iter().try_fold(vec![Condition::default()], |so_far, &key| {
+        let value =
+            if key == "sub" && entry.get(key).is_empty() { entry.get("substr") } else { entry.get(key) };
+        let condition = match key.trim_start_matches("not") {
+            _ if value.is_empty() => return Some(so_far),
+            "prefix" => draft.condition(&entry.at, &format!("^{}", escape(value)), Dialect::Go)?,
+            "sub" => draft.condition(&entry.at, &escape(value), Dialect::Go)?,
+            _ => searched(draft, &entry.at, value)?,
+        };
+        if key.starts_with("not") { without(so_far, &condition) } else { Some(both(&so_far, &[condition])) }
+    });
+    all.unwrap_or_default()
+}
+
+fn both(some: &[Condition], others: &[Condition]) -> Vec<Condition> {
+    some.iter().flat_map(|one| others.iter().filter_map(|other| one.and(other))).collect()
+}
+
+/// The condition for a `regex`, with an exception for the names that lack its [`demanded_start`].
+fn searched(draft: &mut Draft, at: &Place, source: &str) -> Option<Condition> {
+    let mut condition = Condition::from(draft.names(at, source, Dialect::Go)?);
+    let start = demanded_start(source);
+    if !start.is_empty() && !condition.all.iter().any(|names| names.all_start_with(&start)) {
+        draft.check(
+            at,
+            format!(
+                "the relay applies `{}` only to names that begin with `{start}`; so does the topology",
+                plain(source)
             ),
-        }
+        );
+        let others = start.char_indices().map(|(at, char)| format!("^{}([^{char}]|$)", escape(&start[..at])));
+        condition.none.push(draft.names(at, &Vec::from_iter(others).join("|"), Dialect::Go)?);
     }
-    for entry in items(&top, "blocklist").chain(items(&top, "blacklist")) {
-        let (kind, value) = string(entry).split_once(' ').unwrap_or_default();
-        blocks.push((at(entry), kind, value));
-    }
-    rewriters.extend(
-        items(&top, "rewriter")
-            .map(|it| (at(it), text_of(it, "old"), text_of(it, "new"), text_of(it, "not"))),
-    );
-    routes.extend(items(&top, "route").map(|route| Route {
-        at: at(route),
-        kind: text_of(route, "type"),
-        key: text_of(route, "key"),
-        options: CONDITIONS.iter().map(|key| ((*key).to_owned(), text_of(route, key))).collect(),
-        destinations: items(route, "destinations").map(|it| (at(it), string(it))).collect(),
-    }));
-
-    for (at, kind, value) in blocks {
-        match names(draft, &at, &[(kind.to_lowercase(), value)]) {
-            Some(_) if value.is_empty() || !CONDITIONS.contains(&kind) => {
-                draft.missing(&at, "this entry is not known; write a `drop` rule")
-            }
-            Some(names) => draft.step(&at, Step::Drop(names)),
-            None => {}
-        }
-    }
-    for (at, old, new, not) in rewriters {
-        match old.strip_prefix('/').and_then(|old| old.strip_suffix('/')) {
-            _ if !not.is_empty() => draft.missing(&at, "a rule has no `not`; write a `rename` whose pattern leaves these names out"),
-            Some(expression) => draft.rename(&at, expression, replacement(new).as_deref(), true),
-            None => draft.missing(&at, format!("`{}` may be at several places of a name; write `rename` rules for the names that you have", plain(old))),
-        }
-    }
-    routes.iter().for_each(|it| route(draft, it));
-    Ok(())
-}
-
-fn options<'t>(words: impl Iterator<Item = &'t str>) -> Options<'t> {
-    words.filter_map(|word| word.split_once('=')).map(|(key, value)| (key.to_lowercase(), value)).collect()
-}
-
-fn conditions<'o, 't>(options: &'o [(String, &'t str)]) -> impl Iterator<Item = &'o (String, &'t str)> {
-    options.iter().filter(|(key, value)| CONDITIONS.contains(&&**key) && !value.is_empty())
-}
-
-/// The patterns for the names that meet all conditions among the `options`.
-fn names(draft: &mut Draft, at: &Place, options: &[(String, &str)]) -> Option<Vec<String>> {
-    let expression = match conditions(options).map(|(key, value)| (&**key, *value)).collect::<Vec<_>>()[..] {
-        [] => return Some(vec![ALL.to_owned()]),
-        [("prefix", text)] => format!("^{}", escaped(text)),
-        [("sub" | "substr", text)] => escaped(text),
-        [("regex", text)] => text.to_owned(),
-        _ => {
-            let fix =
-                "write patterns for it, or let an earlier link or `keep` take the names that it leaves out";
-            draft.missing(
-                at,
-                format!("a pattern has no `not` and no second condition, so this is left out; {fix}"),
-            );
-            return None;
-        }
-    };
-    let names = draft.patterns(at, &expression, true)?;
-    let start = demanded_start(&expression);
-    if !names.iter().all(|pattern| pattern.starts_with(&start)) {
-        draft.missing(at, format!("the relay applies `{}` only to names that begin with `{start}`; remove the other patterns, unless you want them", plain(&expression)));
-    }
-    Some(names)
+    Some(condition)
 }
 
 /// The relay demands the letters behind a leading `^` of every name, even if a `?` or a `|` follows them.
@@ -181,73 +180,92 @@ fn demanded_start(expression: &str) -> String {
     start.join(".")
 }
 
+/// The keys of the rule for a rewriter. A text between slashes is an expression.
+fn rename(draft: &mut Draft, rewriter: &Entry) -> Option<String> {
+    let (at, new) = (&rewriter.at, rewriter.get("new"));
+    let in_slashes = |key| rewriter.get(key).strip_prefix('/')?.strip_suffix('/');
+    let source = |key| in_slashes(key).map_or_else(|| escape(rewriter.get(key)), str::to_owned);
+    let times = match rewriter.get("max") {
+        _ if rewriter.get("old").is_empty() => "0",
+        max if max == "-1" || in_slashes("old").is_some() => "all",
+        max => max,
+    };
+    if ["", "0"].contains(&times) {
+        draft.check(at, "this rewriter replaces nothing, so it is left out; if it should, set `old` and `max = -1`, and convert again");
+        return None;
+    }
+    let old = draft.expression(at, &source("old"), Dialect::Go)?;
+    let to =
+        if in_slashes("old").is_some() { replacement(draft, at, new, &old) } else { new.replace('$', "$$") };
+    let times = times
+        .parse::<u32>()
+        .ok()
+        .filter(|times| *times <= 4096)
+        .map_or("all".to_owned(), |it| it.to_string());
+    let mut keys =
+        format!("rename: {}, to: {}, times: {times}", quoted(&regex(&old.text, true)), quoted(&to));
+    if !rewriter.get("not").is_empty() {
+        keys += &format!(", unless: {}", quoted(draft.names(at, &source("not"), Dialect::Go)?.as_ref()));
+    }
+    Some(keys)
+}
+
+/// Translates the groups in `text` as Go's `Regexp.Expand` reads them.
+fn replacement(draft: &mut Draft, at: &Place, mut text: &str, old: &Expression) -> String {
+    let mut to = String::new();
+    while let Some((before, after)) = text.split_once('$') {
+        let name;
+        (name, text) = after.strip_prefix('$').map_or_else(|| variable(after), |rest| ("", rest));
+        to += before;
+        match old.group(name) {
+            Some(_) => to += &format!("${{{name}}}"),
+            None if name.is_empty() => to += "$$",
+            None => draft.missing(at, format!("the relay writes nothing for the unknown group `{}`, and so does the topology; if the names in Graphite differ, write a group as `${{{{1}}}}`, and convert again", plain(name))),
+        }
+    }
+    to + text
+}
+
 /// Every route gets the metrics that meet its conditions.
-fn route(draft: &mut Draft, route: &Route<'_>) {
-    let Route { at, kind, key, .. } = route;
-    if !["sendAllMatch", "sendFirstMatch", "consistentHashing", "consistentHashing-v2"].contains(kind) {
-        return draft.missing(
-            at,
-            format!("Packetboat has no `{}`; write a link to a Graphite or to remote write", plain(kind)),
-        );
+fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
+    let (at, kind, key) = (&route.at, route.get("type"), route.get("key"));
+    if !ROUTES.contains(&kind) {
+        return draft.missing(at, format!("Packetboat has no `{}`; keep a relay with only this route, and add a link with `copy: true` to it", plain(kind)));
     }
     if route.destinations.is_empty() {
         return draft.missing(at, "this route has no destination; in a command, put two blanks before each");
     }
-    let mut stores = Vec::new();
-    for (at, text) in &route.destinations {
-        let mut words = text.split_whitespace();
-        let (address, options) = (words.next().unwrap_or_default(), options(words));
-        let is_pickle = options.contains(&("pickle".to_owned(), "true"));
-        stores.push((
-            at,
-            if is_pickle { draft.line_port(at, address, |_| None) } else { address.to_owned() },
-            options,
-        ));
-    }
+    let mut left = alternatives(draft, route);
     if let Some(version) = kind.strip_prefix("consistentHashing") {
-        let stores: Vec<String> = stores.into_iter().map(|(_, store, _)| store).collect();
-        let targets =
-            Vec::from_iter(draft.ring(at, key, &stores, &[format!("relay: carbon-relay-ng{version}")]));
-        if let Some(names) = names(draft, at, &route.options) {
-            draft.step(at, Step::Send { names, targets, skips: 0 });
-        }
-        return;
+        let stores = Vec::from_iter(route.destinations.iter().map(|it| store(draft, it)));
+        let ring = Vec::from_iter(draft.ring(at, key, &stores, &format!("relay: carbon-relay-ng{version}")));
+        return left.into_iter().for_each(|when| relay.send(when, ring.clone(), false));
     }
-    let first_step = draft.steps.len();
-    for (own_at, store, own) in &stores {
-        let at = if conditions(own).next().is_some() { *own_at } else { at };
-        if conditions(own).any(|(key, _)| key != "prefix") {
-            draft.check(at, "the relay also searches the value and the time for this condition, and Packetboat only the name; try your names");
-        }
-        let Some(names) = names(draft, at, &[&route.options[..], own].concat()) else { continue };
-        let (host, port, _) = split_destination(store);
-        let name = if stores.len() == 1 { (*key).to_owned() } else { format!("{key}-{store}") };
-        let targets = Vec::from_iter(draft.graphite(own_at, &name, &format!("{host}:{port}")));
-        draft.step(at, Step::Send { names, targets, skips: 0 });
-        if *kind == "sendFirstMatch" && conditions(own).next().is_none() {
+    for destination in &route.destinations {
+        if left.is_empty() {
             break;
         }
-    }
-    if *kind == "sendFirstMatch" {
-        for (later, (_, step)) in draft.steps[first_step..].iter_mut().rev().enumerate() {
-            if let Step::Send { skips, .. } = step {
-                *skips = later;
-            }
+        let (at, own) = (&destination.at, alternatives(draft, destination));
+        if ["regex", "notregex"].iter().any(|key| destination.get(key).contains('$')) {
+            draft.missing(at, "the relay searches the whole line here, so `$` is the end of the time, and in the topology that of the name; move the condition to a route");
+        } else if CONDITIONS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty()) {
+            draft.check(at, "the relay also searches the value and the time for this condition, and Packetboat only the name; make sure that no number meets it");
+        }
+        let store = store(draft, destination);
+        let target = Vec::from_iter(draft.graphite(at, key, &store, route.destinations.len()));
+        both(&left, &own).into_iter().for_each(|when| relay.send(when, target.clone(), false));
+        if kind == "sendFirstMatch" {
+            let Some(rest) = own.iter().try_fold(left, without) else { return draft.missing(at, TOO_MANY) };
+            left = rest;
         }
     }
 }
 
-/// Reads `$1` and `${1}` where no letter follows. The relay removes the braces when it reads its file, and then takes
-/// `${1}x` for an unknown group.
-fn replacement(text: &str) -> Option<Vec<Piece>> {
-    let mut parts = text.split('$');
-    let mut pieces: Vec<Piece> = parts.next()?.chars().map(Piece::Letter).collect();
-    for part in parts {
-        let part = part.strip_prefix('{').map_or(part.to_owned(), |rest| rest.replacen('}', "", 1));
-        let (number, letters) = part
-            .split_at(part.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(part.len()));
-        pieces.push(Piece::Group(number.parse().ok().filter(|number| *number > 0)?));
-        pieces.extend(letters.chars().map(Piece::Letter));
+fn store(draft: &mut Draft, destination: &Entry) -> String {
+    let address = destination.get("addr");
+    if destination.get("pickle") == "true" {
+        draft.line_port(&destination.at, address, None)
+    } else {
+        address.to_owned()
     }
-    Some(pieces)
 }

@@ -1,161 +1,233 @@
 //! Turns the steps of a relay into rules and links.
 //!
-//! A relay may send a metric at each of its steps. An agent applies all rules first. Then one link with a `match` gets the metric, or
-//! all links without one do. So some steps have no translation.
+//! The steps before the first destination become the rules of the agent. Then each target gets a link, whose rules are the steps as
+//! that target sees them: `keep` where a step sends to it, and `drop` where a step stops for another. Rules without an effect go.
+//! A `match` replaces the rules wherever it says the same.
 
-use super::expression::{overlap, results};
-use super::{ALL, Draft, Place, STOP, Step, Target, list};
-use crate::first::scalar;
+use std::collections::HashSet;
 
-const SECOND_AGENT: &str = "add a second agent that gets all metrics, and whose rules keep only these";
+use super::agents::free_name;
+use super::condition::{Condition, Names};
+use super::relay::{Relay, Step};
+use super::target::Target;
+use super::{list, quoted};
 
-#[derive(Default)]
-struct Routing {
-    rules: Vec<String>,
-    matching: Vec<(Vec<String>, Target)>,
-    /// So many of the matching links have a `keep`, which saves their metrics from later rules.
-    kept: usize,
-    rest: Vec<Target>,
+/// The start of the names of an agent's own figures.
+const FIGURES: &str = "carbon.packetboat.";
+/// A longer list of patterns gets a line for each.
+const LIST_BYTES_MAX: usize = 100;
+/// Routes that stop and may overlap give each link the patterns of all others. Beyond so many, further links are cheaper.
+const RULES_MAX: usize = 50_000;
+static ALWAYS: Condition = Condition { all: Vec::new(), none: Vec::new() };
+
+#[derive(Clone, Copy)]
+enum Rule<'r> {
+    Change(&'r str),
+    Keep(&'r Condition),
+    Drop(&'r Condition),
 }
 
-/// The keys `rules` and `forward`. `None` if there is no link.
-pub(super) fn write(draft: &mut Draft) -> Option<String> {
-    let mut steps = std::mem::take(&mut draft.steps);
-    let is_last = |(_, step): &(Place, Step)| matches!(step, Step::Drop(names) | Step::Send { names, skips: STOP, .. } if is_all(names));
-    steps.truncate(steps.iter().position(is_last).map_or(usize::MAX, |last| last + 1));
-    // The steps after the last link change nothing.
-    steps.truncate(steps.iter().rposition(|(_, step)| matches!(step, Step::Send { .. }))? + 1);
-    let mut routing = Routing::default();
-    for (number, (at, step)) in steps.iter().enumerate() {
-        match step {
-            Step::Send { names, targets, .. } if is_all(names) => routing.send_all(draft, at, targets),
-            Step::Send { names, targets, skips } => {
-                routing.send(draft, at, names, targets, steps[number + 1..].get(*skips..).unwrap_or_default());
-            }
-            _ if !routing.rest.is_empty() => draft.missing(
-                at,
-                "this applies to only some destinations, and rules apply to all links; give the later destinations to a second agent with this rule",
-            ),
-            Step::Drop(names) => routing.rule(format!("drop: {}", list(names))),
-            Step::Only(names) => {
-                routing.rule(format!("keep: {}", list(names)));
-                routing.rule(format!("drop: {}", scalar(ALL)));
-            }
-            Step::Rename(renames) => routing.rename(draft, at, renames),
-        }
-    }
-    if routing.rest.is_empty() {
-        // The relay drops what no step sends. After such a rule, the last link needs no `match`.
-        routing.rule(format!("drop: {}", scalar(ALL)));
-        routing.rest.push(routing.matching.pop()?.1);
-    }
-    Some(routing.text())
+struct Link<'r> {
+    target: &'r Target,
+    matches: Vec<&'r Condition>,
+    is_copy: bool,
+    rules: Vec<Rule<'r>>,
 }
 
-fn is_all(names: &[String]) -> bool {
-    names.iter().any(|pattern| pattern == ALL)
+/// The keys `rules` and `forward`.
+pub(super) fn text(relay: &Relay) -> String {
+    let (common, steps) =
+        relay.steps.split_at(relay.steps.iter().take_while(|it| it.targets().is_empty()).count());
+    let steps = Vec::from_iter(figures(relay, steps).into_iter().chain(steps.iter().cloned()));
+    let common = Vec::from_iter(common.iter().filter_map(|step| rule(step, false)));
+    let mut text = rules_text(&common, "    ") + "    forward:\n";
+    let mut names = HashSet::from(["subscribers".to_owned()]);
+    let mut all = links(&steps, true);
+    if all.iter().map(|link| link.rules.len()).sum::<usize>() > RULES_MAX {
+        all = links(&steps, false);
+    }
+    for Link { target, matches, is_copy, rules } in all {
+        text += &format!("      - name: {}\n", quoted(&free_name(&target.name, &mut names)));
+        text.extend(target.entries.iter().map(|entry| format!("        {entry}\n")));
+        if !matches.is_empty() {
+            text += &format!("        match: {}\n", patterns(&matches, "        "));
+        }
+        text.extend(is_copy.then_some("        copy: true\n"));
+        text += &rules_text(&rules, "        ");
+    }
+    text
 }
 
-impl Routing {
-    fn rule(&mut self, rule: String) {
-        let unsaved = self.matching[self.kept..].iter();
-        self.rules.extend(unsaved.map(|(names, _)| format!("keep: {}", list(names))));
-        self.kept = self.matching.len();
-        self.rules.push(rule);
+/// The step that gives the agent's own figures a way, unless they have one. They go where those of the relay went, or else to the
+/// first destination.
+fn figures(relay: &Relay, steps: &[Step]) -> Option<Step> {
+    let own = Condition::from(Names::starting(FIGURES));
+    let takes_all =
+        |step: &&Step| matches!(step, Step::Send { when, .. } if own.and(when).as_ref() == Some(&own));
+    let served = Vec::from_iter(steps.iter().filter(takes_all).flat_map(Step::targets));
+    if !served.is_empty() && relay.figures.iter().all(|target| served.contains(&target)) {
+        return None;
     }
+    let names_carbon =
+        |step: &&Step| matches!(step, Step::Send { when, .. } if when.pattern().contains("carbon"));
+    let found = steps.iter().filter(names_carbon).chain(steps).map(Step::targets);
+    let targets = std::iter::once(&relay.figures[..]).chain(found).find(|it| !it.is_empty())?.to_vec();
+    Some(Step::Send { when: own, targets, stops: true })
+}
 
-    fn rename(&mut self, draft: &mut Draft, at: &Place, renames: &[(String, String)]) {
-        let taken = || self.matching.iter().flat_map(|(names, _)| names);
-        if renames.iter().any(|(names, to)| taken().any(|taken| overlap(taken, &results(names, to)))) {
-            let text = "a new name may fit an earlier match, and links see only new names; write the `rename` yourself, and check each `match`";
-            return draft.missing(at, text);
+/// With `is_sparing`, a target gets as few links as possible.
+fn links(steps: &[Step], is_sparing: bool) -> Vec<Link<'_>> {
+    let (mut links, count) = first_matches(steps, is_sparing);
+    let steps = &steps[count..];
+    for (target, sends) in sends(steps) {
+        let rules = rules(steps, &sends);
+        // A copy would also get the names that a `match` of another link takes.
+        links.push(match only_keeps(&rules).filter(|_| count == 0) {
+            Some(matches) => Link { target, matches, is_copy: true, rules: Vec::new() },
+            None => Link { target, matches: Vec::new(), is_copy: false, rules },
+        });
+    }
+    // An agent needs one link without a `match`.
+    if links.iter().all(|link| !link.matches.is_empty())
+        && let Some(last) = links.last_mut()
+    {
+        last.rules = last.matches.drain(..).map(Rule::Keep).chain([Rule::Drop(&ALWAYS)]).collect();
+        last.is_copy = false;
+    }
+    links
+}
+
+/// The links for the first steps, as far as the first `match` that fits does the same, and the number of these steps.
+fn first_matches(steps: &[Step], is_sparing: bool) -> (Vec<Link<'_>>, usize) {
+    let (mut links, mut places) = (Vec::<Link<'_>>::new(), Vec::new());
+    for step in steps {
+        let (Step::Send { when, stops: true, .. }, [target]) = (step, step.targets()) else { break };
+        let mut place = links.iter().rposition(|link| *link.target == **target).unwrap_or(links.len());
+        let mut overtaken = links.iter().skip(place + 1).flat_map(|link| &link.matches);
+        let is_too_early = overtaken.any(|other| other.may_meet(when));
+        if !when.is_simple() || (is_too_early && is_sparing) {
+            break;
         }
-        for (names, to) in renames {
-            let rule = format!("rename: {}, to: {}", scalar(names), scalar(to));
-            if draft.allows(at, "the new name", &format!("rules: [{{ {rule} }}]")) {
-                self.rule(rule);
-            }
+        if is_too_early || place == links.len() {
+            place = links.len();
+            links.push(Link { target, matches: Vec::new(), is_copy: false, rules: Vec::new() });
+        }
+        links[place].matches.push(when);
+        places.push(place);
+    }
+    // The target of a later step would get a second link.
+    for (number, step) in steps.iter().enumerate().rev().filter(|_| is_sparing) {
+        let has_target = |link: &Link<'_>| step.targets().iter().any(|target| **target == *link.target);
+        while number >= places.len()
+            && links.iter().any(has_target)
+            && let Some(place) = places.pop()
+        {
+            links[place].matches.pop();
+            links.pop_if(|link| link.matches.is_empty());
         }
     }
+    (links, places.len())
+}
 
-    fn send_all(&mut self, draft: &mut Draft, at: &Place, targets: &[Target]) {
+/// The target of each link, and the numbers of the steps that send to it. A link takes a metric once. So a target gets a second
+/// link if a metric can reach it under two names, or after a condition that only the last rules of a link can say.
+fn sends(steps: &[Step]) -> Vec<(&Target, Vec<usize>)> {
+    let (mut links, mut open) = (Vec::<(&Target, Vec<usize>)>::new(), Vec::<usize>::new());
+    for (number, step) in steps.iter().enumerate() {
+        let Step::Send { when, targets, .. } = step else {
+            open.retain(|&link| {
+                links[link].1.iter().all(|&it| matches!(steps[it], Step::Send { stops: true, .. }))
+            });
+            continue;
+        };
         for target in targets {
-            if self.rest.iter().any(|other| other.entry == target.entry) {
+            let link = open.iter().copied().find(|&link| *links[link].0 == **target).unwrap_or(links.len());
+            if link == links.len() {
+                links.push((target, Vec::new()));
+                open.push(link);
+            }
+            links[link].1.push(number);
+            if when.all.len() > 1 {
+                open.retain(|&other| other != link);
+            }
+        }
+    }
+    links
+}
+
+fn rule(step: &Step, is_own: bool) -> Option<Rule<'_>> {
+    match step {
+        Step::Change(keys, _) => Some(Rule::Change(keys)),
+        Step::Send { when, .. } if is_own => Some(Rule::Keep(when)),
+        Step::Send { when, stops, .. } => stops.then_some(Rule::Drop(when)),
+    }
+}
+
+/// The rules of the link for these `sends`. The last step decides for all names that are left. A rule that decides in the same way
+/// stays only if a later rule could do something else to one of its names.
+fn rules<'r>(steps: &'r [Step], sends: &[usize]) -> Vec<Rule<'r>> {
+    let takes_all = |number: &&usize| matches!(&steps[**number], Step::Send { when, .. } if when.is_always());
+    let keeps_rest = sends.iter().find(takes_all).copied();
+    let end = keeps_rest.or(sends.last().map(|last| last + 1)).unwrap_or(0);
+    let mut rules = Vec::from_iter(keeps_rest.is_none().then_some(Rule::Drop(&ALWAYS)));
+    let mut exceptions: Vec<&Condition> = Vec::new();
+    for rule in (0..end).rev().filter_map(|it| rule(&steps[it], sends.binary_search(&it).is_ok())) {
+        match (rule, keeps_rest) {
+            (Rule::Change(_), _) => exceptions = vec![&ALWAYS],
+            (Rule::Keep(when), None) | (Rule::Drop(when), Some(_)) => exceptions.push(when),
+            (Rule::Keep(when) | Rule::Drop(when), _) if exceptions.iter().any(|it| it.may_meet(when)) => {}
+            _ => continue,
+        }
+        rules.push(rule);
+    }
+    rules.reverse();
+    rules
+}
+
+/// The conditions of rules that keep some patterns, and drop all else.
+fn only_keeps<'r>(rules: &[Rule<'r>]) -> Option<Vec<&'r Condition>> {
+    let (_, keeps) =
+        rules.split_last().filter(|(last, _)| matches!(last, Rule::Drop(it) if it.is_always()))?;
+    keeps
+        .iter()
+        .map(|rule| if let Rule::Keep(when) = *rule { when.is_simple().then_some(when) } else { None })
+        .collect()
+}
+
+/// The key `rules`. Neighbours with the same effect share an entry.
+fn rules_text(rules: &[Rule<'_>], indent: &str) -> String {
+    let are_alike = |one: &Rule<'_>, other: &Rule<'_>| match (one, other) {
+        (Rule::Keep(one), Rule::Keep(other)) | (Rule::Drop(one), Rule::Drop(other)) => {
+            one.is_simple() && other.is_simple()
+        }
+        _ => false,
+    };
+    let mut entries = Vec::new();
+    for run in rules.chunk_by(are_alike) {
+        let (action, first) = match run[0] {
+            Rule::Keep(when) => ("keep", when),
+            Rule::Drop(when) => ("drop", when),
+            Rule::Change(keys) => {
+                entries.push(keys.to_owned());
                 continue;
             }
-            if target.is_ring && self.rest.iter().any(|other| other.is_ring) {
-                let name = &target.name;
-                draft.missing(at, format!("`{name}` is a second ring for the same metrics; add a second agent that gets all metrics, and writes to it"));
-            } else {
-                self.rest.push(target.clone());
-            }
-        }
-    }
-
-    /// The `later` steps get these metrics too.
-    fn send(
-        &mut self,
-        draft: &mut Draft,
-        at: &Place,
-        names: &[String],
-        targets: &[Target],
-        later: &[(Place, Step)],
-    ) {
-        let Some((first, others)) = targets.split_first() else {
-            return draft.missing(at, "no destination is left for these names, so they go where all others go; add a link or a `drop` for them");
         };
-        let fits = |other: &String| names.iter().any(|names| overlap(names, other));
-        let again = || {
-            later.iter().filter(|(_, step)| match step {
-                Step::Send { names, .. } => names.iter().any(fits),
-                Step::Rename(renames) => renames.iter().any(|(names, _)| fits(names)),
-                Step::Drop(_) | Step::Only(_) => false,
-            })
-        };
-        let is_copy = !self.rest.is_empty()
-            || again().any(|(_, step)| matches!(step, Step::Send { names, .. } if is_all(names)));
-        for target in if is_copy { targets } else { others } {
-            let name = &target.name;
-            draft.missing(
-                at,
-                format!(
-                    "`{name}` gets a copy of {}, and a `match` makes no copies; {SECOND_AGENT}",
-                    list(names)
-                ),
-            );
-        }
-        if is_copy {
-            return;
-        }
-        for (other, _) in again() {
-            draft.missing(other, format!("this does not get the names that also fit {at}, because the first `match` wins; if there are any, {SECOND_AGENT}"));
-        }
-        self.matching.push((names.to_vec(), first.clone()));
+        entries
+            .extend(first.all.iter().skip(1).map(|names| format!("drop: \"**\", unless: {}", list([names]))));
+        let all = run.iter().filter_map(|rule| {
+            if let Rule::Keep(when) | Rule::Drop(when) = *rule { Some(when) } else { None }
+        });
+        let patterns = patterns(&Vec::from_iter(all), &format!("{indent}    "));
+        entries.push(format!("{action}: {patterns}{}", first.unless()));
     }
-
-    fn text(&self) -> String {
-        let mut text = if self.rules.is_empty() { String::new() } else { "    rules:\n".to_owned() };
-        text.extend(self.rules.iter().map(|rule| format!("      - {{ {rule} }}\n")));
-        text += "    forward:\n";
-        let matching = self.matching.iter().map(|(names, target)| (Some(names), target));
-        let mut taken = vec!["subscribers".to_owned()];
-        for (names, target) in matching.chain(self.rest.iter().map(|target| (None, target))) {
-            text += &format!("      - name: {}\n", scalar(&link_name(&target.name, &mut taken)));
-            text.extend(names.map(|names| format!("        match: {}\n", list(names))));
-            text += &format!("        {}\n", target.entry);
-        }
-        text
-    }
+    let head = (!rules.is_empty()).then(|| format!("{indent}rules:\n"));
+    head.into_iter().chain(entries.iter().map(|entry| format!("{indent}  - {{ {entry} }}\n"))).collect()
 }
 
-/// A valid name that is not `taken` yet.
-fn link_name(proposal: &str, taken: &mut Vec<String>) -> String {
-    let fit = proposal.replace(|char: char| !char.is_ascii_alphanumeric() && char != '_', "-");
-    let fit: String = fit.trim_matches(['-', '_']).chars().take(56).collect();
-    let fit = if fit.is_empty() { "graphite".to_owned() } else { fit };
-    let name = (2..).map(|number| format!("{fit}-{number}"));
-    let name =
-        std::iter::once(fit.clone()).chain(name).find(|name| !taken.contains(name)).unwrap_or_default();
-    taken.push(name.clone());
-    name
+fn patterns(conditions: &[&Condition], indent: &str) -> String {
+    match &Vec::from_iter(conditions.iter().map(|it| quoted(it.pattern())))[..] {
+        [only] => only.clone(),
+        all if all.concat().len() <= LIST_BYTES_MAX => format!("[{}]", all.join(", ")),
+        all => format!("[\n{indent}  {}]", all.join(&format!(",\n{indent}  "))),
+    }
 }

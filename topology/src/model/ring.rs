@@ -57,6 +57,8 @@ pub enum RingHash {
 pub(crate) enum Relay {
     /// carbon-relay. A point whose position is taken gets the next free one, so the order of the stores matters.
     Carbon,
+    /// carbon-relay 0.9. Points share such a position, and the lowest host comes first.
+    OldCarbon,
     /// carbon-c-relay. The lowest host gets a position that several points want. Tags are not hashed.
     C,
     /// `consistentHashing` of carbon-relay-ng. The lowest host gets such a position.
@@ -172,6 +174,14 @@ fn circle(stores: &[Store], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
         let port = (hash == RingHash::Fnv1a).then_some(endpoint.port);
         (&endpoint.host, port, relay == Relay::C && instance.is_none(), instance)
     };
+    if relay == Relay::OldCarbon {
+        let points = (0..stores.len()).flat_map(|number| (0..POINTS_EACH).map(move |point| (number, point)));
+        let mut circle = Vec::from_iter(points.map(|(number, point)| {
+            (hash.position(stores[number].key(hash, relay, point).as_bytes(), relay), number)
+        }));
+        circle.sort_by_key(|&(position, number)| (position, rank(number)));
+        return circle;
+    }
     let mut circle = BTreeMap::new();
     for (number, store) in stores.iter().enumerate() {
         let moves_on_from =

@@ -2,11 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{self, Path, PathBuf};
 
-use ::topology::FILE_SIZE_BYTES_MAX;
-use ::topology::convert::{Choices, convert};
+use ::topology::convert::{Choices, Converted, Host, convert};
 use ::topology::first::parse_name;
+use ::topology::{FILE_SIZE_BYTES_MAX, Mesh, Topology};
 use anyhow::{Context, Error, Result, ensure};
 use clap::Args;
 
@@ -28,25 +29,34 @@ pub(in crate::cli) struct ConvertArguments {
     /// Replace the file if it exists, and keep a copy. The unchanged example of the package needs no --force
     #[arg(long)]
     force: bool,
+    /// Compare where the relay and the topology send each name of this file, and print the differences in place of the topology; `-` reads standard input
+    #[arg(long, value_name = "NAMES")]
+    verify: Option<PathBuf>,
+    /// Verify this topology, which you may have edited, in place of a new one
+    #[arg(long, value_name = "FILE", requires = "verify", conflicts_with = "output")]
+    against: Option<PathBuf>,
 }
 
-pub(super) fn run(ConvertArguments { file, agent, mesh, output, force }: &ConvertArguments) -> Result<()> {
-    let text = read(file).with_context(|| format!("cannot read {}", file.display()))?;
+pub(super) fn run(arguments: &ConvertArguments) -> Result<()> {
+    let ConvertArguments { file, agent, mesh, output, force, verify, against } = arguments;
     let output = Some(output).filter(|file| *file != Path::new("-")).map(path::absolute).transpose()?;
     let choices = Choices { mesh, agent, spool_dir: &init::spool_dir(output.as_deref(), agent) };
-    let converted = convert(file, &text, &read_all, choices).map_err(Error::msg)?;
-    let mut report = io::stderr().lock();
-    converted.notes.iter().try_for_each(|note| writeln!(report, "{note}"))?;
+    let converted = convert(file, &ThisHost, choices).map_err(Error::msg)?;
+    converted.notes.iter().try_for_each(|note| writeln!(io::stderr(), "{note}"))?;
     let relay = converted.relay;
-    let text = converted.text.with_context(|| {
+    let text = converted.text.as_deref().with_context(|| {
         format!("nothing was written, because no route of this {relay} has a translation")
     })?;
-    match output {
-        None => io::stdout().write_all(text.as_bytes())?,
-        Some(output) => {
-            let old = init::replaceable(&output, *force, None::<&mut init::Questions<io::Empty, io::Sink>>)?;
-            init::save(&output, &text, old.as_deref())?;
-        }
+    if let Some(output) = output {
+        let old = init::replaceable(&output, *force, None::<&mut init::Questions<io::Empty, io::Sink>>)?;
+        init::save(&output, text, old.as_deref())?;
+    } else if verify.is_none() {
+        io::stdout().write_all(text.as_bytes())?;
+    }
+    match (verify, against) {
+        (Some(names), Some(edited)) => return compare(&converted, &Topology::load(edited)?, names),
+        (Some(names), None) => compare(&converted, &Topology::parse(text)?, names)?,
+        (None, _) => {}
     }
     let missing = converted.notes.iter().filter(|note| note.is_missing).count();
     ensure!(
@@ -56,32 +66,47 @@ pub(super) fn run(ConvertArguments { file, agent, mesh, output, force }: &Conver
     Ok(())
 }
 
-/// Only comments are likely to have another encoding than UTF-8.
-fn read(file: &Path) -> io::Result<String> {
+fn compare(converted: &Converted, mesh: &Mesh, names: &Path) -> Result<()> {
     let mut bytes = Vec::new();
-    File::open(file)?.take(FILE_SIZE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
-        return Err(io::Error::other(format!("it is larger than {} MiB", FILE_SIZE_BYTES_MAX >> 20)));
-    }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    let read = match names == Path::new("-") {
+        true => io::stdin().read_to_end(&mut bytes),
+        false => File::open(names).and_then(|mut file| file.read_to_end(&mut bytes)),
+    };
+    read.with_context(|| format!("cannot read {}", names.display()))?;
+    let verified = converted.verify(mesh, &String::from_utf8_lossy(&bytes)).map_err(Error::msg)?;
+    verified
+        .differences
+        .iter()
+        .chain(&verified.summary)
+        .try_for_each(|line| writeln!(io::stdout(), "{line}"))?;
+    ensure!(
+        verified.differences.is_empty(),
+        "the topology treats some names differently; mend it, and verify it with --against FILE"
+    );
+    Ok(())
 }
 
-/// Reads one file, or those that fit a name with one `*`.
-fn read_all(file: &Path) -> io::Result<Vec<(PathBuf, String)>> {
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let mut files = vec![file.to_owned()];
-    if let Some((start, end)) =
-        name.split_once('*').filter(|_| !name.contains(['?', '[']) && name.matches('*').count() == 1)
-    {
-        let fits = |other: &str| {
-            other.strip_prefix(start).is_some_and(|rest| rest.ends_with(end))
-                && other.starts_with('.') == start.starts_with('.')
-        };
-        let entries =
-            fs::read_dir(Path::new(".").join(file.with_file_name("")))?.collect::<io::Result<Vec<_>>>()?;
-        let names = entries.iter().map(fs::DirEntry::file_name).filter(|name| fits(&name.to_string_lossy()));
-        files = names.map(|name| file.with_file_name(name)).collect();
-        files.sort();
+struct ThisHost;
+
+impl Host for ThisHost {
+    /// Only comments are likely to have another encoding than UTF-8.
+    fn read(&self, file: &Path) -> io::Result<String> {
+        let mut bytes = Vec::new();
+        File::open(file)?.take(FILE_SIZE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > FILE_SIZE_BYTES_MAX {
+            return Err(io::Error::other(format!("it is larger than {} MiB", FILE_SIZE_BYTES_MAX >> 20)));
+        }
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
-    files.into_iter().map(|file| read(&file).map(|text| (file, text))).collect()
+
+    fn list(&self, folder: &Path) -> Vec<String> {
+        let entries = fs::read_dir(Path::new(".").join(folder)).into_iter().flatten().flatten();
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+    }
+
+    fn addresses(&self, name: &str) -> Vec<IpAddr> {
+        let mut found = Vec::from_iter((name, 0).to_socket_addrs().into_iter().flatten().map(|it| it.ip()));
+        found.dedup();
+        found
+    }
 }

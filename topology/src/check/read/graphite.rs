@@ -54,11 +54,12 @@ pub(crate) const RING_KEYS: &[Key] = &[
 ];
 const HASHES: [(&str, RingHash); 3] =
     [("carbon_ch", RingHash::Carbon), ("fnv1a_ch", RingHash::Fnv1a), ("jump_fnv1a_ch", RingHash::JumpFnv1a)];
-const RELAYS: [(&str, Relay); 4] = [
+const RELAYS: [(&str, Relay); 5] = [
     ("carbon-relay", Relay::Carbon),
     ("carbon-c-relay", Relay::C),
     ("carbon-relay-ng", Relay::Ng),
     ("carbon-relay-ng-v2", Relay::NgV2),
+    ("carbon-relay-0.9", Relay::OldCarbon),
 ];
 const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
 

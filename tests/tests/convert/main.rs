@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod aggregator;
+mod generated;
+
 use std::fs;
 use std::path::Path;
 use std::process::Output;
@@ -26,7 +29,7 @@ const NAMES: [&str; 14] = [
     "app.old.#",
     "app.#.count",
     "web.#;env=prod",
-    "other.#",
+    ".other..#/50%(x).",
 ];
 const EACH: usize = 50;
 
@@ -36,6 +39,14 @@ fn convert(file: &Path, more: &[&str]) -> Output {
 
 fn report(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Starts the agent of a converted topology.
+fn start(text: &str, http: &Port, scratch: &Scratch) -> Packetboat {
+    let text = format!("self_metrics: off\n{text}")
+        .replace("127.0.0.1:9613", &http.address().to_string())
+        .replace("/var/lib/packetboat", scratch.path().to_str().unwrap());
+    Packetboat::agent("edge", &scratch.write("topology.yaml", &text), http.address(), scratch)
 }
 
 /// Sends the same names through `relay`, and through an agent with its converted `file`. The stores get `copies` lines for each round of [`NAMES`].
@@ -49,13 +60,12 @@ fn agent_replaces(relay: &Relay, file: &str, stores: &Stores, copies: usize) {
 
     let output = convert(&relay.file(file), &[]);
     assert!(output.status.success(), "{}", report(&output));
-    let text = String::from_utf8(output.stdout)
-        .unwrap()
-        .replace("127.0.0.1:9613", &http.address().to_string())
-        .replace(&format!("\"{}\"", relay.address()), &port.address().to_string())
-        .replace("/var/lib/packetboat", scratch.path().to_str().unwrap());
-    let text = format!("self_metrics: off\n{text}");
-    let _agent = Packetboat::agent("edge", &scratch.write("topology.yaml", &text), http.address(), &scratch);
+    let text = String::from_utf8(output.stdout).unwrap();
+    let _agent = start(
+        &text.replace(&format!("\"{}\"", relay.address()), &port.address().to_string()),
+        &http,
+        &scratch,
+    );
     send(port.address(), &lines);
     assert_eq!(stores.take(copies * EACH), wanted, "{text}");
 }
@@ -120,7 +130,7 @@ fn the_file_is_written_although_a_part_has_no_translation() {
     let scratch = Scratch::new("convert");
     scratch.write("a.cluster", "cluster g forward graphite;\n");
     let text = format!(
-        "include {}/*.cluster;\nmatch ^a.b send to blackhole;\nmatch * send to g;\n",
+        "include {}/*.cluster;\nmatch (a)\\1 send to blackhole;\nmatch * send to g;\n",
         scratch.path().display()
     );
     let (file, topology) = (scratch.write("relay.conf", &text), scratch.write("topology.yaml", "mine"));
@@ -129,9 +139,46 @@ fn the_file_is_written_although_a_part_has_no_translation() {
     assert!(report(&convert(&file, &["-o", target])).contains("exists, and stays as it is"));
     let output = convert(&file, &["-o", target, "--force"]);
     assert_eq!(output.status.code(), Some(1));
-    let note = "relay.conf:2: not translated: `^a.b` has a `.` that matches any letter";
+    let note = "relay.conf:2: not translated: `(a)\\1` is left out: backreferences are not supported";
     assert!(report(&output).contains(note), "{}", report(&output));
     assert!(fs::read_to_string(&topology).unwrap().contains(note));
     assert_eq!(fs::read_to_string(format!("{target}.old")).unwrap(), "mine");
     assert!(command(&["topology", "check", target]).status.success());
+}
+
+#[test]
+fn running_relays_make_the_same_copies() {
+    let stores = Stores::on(&[1, 2, 3]);
+    let &[a, b, c] = stores.addresses() else { panic!() };
+    let text = format!(
+        r"cluster copy forward {a}; cluster any any_of {b} {c}; match ^db[0-9]+ send to copy;
+rewrite ^(web|webs) into \^1; match * send to any;"
+    );
+    agent_replaces(&Relay::c(&text, ""), "relay.conf", &stores, 2 + NAMES.len());
+    let rules = format!(
+        "[copy]\npattern = ^DB\\d|env=\ncontinue = true\ndestinations = {a}\n[all]\ndefault = true\ndestinations = {b}"
+    );
+    agent_replaces(
+        &Relay::carbon(&format!("DESTINATIONS = {a}, {b}"), &rules),
+        "carbon.conf",
+        &stores,
+        3 + NAMES.len(),
+    );
+}
+
+#[test]
+fn verify_names_each_difference_of_an_edited_topology() {
+    let scratch = Scratch::new("verify");
+    let file = scratch
+        .write("relay.conf", "cluster c forward 127.0.0.1:1; rewrite ^old into new; match * send to c;");
+    let text = String::from_utf8(convert(&file, &[]).stdout).unwrap().replace("to: new", "to: other");
+    let (names, edited) = (scratch.write("names", "old.a\nweb.a 1 2\n"), scratch.write("edited.yaml", &text));
+    let output =
+        convert(&file, &["--verify", names.to_str().unwrap(), "--against", edited.to_str().unwrap()]);
+    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(
+        String::from_utf8(output.stdout).unwrap(),
+        "old.a\trelay: 127.0.0.1:1 as new.a\tedge: 127.0.0.1:1 as other.a\n\
+         edge: 1 of 2 names have the same destinations and new names as with `carbon-c-relay -t`\n"
+    );
 }

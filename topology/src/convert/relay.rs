@@ -1,0 +1,136 @@
+//! The model of a relay that all readers fill: its listeners, and the steps that it takes for a metric.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::rc::Rc;
+
+use super::condition::Condition;
+use super::target::Target;
+use super::verify::Program;
+use super::{Draft, Place};
+use crate::model::Rule;
+use crate::names::plain;
+
+/// An agent behind an aggregator takes this port, or a later one. No default of Graphite is near it.
+const PORT_BEHIND_AGGREGATOR: u16 = 12003;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Relay {
+    /// Tells it from the other relays of the file.
+    pub(super) instance: String,
+    pub(super) listeners: Vec<Listener>,
+    /// The addresses at which it takes lines over UDP.
+    pub(super) udp: Vec<(Place, SocketAddr)>,
+    /// A metric that no step sends is dropped.
+    pub(super) steps: Vec<Step>,
+    /// The destinations of its own figures, if it names some.
+    pub(super) figures: Vec<Rc<Target>>,
+    /// The program that can say where the real relay sends a name.
+    pub(super) program: Option<Program>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Listener {
+    pub(super) at: Place,
+    /// Its key in `listen`.
+    pub(super) key: &'static str,
+    /// An IP address with a port, or a path.
+    pub(super) address: String,
+    /// The keys that it needs in `tls`.
+    pub(super) tls: Option<String>,
+}
+
+impl Listener {
+    pub(super) fn new(at: &Place, key: &'static str, address: impl ToString) -> Self {
+        Self { at: at.clone(), key, address: address.to_string(), tls: None }
+    }
+
+    pub(super) fn socket(&self) -> Option<SocketAddr> {
+        self.address.parse().ok()
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Step {
+    /// A rule that changes names for the later steps, as it is written and as an agent reads it.
+    Change(String, Vec<Rule>),
+    /// A step that `stops` hides its metrics from the later ones. It has at most one pattern that a name must fit.
+    Send { when: Condition, targets: Vec<Rc<Target>>, stops: bool },
+}
+
+impl Step {
+    pub(super) fn targets(&self) -> &[Rc<Target>] {
+        if let Self::Send { targets, .. } = self { targets } else { &[] }
+    }
+
+    /// Whether no metric gets past it.
+    pub(super) fn is_last(&self) -> bool {
+        matches!(self, Self::Send { when, stops: true, .. } if when.is_always())
+    }
+}
+
+impl Relay {
+    /// A relay that only an aggregator on its host writes to, and its address.
+    pub(super) fn behind_aggregator(draft: &mut Draft, at: &Place, key: &'static str) -> (Self, String) {
+        let address = format!("127.0.0.1:{}", draft.free_port(PORT_BEHIND_AGGREGATOR));
+        (Self { listeners: vec![Listener::new(at, key, &address)], ..Self::default() }, address)
+    }
+
+    /// Whether no metric would reach a further step.
+    pub(super) fn has_ended(&self) -> bool {
+        self.steps.last().is_some_and(Step::is_last)
+    }
+
+    pub(super) fn send(&mut self, when: Condition, targets: Vec<Rc<Target>>, stops: bool) {
+        if !self.has_ended() && (stops || !targets.is_empty()) {
+            self.steps.push(Step::Send { when, targets, stops });
+        }
+    }
+
+    pub(super) fn drop(&mut self, when: Condition) {
+        self.send(when, Vec::new(), true);
+    }
+
+    /// Adds the rule with these `keys`.
+    pub(super) fn change(&mut self, draft: &mut Draft, at: &Place, keys: String) {
+        if !self.has_ended() {
+            let agent = draft.trial(at, "the new name", &format!("rules: [{{ {keys} }}]"));
+            self.steps.extend(agent.map(|agent| Step::Change(keys, agent.rules)));
+        }
+    }
+
+    /// Adds the listener for this `key`, or for `udp`. An empty `host` stands for every address, and the port 0 for none.
+    pub(super) fn listen(
+        &mut self,
+        draft: &mut Draft,
+        at: &Place,
+        key: &'static str,
+        host: &str,
+        port: &str,
+    ) {
+        let ip = match host.trim_matches(['[', ']']) {
+            "" => Ok(IpAddr::from(Ipv4Addr::UNSPECIFIED)),
+            "localhost" => Ok(Ipv4Addr::LOCALHOST.into()),
+            host => host.parse(),
+        };
+        match (ip, port.parse::<u16>()) {
+            (_, Ok(0)) => {}
+            (Ok(ip), Ok(port)) if key == "udp" => self.udp.push((at.clone(), (ip, port).into())),
+            (Ok(ip), Ok(port)) => self.listeners.push(Listener::new(at, key, SocketAddr::new(ip, port))),
+            _ => draft.missing(
+                at,
+                format!(
+                    "`{}:{}` is no IP address with a port; write one, and convert again",
+                    plain(host),
+                    plain(port)
+                ),
+            ),
+        }
+    }
+
+    /// For programs that take IPv6 at an address such as `:2003`.
+    pub(super) fn note_ipv6(&self, draft: &mut Draft) {
+        if let Some(listener) = self.listeners.iter().find(|it| it.address.starts_with("0.0.0.0:")) {
+            draft.check(&listener.at, "the relay may also take senders over IPv6; if you have some, write [::] for 0.0.0.0 in `listen`");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The destinations of a relay, as the far ends of links.
+
+use std::rc::Rc;
+
+use super::{Draft, Place, list, quoted};
+use crate::model::{Database, Endpoint, Link, is_loopback};
+use crate::names::plain;
+
+/// The far end of a link. Equal destinations share one.
+#[derive(Debug)]
+pub(super) struct Target {
+    /// A proposal for the name of the link.
+    pub(super) name: String,
+    /// The keys of the link that name it, with their values.
+    pub(super) entries: Vec<String>,
+    /// The link as an agent reads it. A ring has one for each store.
+    pub(super) links: Vec<Link>,
+}
+
+impl PartialEq for Target {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Target {
+    /// Its receivers on the host of the relay.
+    pub(super) fn near(&self) -> impl Iterator<Item = &Endpoint> {
+        let all = self.links.iter().filter_map(|link| link.upstream.database()).flat_map(Database::endpoints);
+        all.filter(|endpoint| is_loopback(&endpoint.host))
+    }
+}
+
+impl Draft {
+    fn target(&mut self, at: &Place, name: &str, entries: Vec<String>) -> Option<Rc<Target>> {
+        let keys = format!("forward: {{ name: link, {} }}", entries.join(", "));
+        if !self.targets.contains_key(&keys) {
+            let links = self.trial(at, &format!("`{}`", plain(name)), &keys)?.forward;
+            let target = Target { name: name.to_owned(), entries, links };
+            self.taken_ports.extend(target.near().map(|endpoint| endpoint.port));
+            self.targets.insert(keys.clone(), target.into());
+        }
+        self.targets.get(&keys).cloned()
+    }
+
+    /// One Graphite, at `HOST:PORT[:INSTANCE]`. The route with this `name` has so many `members`.
+    pub(super) fn graphite(
+        &mut self,
+        at: &Place,
+        name: &str,
+        store: &str,
+        members: usize,
+    ) -> Option<Rc<Target>> {
+        let name = if members == 1 { name.to_owned() } else { format!("{name}-{store}") };
+        self.target(at, &name, vec![format!("to: {}", quoted(&url(store)))])
+    }
+
+    /// Graphites that stand in for each other.
+    pub(super) fn spread(
+        &mut self,
+        at: &Place,
+        name: &str,
+        stores: &[String],
+        spread: &str,
+    ) -> Option<Rc<Target>> {
+        let to = list(stores.iter().map(|store| url(store)));
+        self.target(at, name, vec![format!("to: {to}"), format!("spread: {spread}")])
+    }
+
+    /// A cluster. `keys` are the further keys of its ring.
+    pub(super) fn ring(
+        &mut self,
+        at: &Place,
+        name: &str,
+        stores: &[String],
+        keys: &str,
+    ) -> Option<Rc<Target>> {
+        self.target(at, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(stores))])
+    }
+
+    /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` by the line port. That is the port below, unless it is `known`.
+    pub(super) fn line_port(&mut self, at: &Place, destination: &str, known: Option<u16>) -> String {
+        let (host, pickle, instance) = split_destination(destination);
+        let Some(line) = known.or_else(|| pickle.parse::<u16>().ok()?.checked_sub(1)) else {
+            return destination.to_owned();
+        };
+        let (pickles, lines) = (format!("{host}:{pickle}"), format!("{host}:{line}"));
+        if !self.line_ports.contains_key(&pickles) {
+            self.check(at, format!("{} takes pickles, and Packetboat writes lines; make sure that {line} is the LINE_RECEIVER_PORT there", plain(&pickles)));
+            if self.line_ports.iter().any(|other| *other.0 == lines || *other.1 == pickles) {
+                self.missing(at, format!("the ports for pickles of {} follow each other, so its line ports are others; write them into the links", plain(host)));
+            }
+        }
+        format!("{}{instance}", self.line_ports.entry(pickles).or_insert(lines))
+    }
+}
+
+fn url(store: &str) -> String {
+    format!("graphite://{}", address(store))
+}
+
+/// `HOST:PORT` without the instance. A connection to 0.0.0.0 reaches the own host.
+pub(super) fn address(store: &str) -> String {
+    let (host, port, _) = split_destination(store);
+    format!("{}:{port}", if ["", "0.0.0.0"].contains(&host) { "127.0.0.1" } else { host })
+}
+
+/// The host, the port, and the instance with its colon.
+pub(super) fn split_destination(text: &str) -> (&str, &str, &str) {
+    let after_host = text.find(']').unwrap_or(0);
+    let Some(colon) = text[after_host..].find(':').map(|at| after_host + at) else { return (text, "", "") };
+    let rest = &text[colon + 1..];
+    let (port, instance) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
+    (&text[..colon], port, instance)
+}

@@ -136,6 +136,10 @@ pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Con
         return Err(format!("{} configures no relay; {fix}", file.display()));
     };
     let agents = agents::for_relays(&mut draft, relays, choices.agent);
+    if agents.is_empty() && draft.notes.iter().all(|note| !note.is_missing) {
+        draft
+            .check(&Place::new(file, 1), "this relay sends no metric to any destination; name its main file");
+    }
     draft.notes.sort();
     draft.notes.dedup();
     let text = (!agents.is_empty()).then(|| agents::text(&agents, relay, &draft.notes, choices));

@@ -303,6 +303,19 @@ mod tests {
         }
     }
 
+    /// The sum comes from `hashing.py` of carbon 0.9.15.
+    #[test]
+    fn the_old_ring_of_carbon_keeps_points_that_collide() {
+        let store = |number: usize| Store {
+            endpoint: Endpoint { host: format!("h{}", number / 4), port: 2003 },
+            instance: Some((number % 4).to_string()),
+        };
+        let ring =
+            Ring::new((0..48).rev().map(store).collect(), 2, RingHash::Carbon, Relay::OldCarbon, false);
+        let sum: Stores = (0..5000).map(|name| ring.stores_of(format!("web.{name}").as_bytes())).sum();
+        assert_eq!(sum, 58_629_958_514_077_141);
+    }
+
     #[test]
     fn diverse_replicas_are_on_different_hosts() {
         let ring = ring(&["a", "a", "b"], 2, RingHash::Carbon);

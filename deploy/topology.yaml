@@ -117,6 +117,8 @@ agents:
     # `queue`.
     forward: { to: eu }
 
+    # With `otlp: [127.0.0.1:4317, 127.0.0.1:4318]` under `listen`, it takes the metrics of OpenTelemetry.
+
     # Rules work on each metric that comes in, in this order. `$1` stands for what the first star has caught.
     #rules:
       #- { drop: app.debug.** }

@@ -8,6 +8,7 @@ pub mod graphite;
 pub mod intake;
 mod name_list;
 mod open_batch;
+pub(crate) mod otlp;
 mod pace;
 pub(crate) mod poll;
 pub(crate) mod post;

@@ -87,6 +87,8 @@ pub enum Reason {
     NotAllowed,
     /// It would begin a new series, and its sender has as many as it may have.
     TooManySeries,
+    /// It is a point of OpenTelemetry that tells only a change.
+    Delta,
     /// The database at the end of a link has a later value of this metric.
     OutOfOrder,
     /// It is older than that database takes.

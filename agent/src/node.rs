@@ -275,6 +275,7 @@ impl Node {
                 queues: settings.destinations.iter().cloned().collect(),
                 intake: intake.clone(),
                 is_draining,
+                otlp_names: setup.otlp_names.clone(),
             },
             stomp: Arc::new(stomp::Backend {
                 settings: Arc::new(settings),

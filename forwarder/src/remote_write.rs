@@ -10,7 +10,7 @@
 mod cutter;
 pub(crate) mod lines;
 mod message;
-pub(crate) mod protobuf;
+pub mod protobuf;
 mod series;
 #[cfg(test)]
 pub(crate) mod tests;

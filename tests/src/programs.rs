@@ -15,7 +15,9 @@ const WITHOUT: &str = "PACKETBOAT_WITHOUT";
 pub(crate) enum Part {
     Artemis,
     Debian13,
+    JavaAgent,
     Testing,
+    Upstream,
     Released,
 }
 
@@ -24,7 +26,9 @@ impl Part {
         match self {
             Self::Artemis => "artemis",
             Self::Debian13 => "debian13",
+            Self::JavaAgent => "javaagent",
             Self::Testing => "testing",
+            Self::Upstream => "upstream",
             Self::Released => "released",
         }
     }
@@ -55,6 +59,11 @@ pub fn released(commit: &str) -> Option<PathBuf> {
     let remedy = "`tests/run --only released` builds it";
     assert!(is_built || Part::Released.is_passed_over(), "{} is not there: {remedy}", path.display());
     is_built.then_some(path)
+}
+
+/// The Java agent of OpenTelemetry. `None` if `tests/run` could not install it.
+pub fn java_agent() -> Option<PathBuf> {
+    (!Part::JavaAgent.is_passed_over()).then(|| Part::JavaAgent.path("opentelemetry-javaagent.jar"))
 }
 
 /// A file of the programs from Debian's testing, such as `usr/bin/vmagent`.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -101,6 +102,20 @@ impl Database {
     /// As [`Database::start`], with this `config` for a Prometheus.
     pub fn start_with(kind: Kind, config: &str) -> Self {
         Self::start_in(Scratch::new("database"), kind, config)
+    }
+
+    /// Starts the current Prometheus of its makers, which also takes OTLP. `None` if `tests/run` could not build it.
+    pub fn start_upstream(config: &str) -> Option<Self> {
+        if Part::Upstream.is_passed_over() {
+            return None;
+        }
+        let mut command = Process::command(Part::Upstream.path("prometheus"));
+        command.arg("--web.enable-otlp-receiver");
+        let (kind, scratch, port, lines) =
+            (Kind::Prometheus3, Scratch::new("database"), Port::free(), Port::free());
+        scratch.write("prometheus.yaml", config);
+        let process = begin_with(command, kind, &port, &lines, &scratch);
+        Some(Self { kind, process, errors: None, port, lines, scratch })
     }
 
     /// Gives a Prometheus another `config`, and waits until it has it.
@@ -247,8 +262,11 @@ fn scrape_config((job, exporter, seconds): Job<'_>) -> String {
 }
 
 fn begin(kind: Kind, port: &Port, lines: &Port, scratch: &Scratch) -> Process {
+    begin_with(Process::command(kind.program()), kind, port, lines, scratch)
+}
+
+fn begin_with(mut command: Command, kind: Kind, port: &Port, lines: &Port, scratch: &Scratch) -> Process {
     let (data, address) = (scratch.path().join("data"), port.address());
-    let mut command = Process::command(kind.program());
     match kind {
         Kind::Prometheus | Kind::Prometheus3 => {
             command.args(["--web.enable-remote-write-receiver", "--web.enable-lifecycle"]);

@@ -255,7 +255,9 @@ impl Ports {
 pub(crate) fn scalar(text: &str) -> String {
     let is_word = text.starts_with(|it: char| it.is_ascii_alphabetic() || it == '/')
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
-        && !["true", "false", "null"].iter().any(|word| word.eq_ignore_ascii_case(text));
+        && !["true", "false", "null", "yes", "no", "on", "off"]
+            .iter()
+            .any(|word| word.eq_ignore_ascii_case(text));
     if is_word { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 

@@ -37,7 +37,7 @@ pub use listen::*;
 pub use lookup::NoSuchNode;
 pub(crate) use machine::{ListenerIndex, Machine, is_loopback};
 pub(crate) use name_template::NamePart;
-pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
+pub use name_template::{LABELS, LABELS_AS_WRITTEN, NameTemplate, OtlpNames, write_path, write_word};
 pub use new_name::NewName;
 pub use node::{Entry, Node};
 pub use paths::Paths;
@@ -161,6 +161,8 @@ pub struct Agent {
     pub collect: Vec<Collect>,
     /// The programs that it asks for their metrics, in the order of the file.
     pub poll: Vec<Poll>,
+    /// How it names the metrics of OpenTelemetry.
+    pub otlp_names: OtlpNames,
     /// Whether clients may subscribe to its queues.
     pub serve: bool,
     /// The rules for all metrics that come in, in order.

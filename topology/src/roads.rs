@@ -21,7 +21,9 @@ impl Roads {
         let (mut hops, mut listeners, mut writers) = (Vec::new(), Vec::new(), Vec::new());
         for agent in &mesh.agents {
             let name = &*agent.name;
-            listeners.extend(agent.listen.has(Protocol::RemoteWrite).then_some(name));
+            listeners.extend(
+                (agent.listen.has(Protocol::RemoteWrite) || agent.listen.has(Protocol::Otlp)).then_some(name),
+            );
             hops.extend(agent.collect.iter().map(|collect| (&*collect.from, name)));
             for link in &agent.forward {
                 hops.extend(link.to.iter().map(|to| (name, &**to)));

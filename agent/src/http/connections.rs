@@ -19,14 +19,14 @@ pub(super) struct Connections(Vec<Arc<Connection>>);
 pub(super) struct Connection {
     /// `None`: this host itself, which has no share.
     network: Option<IpAddr>,
-    /// `None` while the server answers a request.
-    idle_since: Mutex<Option<Instant>>,
+    /// The number of requests that are being answered, and when the last one ended.
+    requests: Mutex<(usize, Instant)>,
     closed: CancellationToken,
 }
 
 /// Keeps a connection marked as busy until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Answering<'a>(&'a Connection);
+pub(super) struct Answering(Arc<Connection>);
 
 impl Connections {
     /// Registers a connection of `peer`. There may be `most` connections, and each client may have a quarter of them. Returns
@@ -42,15 +42,17 @@ impl Connections {
         } else if self.0.len() >= most {
             self.close_oldest_idle(|_| true)?;
         }
-        let idle_since = Mutex::new(Some(Instant::now()));
-        let connection = Arc::new(Connection { network, idle_since, closed: CancellationToken::new() });
+        let requests = Mutex::new((0, Instant::now()));
+        let connection = Arc::new(Connection { network, requests, closed: CancellationToken::new() });
         self.0.push(Arc::clone(&connection));
         Some(connection)
     }
 
     fn close_oldest_idle(&mut self, is_meant: impl Fn(&Connection) -> bool) -> Option<()> {
         let meant = self.0.iter().enumerate().filter(|(_, open)| is_meant(open));
-        let (_, oldest) = meant.filter_map(|(at, open)| Some(((*open.idle_since.lock())?, at))).min()?;
+        let ((0, _), oldest) = meant.map(|(at, open)| (*open.requests.lock(), at)).min()? else {
+            return None;
+        };
         self.0.swap_remove(oldest).closed.cancel();
         Some(())
     }
@@ -63,15 +65,16 @@ impl Connection {
     }
 
     /// Marks the connection as busy until the returned value is dropped.
-    pub(super) fn answer(&self) -> Answering<'_> {
-        *self.idle_since.lock() = None;
-        Answering(self)
+    pub(super) fn answer(self: &Arc<Self>) -> Answering {
+        self.requests.lock().0 += 1;
+        Answering(Arc::clone(self))
     }
 }
 
-impl Drop for Answering<'_> {
+impl Drop for Answering {
     fn drop(&mut self) {
-        *self.0.idle_since.lock() = Some(Instant::now());
+        let mut requests = self.0.requests.lock();
+        *requests = (requests.0 - 1, Instant::now());
     }
 }
 
@@ -133,7 +136,7 @@ mod tests {
     async fn a_connection_is_never_closed_while_it_is_answered() {
         let mut connections = Connections::default();
         let busy = opened(&mut connections, 1, OF_CLIENT).await;
-        let answering: Vec<Answering<'_>> = busy.iter().map(|connection| connection.answer()).collect();
+        let answering: Vec<Answering> = busy.iter().map(|connection| connection.answer()).collect();
         assert!(connections.open(peer(1), MOST).is_none());
         assert!(connections.open(peer(2), MOST).is_some());
         assert_eq!(closed(&busy), vec![0; 0]);

@@ -2,16 +2,17 @@
 //! that send or read nothing.
 
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::FutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
+use hyper::server::conn::{http1, http2};
 use hyper::service::{Service as _, service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
@@ -38,6 +39,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const READ_AHEAD: usize = 512;
 /// The largest size of hyper's buffer, and so of the head of a request. By default it grows to 400 kB for each connection.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
+/// The most requests at a time on a connection with HTTP/2. The OpenTelemetry Collector sends ten.
+const STREAMS_MAX: u32 = 32;
+/// The bytes of their bodies that may be on the way or unread.
+const WINDOW_BYTES: u32 = 256 * 1024;
+/// The most bytes of the head of each.
+const HTTP2_HEAD_BYTES_MAX: u32 = 16 * 1024;
+/// A client of HTTP/2 begins with these bytes.
+const HTTP2_BEGINNING: &[u8] = b"PRI";
 
 const NOT_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
     this port speaks HTTPS: ask it by https://\n";
@@ -50,6 +59,7 @@ pub(crate) async fn serve(
     most: impl Fn() -> usize,
     stop: CancellationToken,
 ) {
+    let has_http2 = listeners.has_http2;
     let mut connections = Connections::default();
     let mut sessions = Sessions::new(listeners, SessionErrors::of("http"));
     while let Some((stream, peer, kind)) = sessions.accept(&stop).await {
@@ -57,7 +67,15 @@ pub(crate) async fn serve(
             sessions.refused(peer, &"too many of its requests are being answered");
             continue;
         };
-        sessions.spawn(Weak::new(), converse((stream, peer, kind), connection, pages.clone(), stop.clone()));
+        sessions.spawn(
+            Weak::new(),
+            converse(
+                (stream, peer, kind),
+                connection,
+                Service { pages: pages.clone(), has_http2 },
+                stop.clone(),
+            ),
+        );
         // The connection that was closed to make room holds its file until its task has ended.
         if sessions.count() > most() {
             sessions.wait_for_one().await;
@@ -66,15 +84,22 @@ pub(crate) async fn serve(
     sessions.finish(CLOSE_TIMEOUT).await;
 }
 
+struct Service {
+    pages: Router,
+    has_http2: bool,
+}
+
 /// Serves one connection until it ends, the node stops, or it has to make room for another one.
 async fn converse(
     (stream, peer, kind): (TcpStream, SocketAddr, ListenerKind),
     connection: Arc<Connection>,
-    pages: Router,
+    pages: Service,
     stop: CancellationToken,
 ) -> Ended<SocketAddr> {
     // The kernel closes the connection of a client that does not read.
-    if let Err(error) = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME)) {
+    if let Err(error) =
+        SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME)).and(stream.set_nodelay(true))
+    {
         tracing::debug!(%peer, %error, "an HTTP client disconnected before it got its answer");
         return None;
     }
@@ -113,32 +138,53 @@ async fn converse(
 /// Answers the requests of one client.
 async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
     (stream, client): (S, HttpClient),
-    connection: &Connection,
-    pages: Router,
+    connection: &Arc<Connection>,
+    Service { pages, has_http2 }: Service,
     stop: &CancellationToken,
 ) {
     let mut stream = BufReader::with_capacity(READ_AHEAD, stream);
     let first = stop.run_until_cancelled(timeout(FIRST_BYTE_TIME, stream.fill_buf())).await;
-    if !matches!(first, Some(Ok(Ok([_, ..])))) {
-        return;
-    }
-    let service = service_fn(async |mut request: Request<Incoming>| {
-        let _answering = connection.answer();
+    let Some(Ok(Ok(first @ [_, ..]))) = first else { return };
+    let is_http2 = has_http2 && first.starts_with(HTTP2_BEGINNING);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let answering = connection.answer();
         request.extensions_mut().insert(client.clone());
-        TowerToHyperService::new(pages.clone()).call(request).await
+        TowerToHyperService::new(pages.clone()).call(request).inspect(|_| drop(answering))
     });
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);
-    let mut conversation = pin!(http.serve_connection(TokioIo::new(stream), service));
-    let ended = tokio::select! {
-        ended = conversation.as_mut() => ended,
-        () = stop.cancelled() => {
-            conversation.as_mut().graceful_shutdown();
-            conversation.await
-        }
+    let ended = if is_http2 {
+        let mut http = http2::Builder::new(TokioExecutor::new());
+        http.timer(TokioTimer::new()).keep_alive_interval(HEAD_TIME).max_concurrent_streams(STREAMS_MAX);
+        http.initial_connection_window_size(WINDOW_BYTES).max_header_list_size(HTTP2_HEAD_BYTES_MAX);
+        let conversation = http.serve_connection(TokioIo::new(stream), service);
+        Box::pin(until_stop(conversation, http2::Connection::graceful_shutdown, stop)).await
+    } else {
+        let mut http = http1::Builder::new();
+        http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME).max_buf_size(BUFFER_BYTES_MAX);
+        until_stop(
+            http.serve_connection(TokioIo::new(stream), service),
+            http1::Connection::graceful_shutdown,
+            stop,
+        )
+        .await
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "an http connection ended");
+    }
+}
+
+/// Runs a `conversation`. At `stop`, it gets the call to `finish` the requests that have begun.
+async fn until_stop<C: Future>(
+    conversation: C,
+    finish: impl FnOnce(Pin<&mut C>),
+    stop: &CancellationToken,
+) -> C::Output {
+    let mut conversation = pin!(conversation);
+    tokio::select! {
+        ended = conversation.as_mut() => ended,
+        () = stop.cancelled() => {
+            finish(conversation.as_mut());
+            conversation.await
+        }
     }
 }
 

@@ -424,9 +424,13 @@ impl Intake {
     }
 
     /// Compresses a piece of a request that a sender has written now.
-    pub(crate) fn seal(&self, RoutedPiece { link_set, piece, mut copies }: RoutedPiece) -> Sealed {
+    pub(crate) fn seal(
+        &self,
+        RoutedPiece { link_set, piece, mut copies }: RoutedPiece,
+        input: Input,
+    ) -> Sealed {
         let mut batch = RawBatch::of_piece(piece, Period::at(self.0.clock.now()));
-        batch.count(batch.lines, Input::RemoteWrite, &mut copies);
+        batch.count(batch.lines, input, &mut copies);
         self.0.spool.seal(batch, link_set)
     }
 

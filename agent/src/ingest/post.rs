@@ -3,7 +3,7 @@
 //! The path names the queue, and `/` is the default queue. A body may have any size: the agent checks it piece by piece
 //! and never keeps all of it in memory. It may be compressed with gzip or zstd.
 //!
-//! The listener for remote write shares [`PostRequest`], and with it logins, limits, reloads and the receipt.
+//! The listeners for remote write and OTLP share [`PostRequest`], and with it logins, limits, reloads and the receipt.
 
 use std::fmt::{Display, Write as _};
 use std::io;
@@ -28,6 +28,7 @@ use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt as _, copy_buf, sink};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::io::StreamReader;
+use topology::model::OtlpNames;
 use topology::text::Visible;
 
 use crate::clients::budget::{Budget, Share};
@@ -51,7 +52,7 @@ const ZSTD_BYTES: usize = 8 * 1024 * 1024;
 /// The most memory for all decoders of zstd.
 const ZSTD_BYTES_ALL: usize = 16 * ZSTD_BYTES;
 /// The memory of one decoder for gzip, and of all of them.
-const GZIP_BYTES: usize = 64 * 1024;
+pub(super) const GZIP_BYTES: usize = 64 * 1024;
 const GZIP_BYTES_ALL: usize = 512 * GZIP_BYTES;
 /// How long a request waits for its decoder.
 const DECODER_WAIT: Duration = Duration::from_secs(10);
@@ -77,6 +78,7 @@ pub(crate) struct Backend {
     pub(crate) intake: Intake,
     /// Whether the agent is being drained.
     pub(crate) is_draining: bool,
+    pub(crate) otlp_names: OtlpNames,
 }
 
 /// The client that sends a request.
@@ -98,7 +100,7 @@ struct Shared {
 
 /// Why a request is not answered with a receipt.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PostError {
+pub(crate) enum PostError {
     #[error("use POST with one metric a line: name value timestamp")]
     Method,
     #[error("a login is required: send it with Basic authentication, as `curl -u LOGIN` does")]
@@ -282,7 +284,7 @@ pub(super) async fn read_some(
 }
 
 /// A request that was admitted.
-pub(super) struct PostRequest {
+pub(crate) struct PostRequest {
     current: watch::Receiver<Backend>,
     pub(super) intake: Intake,
     client: HttpClient,
@@ -369,8 +371,8 @@ impl PostRequest {
     }
 
     /// Waits until the spool has room. Then checks user and queue again if a reload or a drain has come since.
-    pub(super) async fn room(&mut self) -> Result<(), PostError> {
-        let room = timeout(FULL_MAX, self.intake.room(&self.queue)).await;
+    pub(super) async fn room(&mut self, patience: Duration) -> Result<(), PostError> {
+        let room = timeout(patience, self.intake.room(&self.queue)).await;
         if self.current.has_changed().unwrap_or_default() {
             let backend = self.current.borrow_and_update().clone();
             self.admission = backend.users.admit_again(&self.admission, &self.client.names).await?;
@@ -381,7 +383,7 @@ impl PostRequest {
 
     /// Hands lines to the intake once there is room.
     async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
-        self.room().await?;
+        self.room(FULL_MAX).await?;
         self.admission.rights.refuse_names(checked, 0);
         self.posted.note(checked);
         self.posted.pending.add(self.intake.take(&self.from, &self.queue, checked).await);

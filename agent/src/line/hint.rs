@@ -14,6 +14,9 @@ pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
         );
     }
+    if reason == Reason::Delta {
+        return Some("set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative at the sender");
+    }
     if matches!(reason, Reason::NotAllowed | Reason::TooManySeries) || reason.is_of_database() {
         return None;
     }

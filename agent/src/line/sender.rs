@@ -21,6 +21,8 @@ pub enum Input {
     Post,
     /// Samples by Prometheus remote write.
     RemoteWrite,
+    /// Points of OpenTelemetry.
+    Otlp,
     /// Carbon's pickle protocol.
     Pickle,
     /// A plain message of a queue that a consumer drains.
@@ -56,6 +58,7 @@ const INPUTS: &[(Input, &str, Option<Listener>)] = &[
     (Input::Unix, "unix", Some(Listener::Stream(Protocol::Unix))),
     (Input::Post, "post", Some(Listener::Http(Protocol::Post))),
     (Input::RemoteWrite, "remote_write", Some(Listener::Http(Protocol::RemoteWrite))),
+    (Input::Otlp, "otlp", Some(Listener::Http(Protocol::Otlp))),
     (Input::Pickle, "pickle", Some(Listener::Stream(Protocol::Pickle))),
     (Input::Queue, "queue", None),
     (Input::Node, "node", None),
@@ -86,7 +89,10 @@ impl Input {
 
     /// The reasons for which its lines may be refused.
     pub(crate) fn reasons(self) -> impl Iterator<Item = Reason> {
-        Reason::ALL.iter().copied().filter(move |reason| reason.is_of_database() == (self == Self::Link))
+        Reason::ALL.iter().copied().filter(move |reason| match reason {
+            Reason::Delta => self == Self::Otlp,
+            _ => reason.is_of_database() == (self == Self::Link),
+        })
     }
 
     /// The value of the `input` label.

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use topology::model::{Listen, ListenKey, PROTOCOLS, Protocol};
 
 use crate::clients::{Clients, bind, files};
-use crate::ingest::{graphite, post, remote_write};
+use crate::ingest::{graphite, otlp, post, remote_write};
 use crate::line::Input;
 use crate::node::setup::Setup;
 use crate::node::task_group::TaskGroup;
@@ -129,10 +129,13 @@ impl Sockets {
 
     async fn bind(listen: &Listen, protocol: Protocol) -> Result<Self> {
         let tcp = |key: ListenKey| {
-            listen.ports.get(&key).map(|&address| bind::tcp(key.name(), address)).transpose()
+            listen.at(key).map(|address| bind::tcp(key.name(), address)).collect::<Result<Vec<_>, _>>()
         };
         let (plain, udp) = match listen.has_udp(protocol.plain()) {
-            true => listen.plain(protocol).map(graphite::bind).transpose()?.unzip(),
+            true => {
+                let (tcp, udp) = listen.plain(protocol).map(graphite::bind).transpose()?.unzip();
+                (Vec::from_iter(tcp), udp)
+            }
             false => (tcp(protocol.plain())?, None),
         };
         let unix = match &listen.unix {
@@ -205,6 +208,12 @@ impl Listening {
             Protocol::RemoteWrite => {
                 let service = remote_write::service(self.posts.subscribe(), clients);
                 tasks.start(name, |stop| http::serve(tcp, service, requests_max(Input::RemoteWrite), stop));
+            }
+            Protocol::Otlp => {
+                let service = otlp::service(self.posts.subscribe(), clients);
+                tasks.start(name, |stop| {
+                    http::serve(tcp.with_http2(), service, requests_max(Input::Otlp), stop)
+                });
             }
             Protocol::Pages => {
                 let pages = http::pages(self.monitor.clone(), self.surveyor.subscribe());

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use topology::model::{
-    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, Poll, Rule, TlsClient, TlsIdentity,
-    TlsServer, User, WhenFull,
+    Agent, Collect, Consumer, Limits, Link, Listen, Member, MeshView, OtlpNames, Poll, Rule, TlsClient,
+    TlsIdentity, TlsServer, User, WhenFull,
 };
 use topology::{Mesh, NoSuchNode};
 
@@ -41,6 +41,7 @@ pub(crate) struct Setup {
     pub(super) rules: Vec<Rule>,
     /// It has no rules.
     pub(super) router: Router,
+    pub(super) otlp_names: OtlpNames,
     pub(super) commit_interval: Option<Duration>,
     pub(super) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
@@ -134,6 +135,7 @@ impl Setup {
             files: InputFiles::of(agent, mesh.queues.len()),
             stomp: stomp_settings(&mesh, agent),
             rules: agent.rules.clone(),
+            otlp_names: agent.otlp_names.clone(),
             commit_interval: agent.spool.commit_interval,
             spool: backlogs.spool(&mesh, agent),
             jobs: jobs(&mesh, agent, &backlogs),
@@ -171,6 +173,7 @@ impl Setup {
             stomp: stomp::Settings::new(&mesh.name, name, Vec::new()),
             rules: std::mem::take(&mut consumer.rules),
             router: Router::new(&[Vec::new()]),
+            otlp_names: OtlpNames::default(),
             commit_interval: None,
             marks: Arc::new(plan_of_marks(&mesh, name, vec![consume::outlet(&consumer)])),
             spool: consume::spool(&consumer, dir),
@@ -282,6 +285,7 @@ impl Setup {
             ("queues", self.mesh.queues != old.mesh.queues),
             ("limits", self.limits != old.limits),
             ("rules", self.rules != old.rules),
+            ("otlp_names", self.otlp_names != old.otlp_names),
             ("spool", spool(self) != spool(old)),
         ];
         differences.extend(keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()));

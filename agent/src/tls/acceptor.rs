@@ -58,6 +58,12 @@ impl Acceptor {
         Self { config, files, limit: HANDSHAKE_TIME }
     }
 
+    /// Clients of gRPC leave unless the handshake has agreed on HTTP/2.
+    pub(super) fn offering_http2(mut self) -> Self {
+        Arc::make_mut(&mut self.config).alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+        self
+    }
+
     /// Gives a client `limit` instead of the usual time.
     #[cfg(test)]
     pub(crate) fn within(self, limit: Duration) -> Self {

@@ -1,10 +1,11 @@
-//! The listeners of one protocol: a port without TLS, a port with TLS, or both.
+//! The listeners of one protocol: ports without TLS, ports with TLS, or both.
 
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::future::select_all;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::Acceptor;
@@ -16,8 +17,10 @@ type CurrentAcceptor = Arc<dyn Fn() -> Option<Acceptor> + Send + Sync>;
 /// The listeners of one protocol, which share its limits. Clones accept from the same sockets.
 #[derive(Clone, Default)]
 pub(crate) struct Listeners {
-    plain: Option<Arc<TcpListener>>,
-    tls: Option<Arc<TcpListener>>,
+    plain: Arc<[TcpListener]>,
+    tls: Arc<[TcpListener]>,
+    /// Whether clients may speak HTTP/2.
+    pub(crate) has_http2: bool,
     acceptor: Option<CurrentAcceptor>,
 }
 
@@ -32,8 +35,15 @@ pub(crate) enum ListenerKind {
 
 impl Listeners {
     /// Combines the listeners that exist.
-    pub(crate) fn new(plain: Option<TcpListener>, tls: Option<TcpListener>) -> Self {
-        Self { plain: plain.map(Arc::new), tls: tls.map(Arc::new), acceptor: None }
+    pub(crate) fn new(
+        plain: impl IntoIterator<Item = TcpListener>,
+        tls: impl IntoIterator<Item = TcpListener>,
+    ) -> Self {
+        Self { plain: Arc::from_iter(plain), tls: Arc::from_iter(tls), ..Self::default() }
+    }
+
+    pub(crate) fn with_http2(self) -> Self {
+        Self { has_http2: true, ..self }
     }
 
     /// The same listeners, which ask `acceptor` at each connection with TLS.
@@ -56,22 +66,31 @@ impl Accept for Listeners {
 
     async fn accept(&self) -> io::Result<Self::Accepted> {
         let plain = async {
-            let Some(listener) = &self.plain else { return pending().await };
-            let (stream, peer) = listener.accept().await?;
+            let (stream, peer) = accept_any(&self.plain).await?;
             Ok((stream, peer, ListenerKind::Plain))
         };
         let tls = async {
-            let Some(listener) = &self.tls else { return pending().await };
-            let (stream, peer) = listener.accept().await?;
+            let (stream, peer) = accept_any(&self.tls).await?;
             let acceptor = self.acceptor.as_ref().and_then(|current| current());
             let acceptor = acceptor.ok_or_else(|| io::Error::other("the node has no certificate"))?;
-            Ok((stream, peer, ListenerKind::Tls(acceptor)))
+            Ok((
+                stream,
+                peer,
+                ListenerKind::Tls(if self.has_http2 { acceptor.offering_http2() } else { acceptor }),
+            ))
         };
         tokio::select! {
             accepted = plain => accepted,
             accepted = tls => accepted,
         }
     }
+}
+
+async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketAddr)> {
+    if listeners.is_empty() {
+        return pending().await;
+    }
+    select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await.0
 }
 
 impl From<TcpListener> for Listeners {

@@ -85,7 +85,9 @@ impl Cutter {
         if self.make_room(series.field.len(), line_bytes_max(series.name_bytes)) {
             let content = &mut self.open.content;
             if content.capacity() - content.len() < series.field.len() {
-                content.reserve_exact((series.field.len() + left).min(BATCH_RAW_BYTES_MAX - content.len()));
+                content.reserve_exact(
+                    (series.field.len() + left.max(content.len())).min(BATCH_RAW_BYTES_MAX - content.len()),
+                );
             }
             content.extend_from_slice(series.field);
             self.open.count(series.time_ms);

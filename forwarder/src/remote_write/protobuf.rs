@@ -8,21 +8,26 @@ pub struct Malformed;
 
 /// The value of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Value<'a> {
+pub enum Value<'a> {
+    /// A number of any length.
     Varint(u64),
+    /// Eight bytes.
     Fixed64(u64),
+    /// A text, a message or a packed list.
     Bytes(&'a [u8]),
+    /// Four bytes.
     Fixed32,
 }
 
 /// The remaining fields of a message.
 #[derive(Debug, Clone)]
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
+pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
     /// The number and the value of the next field.
     #[inline(always)]
-    pub(crate) fn next(&mut self) -> Result<Option<(u64, Value<'a>)>, Malformed> {
+    #[expect(clippy::should_implement_trait, reason = "callers pass its error on with `?`")]
+    pub fn next(&mut self) -> Result<Option<(u64, Value<'a>)>, Malformed> {
         if self.0.is_empty() {
             return Ok(None);
         }
@@ -48,7 +53,7 @@ impl<'a> Fields<'a> {
 
 impl<'a> Value<'a> {
     /// The content of a text or of a nested message.
-    pub(crate) fn bytes(self) -> Result<&'a [u8], Malformed> {
+    pub fn bytes(self) -> Result<&'a [u8], Malformed> {
         if let Self::Bytes(bytes) = self { Ok(bytes) } else { Err(Malformed) }
     }
 }
@@ -71,8 +76,9 @@ pub(crate) fn varint(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     Err(Malformed)
 }
 
+/// Appends a number without a key.
 #[inline]
-pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
+pub fn put_varint(mut number: u64, out: &mut Vec<u8>) {
     while number >= 0x80 {
         out.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -81,20 +87,23 @@ pub(crate) fn put_varint(mut number: u64, out: &mut Vec<u8>) {
 }
 
 /// Appends a field with a number, unless that is the default.
-pub(crate) fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
+pub fn put_number(field: u8, number: u64, out: &mut Vec<u8>) {
     if number != 0 {
         out.push(field << 3);
         put_varint(number, out);
     }
 }
 
-pub(crate) fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
+/// Appends a field of eight bytes.
+#[inline]
+pub fn put_fixed64(field: u8, bits: u64, out: &mut Vec<u8>) {
     out.push(field << 3 | 1);
     out.extend(bits.to_le_bytes());
 }
 
+/// Appends a field with a text.
 #[inline(always)]
-pub(crate) fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
+pub fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.push(field << 3 | 2);
     put_varint(bytes.len() as u64, out);
     out.extend_from_slice(bytes);
@@ -102,7 +111,7 @@ pub(crate) fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
 
 /// Appends a field with the bytes that `write` appends.
 #[inline]
-pub(crate) fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+pub fn put_nested(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(field << 3 | 2);
     // Most lengths take one byte. Then nothing has to move.
     out.push(0);

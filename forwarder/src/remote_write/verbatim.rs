@@ -57,8 +57,33 @@ impl<'a> Verbatim<'a> {
         }
         let key = &all[..all.len() - rest.len()];
         let time_ms = time_of(take_short(2, &mut rest)?)?;
-        (rest.is_empty() && field.len() <= BYTES_MAX).then_some(Self { field, key, name_bytes, time_ms })
+        ((rest.is_empty() || is_metadata_and_start(rest)) && field.len() <= BYTES_MAX).then_some(Self {
+            field,
+            key,
+            name_bytes,
+            time_ms,
+        })
     }
+}
+
+/// Whether `rest` has metadata and perhaps a start time, as [`super::Series`] writes them.
+fn is_metadata_and_start(mut rest: &[u8]) -> bool {
+    let Some([0x08, 1..0x80, texts @ ..]) = take_long(5, &mut rest) else { return false };
+    let mut texts = texts;
+    let is_start = match rest {
+        [] => true,
+        [0x30, low @ .., 1..0x80] => low.len() < 9 && low.iter().all(|&byte| byte >= 0x80),
+        _ => false,
+    };
+    is_start && take_long(4, &mut texts).and(take_short(5, &mut texts)).is_some() && texts.is_empty()
+}
+
+/// Does the same as [`take_short`], also if the length needs two bytes.
+fn take_long<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let &[key, low @ 0x80..=0xff, high @ 1..0x80, ..] = *rest else { return take_short(number, rest) };
+    rest.split_off(..3 + usize::from(low & 0x7f) + (usize::from(high) << 7))?
+        .get(3..)
+        .filter(|_| key == number << 3 | 2)
 }
 
 /// The time of a sample that has only a float and a time, in this order. The float 0 may be left out.

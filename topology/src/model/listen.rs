@@ -3,7 +3,7 @@
 //! Each protocol has one row in [`PROTOCOLS`]. The keys under `listen`, their schema, the checks, the flows and the plan follow
 //! from these rows.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,6 +22,8 @@ pub enum Protocol {
     Post,
     /// Prometheus remote write.
     RemoteWrite,
+    /// OpenTelemetry's protocol, over gRPC and HTTP.
+    Otlp,
     /// Carbon's pickle protocol.
     Pickle,
     /// Graphite plaintext on a Unix socket.
@@ -56,6 +58,8 @@ pub struct ProtocolRow {
 pub enum Transport {
     /// A TCP port.
     Tcp,
+    /// One TCP port or several.
+    TcpPorts,
     /// The same port for TCP and UDP.
     TcpAndUdp,
     /// A Unix socket.
@@ -100,6 +104,16 @@ pub const PROTOCOLS: &[ProtocolRow] = &[
         plain: ("remote_write", "The address for Prometheus remote write, such as 127.0.0.1:9201."),
         tls: Some(("remote_write+tls", "The same over TLS.")),
         transport: Transport::Tcp,
+        default_port: None,
+        has_logins: true,
+        takes_metrics: true,
+    },
+    ProtocolRow {
+        protocol: Protocol::Otlp,
+        title: "OTLP",
+        plain: ("otlp", "The addresses for OpenTelemetry, such as [127.0.0.1:4317, 127.0.0.1:4318]."),
+        tls: Some(("otlp+tls", "The same over TLS.")),
+        transport: Transport::TcpPorts,
         default_port: None,
         has_logins: true,
         takes_metrics: true,
@@ -205,7 +219,7 @@ impl fmt::Display for ListenKey {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Listen {
     /// The listeners with a port.
-    pub ports: BTreeMap<ListenKey, SocketAddr>,
+    pub ports: BTreeSet<(ListenKey, SocketAddr)>,
     /// The path of the listener for [`Protocol::Unix`].
     pub unix: Option<PathBuf>,
     /// Whether it leaves the ports of UDP to other programs.
@@ -218,14 +232,19 @@ impl Listen {
         key.protocol.row().transport == Transport::TcpAndUdp && !key.is_tls && !self.lacks_udp
     }
 
+    /// The addresses of the listener `key`.
+    pub fn at(&self, key: ListenKey) -> impl Iterator<Item = SocketAddr> {
+        self.ports.iter().filter(move |(it, _)| *it == key).map(|&(_, address)| address)
+    }
+
     /// The address of the listener for `protocol` without TLS.
     pub fn plain(&self, protocol: Protocol) -> Option<SocketAddr> {
-        self.ports.get(&protocol.plain()).copied()
+        self.at(protocol.plain()).next()
     }
 
     /// The address of the listener for `protocol` with TLS.
     pub fn tls(&self, protocol: Protocol) -> Option<SocketAddr> {
-        self.ports.get(&protocol.tls()).copied()
+        self.at(protocol.tls()).next()
     }
 
     /// The addresses of both listeners for `protocol`. The one without TLS comes first.

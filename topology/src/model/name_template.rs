@@ -9,7 +9,19 @@ pub const LABELS: &str = "labels";
 /// The placeholder for the same values, in the order of the exporter's page.
 pub const LABELS_AS_WRITTEN: &str = "labels_as_written";
 
-/// A template for the names of polled metrics. `check` makes it.
+/// How an agent names the metrics of OpenTelemetry.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum OtlpNames {
+    /// As Prometheus 3 does by default.
+    #[default]
+    Prometheus,
+    /// Names and keys stay as they are.
+    Unchanged,
+    /// Dotted paths without labels.
+    Path(NameTemplate),
+}
+
+/// A template for the names of metrics. `check` makes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameTemplate(pub(crate) Vec<NamePart>);
 

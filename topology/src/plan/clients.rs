@@ -43,7 +43,7 @@ pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>)
     for (key, address) in before.ports.iter().filter(|&listener| !is_covered(listener, now)) {
         effects.add(Refuse, format!("clients of `{key}` at {address} need another address"));
     }
-    if now.lacks_udp && before.ports.keys().any(|&key| before.has_udp(key)) {
+    if now.lacks_udp && before.ports.iter().any(|&(key, _)| before.has_udp(key)) {
         effects.add(Refuse, "takes no UDP any more");
     }
     if let Some(path) = before.unix.as_ref().filter(|_| before.unix != now.unix) {
@@ -62,8 +62,8 @@ pub(super) fn listeners(effects: &mut Effects<'_>, old: Node<'_>, new: Node<'_>)
 }
 
 /// Whether one of `others` takes the connections of `listener`.
-fn is_covered((key, address): (&ListenKey, &SocketAddr), others: &Listen) -> bool {
-    others.ports.get(key).is_some_and(|other| {
+fn is_covered((key, address): &(ListenKey, SocketAddr), others: &Listen) -> bool {
+    others.at(*key).any(|other| {
         let has_all = other.ip().is_unspecified() && (other.is_ipv6() || address.is_ipv4());
         other.port() == address.port() && (has_all || other.ip() == address.ip())
     })

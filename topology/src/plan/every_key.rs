@@ -25,7 +25,7 @@ agents:
     serve: true
     listen: { stomp: 0.0.0.0:1, stomp+tls: 0.0.0.0:2, graphite: 0.0.0.0:3, graphite+tls: 0.0.0.0:4, post: 0.0.0.0:5,
               post+tls: 0.0.0.0:6, unix: /s, http: 0.0.0.0:7, https: 0.0.0.0:8, remote_write: 0.0.0.0:10,
-              remote_write+tls: 0.0.0.0:11, pickle: 0.0.0.0:12 }
+              remote_write+tls: 0.0.0.0:11, pickle: 0.0.0.0:12, otlp: [0.0.0.0:13, 0.0.0.0:14], otlp+tls: 0.0.0.0:15 }
     tls: { ca: /ca, cert: /c, key: /k, client_ca: /ca }
     spool: { max_size: 8GiB }
     users:
@@ -126,7 +126,8 @@ agents.b.host | ~ | Note b: its host is none, before b
 agents.b.open | true | nothing
 agents.e.serve | false | Refuse e: refuses subscribers
 agents.a.listen.{stomp,stomp+tls,graphite,graphite+tls,post,post+tls,http,https} | 0.0.0.0:9 | Refuse a: clients of
-agents.a.listen.{remote_write,remote_write+tls,pickle} | 0.0.0.0:9 | Refuse a: clients of
+agents.a.listen.{remote_write,remote_write+tls,pickle,otlp,otlp+tls} | 0.0.0.0:9 | Refuse a: clients of
+agents.a.otlp_names | unchanged | Reload a
 agents.a.listen.unix | ~ | Refuse a: clients of `unix` at /s need another address
 agents.b.listen | { unix: /s } | Restart b
 agents.a.tls.{ca,cert,key} | /x | Reload a
@@ -135,7 +136,7 @@ agents.a.limits.{connections,connections_per_client} | 100 | Refuse a: takes at 
 agents.a.limits.lines_per_second | 100 | Refuse a: lets a client wait that sends more than 100 lines
 agents.a.limits.series_per_client | 100 | Refuse a: refuses new series of a client that has 100
 agents.a.users | ~ | Note a: has no `users` any more
-agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses clients of STOMP, POST and remote write without a login
+agents.b.users | { u: { passcode_hash_file: /h } } | Refuse b: refuses clients of STOMP, POST, remote write and OTLP without a login
 agents.a.users.u | ~ | Refuse a: the user `u` is gone
 agents.a.users.u.passcode_hash_file | /x | Refuse a: the user `u` may no longer get in with its old passcode
 agents.a.users.v.passcode_hash | '$argon2id$v=19$m=19456,t=3,p=1$+WdbgcQDQ05b8fhGv0Kevw$HCJ4hBDcqCjCxP25sJhJ2DnaBPeSrS4gMqfPiqetpuY' | Refuse a: the user `v`

@@ -177,6 +177,7 @@ fn the_smallest_example_uses_the_defaults() {
         limits: Limits::default(),
         collect: Vec::new(),
         poll: Vec::new(),
+        otlp_names: Default::default(),
         serve: false,
         rules: Vec::new(),
         is_consumer: false,

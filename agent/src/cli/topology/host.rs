@@ -100,7 +100,7 @@ fn checks(node: Node<'_>) -> Vec<Check<'_>> {
     // The process that runs the node, or ran it last.
     let process = fs::read_to_string(dir.join("spool.lock")).unwrap_or_default().trim().to_owned();
     let mut checks = vec![Check::new("spool", dir.display(), ready(spool(&dir, max_size_bytes)))];
-    for (&key, &address) in &node.listen.ports {
+    for &(key, address) in &node.listen.ports {
         checks.push(Check::new(
             "listener",
             format!("{key} {address}"),

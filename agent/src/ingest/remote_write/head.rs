@@ -2,7 +2,7 @@
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
-use forwarder::remote_write::{Label, TENANT_BYTES_MAX, TENANT_HEADERS, Version};
+use forwarder::remote_write::{Label, Version};
 use percent_encoding::percent_decode_str;
 
 use super::WriteError;
@@ -36,12 +36,7 @@ impl Head {
             Some(b"zstd") => Compression::Zstd,
             Some(_) => return Err(WriteError::Encoding),
         };
-        let value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
-        let mut tenant = Vec::from(TENANT_HEADERS.map(value));
-        while tenant.pop_if(|value| value.is_empty()).is_some() {}
-        if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
-            return Err(WriteError::Tenant);
-        }
+        let tenant = super::road::tenant(headers)?;
         let extra =
             uri.query().unwrap_or_default().split('&').filter_map(|it| it.strip_prefix("extra_label="));
         let extra_labels = extra.map(extra_label).collect::<Option<_>>().ok_or(WriteError::ExtraLabel)?;

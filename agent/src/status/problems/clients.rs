@@ -91,7 +91,12 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
     let quiet = status.inputs.iter().filter(|input| input.is_quiet && takes_metrics);
     let problem = |input: &InputShown| {
         let remedy = match Input::ALL.into_iter().find(|known| known.as_str() == input.name)? {
-            Input::Stomp | Input::Graphite | Input::Post | Input::RemoteWrite | Input::Pickle => {
+            Input::Stomp
+            | Input::Graphite
+            | Input::Post
+            | Input::RemoteWrite
+            | Input::Otlp
+            | Input::Pickle => {
                 format!(
                     "do its producers run, and do they reach `listen.{}`? `ss -tn` lists them",
                     input.name

@@ -8,7 +8,7 @@ use super::section::{Key, Section, Shape, keys};
 use super::spools::{self, Spool};
 use super::users::{self, UserDraft};
 use super::value::{Checked, Value, every};
-use super::{limits, polls, rules};
+use super::{limits, name_templates, polls, rules};
 use crate::model::{Agent, Protocol, Queue};
 
 keys! { Agent:
@@ -34,6 +34,8 @@ keys! { Agent:
     Key::new("poll", polls::SHAPE, "The munin-nodes and exporters to ask for their metrics.")
         => poll = polls::read,
     Key::new("serve", Shape::Flag, "Keep a backlog for subscribers that are not in this file."),
+    Key::new("otlp_names", Shape::Text, "Names for OpenTelemetry's metrics: `prometheus`, `unchanged`, or a template.")
+        => otlp_names = |at| at.parse(name_templates::otlp),
 }
 
 /// An agent whose links are not resolved yet.
@@ -96,6 +98,9 @@ fn check_listeners(agent: &Section<'_>, node: &NodeDraft<'_>, users: &[UserDraft
             let fix = "add `stomp+tls` to `listen`, and `client_ca` to the agent's `tls`";
             at.fault("no listener asks for a client certificate", fix);
         }
+    }
+    if agent.has("otlp_names") && !listeners.has(|key| key.protocol == Protocol::Otlp) {
+        agent.fault("otlp_names", "has no effect without a listener for OTLP", "add `otlp` to `listen`");
     }
     if serves && !listeners.has(|key| key.protocol == Protocol::Stomp) {
         fault("serve");

@@ -1,12 +1,11 @@
 //! Reads the listeners of nodes. Each needs a port of its own. If other machines can reach a listener, it
 //! needs a guard or `open: true`.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use super::addresses;
-use super::section::{Key, Section, Shape};
+use super::section::{Key, Section, Shape, TEXTS};
 use super::tls::NodeTls;
 use super::value::{Checked, Value, by_ref};
 use crate::model::{Listen, ListenKey, PROTOCOLS, Protocol, Transport, UNIX_PATH_BYTES_MAX};
@@ -25,10 +24,11 @@ const fn keys(with_inputs: bool) -> Keys {
     while let [row, rest @ ..] = rows {
         rows = rest;
         if with_inputs || !row.takes_metrics {
-            keys[count] = Key::new(row.plain.0, Shape::Text, row.plain.1);
+            let shape = if matches!(row.transport, Transport::TcpPorts) { TEXTS } else { Shape::Text };
+            keys[count] = Key::new(row.plain.0, shape, row.plain.1);
             count += 1;
             if let Some((name, about)) = row.tls {
-                keys[count] = Key::new(name, Shape::Text, about);
+                keys[count] = Key::new(name, shape, about);
                 count += 1;
             }
         }
@@ -53,7 +53,7 @@ pub(crate) struct Listener<'c> {
 
 /// The listeners of one node. Faulty ones are reported already.
 pub(crate) struct Listeners<'c> {
-    ports: BTreeMap<ListenKey, Checked<Listener<'c>>>,
+    ports: Vec<(ListenKey, Checked<Listener<'c>>)>,
     /// The path of its Unix socket, and its place in the file.
     pub(crate) unix: Option<(PathBuf, Value<'c>)>,
     lacks_udp: bool,
@@ -87,17 +87,25 @@ impl<'c> Listeners<'c> {
 
     fn read(section: &Section<'c>, owner: &'c str) -> Listeners<'c> {
         let lacks_udp = section.value("udp", Value::flag) == Some(false);
-        let mut listeners = Listeners { ports: BTreeMap::new(), unix: None, lacks_udp };
+        let mut listeners = Listeners { ports: Vec::new(), unix: None, lacks_udp };
         for key in ListenKey::all() {
             let Some(at) = section.get(key.name()).cloned() else { continue };
             if key.protocol.row().transport == Transport::Unix {
                 listeners.unix = unix_path(&at).ok().map(|path| (path, at));
                 continue;
             }
-            let addr = at.parse(addresses::listen);
-            listeners
-                .ports
-                .insert(key, addr.map(|addr| Listener { at, owner, key, is_default: false, addr }));
+            let places = match key.protocol.row().transport {
+                Transport::TcpPorts => {
+                    at.one_or_more("write an address, such as 127.0.0.1:4317").unwrap_or_default()
+                }
+                _ => vec![at],
+            };
+            for at in places {
+                let addr = at.parse(addresses::listen);
+                listeners
+                    .ports
+                    .push((key, addr.map(|addr| Listener { at, owner, key, is_default: false, addr })));
+            }
         }
         listeners
     }
@@ -109,18 +117,19 @@ impl<'c> Listeners<'c> {
     }
 
     pub(crate) fn get(&self, key: ListenKey) -> Checked<Option<&Listener<'c>>> {
-        self.ports.get(&key).map(by_ref).transpose()
+        self.ports.iter().find(|(it, _)| *it == key).map(|(_, listener)| by_ref(listener)).transpose()
     }
 
     /// Whether the key of a listener with a port `fits`. A faulty listener counts.
     pub(crate) fn has(&self, fits: impl FnMut(ListenKey) -> bool) -> bool {
-        self.ports.keys().copied().any(fits)
+        self.ports.iter().map(|(key, _)| *key).any(fits)
     }
 
     /// All listeners with a port that could be read. Those without TLS come first.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Listener<'c>> {
-        let with =
-            |is_tls| self.ports.values().flatten().filter(move |listener| listener.key.is_tls == is_tls);
+        let with = |is_tls| {
+            self.ports.iter().flat_map(|(_, it)| it).filter(move |listener| listener.key.is_tls == is_tls)
+        };
         with(false).chain(with(true))
     }
 
@@ -257,7 +266,7 @@ mod tests {
     #[test]
     fn users_protect_only_the_stomp_listeners() {
         let users = "users: { x: { passcode_hash_file: /x } }";
-        let why = ", for `users` guard STOMP, POST and remote write only";
+        let why = ", for `users` guard STOMP, POST, remote write and OTLP only";
         let expected = [
             not_open("http", "0.0.0.0:5", why, ""),
             not_open("graphite+tls", "0.0.0.0:2", why, "give `a` a `tls.client_ca`, "),
@@ -274,8 +283,12 @@ mod tests {
         agent("listen: { remote_write+tls: 0.0.0.0:1 }, tls: { cert: /c, key: /k, client_ca: /ca }");
         let open = not_open("remote_write", "0.0.0.0:1", "", "give `a` `users`, ");
         check_agent("listen: { remote_write: 0.0.0.0:1 }", &open);
-        let open =
-            not_open("pickle", "0.0.0.0:1", ", for `users` guard STOMP, POST and remote write only", "");
+        let open = not_open(
+            "pickle",
+            "0.0.0.0:1",
+            ", for `users` guard STOMP, POST, remote write and OTLP only",
+            "",
+        );
         check_agent(&format!("listen: {{ stomp: 0.0.0.0:2, pickle: 0.0.0.0:1 }}, {users}"), &open);
     }
 

@@ -1,7 +1,7 @@
-//! Reads the templates for the names of polled metrics.
+//! Reads the templates for the names of polled metrics, and of those of OpenTelemetry.
 
 use super::value::{Parsed, wrong};
-use crate::model::{LABELS, LABELS_AS_WRITTEN, NamePart, NameTemplate};
+use crate::model::{LABELS, LABELS_AS_WRITTEN, NamePart, NameTemplate, OtlpNames};
 use crate::names::plain;
 
 /// The usual names of the bridges between Munin and Graphite.
@@ -23,8 +23,25 @@ pub(crate) fn prometheus(text: &str) -> Parsed<NameTemplate> {
     Ok(template)
 }
 
-/// Parses a template. It must give every metric a name of its own, so it needs a host and the `required` placeholders.
-fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTemplate> {
+/// Parses `otlp_names`. A template may name any attribute.
+pub(crate) fn otlp(text: &str) -> Parsed<OtlpNames> {
+    match text {
+        "prometheus" => Ok(OtlpNames::Prometheus),
+        "unchanged" => Ok(OtlpNames::Unchanged),
+        _ if text.contains("{name}") => {
+            let is_key = |name: &str| is_told(&name.replace(['.', '-'], "_"), None);
+            Ok(OtlpNames::Path(NameTemplate(parts(text, is_key, &["name", "service.name"])?)))
+        }
+        _ => wrong(
+            text,
+            "is no way to name metrics",
+            "write `prometheus`, `unchanged`, or a template such as \"{service.name}.{host.name}.{name}\"",
+        ),
+    }
+}
+
+/// Cuts a template into its parts. An error names the `examples` of placeholders.
+fn parts(text: &str, is_told: impl Fn(&str) -> bool, examples: &[&str]) -> Parsed<Vec<NamePart>> {
     let mut parts = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
@@ -40,10 +57,10 @@ fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTe
             "host" => Some(NamePart::Host),
             "short_host" => Some(NamePart::ShortHost),
             "reversed_host" => Some(NamePart::ReversedHost),
-            _ => is_told(name, known).then(|| NamePart::Told(name.to_owned())),
+            _ => is_told(name).then(|| NamePart::Told(name.to_owned())),
         });
         let (Some((_, behind)), Some(part)) = (placeholder, part) else {
-            let told = known.unwrap_or(required).join("}, {");
+            let told = examples.join("}, {");
             let fix = format!(
                 "write letters, digits, `.`, `-`, `_`, and any of {{host}}, {{short_host}}, {{reversed_host}}, {{{told}}}"
             );
@@ -52,6 +69,12 @@ fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTe
         parts.push(part);
         rest = behind;
     }
+    Ok(parts)
+}
+
+/// Parses a template of a poll. It must give every metric a name of its own, so it needs a host and the `required` placeholders.
+fn parse(text: &str, known: Option<&[&str]>, required: &[&str]) -> Parsed<NameTemplate> {
+    let parts = parts(text, |name| is_told(name, known), known.unwrap_or(required))?;
     let has_host = parts
         .iter()
         .any(|part| matches!(part, NamePart::Host | NamePart::ShortHost | NamePart::ReversedHost));

@@ -207,6 +207,6 @@ fn a_faulty_node_is_reported_once() {
     check(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",
         "line 2: agents.b: is a list, and a map is wanted; write a map with keys like `region`, `host`, `open`, \
-             `listen`, `tls`, `users`, `limits`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`",
+             `listen`, `tls`, `users`, `limits`, `rules`, `spool`, `forward`, `collect`, `poll`, `serve`, `otlp_names`",
     );
 }

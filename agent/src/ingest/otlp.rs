@@ -1,0 +1,190 @@
+//! Takes the metrics of OpenTelemetry, by gRPC and by HTTP. They become series of remote write, and take its [`Road`].
+//!
+//! ```text
+//! body --transport--> JSON --json--> protobuf --translation--> series --road--> pieces in the spool
+//! ```
+//!
+//! The SDKs give a request up after 10 s. So no request waits long here, and a refusal that may pass asks for a short pause.
+
+mod json;
+mod messages;
+mod names;
+mod series;
+#[cfg(test)]
+mod tests;
+mod translation;
+mod transport;
+mod values;
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Extension, Request, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use forwarder::remote_write::{Message, Sender, Version};
+use tokio::io::AsyncBufRead;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use topology::model::OtlpNames;
+
+use self::series::TARGET_INFO;
+use self::translation::{Part, Translation, TranslationError};
+use self::transport::Transport;
+use super::post::{self, Backend, HttpClient, PostError, PostRequest};
+use super::remote_write::road::{BODY_BYTES_MAX, Cutting, Road, RoadError, at_length, tenant};
+use crate::clients::Clients;
+use crate::line::Input;
+
+/// How long a request waits for its turn, for memory or for room, and how long its sender then pauses.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The header that names another queue than the default one.
+const QUEUE: &str = "packetboat-queue";
+/// The series of a histogram have about so many times its bytes.
+const GROWTH: usize = 8;
+
+/// Why no point of a request has a receipt.
+#[derive(Debug, thiserror::Error)]
+enum OtlpError {
+    #[error("this port takes OTLP: use gRPC, or POST to /v1/metrics")]
+    Method,
+    #[error("the path must be /v1/metrics")]
+    Path,
+    #[error("Packetboat takes only metrics; set OTEL_TRACES_EXPORTER=none and OTEL_LOGS_EXPORTER=none")]
+    Signal,
+    #[error("a login is required: set OTEL_EXPORTER_OTLP_HEADERS=authorization=Basic%20BASE64")]
+    Anonymous,
+    #[error("the Content-Type must be application/x-protobuf or application/json")]
+    ContentType,
+    #[error("the compression must be gzip, or none")]
+    Encoding,
+    #[error("the body is damaged: {0}")]
+    Damaged(String),
+    #[error("the request has more than {} MiB; send fewer points at once", BODY_BYTES_MAX >> 20)]
+    TooLarge,
+    #[error(transparent)]
+    Translation(#[from] TranslationError),
+    #[error(transparent)]
+    Road(RoadError),
+}
+
+impl From<RoadError> for OtlpError {
+    fn from(error: RoadError) -> Self {
+        match error {
+            RoadError::Post(PostError::Anonymous) => Self::Anonymous,
+            // The errors of the connection have the kind `Other`, and those of gzip do not.
+            RoadError::Post(PostError::Body(error)) if error.kind() != std::io::ErrorKind::Other => {
+                Self::Damaged(error.to_string())
+            }
+            RoadError::TooLarge => Self::TooLarge,
+            error => Self::Road(error),
+        }
+    }
+}
+
+impl OtlpError {
+    /// Whether the status should name the sender for it. The SDKs send traces and logs by default.
+    fn is_trouble(&self) -> bool {
+        match self {
+            Self::Method | Self::Signal => false,
+            Self::Road(error) => error.is_trouble(),
+            _ => true,
+        }
+    }
+
+    fn status(&self) -> StatusCode {
+        match self {
+            Self::Method => StatusCode::METHOD_NOT_ALLOWED,
+            Self::Path | Self::Signal => StatusCode::NOT_FOUND,
+            Self::Anonymous => StatusCode::UNAUTHORIZED,
+            Self::ContentType | Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::Damaged(_) | Self::Translation(TranslationError::Malformed) => StatusCode::BAD_REQUEST,
+            Self::TooLarge | Self::Translation(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Road(error) => error.status(),
+        }
+    }
+}
+
+/// The service behind the listener.
+pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
+    Router::new().fallback(answer).with_state(Road::new(Input::Otlp, backend, clients, PATIENCE))
+}
+
+async fn answer(
+    State(road): State<Road>,
+    Extension(client): Extension<HttpClient>,
+    request: Request,
+) -> Response {
+    let (head, mut body) = post::head_and_body(request);
+    let address = client.address;
+    let error = match take(&road, client, &head, &mut body).await {
+        Ok(receipt) => return receipt,
+        Err(error) => error,
+    };
+    if error.is_trouble() {
+        road.note_trouble(address, &format!("OTLP: {error}"));
+    }
+    drop(timeout(PATIENCE / 2, post::read_on(&head, &mut body)).await);
+    Transport::of(&head).unwrap_or(Transport::Protobuf).refusal(&error)
+}
+
+async fn take(
+    road: &Road,
+    client: HttpClient,
+    head: &Parts,
+    body: &mut (impl AsyncBufRead + Unpin),
+) -> Result<Response, OtlpError> {
+    transport::check_target(head)?;
+    let transport = Transport::of(head).ok_or(OtlpError::ContentType)?;
+    let tenant = tenant(&head.headers)?;
+    let queue = head.headers.get(QUEUE).map_or("/".into(), |it| String::from_utf8_lossy(it.as_bytes()));
+    let address = client.address;
+    let mut post = road.open(client, &queue, &head.headers).await?;
+    let (mut message, _body_memory) = transport.read(road, address, &head.headers, body).await?;
+
+    let of_json = if transport == Transport::Json { json::memory_for(message.len()) } else { 0 };
+    let memory = road.memory(address, of_json + translation::memory_for(message.len())).await?;
+    if transport == Transport::Json {
+        message = at_length(message.len(), || json::to_protobuf(&message))?;
+    }
+    let intake = post.intake.clone();
+    let routing = road.routing(&mut post, &intake).await?;
+    let hash = road.hash((address, &post.queue, post.rights().login(), &tenant, &message));
+    // Programs are many and small. With one id, they share the requests to a database.
+    let sender = Sender { id: 0, is_version_2: true, tenant };
+    let mut cutting = Cutting::new(&post, &routing, sender, memory, message.len());
+    let names = road.backend().otlp_names;
+    let rejected = at_length(GROWTH * message.len(), || cut(&message, &names, &post, &mut cutting))?;
+    let cut = cutting.finish()?;
+    drop(message);
+    let receipt = transport.receipt(rejected, &cut.refusals());
+    road.commit(&mut post, routing, hash, cut).await?;
+    Ok(receipt)
+}
+
+/// Gives the series of `message` to `cutting`. Returns the number of points of which a sample is refused.
+fn cut(
+    message: &[u8],
+    names: &OtlpNames,
+    post: &PostRequest,
+    cutting: &mut Cutting<'_>,
+) -> Result<u64, OtlpError> {
+    let mut rejected = 0;
+    let take = |part: Part<'_>| {
+        let before = cutting.refused().refused_count();
+        match part {
+            // The sender has not asked for that series, so it is no fault to lack the right.
+            Part::TargetInfo(_) if !post.rights().allows_name(TARGET_INFO.as_bytes()) => {}
+            Part::Point(series) | Part::TargetInfo(series) => {
+                cutting.add_all(Message::new(series, Version::One).map_err(RoadError::from)?)?;
+            }
+            Part::Refused(reason, name) => cutting.refused().refuse(reason, name.as_bytes()),
+        }
+        rejected +=
+            u64::from(cutting.refused().refused_count() > before && !matches!(part, Part::TargetInfo(_)));
+        Ok::<_, OtlpError>(())
+    };
+    Translation::new(names, &post.from.peer, take).request(message)?;
+    Ok(rejected)
+}

@@ -1,0 +1,287 @@
+//! Turns a request in JSON into the same request in protobuf, without building it in memory. Pure.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_varint};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+
+use self::Type::{Base64, Double, Fixed64, Flag, Id, Nested, Signed, Temporality, Text, Varint};
+use super::{BODY_BYTES_MAX, OtlpError};
+
+/// The fields of a message that [`super::translation`] reads.
+struct Schema(&'static [Field]);
+/// The name in JSON, the number in protobuf, and the type.
+type Field = (&'static str, u8, Type);
+
+#[derive(Clone, Copy)]
+enum Type {
+    Text,
+    Base64,
+    /// That of a trace or a span, in hexadecimal digits.
+    Id,
+    Flag,
+    Varint,
+    Signed,
+    Fixed64,
+    Double,
+    Temporality,
+    Nested(&'static Schema),
+}
+
+static REQUEST: Schema = Schema(&[("resourceMetrics", 1, Nested(&OF_RESOURCE))]);
+static OF_RESOURCE: Schema =
+    Schema(&[("resource", 1, Nested(&RESOURCE)), ("scopeMetrics", 2, Nested(&OF_SCOPE))]);
+static RESOURCE: Schema = Schema(&[("attributes", 1, Nested(&KEY_VALUE))]);
+static OF_SCOPE: Schema = Schema(&[("metrics", 2, Nested(&METRIC))]);
+static METRIC: Schema = Schema(&[
+    ("name", 1, Text),
+    ("description", 2, Text),
+    ("unit", 3, Text),
+    ("gauge", 5, Nested(&NUMBERS)),
+    ("sum", 7, Nested(&NUMBERS)),
+    ("histogram", 9, Nested(&HISTOGRAMS)),
+    ("exponentialHistogram", 10, Nested(&EXPONENTIALS)),
+    ("summary", 11, Nested(&SUMMARIES)),
+]);
+const TEMPORALITY: Field = ("aggregationTemporality", 2, Temporality);
+static NUMBERS: Schema = Schema(&[("dataPoints", 1, Nested(&NUMBER)), TEMPORALITY, ("isMonotonic", 3, Flag)]);
+static HISTOGRAMS: Schema = Schema(&[("dataPoints", 1, Nested(&HISTOGRAM)), TEMPORALITY]);
+static EXPONENTIALS: Schema = Schema(&[("dataPoints", 1, Nested(&EXPONENTIAL)), TEMPORALITY]);
+static SUMMARIES: Schema = Schema(&[("dataPoints", 1, Nested(&SUMMARY))]);
+const START: Field = ("startTimeUnixNano", 2, Fixed64);
+const TIME: Field = ("timeUnixNano", 3, Fixed64);
+const COUNT: Field = ("count", 4, Fixed64);
+const SUM: Field = ("sum", 5, Double);
+static NUMBER: Schema = Schema(&[
+    ("attributes", 7, Nested(&KEY_VALUE)),
+    START,
+    TIME,
+    ("asDouble", 4, Double),
+    ("asInt", 6, Fixed64),
+    ("exemplars", 5, Nested(&EXEMPLAR)),
+    ("flags", 8, Varint),
+]);
+static HISTOGRAM: Schema = Schema(&[
+    ("attributes", 9, Nested(&KEY_VALUE)),
+    START,
+    TIME,
+    COUNT,
+    SUM,
+    ("bucketCounts", 6, Fixed64),
+    ("explicitBounds", 7, Double),
+    ("exemplars", 8, Nested(&EXEMPLAR)),
+    ("flags", 10, Varint),
+]);
+static EXPONENTIAL: Schema = Schema(&[
+    ("attributes", 1, Nested(&KEY_VALUE)),
+    START,
+    TIME,
+    COUNT,
+    SUM,
+    ("scale", 6, Signed),
+    ("zeroCount", 7, Fixed64),
+    ("positive", 8, Nested(&BUCKETS)),
+    ("negative", 9, Nested(&BUCKETS)),
+    ("flags", 10, Varint),
+    ("exemplars", 11, Nested(&EXEMPLAR)),
+]);
+static BUCKETS: Schema = Schema(&[("offset", 1, Signed), ("bucketCounts", 2, Varint)]);
+static SUMMARY: Schema = Schema(&[
+    ("attributes", 7, Nested(&KEY_VALUE)),
+    START,
+    TIME,
+    COUNT,
+    SUM,
+    ("quantileValues", 6, Nested(&QUANTILE)),
+    ("flags", 8, Varint),
+]);
+static QUANTILE: Schema = Schema(&[("quantile", 1, Double), ("value", 2, Double)]);
+static EXEMPLAR: Schema = Schema(&[
+    ("filteredAttributes", 7, Nested(&KEY_VALUE)),
+    ("timeUnixNano", 2, Fixed64),
+    ("asDouble", 3, Double),
+    ("asInt", 6, Fixed64),
+    ("spanId", 4, Id),
+    ("traceId", 5, Id),
+]);
+static KEY_VALUE: Schema = Schema(&[("key", 1, Text), ("value", 2, Nested(&ANY))]);
+static ANY: Schema = Schema(&[
+    ("stringValue", 1, Text),
+    ("boolValue", 2, Flag),
+    ("intValue", 3, Varint),
+    ("doubleValue", 4, Double),
+    ("arrayValue", 5, Nested(&LIST)),
+    ("kvlistValue", 6, Nested(&MAP)),
+    ("bytesValue", 7, Base64),
+]);
+static LIST: Schema = Schema(&[("values", 1, Nested(&ANY))]);
+static MAP: Schema = Schema(&[("values", 1, Nested(&KEY_VALUE))]);
+
+const TEMPORALITIES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
+/// An error may quote the body.
+const ERROR_CHARS_MAX: usize = 200;
+
+/// The most bytes that so many of JSON become. The two of `0,` may become nine.
+pub(super) fn memory_for(bytes: usize) -> usize {
+    BODY_BYTES_MAX.min(5 * bytes)
+}
+
+pub(super) fn to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
+    let mut out = Vec::new();
+    let mut reader = serde_json::Deserializer::from_slice(json);
+    match reader.deserialize_map(Object(&REQUEST, &mut out)).and_then(|()| reader.end()) {
+        _ if out.len() > BODY_BYTES_MAX => Err(OtlpError::TooLarge),
+        Err(error) if !json.is_empty() => {
+            Err(OtlpError::Damaged(error.to_string().chars().take(ERROR_CHARS_MAX).collect()))
+        }
+        _ => Ok(out),
+    }
+}
+
+/// Appends the fields of an object.
+struct Object<'a>(&'static Schema, &'a mut Vec<u8>);
+
+impl<'de> Visitor<'de> for Object<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let Self(Schema(fields), out) = self;
+        while let Some(mut key) = map.next_key::<String>()? {
+            // The Collector also takes the names of the proto file, such as `data_points`.
+            key.retain(|char| char != '_');
+            match fields.iter().find(|(name, ..)| name.eq_ignore_ascii_case(&key)) {
+                Some(&(name, number, kind)) => map.next_value_seed(Value { name, number, kind, out })?,
+                None => _ = map.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Appends one field, or one for each item of a list.
+struct Value<'a> {
+    name: &'static str,
+    number: u8,
+    kind: Type,
+    out: &'a mut Vec<u8>,
+}
+
+impl Value<'_> {
+    fn wrong<E: Error>(&self, found: &str) -> E {
+        E::invalid_value(Unexpected::Other(found), self)
+    }
+
+    /// A 0 is written, too: it may be an item of a list.
+    fn varint(self, bits: u64) {
+        self.out.push(self.number << 3);
+        put_varint(bits, self.out);
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Value<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<(), D::Error> {
+        if self.out.len() > BODY_BYTES_MAX {
+            return Err(self.wrong("too much"));
+        }
+        reader.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Value<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a value of `{}`", self.name)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
+        let Nested(schema) = self.kind else { return Err(self.wrong("an object")) };
+        let mut read = Ok(());
+        put_nested(self.number, self.out, |out| read = Object(schema, out).visit_map(map));
+        read
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let Self { name, number, kind, out } = self;
+        while list.next_element_seed(Value { name, number, kind, out })?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_bool<E: Error>(self, flag: bool) -> Result<(), E> {
+        if matches!(self.kind, Flag) { self.visit_u64(flag.into()) } else { Err(self.wrong("a flag")) }
+    }
+
+    fn visit_u64<E: Error>(self, number: u64) -> Result<(), E> {
+        match self.kind {
+            Double => self.visit_f64(number as f64),
+            // Only counts and times have no sign.
+            _ if number.cast_signed() < 0 && matches!(self.name, "asInt" | "intValue") => {
+                Err(self.wrong("a number beyond 63 bits"))
+            }
+            _ => self.visit_i64(number.cast_signed()),
+        }
+    }
+
+    fn visit_i64<E: Error>(self, number: i64) -> Result<(), E> {
+        match self.kind {
+            Flag | Varint | Temporality => self.varint(number.cast_unsigned()),
+            Signed => self.varint(((number << 1) ^ (number >> 63)).cast_unsigned()),
+            Fixed64 => put_fixed64(self.number, number.cast_unsigned(), self.out),
+            Double => return self.visit_f64(number as f64),
+            _ => return Err(self.wrong("a number")),
+        }
+        Ok(())
+    }
+
+    fn visit_f64<E: Error>(self, number: f64) -> Result<(), E> {
+        if matches!(self.kind, Double) {
+            put_fixed64(self.number, number.to_bits(), self.out);
+            return Ok(());
+        }
+        let whole = number
+            .to_string()
+            .parse()
+            .map_err(|_| self.wrong::<E>("a number that is no integer of 64 bits"))?;
+        self.visit_i64(whole)
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
+        let wrong = || self.wrong::<E>("this text");
+        let bytes = match self.kind {
+            Text => text.as_bytes(),
+            // Generic encoders of protobuf write an id in base64, which has another length.
+            Id if matches!(text.len(), 16 | 32) => {
+                &u128::from_str_radix(text, 16).map_err(|_| wrong())?.to_be_bytes()[16 - text.len() / 2..]
+            }
+            Id | Base64 => &BASE64_STANDARD.decode(text).map_err(|_| wrong())?,
+            Temporality => {
+                let number = TEMPORALITIES.iter().position(|word| text.ends_with(word)).ok_or_else(wrong)?;
+                return self.visit_u64(number as u64);
+            }
+            _ => {
+                return match (text.parse(), text.parse(), text.parse()) {
+                    (Ok(number), ..) => self.visit_u64(number),
+                    (_, Ok(number), _) => self.visit_i64(number),
+                    (.., Ok(number)) => self.visit_f64(number),
+                    _ => Err(wrong()),
+                };
+            }
+        };
+        put_bytes(self.number, bytes, self.out);
+        Ok(())
+    }
+}

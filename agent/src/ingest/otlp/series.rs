@@ -1,0 +1,291 @@
+//! Writes the series that the OTLP receiver of Prometheus 3 would make of a point, as entries of
+//! [a piece](forwarder::remote_write). Pure.
+
+use std::cmp::Ordering;
+use std::mem::take;
+use std::ops::Range;
+
+use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
+use prost::Message;
+use smallvec::SmallVec;
+use topology::model::OtlpNames;
+
+use super::messages::{Exemplar, ExponentialPoint, HistogramPoint, NumberPoint, Quantile, SummaryPoint};
+use super::names::{self, Attributes, Resource};
+use super::values::{NS_PER_MS, STALE, native, put_label, texts};
+use crate::line::{Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+
+/// The series that has the attributes of a resource.
+pub(super) const TARGET_INFO: &str = "target_info";
+/// The attributes that become `job` and `instance`.
+const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
+/// The most bytes of the series of one point.
+const SERIES_BYTES_MAX: usize = 1 << 20;
+const NAME: &str = "__name__";
+
+/// The types of metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Gauge,
+    UpDownSum,
+    Counter,
+    Histogram,
+    Exponential,
+    Summary,
+}
+
+/// Writes series. It keeps what those of a resource, of a metric and of a point have in common.
+pub(super) struct SeriesWriter<'a> {
+    names: &'a OtlpNames,
+    peer: &'a str,
+    resource: Resource,
+    /// The labels `instance` and `job`, as far as the resource has them.
+    identity: Vec<(&'static str, String)>,
+    /// The first and the last time of the resource's points.
+    times_ms: Option<(u64, u64)>,
+    /// The name of the metric, and its metadata as a field.
+    name: String,
+    metadata: Vec<u8>,
+    /// The path of the point, if there is a template.
+    path: Option<String>,
+    /// Otherwise its labels as fields, in the order of their names.
+    labels: Vec<u8>,
+    /// The bytes among them that the label of a bucket or a quantile replaces.
+    place_of_bound: Range<usize>,
+    start_ms: u64,
+    pub(super) time_ms: u64,
+    is_stale: bool,
+    /// The last bounds with their texts. All points of a metric have the same as a rule.
+    bounds: Vec<(f64, String)>,
+    pub(super) out: Vec<u8>,
+}
+
+impl<'a> SeriesWriter<'a> {
+    pub(super) fn new(names: &'a OtlpNames, peer: &'a str) -> Self {
+        let (resource, identity, times_ms, name, metadata, path, labels, bounds, out) = Default::default();
+        Self {
+            names,
+            peer,
+            resource,
+            identity,
+            times_ms,
+            name,
+            metadata,
+            path,
+            labels,
+            place_of_bound: 0..0,
+            start_ms: 0,
+            time_ms: 0,
+            is_stale: false,
+            bounds,
+            out,
+        }
+    }
+
+    /// The bytes of the labels or the path of the last point.
+    pub(super) fn name_bytes(&self) -> usize {
+        self.path.as_ref().map_or(self.labels.len(), String::len)
+    }
+
+    pub(super) fn begin_resource(&mut self, resource: Resource) {
+        let [namespace, name, instance] = IDENTITY.map(|key| resource.get(key).cloned());
+        let job = name.map(|name| namespace.map(|namespace| format!("{namespace}/{name}")).unwrap_or(name));
+        let known = |(label, value): (_, Option<String>)| Some((label, value.filter(|it| !it.is_empty())?));
+        self.identity = [("instance", instance), ("job", job)].into_iter().filter_map(known).collect();
+        self.resource = resource;
+        self.times_ms = None;
+    }
+
+    pub(super) fn begin_metric(&mut self, kind: Kind, [name, help, unit]: [&str; 3]) {
+        let (type_number, last_word) = match kind {
+            Kind::Counter => (1, Some("total")),
+            Kind::Gauge => (2, (unit == "1").then_some("ratio")),
+            Kind::UpDownSum => (2, None),
+            Kind::Histogram | Kind::Exponential => (3, None),
+            Kind::Summary => (5, None),
+        };
+        self.name = if *self.names == OtlpNames::Prometheus {
+            names::metric(name, unit, last_word)
+        } else {
+            name.to_owned()
+        };
+        self.metadata.clear();
+        if !matches!(self.names, OtlpNames::Path(_)) {
+            put_nested(5, &mut self.metadata, |out| {
+                put_number(1, type_number, out);
+                put_bytes(4, help.as_bytes(), out);
+                put_bytes(5, names::unit(unit).as_bytes(), out);
+            });
+        }
+    }
+
+    /// Ends the resource. Returns the times that its [`TARGET_INFO`] must cover, if it has one.
+    pub(super) fn begin_target_info(&mut self) -> Option<(u64, u64)> {
+        let times_ms = self
+            .times_ms
+            .filter(|_| !self.identity.is_empty() && !matches!(self.names, OtlpNames::Path(_)))?;
+        let others = take(&mut self.resource).into_iter().filter(|(key, _)| !IDENTITY.contains(&&**key));
+        let others = Some(Vec::from_iter(others)).filter(|others| !others.is_empty())?;
+        self.begin_metric(Kind::Gauge, [TARGET_INFO, "Target metadata", ""]);
+        self.begin_point(others, "", [0, 0], 0);
+        Some(times_ms)
+    }
+
+    /// Writes the series of a point.
+    pub(super) fn point(&mut self, kind: Kind, message: &[u8]) -> Result<(), Reason> {
+        match kind {
+            // The start of a gauge may change with each point, and Prometheus keeps no exemplars of it.
+            Kind::Gauge => {
+                self.number(NumberPoint { start_ns: 0, exemplars: Vec::new(), ..decode(message)? })
+            }
+            Kind::UpDownSum | Kind::Counter => self.number(decode(message)?),
+            Kind::Histogram => self.histogram(decode(message)?),
+            Kind::Exponential => self.exponential(decode(message)?),
+            Kind::Summary => self.summary(decode(message)?),
+        }
+    }
+
+    fn number(&mut self, point: NumberPoint) -> Result<(), Reason> {
+        self.begin_point(texts(point.attributes), "", [point.start_ns, point.time_ns], point.flags);
+        let value = point.as_double.or(point.as_int.map(|it| it as f64)).or(self.is_stale.then_some(0.0));
+        self.float("", None, value.ok_or(Reason::Value)?, point.exemplars)
+    }
+
+    fn histogram(&mut self, point: HistogramPoint) -> Result<(), Reason> {
+        self.begin_point(texts(point.attributes), "le", [point.start_ns, point.time_ns], point.flags);
+        self.sum_and_count(point.sum, point.count)?;
+        let mut bounds = take(&mut self.bounds);
+        if !bounds
+            .iter()
+            .map(|(bound, _)| bound.to_bits())
+            .eq(point.bounds.iter().map(|bound| bound.to_bits()))
+        {
+            bounds =
+                point.bounds.iter().map(|&bound| (bound, bound.to_string().replace("inf", "Inf"))).collect();
+        }
+        let (mut exemplars, mut below) = (point.exemplars.into_iter().peekable(), 0_u64);
+        for ((bound, text), count) in
+            bounds.iter().zip(point.counts).filter(|((bound, _), _)| *bound != f64::INFINITY)
+        {
+            below = below.wrapping_add(count);
+            let own = std::iter::from_fn(|| exemplars.next_if(|it| it.value() <= *bound)).collect();
+            self.float("_bucket", Some(("le", text)), below as f64, own)?;
+        }
+        self.bounds = bounds;
+        self.float("_bucket", Some(("le", "+Inf")), point.count as f64, exemplars.collect())
+    }
+
+    fn exponential(&mut self, mut point: ExponentialPoint) -> Result<(), Reason> {
+        self.begin_point(
+            texts(take(&mut point.attributes)),
+            "",
+            [point.start_ns, point.time_ns],
+            point.flags,
+        );
+        if self.path.is_some() {
+            return self.sum_and_count(point.sum, point.count);
+        }
+        let histogram = native(&point, self.is_stale).ok_or(Reason::Value)?.encode_to_vec();
+        self.series("", None, |out| put_bytes(4, &histogram, out), point.exemplars)
+    }
+
+    fn summary(&mut self, point: SummaryPoint) -> Result<(), Reason> {
+        self.begin_point(texts(point.attributes), "quantile", [point.start_ns, point.time_ns], point.flags);
+        self.sum_and_count(Some(point.sum), point.count)?;
+        for Quantile { quantile, value } in point.quantiles {
+            self.float("", Some(("quantile", &quantile.to_string())), value, Vec::new())?;
+        }
+        Ok(())
+    }
+
+    fn sum_and_count(&mut self, sum: Option<f64>, count: u64) -> Result<(), Reason> {
+        sum.map(|sum| self.float("_sum", None, sum, Vec::new())).transpose()?;
+        self.float("_count", None, count as f64, Vec::new())
+    }
+
+    /// `bound` is the label that tells its buckets or quantiles apart.
+    fn begin_point(&mut self, mut attributes: Attributes, bound: &str, times_ns: [u64; 2], flags: u32) {
+        [self.start_ms, self.time_ms] = times_ns.map(|ns| ns / NS_PER_MS);
+        self.is_stale = flags & 1 != 0;
+        if (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&(self.time_ms / 1000).cast_signed()) {
+            let (first, last) = self.times_ms.unwrap_or((u64::MAX, 0));
+            self.times_ms = Some((first.min(self.time_ms), last.max(self.time_ms)));
+        }
+        match self.names {
+            OtlpNames::Path(template) => {
+                self.path = Some(names::path(template, &self.name, &attributes, &self.resource, self.peer));
+                return;
+            }
+            OtlpNames::Prometheus => names::labels(&mut attributes),
+            OtlpNames::Unchanged => {}
+        }
+        let own = attributes.iter().map(|(key, value)| (&**key, &**value));
+        let mut labels: SmallVec<[_; 16]> =
+            self.identity.iter().map(|(key, value)| (*key, &**value)).chain(own).collect();
+        labels.sort_by_key(|(key, _)| *key);
+        labels.dedup_by_key(|(key, _)| *key);
+        self.labels.clear();
+        self.place_of_bound = 0..0;
+        for (key, value) in labels.into_iter().filter(|(key, value)| *key != NAME && !value.is_empty()) {
+            put_label(key, [value, ""], &mut self.labels);
+            match key.cmp(bound) {
+                Ordering::Less => self.place_of_bound = self.labels.len()..self.labels.len(),
+                Ordering::Equal => self.place_of_bound.end = self.labels.len(),
+                Ordering::Greater => {}
+            }
+        }
+    }
+
+    pub(super) fn float(
+        &mut self,
+        suffix: &str,
+        bound: Option<(&str, &str)>,
+        value: f64,
+        exemplars: Vec<Exemplar>,
+    ) -> Result<(), Reason> {
+        let (bits, time_ms) = (if self.is_stale { STALE } else { value.to_bits() }, self.time_ms);
+        let sample = |out: &mut Vec<u8>| {
+            put_fixed64(1, bits, out);
+            put_number(2, time_ms, out);
+        };
+        self.series(suffix, bound, |out| put_nested(2, out, sample), exemplars)
+    }
+
+    fn series(
+        &mut self,
+        suffix: &str,
+        bound: Option<(&str, &str)>,
+        sample: impl FnOnce(&mut Vec<u8>),
+        mut exemplars: Vec<Exemplar>,
+    ) -> Result<(), Reason> {
+        put_nested(1, &mut self.out, |out| {
+            if let Some(path) = &self.path {
+                let end = match bound {
+                    Some((label, bound)) => {
+                        format!(".{label}.{}", bound.replace('.', "_").replace("+Inf", "inf"))
+                    }
+                    None => suffix.replace('_', "."),
+                };
+                put_label(NAME, [path, &end], out);
+                return sample(out);
+            }
+            put_label(NAME, [&self.name, suffix], out);
+            out.extend_from_slice(&self.labels[..self.place_of_bound.start]);
+            match bound {
+                Some((label, bound)) => put_label(label, [bound, ""], out),
+                None => out.extend_from_slice(&self.labels[self.place_of_bound.clone()]),
+            }
+            out.extend_from_slice(&self.labels[self.place_of_bound.end..]);
+            sample(out);
+            exemplars.sort_by_key(|it| it.time_ns);
+            exemplars.into_iter().for_each(|exemplar| exemplar.put(out));
+            out.extend_from_slice(&self.metadata);
+            put_number(6, self.start_ms, out);
+        });
+        if self.out.len() > SERIES_BYTES_MAX { Err(Reason::TooLong) } else { Ok(()) }
+    }
+}
+
+fn decode<T: Message + Default>(message: &[u8]) -> Result<T, Reason> {
+    T::decode(message).map_err(|_| Reason::Value)
+}

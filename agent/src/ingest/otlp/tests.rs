@@ -1,0 +1,188 @@
+//! Tests of the decoders. `tests/tests/otlp.rs` compares the series with those of a real Prometheus.
+
+use forwarder::remote_write::protobuf::put_bytes;
+use forwarder::remote_write::{Cutter, Item};
+use serde_json::{Value, json};
+use topology::Topology;
+
+use super::*;
+
+const TIME: &str = "1700000000000000000";
+
+fn attribute(key: &str, value: &str) -> Value {
+    json!({ "key": key, "value": { "stringValue": value } })
+}
+
+fn request(metrics: &[Value]) -> String {
+    let resource =
+        json!({ "attributes": [attribute("service.name", "shop"), attribute("os.type", "linux")] });
+    json!({ "resourceMetrics": [{ "resource": resource, "scopeMetrics": [{ "metrics": metrics }] }] })
+        .to_string()
+}
+
+fn metric(kind: &str, mut point: Value) -> Value {
+    point["timeUnixNano"] = TIME.into();
+    point["startTimeUnixNano"] = TIME.into();
+    let data = json!({ "aggregationTemporality": 2, "isMonotonic": true, "dataPoints": [point] });
+    json!({ "name": "cart.wait", "unit": "s", "description": "Long. ".repeat(25), kind: data })
+}
+
+fn every_kind() -> String {
+    let exemplars = json!([{ "asInt": 1, "spanId": "00000000000000ab" }]);
+    request(&[
+        metric("sum", json!({ "asInt": "7", "attributes": [attribute("http.route", "/a")] })),
+        metric(
+            "histogram",
+            json!({ "count": 3, "sum": 1.5, "bucketCounts": [0, "3"], "explicitBounds": [0.5], "exemplars": exemplars }),
+        ),
+        metric("summary", json!({ "count": 2, "quantileValues": [{ "quantile": 0.99, "value": "4e0" }] })),
+        metric(
+            "exponentialHistogram",
+            json!({ "count": 1, "scale": 20, "positive": { "offset": -3, "bucketCounts": [1] } }),
+        ),
+    ])
+}
+
+fn names(text: &str) -> OtlpNames {
+    let text =
+        format!("mesh: m\nagents: {{ a: {{ listen: {{ otlp: 127.0.0.1:1 }}, otlp_names: '{text}' }} }}");
+    Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).agents[0].otlp_names.clone()
+}
+
+/// Each series with its value, and each refusal. Checks that copying a series gives the same piece as reading it.
+fn translate(message: &[u8], names: &OtlpNames) -> Result<Vec<String>, TranslationError> {
+    let mut shown = Vec::new();
+    let take = |part: Part<'_>| {
+        match part {
+            Part::Refused(reason, _) => shown.push(reason.as_str().to_owned()),
+            Part::Point(series) | Part::TargetInfo(series) => {
+                let [mut copied, mut read] = [(); 2].map(|()| Cutter::new(&Sender::default()));
+                let mut copies =
+                    0..Message::new(series, Version::One).unwrap().copy_into(&mut copied, |_, _| true);
+                let mut series = Message::new(series, Version::One).unwrap();
+                while let Some(Item::Series(series)) = series.next_item().unwrap() {
+                    let name = series.name().unwrap_or_default();
+                    if copies.next().is_some() {
+                        read.add(&series, name.len());
+                    }
+                    let value = series.points[0]
+                        .float
+                        .map_or("native".to_owned(), |bits| f64::from_bits(bits).to_string());
+                    shown.push(format!("{} {value}", name.replace(";packetboat%verbatim=|1", "")));
+                }
+                [&mut copied, &mut read].into_iter().for_each(Cutter::close);
+                assert_eq!(copied.take(), read.take());
+            }
+        }
+        Ok::<_, TranslationError>(())
+    };
+    Translation::new(names, "10.0.0.1", take).request(message).map(|()| shown)
+}
+
+fn of_json(json: &str, naming: &str) -> Vec<String> {
+    translate(&json::to_protobuf(json.as_bytes()).unwrap(), &names(naming)).unwrap()
+}
+
+#[test]
+fn each_kind_has_the_series_of_prometheus() {
+    let expected = [
+        "cart_wait_seconds_total;http_route=/a;job=shop 7",
+        "cart_wait_seconds_sum;job=shop 1.5",
+        "cart_wait_seconds_count;job=shop 3",
+        "cart_wait_seconds_bucket;job=shop;le=0.5 0",
+        "cart_wait_seconds_bucket;job=shop;le=+Inf 3",
+        "cart_wait_seconds_sum;job=shop 0",
+        "cart_wait_seconds_count;job=shop 2",
+        "cart_wait_seconds;job=shop;quantile=0.99 4",
+        "cart_wait_seconds;job=shop native",
+        "target_info;job=shop;os_type=linux 1",
+    ];
+    assert_eq!(of_json(&every_kind(), "prometheus"), expected);
+    assert_eq!(of_json(&every_kind(), "unchanged")[0], "cart.wait;http.route=/a;job=shop 7");
+}
+
+#[test]
+fn a_template_makes_paths() {
+    let ends = [
+        "http_route._a 7",
+        "sum 1.5",
+        "count 3",
+        "le.0_5 0",
+        "le.inf 3",
+        "sum 0",
+        "count 2",
+        "quantile.0_99 4",
+        "count 1",
+    ];
+    assert_eq!(
+        of_json(&every_kind(), "{service.name}.{host.name}.{name}"),
+        ends.map(|end| format!("shop.10_0_0_1.cart.wait.{end}"))
+    );
+    assert_eq!(
+        of_json(&every_kind(), "{name}.{http.route}")[..2],
+        ["cart.wait._a 7", "cart.wait.unknown.sum 1.5"]
+    );
+}
+
+#[test]
+fn a_bad_point_costs_no_other() {
+    let good = metric("sum", json!({ "asInt": 1 }));
+    let mut delta = good.clone();
+    delta["sum"]["aggregationTemporality"] = "AGGREGATION_TEMPORALITY_DELTA".into();
+    let long = |bytes| [attribute("a", &"x".repeat(bytes))];
+    let many = vec![1; 200];
+    let metrics = [
+        delta,
+        metric("gauge", json!({ "asDouble": null })),
+        metric("exponentialHistogram", json!({ "scale": -5 })),
+        metric("gauge", json!({ "asInt": 1, "attributes": long(70_000) })),
+        metric(
+            "histogram",
+            json!({ "attributes": long(10_000), "bucketCounts": many, "explicitBounds": many }),
+        ),
+        good,
+    ];
+    assert_eq!(
+        of_json(&request(&metrics), "{name}"),
+        ["delta", "value", "cart.wait.count 0", "too_long", "too_long", "cart.wait 1"]
+    );
+    assert_eq!(of_json(&request(&metrics), "prometheus")[2], "value");
+}
+
+#[test]
+fn deep_nesting_is_refused() {
+    let wrap = |inner: Vec<u8>, number| {
+        let mut outer = Vec::new();
+        put_bytes(number, &inner, &mut outer);
+        outer
+    };
+    let numbers = [[1, 5].repeat(3000), vec![2, 7, 1, 5]].concat();
+    let metric = [wrap(b"a".into(), 1), numbers.into_iter().fold(Vec::new(), wrap)].concat();
+    assert_eq!(
+        translate(&[2, 2, 1].into_iter().fold(metric, wrap), &OtlpNames::Prometheus).unwrap(),
+        ["value"]
+    );
+    let json = format!(r#"{{"resourceMetrics":{}"#, "[".repeat(100_000));
+    assert!(json::to_protobuf(json.as_bytes()).unwrap_err().to_string().contains("recursion limit"));
+}
+
+#[test]
+fn a_damaged_request_gives_valid_series_or_an_error() {
+    let rng = &mut fastrand::Rng::with_seed(40);
+    let all_names = ["prometheus", "unchanged", "{host}.{name}"].map(names);
+    let json = every_kind().into_bytes();
+    let protobuf = json::to_protobuf(&json).unwrap();
+    let mut translated = 0;
+    for _ in 0..5000 {
+        let is_json = rng.bool();
+        let mut body = if is_json { json.clone() } else { protobuf.clone() };
+        for _ in 0..rng.usize(1..4) {
+            let [to, from] = [(); 2].map(|()| rng.usize(..body.len()));
+            body[to] = if rng.bool() { body[from] } else { rng.u8(..) };
+        }
+        if let Ok(message) = if is_json { json::to_protobuf(&body) } else { Ok(body) } {
+            translated += usize::from(translate(&message, &all_names[rng.usize(..3)]).is_ok());
+        }
+    }
+    assert!((1000..5000).contains(&translated), "{translated}");
+}

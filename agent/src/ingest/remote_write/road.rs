@@ -1,0 +1,332 @@
+//! The steps from the body of a request to its commit, which the listeners for remote write and for OTLP share. A request is
+//! committed whole or not at all.
+//!
+//! A sender drops a request after a status 4xx, and Prometheus by default even after 429. So every refusal that may pass
+//! has the status 503.
+
+use std::hash::{BuildHasher as _, Hash};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, StatusCode};
+use foldhash::quality::RandomState;
+use forwarder::remote_write::{Item, Message, MessageError, Sender, TENANT_BYTES_MAX, TENANT_HEADERS};
+use parking_lot::Mutex;
+use tokio::io::AsyncRead;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::repeats::Repeats;
+use crate::clients::Clients;
+use crate::clients::budget::{Budget, Share};
+use crate::clients::network::with_a_share;
+use crate::ingest::intake::{Intake, Routing};
+use crate::ingest::post::{self, Backend, HttpClient, PostError, PostRequest, Posted, READ_BYTES};
+use crate::ingest::requests::{Sorter, Taken};
+use crate::line::{Checked, Input};
+use crate::spool::Sealed;
+
+/// The most bytes of a body, before and after it is decompressed. vmagent sends up to 8 MiB.
+pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
+/// The memory for all compressed bodies, and once more for all messages. A client gets a quarter of each.
+const MEMORY_BYTES: usize = 128 << 20;
+/// How long a whole body may take. It holds memory in the meantime.
+const BODY_TIME: Duration = Duration::from_secs(120);
+/// A larger message is decompressed and checked on another thread, because that takes more than a millisecond.
+const QUICK_BYTES: usize = 64 << 10;
+/// So many bytes of a request stay uncompressed in the place of its message, for a link that sends them at once.
+const PLAIN_BYTES_MAX: usize = 512 << 10;
+
+/// Everything that the requests of one listener share. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Road {
+    input: Input,
+    backend: watch::Receiver<Backend>,
+    clients: Clients,
+    /// How long a request waits for its turn, for memory, and for room in the spool.
+    patience: Duration,
+    /// A request may wait for `messages` while it holds a part of `bodies`, and never the other way round.
+    bodies: Budget,
+    messages: Budget,
+    hasher: RandomState,
+    repeats: Arc<Mutex<Repeats>>,
+}
+
+/// Why no sample of a request has a receipt.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RoadError {
+    #[error("the tenant has more than {TENANT_BYTES_MAX} bytes")]
+    Tenant,
+    #[error("the request has more than {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("too many large requests come at the same time; try again later")]
+    NoMemory,
+    #[error("the sender exceeds `limits.lines_per_second` of the agent; try again later")]
+    TooFast,
+    #[error("the body took more than {} s; send it again", BODY_TIME.as_secs())]
+    Slow,
+    #[error(transparent)]
+    Message(#[from] MessageError),
+    #[error(transparent)]
+    Post(#[from] PostError),
+}
+
+impl RoadError {
+    /// Whether the status should name the sender for it. Senders drop refused samples, and only their own logs tell.
+    pub(crate) fn is_trouble(&self) -> bool {
+        match self {
+            // A wrong login is noted where it is checked.
+            Self::Post(PostError::Denied(_)) => false,
+            Self::Post(_) => self.status().is_client_error(),
+            _ => true,
+        }
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        match self {
+            Self::TooLarge | Self::Message(MessageError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Tenant | Self::Message(_) => StatusCode::BAD_REQUEST,
+            Self::NoMemory
+            | Self::TooFast
+            | Self::Slow
+            | Self::Post(PostError::Body(_) | PostError::Silent) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Post(error) => match error.status() {
+                StatusCode::TOO_MANY_REQUESTS => StatusCode::SERVICE_UNAVAILABLE,
+                status => status,
+            },
+        }
+    }
+}
+
+impl Road {
+    pub(crate) fn new(
+        input: Input,
+        backend: watch::Receiver<Backend>,
+        clients: Clients,
+        patience: Duration,
+    ) -> Self {
+        let [bodies, messages] = [MEMORY_BYTES; 2].map(Budget::new);
+        Self {
+            input,
+            backend,
+            clients,
+            patience,
+            bodies,
+            messages,
+            hasher: RandomState::default(),
+            repeats: Arc::default(),
+        }
+    }
+
+    pub(crate) fn backend(&self) -> Backend {
+        self.backend.borrow().clone()
+    }
+
+    /// Lets `packetboat status` show that the agent refuses something of this client.
+    pub(crate) fn note_trouble(&self, client: IpAddr, why: &str) {
+        self.backend.borrow().intake.troubled_clients().session_refused(client, why);
+    }
+
+    pub(crate) fn hash(&self, of: impl Hash) -> u64 {
+        self.hasher.hash_one(of)
+    }
+
+    /// Admits a request. It waits for its turn only here: a sender that gave up in the middle would send some samples again.
+    pub(crate) async fn open(
+        &self,
+        client: HttpClient,
+        queue: &str,
+        headers: &HeaderMap,
+    ) -> Result<PostRequest, RoadError> {
+        let post =
+            PostRequest::open(&self.backend, &self.clients, client, (self.input, queue), headers).await?;
+        match post.permit.client_due() {
+            Some(due) if due > Instant::now() + self.patience => return Err(RoadError::TooFast),
+            Some(due) => sleep_until(due).await,
+            None => {}
+        }
+        Ok(post)
+    }
+
+    /// Reads a whole body. Also returns its memory.
+    pub(crate) async fn read_whole(
+        &self,
+        client: IpAddr,
+        body: &mut (impl AsyncRead + Unpin),
+    ) -> Result<(Vec<u8>, Share), RoadError> {
+        let mut memory = self.bodies.share(with_a_share(client));
+        let (mut whole, deadline) = (Vec::new(), Instant::now() + BODY_TIME);
+        loop {
+            if whole.capacity() - whole.len() < READ_BYTES {
+                let capacity = (2 * whole.len()).min(BODY_BYTES_MAX) + READ_BYTES;
+                if !memory.resize(capacity) {
+                    return Err(RoadError::NoMemory);
+                }
+                whole.reserve_exact(capacity - whole.len());
+            }
+            if post::read_some(body, &mut whole).await? {
+                return Ok((whole, memory));
+            } else if whole.len() > BODY_BYTES_MAX {
+                return Err(RoadError::TooLarge);
+            } else if Instant::now() > deadline {
+                return Err(RoadError::Slow);
+            }
+        }
+    }
+
+    /// Waits for the memory to work on a message.
+    pub(crate) async fn memory(&self, client: IpAddr, bytes: usize) -> Result<Share, RoadError> {
+        timeout(self.patience, self.messages.wait_for(with_a_share(client), bytes))
+            .await
+            .map_err(|_| RoadError::NoMemory)
+    }
+
+    /// Waits for room in the spool, and for the right to route into it.
+    pub(crate) async fn routing<'a>(
+        &self,
+        post: &mut PostRequest,
+        intake: &'a Intake,
+    ) -> Result<Routing<'a>, RoadError> {
+        post.room(self.patience).await?;
+        Ok(intake.routing(&post.queue).await.map_err(PostError::from)?)
+    }
+
+    /// Commits a request, unless an earlier one had the same `hash`.
+    pub(crate) async fn commit(
+        &self,
+        post: &mut PostRequest,
+        routing: Routing<'_>,
+        hash: u64,
+        cut: Cut,
+    ) -> Result<(), RoadError> {
+        let Cut { pieces, mut taken, _memory } = cut;
+        // Metadata comes again and again, and a database forgets it otherwise.
+        let earlier =
+            self.repeats.lock().find(hash, Instant::now()).filter(|_| taken.floats + taken.histograms > 0);
+        if let Some(earlier) = earlier
+            && earlier.committed().await.is_ok()
+        {
+            return Ok(());
+        }
+        post.count(taken.floats + taken.histograms + taken.refused.refused_count());
+        let pending = post.intake.accept_request(routing, &post.from, pieces, &mut taken).await;
+        self.repeats.lock().note(hash, pending.clone(), Instant::now());
+        Ok(pending.committed().await.map_err(PostError::from)?)
+    }
+}
+
+/// Checks the series of a request, and cuts them into compressed pieces.
+pub(crate) struct Cutting<'a> {
+    post: &'a PostRequest,
+    sorter: Sorter<'a>,
+    pieces: Vec<Sealed>,
+    /// The bytes that may still stay uncompressed.
+    plain_bytes: usize,
+    memory: Share,
+    /// The part of `memory` that is left for further pieces.
+    spare_bytes: usize,
+}
+
+/// A request that is ready for its commit.
+pub(crate) struct Cut {
+    pieces: Vec<Sealed>,
+    pub(crate) taken: Taken,
+    _memory: Share,
+}
+
+impl<'a> Cutting<'a> {
+    /// `memory` has a quarter of the `message_bytes` for the pieces. It grows if they are larger.
+    pub(crate) fn new(
+        post: &'a PostRequest,
+        routing: &'a Routing<'_>,
+        sender: Sender,
+        memory: Share,
+        message_bytes: usize,
+    ) -> Self {
+        let sorter = routing.sorter(post.rights(), sender).counted_in(post.intake.census(), &post.from);
+        Self {
+            post,
+            sorter,
+            pieces: Vec::new(),
+            plain_bytes: PLAIN_BYTES_MAX.min(message_bytes),
+            memory,
+            spare_bytes: message_bytes / 4,
+        }
+    }
+
+    pub(crate) fn add(&mut self, item: Item<'_>) -> Result<(), RoadError> {
+        self.sorter.add(item);
+        self.seal(false)
+    }
+
+    pub(crate) fn add_all(&mut self, mut message: Message<'_>) -> Result<(), RoadError> {
+        loop {
+            // A series that is copied gives no example of a name.
+            if !self.sorter.taken.example.is_empty() {
+                self.sorter.copy_from(&mut message);
+            }
+            let Some(item) = message.next_item()? else { return self.seal(false) };
+            self.add(item)?;
+        }
+    }
+
+    /// The samples that are refused so far.
+    pub(crate) fn refused(&mut self) -> &mut Checked {
+        &mut self.sorter.taken.refused
+    }
+
+    pub(crate) fn finish(mut self) -> Result<Cut, RoadError> {
+        self.seal(true)?;
+        Ok(Cut { pieces: self.pieces, taken: self.sorter.taken, _memory: self.memory })
+    }
+
+    fn seal(&mut self, is_end: bool) -> Result<(), RoadError> {
+        let PostRequest { intake, from, .. } = self.post;
+        for routed in self.sorter.pieces(is_end) {
+            intake.taps().copy(from, &routed.piece.content);
+            let mut sealed = intake.seal(routed, from.input);
+            sealed.keep_plain_within(&mut self.plain_bytes);
+            if !self
+                .memory
+                .resize(self.memory.amount() + sealed.body_bytes().saturating_sub(self.spare_bytes))
+            {
+                return Err(RoadError::NoMemory);
+            }
+            self.spare_bytes = self.spare_bytes.saturating_sub(sealed.body_bytes());
+            self.pieces.push(sealed);
+        }
+        Ok(())
+    }
+}
+
+impl Cut {
+    /// Counts and quotes the refused samples in one line, because senders log no more. Empty if there are none.
+    pub(crate) fn refusals(&self) -> String {
+        let mut posted = Posted::default();
+        posted.note(&self.taken.refused);
+        posted.refusals().trim_end().replace(":\n", ": ").replace('\n', "; ")
+    }
+}
+
+/// See [`Sender::tenant`].
+pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, RoadError> {
+    let value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
+    let mut tenant = Vec::from(TENANT_HEADERS.map(value));
+    while tenant.pop_if(|value| value.is_empty()).is_some() {}
+    if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
+        Err(RoadError::Tenant)
+    } else {
+        Ok(tenant)
+    }
+}
+
+/// Does `work` on a message of so many bytes. Other tasks go on meanwhile if it is large.
+pub(crate) fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    use tokio::runtime::{Handle, RuntimeFlavor};
+    if bytes > QUICK_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
+    }
+}

@@ -60,8 +60,7 @@ def metric(number):
         point["flags"] = int(kind != "exponential_histogram" and random.random() < 0.1)
         if kind != "summary" and random.random() < 0.3:
             ids = {"trace_id": random.randbytes(16), "span_id": random.randbytes(8)}
-            # Prometheus drops an exemplar with a dot in a key if it comes by OTLP, and keeps it from Packetboat.
-            user = [{"key": "user", "value": random.choice([VALUES[0], VALUES[5]])}]
+            user = [{"key": "user.id", "value": random.choice([VALUES[0], VALUES[5]])}]
             point["exemplars"] = [{"as_double": 0.2, "time_unix_nano": time_ns, "filtered_attributes": user, **ids}]
         points.append(point)
     data = {"data_points": points}

@@ -160,7 +160,7 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
     // Each SDK exports once a minute, and at its end.
     let seconds = short_or_full(0, 130);
     let run = |name, program: &mut Command| site.run(name, program, "http", seconds);
-    let mut programs = vec![
+    let programs = [
         run("grpc", &mut in_python()),
         run("http", in_python().env("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf")),
         run("node", Process::command("/usr/bin/node").env("NODE_PATH", node_js::modules()).arg("program.js")),
@@ -177,14 +177,20 @@ fn the_sdks_reach_prometheus_and_carbon_through_an_outage() {
                 .unwrap()
                 .success()
         );
-        programs.push(run(
-            "java",
-            Process::command("java")
-                .arg(format!("-javaagent:{}", agent.display()))
-                .arg("-cp")
-                .arg(site.scratch.path())
-                .arg("Program"),
-        ));
+        let mut java = Process::command("java");
+        java.arg(format!("-javaagent:{}", agent.display()))
+            .arg("-cp")
+            .arg(site.scratch.path())
+            .arg("Program");
+        // It stops measuring the JVM before its last export.
+        java.envs(short_or_full(Some(("OTEL_METRIC_EXPORT_INTERVAL", "1000")), None));
+        let java = site.run("java", &mut java, "http", 600);
+        until(LIMIT, "the exports of Java", || {
+            when(
+                site.command(&["spool", "export"]).matches("jvm_cpu_count").count() > seconds / 60,
+                java.log(),
+            )
+        });
         expected.push(("jvm_cpu_count", "java"));
     }
     let logs = String::from_iter(programs.into_iter().map(ends));

@@ -278,7 +278,7 @@ impl<'a> SeriesWriter<'a> {
             out.extend_from_slice(&self.labels[self.place_of_bound.end..]);
             sample(out);
             exemplars.sort_by_key(|it| it.time_ns);
-            exemplars.into_iter().for_each(|exemplar| exemplar.put(out));
+            exemplars.into_iter().filter(|_| !self.is_stale).for_each(|exemplar| exemplar.put(out));
             out.extend_from_slice(&self.metadata);
             put_number(6, self.start_ms, out);
         });

@@ -113,6 +113,9 @@ pub(crate) struct Saved {
     pub(crate) name: String,
     /// By sender and backlog.
     pub(crate) feeds: BTreeMap<String, BTreeMap<String, Proof>>,
+    /// When each site was last an origin of this node. Only the file has that.
+    #[serde(skip_serializing_if = "Times::is_empty")]
+    planned_ms: Times,
     /// The newest first.
     pub(crate) holes: Vec<Hole>,
 }
@@ -150,6 +153,8 @@ struct State {
     feeds: BTreeMap<(String, String), FeedState>,
     /// The origins of all feeds.
     origins: BTreeSet<String>,
+    /// When each site was last among them.
+    planned_at: Times,
     /// The times that have left, by backlog.
     passed: HashMap<String, Times>,
     marks: HashMap<String, watch::Sender<Marks>>,
@@ -227,6 +232,7 @@ impl Completeness {
         }
         if is_own {
             state.holes = Holes::of(known.holes);
+            state.planned_at = known.planned_ms;
         }
     }
 
@@ -279,18 +285,19 @@ impl Completeness {
 
     /// Holds the `times` that have arrived back to the `oldest` metrics that have not left.
     pub(crate) fn hold_back(&self, times: &mut Times, oldest: &Oldest, now: Wall) {
-        let State { plan, origins, .. } = &*self.0.lock();
-        // A site that now takes another way may still have batches here.
-        for site in
-            oldest.by_site.keys().filter(|site| !origins.contains(*site) && plan.sites.contains(*site))
-        {
+        let State { plan, origins, planned_at, .. } = &*self.0.lock();
+        // A site that now takes another way may still have batches here, or lines in those of a ring.
+        let may_be_in_ring =
+            planned_at.iter().filter(|(_, at)| oldest.of_any_site.is_some_and(|it| it < **at + LATE_AFTER));
+        let sites = oldest.by_site.keys().chain(may_be_in_ring.map(|(site, _)| site));
+        for site in sites.filter(|site| !origins.contains(*site) && plan.sites.contains(*site)) {
             times.entry(site.clone()).or_insert(now);
         }
         times.retain(|origin, time| {
             let Some(oldest) = oldest.of(origin) else { return true };
             *time = oldest.min(*time);
-            // Once the clock was set back, the age of a batch is unknown.
-            *origin != plan.node || oldest.since(now) < STEP_MIN
+            // The age of a batch from the future is unknown. The clocks of two nodes may differ a little.
+            oldest.since(now) < if *origin == plan.node { STEP_MIN } else { LATE_AFTER }
         });
     }
 
@@ -308,10 +315,13 @@ impl Completeness {
         }
     }
 
-    /// Notes the holes that have opened or were filled.
-    pub(crate) fn note_holes(&self, now: Wall) {
+    /// Notes the present origins, and the holes that have opened or were filled.
+    pub(crate) fn end_round(&self, now: Wall) {
         let complete = self.shown(now);
-        self.0.lock().holes.note(&complete, now);
+        let State { plan, origins, planned_at, holes, .. } = &mut *self.0.lock();
+        holes.note(&complete, now);
+        planned_at.retain(|site, _| plan.sites.contains(site));
+        planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
     }
 
     /// The newest first.
@@ -350,7 +360,8 @@ impl Completeness {
 
     /// The state that a restart needs.
     pub(crate) fn for_file(&self) -> Saved {
-        Saved { holes: self.holes(), ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN))) }
+        let planned_ms = self.0.lock().planned_at.clone();
+        Saved { planned_ms, holes: self.holes(), ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN))) }
     }
 
     /// The state that sharers need.

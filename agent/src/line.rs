@@ -89,6 +89,8 @@ pub enum Reason {
     TooManySeries,
     /// It is a point of OpenTelemetry that tells only a change.
     Delta,
+    /// A template gives it the path of another point in its request.
+    SamePath,
     /// The database at the end of a link has a later value of this metric.
     OutOfOrder,
     /// It is older than that database takes.

@@ -38,6 +38,8 @@ pub(crate) const MARK: u8 = 0;
 pub const TENANT_HEADERS: [&str; 4] = ["x-scope-orgid", "thanos-tenant", "accountid", "projectid"];
 /// The longest value of such a header. Mimir allows 150 bytes for one tenant.
 pub const TENANT_BYTES_MAX: usize = 512;
+/// The series that has the attributes of a resource of OpenTelemetry. Its value is always 1.
+pub const TARGET_INFO: &str = "target_info";
 /// The most bytes of all entries of a message. Samples repeat the labels of their series, and series repeat symbols. So a
 /// small message could stand for many gigabytes.
 const ENTRIES_BYTES_MAX: usize = 128 << 20;
@@ -84,6 +86,18 @@ pub struct Sender {
 }
 
 impl Sender {
+    /// All programs of OpenTelemetry with this tenant. They are many and small, so they share the requests to a database.
+    pub fn of_otlp(tenant: Vec<Vec<u8>>) -> Self {
+        Self { id: 0, is_version_2: true, tenant }
+    }
+
+    /// Whether an agent has made `entry` up for it.
+    pub(crate) fn has_target_info_in(&self, entry: &[u8]) -> bool {
+        let has_name =
+            |item| matches!(item, Item::Series(it) if it.labels.contains(&(NAME, TARGET_INFO.as_bytes())));
+        self.id == 0 && self.is_version_2 && Item::of_entry(entry).is_ok_and(has_name)
+    }
+
     /// The beginning of each of its pieces.
     pub(crate) fn head(&self) -> Vec<u8> {
         [&[MARK][..], &self.encode_length_delimited_to_vec()].concat()

@@ -81,11 +81,24 @@ fn the_first_graphite_that_works_gets_all_metrics() {
     sinks[0].proxy().leave();
     assert_eq!(shares(&agent, &sinks, "meanwhile"), [0, 900, 0]);
     sinks[0].proxy().mend();
+    returns_to_the_first(&agent, &sinks);
+}
+
+fn returns_to_the_first(agent: &OpenAgent, sinks: &[Sink; 3]) {
     let mut rounds = 0..;
     until(LIMIT, "the return", || {
-        let shares = shares(&agent, &sinks, &format!("after{}", rounds.next().unwrap()));
+        let shares = shares(agent, sinks, &format!("after{}", rounds.next().unwrap()));
         when(shares == [900, 0, 0], format!("{shares:?}"))
     });
+}
+
+#[test]
+fn two_graphites_that_hang_give_way_to_the_third_until_they_answer() {
+    let (agent, sinks) = list::<3>("failover");
+    sinks[..2].iter().for_each(|sink| sink.proxy().hold());
+    assert_eq!(["first", "next"].map(|prefix| shares(&agent, &sinks, prefix)), [[0, 0, 900]; 2]);
+    sinks[0].proxy().mend();
+    returns_to_the_first(&agent, &sinks);
 }
 
 #[test]
@@ -113,4 +126,14 @@ fn a_line_port_can_leave_udp_to_another_program() {
     let _agent =
         ports.start(&scratch.write("topology.yaml", &format!("mesh: m\nagents:\n{entry}")), &scratch);
     plaintext(ports.graphite(), &Points::new("tcp", 1, 1), 0..1).unwrap();
+}
+
+#[test]
+fn cleaning_mends_names_that_are_no_text() {
+    let agent = OpenAgent::start(Scratch::new("clean"), &["rules: [{ clean: '**' }]"]);
+    let lines = b"caf\xe9/x 1 1700000000\na\x01b 2 1700000000\n#c 3 1700000000\n";
+    UdpSocket::bind("127.0.0.1:0").unwrap().send_to(lines, agent.ports.graphite()).unwrap();
+    until(LIMIT, "two lines", || {
+        when(agent.stored() == "caf__x 1 1700000000\na_b 2 1700000000\n", agent.stored())
+    });
 }

@@ -256,8 +256,12 @@ fn a_user_sends_over_tls_and_graphite_gets_paths() {
     let login = "authorization=Basic%20d2ViOmNvcnJlY3QgaG9yc2U=";
     let logs = [("other", "grpc"), ("grpc", "grpc"), ("http", "http/protobuf")]
         .map(|(name, protocol)| run(name, protocol, login));
+    let host = rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .replace(|it: char| !it.is_alphanumeric() && it != '-', "_");
     for (path, value) in
-        [("grpc.127_0_0_1.shop.orders.country.de", 7.0), ("web.127_0_0_1.shop.wait.sum", 0.25)]
+        [(&format!("grpc.{host}.shop.orders.country.de"), 7.0), (&format!("web.{host}.shop.wait.sum"), 0.25)]
     {
         assert_eq!(until(LIMIT, path, || carbon.whisper().first(path).ok_or(logs.concat())).1, value);
     }
@@ -281,7 +285,8 @@ fn the_answers_follow_the_specification() {
     let post = |headers: &[_], body: &str| site.post("/v1/metrics", headers, body);
     assert_eq!(post(&[], "{}"), (200, String::new(), json!({})));
     for _repeat in 0..2 {
-        let (status, _, answer) = post(&[], &request([1, 2, 1].map(|it| (it, "c".to_owned()))));
+        let (status, _, answer) =
+            post(&[], &request([(1, 1), (2, 1), (2, 20_000)].map(|(kind, bytes)| (kind, "c".repeat(bytes)))));
         assert_eq!((status, &answer["partialSuccess"]["rejectedDataPoints"]), (200, &json!("2")));
         assert!(answer.to_string().contains("TEMPORALITY_PREFERENCE=cumulative"), "{answer}");
         assert_eq!(site.command(&["spool", "export"]), "a;b=c 1 1700000000.000\n");
@@ -305,10 +310,30 @@ fn the_answers_follow_the_specification() {
     assert_eq!((full.0, &*full.1, &full.2["code"]), (503, "2", &json!(14)));
     site.command(&["drain", "--timeout", "1ms"]);
     until(LIMIT, "a refusal", || when(post(&[], "{}").0 == 503, "taken"));
-    let mut program = in_python();
-    program.env("OTEL_PYTHON_LOG_LEVEL", "info");
-    let program = site.run("grpc", &mut program, "http", 0);
+    let program = site.run("grpc", &mut in_python(), "http", 0);
     until(LIMIT, "a retry", || {
-        when(program.log().contains("UNAVAILABLE") && program.log().contains("retrying"), program.log())
+        when(
+            program.log().contains("UNAVAILABLE") && program.log().contains("retrying in 2.00s"),
+            program.log(),
+        )
     });
+}
+
+#[test]
+fn a_late_point_leaves_no_target_info_aside() {
+    let Some(database) = Database::start_upstream("global: {}") else { return };
+    let site = Site::start("otlp", &[], &[&format!("forward: {}", link_to(&database))]);
+    let hub = site.start_hub();
+    let attributes = ["service.name", "os"].map(|key| json!({ "key": key, "value": { "stringValue": "a" } }));
+    for (name, age_ms) in [("prompt", 0), ("late", 600_000)] {
+        let point =
+            json!({ "asInt": 1, "timeUnixNano": (forwarder::Clock::system().now_ms() - age_ms) * 1_000_000 });
+        let scope = json!({ "metrics": [{ "name": name, "gauge": { "dataPoints": [point] } }] });
+        let resource = json!({ "resource": { "attributes": attributes }, "scopeMetrics": [scope] });
+        site.post("/v1/metrics", &[], &json!({ "resourceMetrics": [resource] }).to_string());
+        drained(&site.edge, "hub");
+        drained(&hub, "db");
+    }
+    assert_eq!(database.samples().len(), 3);
+    assert_eq!(hub.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
 }

@@ -4,7 +4,8 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use forwarder::remote_write::{is_request, to_lines};
+use forwarder::exporter_label::{for_graphite, sample::Shortest};
+use forwarder::remote_write::{Item, Message, Sender, Version, is_request};
 use topology::model::Pattern;
 
 use crate::cli::Failure;
@@ -56,6 +57,21 @@ fn next_copy(stream: &mut impl BufRead) -> Option<(CopyHead, Vec<u8>)> {
     (bytes as u64 == head.bytes).then_some((head, content))
 }
 
+/// A line for each sample of a piece, with the name that Graphite would get.
+fn lines_of(piece: &[u8]) -> Result<Vec<u8>> {
+    let (mut message, mut lines) = (Message::new(Sender::of(piece)?.1, Version::One)?, Vec::new());
+    while let Some(item) = message.next_item()? {
+        let Item::Series(series) = item else { continue };
+        for point in &series.points {
+            lines.extend_from_slice(&for_graphite(series.name().unwrap_or_default().as_bytes()));
+            let value =
+                point.float.map_or("histogram".to_owned(), |bits| Shortest(f64::from_bits(bits)).to_string());
+            writeln!(lines, " {value} {}.{:03}", point.time_ms / 1000, point.time_ms % 1000)?;
+        }
+    }
+    Ok(lines)
+}
+
 impl TapArguments {
     fn print(
         &self,
@@ -66,7 +82,7 @@ impl TapArguments {
         if self.from.as_ref().is_some_and(|from| from != sender) {
             return Ok(());
         }
-        let lines = if is_request(&content) { to_lines(&content)?.0 } else { content };
+        let lines = if is_request(&content) { lines_of(&content)? } else { content };
         for line in String::from_utf8_lossy(&lines).lines() {
             if self.pattern.matches(line.split_once(' ').map_or(line, |(name, _)| name)) {
                 writeln!(out, "{}\t{}\t{}", OneLine(sender), OneLine(input), OneLine(line))?;

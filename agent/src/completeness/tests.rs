@@ -63,7 +63,7 @@ impl Node {
         let mut times = completeness.arrived(&outlet.queue, now);
         completeness.hold_back(&mut times, unsent, now);
         completeness.pass(outlet, times, issued, now);
-        completeness.note_holes(now);
+        completeness.end_round(now);
         completeness.marks_of(&outlet.backlog).next().now_or_never().unwrap()
     }
 
@@ -251,6 +251,9 @@ fn a_wrong_clock_hides_no_backlog() {
     // The clock is set right.
     us.tell(&h1, at(1010));
     assert_eq!(h1.completeness.arrived("/queue/graphite", at(1020))["us"], at(700));
+    let mut times = h1.completeness.arrived("/queue/graphite", at(1020));
+    h1.completeness.hold_back(&mut times, &us.unsent, at(1020));
+    assert_eq!(times.get("us"), None, "the same batch waits at the hub");
 }
 
 #[test]
@@ -268,6 +271,12 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     assert_eq!(eu.complete(at(23)).until_ms, Some(at(5)), "h1 is cut off");
     h1.tell(&eu, at(24));
     assert_eq!(eu.complete(at(25)).until_ms, Some(at(5)), "h1 still has batches");
+    let saved = h1.completeness.for_file();
+    h1 = Node::new(&after, "h1");
+    h1.completeness.learn(saved, at(25));
+    h1.unsent.of_any_site = Some(at(6));
+    h1.tell(&eu, at(25));
+    assert_eq!(eu.complete(at(25)).until_ms, Some(at(6)), "a ring may have its lines, also after a restart");
     h1.unsent = Oldest::default();
     h1.tell(&eu, at(26));
     assert_eq!(eu.complete(at(27)).until_ms, Some(at(20)));

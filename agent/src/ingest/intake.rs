@@ -310,6 +310,10 @@ impl Intake {
         checked: &'a mut Checked,
     ) -> (Vec<Piece<'a>>, u64) {
         let mut broken = 0;
+        // Other inputs have users, whose `prefixes` have not seen the refused names.
+        if matches!(from.input, Input::Graphite | Input::Udp | Input::Pickle) && !checked.refused.is_empty() {
+            router.rules().clean_refused(checked, self.0.clock.now_seconds());
+        }
         if from.input != Input::Own {
             self.0.producers.sent(from, checked.line_count(), &checked.lines, checked.timestamps);
             broken = router.rules().apply(checked);
@@ -688,7 +692,7 @@ impl Intake {
         checked.refused.drain(..).map(dead_letter).collect()
     }
 
-    fn now(&self) -> (Instant, Wall) {
+    pub(super) fn now(&self) -> (Instant, Wall) {
         (Instant::now(), self.0.clock.now())
     }
 }

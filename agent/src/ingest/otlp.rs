@@ -6,6 +6,7 @@
 //!
 //! The SDKs give a request up after 10 s. So no request waits long here, and a refusal that may pass asks for a short pause.
 
+mod attributes;
 mod json;
 mod messages;
 mod names;
@@ -23,13 +24,12 @@ use axum::extract::{Extension, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
-use forwarder::remote_write::{Message, Sender, Version};
+use forwarder::remote_write::{Message, Sender, TARGET_INFO, Version};
 use tokio::io::AsyncBufRead;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use topology::model::OtlpNames;
 
-use self::series::TARGET_INFO;
+use self::series::SeriesWriter;
 use self::translation::{Part, Translation, TranslationError};
 use self::transport::Transport;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest};
@@ -41,8 +41,8 @@ use crate::line::Input;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The header that names another queue than the default one.
 const QUEUE: &str = "packetboat-queue";
-/// The series of a histogram have about so many times its bytes.
-const GROWTH: usize = 8;
+/// The series of several points are cut together, up to about this size.
+const GATHERED_BYTES: usize = 16 << 10;
 
 /// Why no point of a request has a receipt.
 #[derive(Debug, thiserror::Error)]
@@ -151,11 +151,16 @@ async fn take(
     let intake = post.intake.clone();
     let routing = road.routing(&mut post, &intake).await?;
     let hash = road.hash((address, &post.queue, post.rights().login(), &tenant, &message));
-    // Programs are many and small. With one id, they share the requests to a database.
-    let sender = Sender { id: 0, is_version_2: true, tenant };
-    let mut cutting = Cutting::new(&post, &routing, sender, memory, message.len());
+    let mut cutting = Cutting::new(&post, &routing, Sender::of_otlp(tenant), memory, message.len());
     let names = road.backend().otlp_names;
-    let rejected = at_length(GROWTH * message.len(), || cut(&message, &names, &post, &mut cutting))?;
+    let machine = rustix::system::uname();
+    let host = if address.to_canonical().is_loopback() {
+        machine.nodename().to_string_lossy()
+    } else {
+        (*post.from.peer).into()
+    };
+    let writer = SeriesWriter::new(&names, &host, intake.now().1);
+    let rejected = at_length(message.len(), || cut(&message, writer, &post, &mut cutting))?;
     let cut = cutting.finish()?;
     drop(message);
     let receipt = transport.receipt(rejected, &cut.refusals());
@@ -166,25 +171,50 @@ async fn take(
 /// Gives the series of `message` to `cutting`. Returns the number of points of which a sample is refused.
 fn cut(
     message: &[u8],
-    names: &OtlpNames,
+    writer: SeriesWriter<'_>,
     post: &PostRequest,
     cutting: &mut Cutting<'_>,
 ) -> Result<u64, OtlpError> {
-    let mut rejected = 0;
+    let mut gathered = Gathered::default();
     let take = |part: Part<'_>| {
-        let before = cutting.refused().refused_count();
         match part {
             // The sender has not asked for that series, so it is no fault to lack the right.
             Part::TargetInfo(_) if !post.rights().allows_name(TARGET_INFO.as_bytes()) => {}
             Part::Point(series) | Part::TargetInfo(series) => {
-                cutting.add_all(Message::new(series, Version::One).map_err(RoadError::from)?)?;
+                gathered.series.extend_from_slice(series);
+                gathered.ends.push((gathered.series.len(), matches!(part, Part::Point(_))));
             }
-            Part::Refused(reason, name) => cutting.refused().refuse(reason, name.as_bytes()),
+            Part::Refused(reason, name) => {
+                cutting.refused().refuse(reason, name.as_bytes());
+                gathered.rejected += 1;
+            }
         }
-        rejected +=
-            u64::from(cutting.refused().refused_count() > before && !matches!(part, Part::TargetInfo(_)));
-        Ok::<_, OtlpError>(())
+        if gathered.series.len() < GATHERED_BYTES { Ok(()) } else { gathered.give_to(cutting) }
     };
-    Translation::new(names, &post.from.peer, take).request(message)?;
-    Ok(rejected)
+    Translation::new(writer, take).request(message)?;
+    gathered.give_to(cutting)?;
+    Ok(gathered.rejected)
+}
+
+/// Series that are not cut yet.
+#[derive(Default)]
+struct Gathered {
+    series: Vec<u8>,
+    /// Where those of each part end, and whether it is a point that is not rejected.
+    ends: Vec<(usize, bool)>,
+    /// The points of the request that are rejected so far.
+    rejected: u64,
+}
+
+impl Gathered {
+    fn give_to(&mut self, cutting: &mut Cutting<'_>) -> Result<(), OtlpError> {
+        let Self { series, ends, rejected } = self;
+        cutting.add_all(Message::new(series, Version::One).map_err(RoadError::from)?, |bytes_left| {
+            let part = ends.partition_point(|&(end, _)| end < series.len() - bytes_left);
+            *rejected += u64::from(std::mem::take(&mut ends[part].1));
+        })?;
+        series.clear();
+        ends.clear();
+        Ok(())
+    }
 }

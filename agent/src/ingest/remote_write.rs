@@ -198,7 +198,7 @@ fn cut(
         cutting.add(item)?;
         next = if head.extra_labels.is_empty() { None } else { items.next_item()? };
     }
-    cutting.add_all(items)?;
+    cutting.add_all(items, |_| ())?;
     cutting.finish()
 }
 

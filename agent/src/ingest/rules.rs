@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 
 use crate::ingest::decisions::Decisions;
-use crate::line::{Checked, Revision};
+use crate::line::{self, Checked, Reason, Refused, Revision};
 
 /// The most rules that a status lists. `/metrics` has all.
 pub(crate) const RULES_SHOWN: usize = 10;
@@ -93,6 +93,22 @@ impl Rules {
     /// Whether a `clean` applies to a `name` as it was sent.
     pub(crate) fn cleans(&self, name: &[u8]) -> bool {
         self.rules.iter().any(|rule| matches!(rule.action, Action::Clean(_)) && rule.takes(name))
+    }
+
+    /// Checks those lines again that are refused for bytes in their names which a `clean` replaces.
+    pub(super) fn clean_refused(&self, checked: &mut Checked, now_seconds: i64) {
+        let is_in_path = |byte: &u8| !b" \t;".contains(byte);
+        let is_cleaned = |Refused { reason, line }: &mut Refused| {
+            let path = &line[..line.iter().take_while(|byte| is_in_path(byte)).count()];
+            *reason == Reason::Name && line::field_count(line) == 3 && self.cleans(path)
+        };
+        for Refused { mut line, .. } in Vec::from_iter(checked.refused.extract_if(.., is_cleaned)) {
+            line.iter_mut()
+                .take_while(|byte| is_in_path(byte))
+                .filter(|byte| !byte.is_ascii_graphic())
+                .for_each(|byte| *byte = b'_');
+            line::check(&line, now_seconds, checked);
+        }
     }
 
     /// Counts `metrics` that the rules of links have left without a link.

@@ -98,9 +98,10 @@ impl Checked {
                 self.lines.reserve(old.capacity());
             }
             self.lines.extend_from_slice(&old[copied..start]);
-            copied = end;
             self.lengths[number] = self.follow(revision, &old[start..end], rest);
-            has_gaps |= self.lengths[number].line == 0;
+            let is_gone = self.lengths[number].line == 0;
+            copied = if is_gone { end } else { end - rest.len() };
+            has_gaps |= is_gone;
         }
         if copied == 0 {
             self.lines = old;
@@ -112,7 +113,7 @@ impl Checked {
         }
     }
 
-    /// Adds `line` as the `revision` says, and returns what it takes in `lines`. `rest` is its part behind the name.
+    /// Adds the name that the `revision` gives `line`, and returns what the line takes in `lines`. `rest` is its part behind the name.
     #[inline]
     fn follow(&mut self, revision: Revision<'_>, line: &[u8], rest: &[u8]) -> Lengths {
         let reason = match revision {
@@ -120,7 +121,6 @@ impl Checked {
                 Some(reason) => reason,
                 None => {
                     self.lines.extend_from_slice(name);
-                    self.lines.extend_from_slice(rest);
                     return Lengths::new(name.len(), name.len() + rest.len());
                 }
             },

@@ -9,21 +9,21 @@ use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 /// The cause, and its remedy. `reason` is the word of a [`Reason`], as a dead letter has it.
 pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
     let reason = Reason::ALL.iter().copied().find(|known| known.as_str() == reason)?;
-    if reason == Reason::NameTooLong {
-        return Some(
+    match (reason, line.strip_suffix(HIDDEN)) {
+        (Reason::NameTooLong, _) => Some(
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
-        );
+        ),
+        (Reason::Delta, _) => {
+            Some("set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative at the sender")
+        }
+        (Reason::SamePath, _) => {
+            Some("two series differ only in punctuation, or in an attribute that `otlp_names` lacks")
+        }
+        (Reason::NotAllowed | Reason::TooManySeries, _) => None,
+        _ if reason.is_of_database() => None,
+        (_, Some(beginning)) => of_encoding(beginning),
+        (_, None) => of_encoding(line).or_else(|| of_fields(reason, &fields(line).collect::<Vec<_>>())),
     }
-    if reason == Reason::Delta {
-        return Some("set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative at the sender");
-    }
-    if matches!(reason, Reason::NotAllowed | Reason::TooManySeries) || reason.is_of_database() {
-        return None;
-    }
-    if let Some(beginning) = line.strip_suffix(HIDDEN) {
-        return of_encoding(beginning);
-    }
-    of_encoding(line).or_else(|| of_fields(reason, &fields(line).collect::<Vec<_>>()))
 }
 
 fn of_encoding(line: &[u8]) -> Option<&'static str> {

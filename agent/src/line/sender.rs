@@ -90,7 +90,7 @@ impl Input {
     /// The reasons for which its lines may be refused.
     pub(crate) fn reasons(self) -> impl Iterator<Item = Reason> {
         Reason::ALL.iter().copied().filter(move |reason| match reason {
-            Reason::Delta => self == Self::Otlp,
+            Reason::Delta | Reason::SamePath => self == Self::Otlp,
             _ => reason.is_of_database() == (self == Self::Link),
         })
     }

@@ -124,7 +124,7 @@ impl Marking {
         for outlet in &plan.outlets {
             self.pass(outlet).await;
         }
-        self.completeness.note_holes(self.clock.now());
+        self.completeness.end_round(self.clock.now());
     }
 
     /// Lists messages of `sender` as lost. Returns false if that has to be tried again.

@@ -83,6 +83,11 @@ impl<'a> Message<'a> {
         copied
     }
 
+    /// The bytes that are not read yet.
+    pub fn bytes_left(&self) -> usize {
+        self.rest.0.len()
+    }
+
     /// Reads the next part. `None` at the end.
     pub fn next_item(&mut self) -> Result<Option<Item<'a>>, MessageError> {
         while let Some((number, value)) = self.rest.next()? {

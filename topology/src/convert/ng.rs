@@ -82,10 +82,12 @@ fn behind_aggregator(draft: &mut Draft, at: &Place, table: &Table) -> Relay {
     let ports = table.settings.values().filter_map(|(_, it)| split_destination(it).1.parse::<u16>().ok());
     draft.taken_ports.extend(ports);
     let (relay, address) = Relay::behind_aggregator(draft, at, "graphite");
+    let spools = table.routes.iter().flat_map(|it| &it.destinations).any(|it| it.get("spool") == "true");
+    let spool = if spools { " spool=true" } else { "" };
     let fix = match keys.is_empty() {
         true => "it has no route to a Graphite, so keep it as it is".to_owned(),
         false => format!(
-            "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` and `destinations = ['{address}']`",
+            "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` and `destinations = ['{address}{spool}']`",
             keys.join(", ")
         ),
     };

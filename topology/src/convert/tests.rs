@@ -357,3 +357,9 @@ fn a_wrong_file_has_its_place() {
         assert!(found.starts_with(fault), "{found}");
     }
 }
+
+#[test]
+fn an_early_blacklist_of_ng_is_a_table() {
+    let text = "listen_addr = ':2003'\n[[blacklist]]\npatt = 'junk'\n[[route]]\ntype = 'sendAllMatch'\ndestinations = ['p:2003']";
+    check(&[("f", text)], &["junk"], &[]);
+}

@@ -64,7 +64,7 @@ impl LinkFilter {
 /// Whether a link would get the metrics of a link that is gone, so that it may take over the backlog. `links` are those of the
 /// queue, in order, and `heir` is the number of one. `gone` is the [stored](LinkFilter::stored) filter of the old link.
 pub fn takes_metrics_of(links: &[LinkFilter], heir: usize, gone: &str) -> bool {
-    if LinkFilter::from_stored(gone).is_none() || !links[heir].rules.is_empty() {
+    if LinkFilter::from_stored(gone).is_none() || links[heir].is_copy || !links[heir].rules.is_empty() {
         return links[heir].stored() == gone;
     }
     let gone = if gone.is_empty() { "**" } else { gone };
@@ -75,8 +75,8 @@ pub fn takes_metrics_of(links: &[LinkFilter], heir: usize, gone: &str) -> bool {
         .flat_map(|gone| segments.iter().map(|any| gone.replace("**", any).replace('*', " ")));
     names.all(|name| {
         match links.iter().position(|link| link.is_exclusive() && link.matches(name.as_bytes())) {
-            Some(taker) if !links[heir].is_copy => taker == heir,
-            _ => links[heir].matches(name.as_bytes()),
+            Some(taker) => taker == heir,
+            None => links[heir].matches(name.as_bytes()),
         }
     })
 }

@@ -36,7 +36,7 @@ pub(in crate::cli) struct MoveArguments {
     /// The link that has the batches now
     #[arg(long, value_name = "LINK")]
     from: String,
-    /// The link or the ring that is to send them
+    /// The link or the ring that is to send them; its `match` and its rules do not apply
     #[arg(long, value_name = "LINK")]
     to: String,
     /// Only say what would be moved

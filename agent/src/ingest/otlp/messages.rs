@@ -1,7 +1,7 @@
 //! The data points of `opentelemetry.proto.metrics.v1`, with the fields that Prometheus uses, and its native histogram.
 //!
 //! Two bytes of a message can take a hundred in memory. So only one point is decoded at a time, and the messages around the points
-//! have no types.
+//! have no types. The attributes of a point are read apart, because most of them come again and again.
 
 use prost::{Message, Oneof};
 
@@ -52,8 +52,6 @@ pub(super) struct Map {
 /// A point of a gauge or a sum.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct NumberPoint {
-    #[prost(message, repeated, tag = "7")]
-    pub(super) attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "2")]
     pub(super) start_ns: u64,
     #[prost(fixed64, tag = "3")]
@@ -70,8 +68,6 @@ pub(super) struct NumberPoint {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct HistogramPoint {
-    #[prost(message, repeated, tag = "9")]
-    pub(super) attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "2")]
     pub(super) start_ns: u64,
     #[prost(fixed64, tag = "3")]
@@ -92,8 +88,6 @@ pub(super) struct HistogramPoint {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ExponentialPoint {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "2")]
     pub(super) start_ns: u64,
     #[prost(fixed64, tag = "3")]
@@ -126,8 +120,6 @@ pub(super) struct Buckets {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SummaryPoint {
-    #[prost(message, repeated, tag = "7")]
-    pub(super) attributes: Vec<KeyValue>,
     #[prost(fixed64, tag = "2")]
     pub(super) start_ns: u64,
     #[prost(fixed64, tag = "3")]

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use topology::model::{NameTemplate, write_path, write_word};
 
-/// Keys with their values.
-pub(super) type Attributes = Vec<(String, String)>;
 /// The attributes of a resource.
 pub(super) type Resource = BTreeMap<String, String>;
 
@@ -73,52 +71,37 @@ fn unit_words(unit: &str) -> [String; 2] {
     }
 }
 
-/// Makes labels of sorted `attributes`. The values of keys that get the same name are joined by `;`.
-pub(super) fn labels(attributes: &mut Attributes) {
-    for (key, _) in attributes.iter_mut() {
-        let mut bytes = std::mem::take(key).into_bytes();
-        if !bytes.is_ascii() {
-            // Each character keeps its first byte.
-            bytes.retain(|byte| !(0x80..0xc0).contains(byte));
-        }
-        bytes.iter_mut().for_each(|byte| *byte = if byte.is_ascii_alphanumeric() { *byte } else { b'_' });
-        *key = String::from_utf8(bytes).unwrap_or_default();
-        match key.as_bytes() {
-            [b'0'..=b'9', ..] => key.insert_str(0, "key_"),
-            [b'_', rest @ ..] if !rest.starts_with(b"_") => key.insert_str(0, "key"),
-            _ => {}
-        }
+/// `http.route` becomes `http_route`.
+pub(super) fn label(key: &str) -> String {
+    let label = key.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
+    match label.as_bytes() {
+        [b'0'..=b'9', ..] => format!("key_{label}"),
+        [b'_', rest @ ..] if !rest.starts_with(b"_") => format!("key{label}"),
+        _ => label,
     }
-    attributes.sort_by(|one, other| one.0.cmp(&other.0));
-    attributes.dedup_by(|(key, value), (first_key, first)| {
-        if key == first_key {
-            first.extend([if first.is_empty() { "" } else { ";" }, value]);
-        }
-        key == first_key
-    });
 }
 
-/// The path of a point of the metric `name`. Attributes without a place in the template follow as `.key.value`, so that no two
-/// series share a path. The `peer` stands for a missing `host.name`.
+/// The path of a point of the metric `name`. Attributes without a place in the template follow as `.key.value`.
+/// `host` stands for a missing `host.name`.
 pub(super) fn path(
     template: &NameTemplate,
     name: &str,
-    attributes: &Attributes,
+    attributes: &[(&String, &String)],
     resource: &Resource,
-    peer: &str,
+    host: &str,
 ) -> String {
     let find = |key: &str| {
-        let of_point = attributes.iter().find(|(it, _)| it == key).map(|(_, value)| value);
+        let of_point = attributes.iter().find(|(it, _)| *it == key).map(|(_, value)| *value);
         of_point.or_else(|| resource.get(key)).map(String::as_str).filter(|value| !value.is_empty())
     };
-    let host = find("host.name").unwrap_or(peer);
+    let host = find("host.name").unwrap_or(host);
     let mut path = String::new();
     template.write(host, &mut path, |told, path| match told {
         "name" => write_path(name.split('.'), path),
         "host.name" => write_word(host, path),
         key => write_word(find(key).unwrap_or(UNKNOWN), path),
     });
-    for (key, value) in attributes {
+    for &(key, value) in attributes {
         if !value.is_empty() && (key == "name" || !template.names(key)) {
             path.push('.');
             write_path([&**key, value].into_iter(), &mut path);

@@ -2,25 +2,28 @@
 //! [a piece](forwarder::remote_write). Pure.
 
 use std::cmp::Ordering;
+use std::hash::BuildHasher as _;
 use std::mem::take;
 use std::ops::Range;
 
+use forwarder::Wall;
+use forwarder::remote_write::TARGET_INFO;
 use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
 use prost::Message;
-use smallvec::SmallVec;
 use topology::model::OtlpNames;
 
+use super::attributes::{AttributeReader, Attributes, put_joined};
 use super::messages::{Exemplar, ExponentialPoint, HistogramPoint, NumberPoint, Quantile, SummaryPoint};
-use super::names::{self, Attributes, Resource};
-use super::values::{NS_PER_MS, STALE, native, put_label, texts};
-use crate::line::{Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
+use super::names::{self, Resource};
+use super::values::{NS_PER_MS, STALE, native, put_label};
+use crate::line::{Reason, TIMESTAMP_MIN};
 
-/// The series that has the attributes of a resource.
-pub(super) const TARGET_INFO: &str = "target_info";
 /// The attributes that become `job` and `instance`.
 const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
 /// The most bytes of the series of one point.
 const SERIES_BYTES_MAX: usize = 1 << 20;
+/// So many points of a request are checked for a path that comes twice.
+const PATHS_MAX: usize = 50_000;
 const NAME: &str = "__name__";
 
 /// The types of metrics.
@@ -37,10 +40,16 @@ pub(super) enum Kind {
 /// Writes series. It keeps what those of a resource, of a metric and of a point have in common.
 pub(super) struct SeriesWriter<'a> {
     names: &'a OtlpNames,
-    peer: &'a str,
+    /// Stands for a missing `host.name`.
+    host: &'a str,
+    /// A later sample of [`TARGET_INFO`] would make Prometheus refuse those of the present.
+    latest_ms: i64,
+    /// The hash of each path with its time.
+    paths: foldhash::HashSet<u64>,
+    reader: AttributeReader,
     resource: Resource,
     /// The labels `instance` and `job`, as far as the resource has them.
-    identity: Vec<(&'static str, String)>,
+    identity: Attributes,
     /// The first and the last time of the resource's points.
     times_ms: Option<(u64, u64)>,
     /// The name of the metric, and its metadata as a field.
@@ -61,11 +70,14 @@ pub(super) struct SeriesWriter<'a> {
 }
 
 impl<'a> SeriesWriter<'a> {
-    pub(super) fn new(names: &'a OtlpNames, peer: &'a str) -> Self {
+    pub(super) fn new(names: &'a OtlpNames, host: &'a str, now: Wall) -> Self {
         let (resource, identity, times_ms, name, metadata, path, labels, bounds, out) = Default::default();
         Self {
             names,
-            peer,
+            reader: AttributeReader::new(*names == OtlpNames::Prometheus),
+            host,
+            latest_ms: now.0.saturating_add(60_000),
+            paths: Default::default(),
             resource,
             identity,
             times_ms,
@@ -90,7 +102,9 @@ impl<'a> SeriesWriter<'a> {
     pub(super) fn begin_resource(&mut self, resource: Resource) {
         let [namespace, name, instance] = IDENTITY.map(|key| resource.get(key).cloned());
         let job = name.map(|name| namespace.map(|namespace| format!("{namespace}/{name}")).unwrap_or(name));
-        let known = |(label, value): (_, Option<String>)| Some((label, value.filter(|it| !it.is_empty())?));
+        let known = |(label, value): (&str, Option<String>)| {
+            Some(self.reader.attribute(label.to_owned(), value.filter(|it| !it.is_empty())?))
+        };
         self.identity = [("instance", instance), ("job", job)].into_iter().filter_map(known).collect();
         self.resource = resource;
         self.times_ms = None;
@@ -125,7 +139,9 @@ impl<'a> SeriesWriter<'a> {
             .times_ms
             .filter(|_| !self.identity.is_empty() && !matches!(self.names, OtlpNames::Path(_)))?;
         let others = take(&mut self.resource).into_iter().filter(|(key, _)| !IDENTITY.contains(&&**key));
-        let others = Some(Vec::from_iter(others)).filter(|others| !others.is_empty())?;
+        let others =
+            Some(Attributes::from_iter(others.map(|(key, value)| self.reader.attribute(key, value))))
+                .filter(|others| !others.is_empty())?;
         self.begin_metric(Kind::Gauge, [TARGET_INFO, "Target metadata", ""]);
         self.begin_point(others, "", [0, 0], 0);
         Some(times_ms)
@@ -133,26 +149,39 @@ impl<'a> SeriesWriter<'a> {
 
     /// Writes the series of a point.
     pub(super) fn point(&mut self, kind: Kind, message: &[u8]) -> Result<(), Reason> {
+        let field = match kind {
+            Kind::Histogram => 9,
+            Kind::Exponential => 1,
+            _ => 7,
+        };
+        let attributes = self.reader.read(message, field).ok_or(Reason::Value)?;
         match kind {
             // The start of a gauge may change with each point, and Prometheus keeps no exemplars of it.
-            Kind::Gauge => {
-                self.number(NumberPoint { start_ns: 0, exemplars: Vec::new(), ..decode(message)? })
+            Kind::Gauge => self
+                .number(attributes, NumberPoint { start_ns: 0, exemplars: Vec::new(), ..decode(message)? }),
+            Kind::UpDownSum | Kind::Counter => self.number(attributes, decode(message)?),
+            Kind::Histogram => self.histogram(attributes, decode(message)?),
+            Kind::Exponential => self.exponential(attributes, decode(message)?),
+            Kind::Summary => self.summary(attributes, decode(message)?),
+        }?;
+        match self.path.as_ref().filter(|_| self.paths.len() < PATHS_MAX) {
+            Some(path)
+                if !self.paths.insert(self.paths.hasher().hash_one((path, self.time_ms, kind as u8))) =>
+            {
+                Err(Reason::SamePath)
             }
-            Kind::UpDownSum | Kind::Counter => self.number(decode(message)?),
-            Kind::Histogram => self.histogram(decode(message)?),
-            Kind::Exponential => self.exponential(decode(message)?),
-            Kind::Summary => self.summary(decode(message)?),
+            _ => Ok(()),
         }
     }
 
-    fn number(&mut self, point: NumberPoint) -> Result<(), Reason> {
-        self.begin_point(texts(point.attributes), "", [point.start_ns, point.time_ns], point.flags);
+    fn number(&mut self, attributes: Attributes, point: NumberPoint) -> Result<(), Reason> {
+        self.begin_point(attributes, "", [point.start_ns, point.time_ns], point.flags);
         let value = point.as_double.or(point.as_int.map(|it| it as f64)).or(self.is_stale.then_some(0.0));
         self.float("", None, value.ok_or(Reason::Value)?, point.exemplars)
     }
 
-    fn histogram(&mut self, point: HistogramPoint) -> Result<(), Reason> {
-        self.begin_point(texts(point.attributes), "le", [point.start_ns, point.time_ns], point.flags);
+    fn histogram(&mut self, attributes: Attributes, point: HistogramPoint) -> Result<(), Reason> {
+        self.begin_point(attributes, "le", [point.start_ns, point.time_ns], point.flags);
         self.sum_and_count(point.sum, point.count)?;
         let mut bounds = take(&mut self.bounds);
         if !bounds
@@ -175,13 +204,8 @@ impl<'a> SeriesWriter<'a> {
         self.float("_bucket", Some(("le", "+Inf")), point.count as f64, exemplars.collect())
     }
 
-    fn exponential(&mut self, mut point: ExponentialPoint) -> Result<(), Reason> {
-        self.begin_point(
-            texts(take(&mut point.attributes)),
-            "",
-            [point.start_ns, point.time_ns],
-            point.flags,
-        );
+    fn exponential(&mut self, attributes: Attributes, point: ExponentialPoint) -> Result<(), Reason> {
+        self.begin_point(attributes, "", [point.start_ns, point.time_ns], point.flags);
         if self.path.is_some() {
             return self.sum_and_count(point.sum, point.count);
         }
@@ -189,8 +213,8 @@ impl<'a> SeriesWriter<'a> {
         self.series("", None, |out| put_bytes(4, &histogram, out), point.exemplars)
     }
 
-    fn summary(&mut self, point: SummaryPoint) -> Result<(), Reason> {
-        self.begin_point(texts(point.attributes), "quantile", [point.start_ns, point.time_ns], point.flags);
+    fn summary(&mut self, attributes: Attributes, point: SummaryPoint) -> Result<(), Reason> {
+        self.begin_point(attributes, "quantile", [point.start_ns, point.time_ns], point.flags);
         self.sum_and_count(Some(point.sum), point.count)?;
         for Quantile { quantile, value } in point.quantiles {
             self.float("", Some(("quantile", &quantile.to_string())), value, Vec::new())?;
@@ -207,28 +231,24 @@ impl<'a> SeriesWriter<'a> {
     fn begin_point(&mut self, mut attributes: Attributes, bound: &str, times_ns: [u64; 2], flags: u32) {
         [self.start_ms, self.time_ms] = times_ns.map(|ns| ns / NS_PER_MS);
         self.is_stale = flags & 1 != 0;
-        if (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&(self.time_ms / 1000).cast_signed()) {
+        if (TIMESTAMP_MIN * 1000..=self.latest_ms).contains(&self.time_ms.cast_signed()) {
             let (first, last) = self.times_ms.unwrap_or((u64::MAX, 0));
             self.times_ms = Some((first.min(self.time_ms), last.max(self.time_ms)));
         }
-        match self.names {
-            OtlpNames::Path(template) => {
-                self.path = Some(names::path(template, &self.name, &attributes, &self.resource, self.peer));
-                return;
-            }
-            OtlpNames::Prometheus => names::labels(&mut attributes),
-            OtlpNames::Unchanged => {}
+        if let OtlpNames::Path(template) = self.names {
+            attributes.sort_unstable();
+            let pairs = Vec::from_iter(attributes.iter().map(|it| (&it.label, &it.value)));
+            self.path = Some(names::path(template, &self.name, &pairs, &self.resource, self.host));
+            return;
         }
-        let own = attributes.iter().map(|(key, value)| (&**key, &**value));
-        let mut labels: SmallVec<[_; 16]> =
-            self.identity.iter().map(|(key, value)| (*key, &**value)).chain(own).collect();
-        labels.sort_by_key(|(key, _)| *key);
-        labels.dedup_by_key(|(key, _)| *key);
+        attributes.retain(|it| it.label != NAME && self.identity.iter().all(|own| own.label != it.label));
+        attributes.extend(self.identity.iter().cloned());
+        attributes.sort_unstable();
         self.labels.clear();
         self.place_of_bound = 0..0;
-        for (key, value) in labels.into_iter().filter(|(key, value)| *key != NAME && !value.is_empty()) {
-            put_label(key, [value, ""], &mut self.labels);
-            match key.cmp(bound) {
+        for same in attributes.chunk_by(|one, next| one.label == next.label) {
+            put_joined(same, &mut self.labels);
+            match same[0].label.as_str().cmp(bound) {
                 Ordering::Less => self.place_of_bound = self.labels.len()..self.labels.len(),
                 Ordering::Equal => self.place_of_bound.end = self.labels.len(),
                 Ordering::Greater => {}

@@ -4,6 +4,7 @@ use forwarder::remote_write::protobuf::put_bytes;
 use forwarder::remote_write::{Cutter, Item};
 use serde_json::{Value, json};
 use topology::Topology;
+use topology::model::OtlpNames;
 
 use super::*;
 
@@ -76,7 +77,9 @@ fn translate(message: &[u8], names: &OtlpNames) -> Result<Vec<String>, Translati
         }
         Ok::<_, TranslationError>(())
     };
-    Translation::new(names, "10.0.0.1", take).request(message).map(|()| shown)
+    Translation::new(SeriesWriter::new(names, "10.0.0.1", forwarder::Wall(1_700_000_000_000)), take)
+        .request(message)
+        .map(|()| shown)
 }
 
 fn of_json(json: &str, naming: &str) -> Vec<String> {
@@ -185,4 +188,17 @@ fn a_damaged_request_gives_valid_series_or_an_error() {
         }
     }
     assert!((1000..5000).contains(&translated), "{translated}");
+}
+
+#[test]
+fn two_series_never_share_a_path() {
+    let metrics =
+        ["<5", ">5"].map(|size| metric("sum", json!({ "asInt": 1, "attributes": [attribute("k", size)] })));
+    assert_eq!(of_json(&request(&metrics), "{name}"), ["cart.wait.k._5 1", "same_path"]);
+}
+
+#[test]
+fn target_info_has_no_sample_in_the_future() {
+    let ahead = request(&[metric("gauge", json!({ "asInt": 1 }))]).replace(TIME, "1700007200000000000");
+    assert_eq!(of_json(&ahead, "prometheus"), ["cart_wait_seconds;job=shop 1"]);
 }

@@ -3,7 +3,6 @@
 
 use forwarder::remote_write::protobuf::{Fields, Malformed, Value};
 use prost::Message as _;
-use topology::model::OtlpNames;
 
 use super::messages::KeyValue;
 use super::names::Resource;
@@ -69,9 +68,8 @@ pub(super) struct Translation<'a, F> {
 }
 
 impl<'a, E: From<TranslationError>, F: FnMut(Part<'_>) -> Result<(), E>> Translation<'a, F> {
-    /// `peer` is the address of the sender.
-    pub(super) fn new(names: &'a OtlpNames, peer: &'a str, take: F) -> Self {
-        Self { take, writer: SeriesWriter::new(names, peer), bytes: 0 }
+    pub(super) fn new(writer: SeriesWriter<'a>, take: F) -> Self {
+        Self { take, writer, bytes: 0 }
     }
 
     pub(super) fn request(mut self, message: &[u8]) -> Result<(), E> {

@@ -123,7 +123,10 @@ impl Transport {
                     ("grpc-message", utf8_percent_encode(&text, GRPC_ESCAPED).to_string()),
                     ("grpc-status-details-bin", BASE64_STANDARD_NO_PAD.encode(rpc_status(status, &text))),
                 ];
-                return (headers, Body::empty()).into_response();
+                // Python's SDK looks for the pause only here.
+                let pause = (status == StatusCode::SERVICE_UNAVAILABLE)
+                    .then(|| [("google.rpc.retryinfo-bin", BASE64_STANDARD_NO_PAD.encode(retry_info()))]);
+                return (headers, pause, Body::empty()).into_response();
             }
             Self::Protobuf => rpc_status(status, &text),
             Self::Json => json!({ "code": grpc_code(status), "message": text }).to_string().into(),
@@ -183,10 +186,14 @@ fn rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
     if status == StatusCode::SERVICE_UNAVAILABLE {
         put_nested(3, &mut message, |detail| {
             put_bytes(1, b"type.googleapis.com/google.rpc.RetryInfo", detail);
-            put_nested(2, detail, |info| {
-                put_nested(1, info, |delay| put_number(1, PATIENCE.as_secs(), delay))
-            });
+            put_bytes(2, &retry_info(), detail);
         });
     }
     message
+}
+
+fn retry_info() -> Vec<u8> {
+    let mut info = Vec::new();
+    put_nested(1, &mut info, |delay| put_number(1, PATIENCE.as_secs(), delay));
+    info
 }

@@ -6,8 +6,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_number};
 
-use super::messages::{Any, AnyValue, Buckets, Exemplar, ExponentialPoint, KeyValue, NativeHistogram, Span};
-use super::names::Attributes;
+use super::messages::{Any, AnyValue, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span};
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
 /// The bits of the value that ends a series.
@@ -17,13 +16,6 @@ const EXEMPLAR_CHARS_MAX: usize = 128;
 /// The scales that a native histogram may have.
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
-
-/// The attributes as texts, in the order of their keys.
-pub(super) fn texts(attributes: Vec<KeyValue>) -> Attributes {
-    let mut texts = Vec::from_iter(attributes.into_iter().map(|it| (it.key, text(it.value))));
-    texts.sort_by(|one, other| one.0.cmp(&other.0));
-    texts
-}
 
 /// Lists and maps become JSON.
 pub(super) fn text(AnyValue { any }: AnyValue) -> String {
@@ -87,7 +79,9 @@ impl Exemplar {
             .into_iter()
             .filter(|(_, id)| id.iter().any(|&byte| byte != 0));
         let ids = BTreeMap::from_iter(ids.map(|(name, id)| (name.to_owned(), hexadecimal(id))));
-        let all = BTreeMap::from_iter(texts(self.attributes).into_iter().chain(ids.clone()));
+        let all = BTreeMap::from_iter(
+            self.attributes.into_iter().map(|it| (it.key, text(it.value))).chain(ids.clone()),
+        );
         let chars = all.iter().flat_map(|(name, value)| name.chars().chain(value.chars())).count();
         put_nested(3, out, |out| {
             for (name, value) in if chars > EXEMPLAR_CHARS_MAX { ids } else { all } {

@@ -260,14 +260,23 @@ impl<'a> Cutting<'a> {
         self.seal(false)
     }
 
-    pub(crate) fn add_all(&mut self, mut message: Message<'_>) -> Result<(), RoadError> {
+    /// After each series with a refused sample, `on_refusal` gets the bytes that are left of the message.
+    pub(crate) fn add_all(
+        &mut self,
+        mut message: Message<'_>,
+        mut on_refusal: impl FnMut(usize),
+    ) -> Result<(), RoadError> {
         loop {
             // A series that is copied gives no example of a name.
             if !self.sorter.taken.example.is_empty() {
                 self.sorter.copy_from(&mut message);
             }
             let Some(item) = message.next_item()? else { return self.seal(false) };
+            let refused = self.refused().refused_count();
             self.add(item)?;
+            if self.refused().refused_count() > refused {
+                on_refusal(message.bytes_left());
+            }
         }
     }
 

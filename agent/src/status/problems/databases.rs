@@ -54,9 +54,15 @@ fn advice(fault: SampleFault, age: Duration) -> String {
                 hours @ ..48 => format!("{hours}h"),
                 hours => format!("{}d", hours / 24 + 1),
             };
+            let shared = match fault {
+                SampleFault::OutOfOrder => {
+                    ". If two senders share a series, give each an `instance` or a `service.instance.id` instead"
+                }
+                _ => "",
+            };
             return format!(
                 "give the database an `out_of_order_time_window` of {window} or more, and reload it. In Prometheus the \
-                 key is under `storage.tsdb`"
+                 key is under `storage.tsdb`{shared}"
             );
         }
         SampleFault::SeriesLimit => "raise its limit of series",
@@ -92,7 +98,10 @@ fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
         NextHopKind::Agent => {
             (Severity::Warning, "update the next hop, and remove `encoding: plain` from the link")
         }
-        _ => (Severity::Info, "Graphite cannot store them; let the sender scrape classic histograms"),
+        _ => (
+            Severity::Info,
+            "Graphite cannot store them; let the sender scrape classic histograms, or export `explicit_bucket_histogram`",
+        ),
     };
     let count = grouped(link.left_out_metrics);
     let subject = Subject::Link(link.name.clone());

@@ -52,7 +52,8 @@ impl Pool {
         // One more connection takes lines while the others wait for their answers.
         let carriers_max = upstream.connections + usize::from(upstream.confirm == GraphiteConfirm::HalfClose);
         let carriers_max = if is_in_order { 1 } else { carriers_max };
-        let settings = Settings { confirm: upstream.confirm, carriers_max, is_in_order };
+        let has_stand_ins = upstream.spread != Spread::InTurn && upstream.endpoints.len() > 1;
+        let settings = Settings { confirm: upstream.confirm, carriers_max, is_in_order, has_stand_ins };
         let receiver =
             |(number, endpoint): (usize, &Endpoint)| Receiver::new(number, endpoint.clone(), settings);
         let first_choices = if upstream.spread == Spread::ByName { upstream.endpoints.len() } else { 1 };
@@ -130,9 +131,9 @@ impl Pool {
             let next = match spread {
                 _ if receivers.len() == 1 || settings.is_in_order && receivers[*taker].is_loaded() => None,
                 Spread::InTurn => from(*taker).find(|&number| receivers[number].room(timer) > 0),
-                Spread::Failover | Spread::ByName => {
-                    from(first_choice).find(|&number| !receivers[number].has_failed(timer))
-                }
+                Spread::Failover | Spread::ByName => from(first_choice)
+                    .filter(|&number| !receivers[number].has_failed(timer))
+                    .min_by_key(|&number| receivers[number].hangs(timer.now)),
             };
             *taker = next.unwrap_or(*taker);
         }

@@ -58,6 +58,8 @@ pub(super) struct Settings {
     /// The most connections to one receiver that carry lines.
     pub(super) carriers_max: usize,
     pub(super) is_in_order: bool,
+    /// Whether the lines of a receiver wait for it until it has failed, although there are others.
+    pub(super) has_stand_ins: bool,
 }
 
 /// The leases that a receiver works on, and everything that it has to tell.
@@ -107,6 +109,8 @@ pub(super) struct Session {
     probed_at: Option<Instant>,
     /// The longest time that a probe has waited since the witness was opened.
     probe_waited: Duration,
+    /// When a stand-in took over because Graphite read nothing, unless it has answered since.
+    hung_at: Option<Instant>,
     /// The time of the quickest answer.
     quickest: Option<Duration>,
 }
@@ -148,10 +152,16 @@ impl Receiver {
         self.session.retry_at.is_some() || self.is_doubted(timer.now) && !self.is_up(timer)
     }
 
+    /// The kernel of a hung Graphite still takes connections. So only an answer ends this state, or time if there are no answers.
+    pub(super) fn hangs(&self, now: Instant) -> bool {
+        let has_answers = self.settings.confirm == GraphiteConfirm::HalfClose;
+        self.session.hung_at.is_some_and(|at| has_answers || now < at + SLOW_FOR)
+    }
+
     /// Whether it is up, and has no lines that it does not seem to read.
     pub(super) fn is_reading(&self, timer: &Timer) -> bool {
         let is_quiet = |since: Instant| timer.reached(since + LATE);
-        self.is_up(timer) && !self.loaded().filter_map(unread_since).any(is_quiet)
+        self.is_up(timer) && !self.hangs(timer.now) && !self.loaded().filter_map(unread_since).any(is_quiet)
     }
 
     /// How long Graphite has lately read nothing, and then went on.
@@ -257,7 +267,7 @@ impl Receiver {
 
     /// The bytes that it takes now, or as soon as it has dialled a carrier.
     pub(super) fn room(&self, timer: &Timer) -> usize {
-        let Settings { confirm, carriers_max, is_in_order } = self.settings;
+        let Settings { confirm, carriers_max, is_in_order, .. } = self.settings;
         let current = self.current().map(|index| &self.session.connections[index]);
         let in_flight = self.in_flight(timer);
         let left = self.window.bytes().saturating_sub(in_flight);
@@ -334,7 +344,7 @@ impl Receiver {
 
     /// Half-closes the carriers that are full or old. If the source `has_stopped`, it also half-closes younger ones.
     pub(super) fn ask(&mut self, has_stopped: bool, work: &mut Work, timer: &Timer) {
-        let is_loaded = self.is_loaded();
+        let needs_answer = self.is_loaded() || self.hangs(timer.now);
         let may_ask = self.session.takes_lines_at.is_some_and(|at| timer.reached(at));
         // A proxy answers by itself if the half-close comes before it has reached Graphite.
         let probe_idles = self.session.takes_lines_at.map_or(Duration::ZERO, |_| SETTLES);
@@ -348,7 +358,7 @@ impl Receiver {
         for connection in &mut self.session.connections {
             let is_due = match (connection.kind, connection.loaded_at()) {
                 _ if connection.phase != Phase::Open || connection.is_writing => false,
-                (Kind::Probe, _) => is_loaded && timer.reached(connection.opened_at + probe_idles),
+                (Kind::Probe, _) => needs_answer && timer.reached(connection.opened_at + probe_idles),
                 (Kind::Carrier, Some(loaded_at)) if may_ask => {
                     let is_done =
                         connection.is_full() || has_stopped || timer.reached(loaded_at + PROVEN_AGE);
@@ -424,7 +434,7 @@ impl Receiver {
         self.standing().is_some()
             && self.probes().all(|it| timer.reached(it.opened_at + PROVEN_AGE))
             && self.probes().count() < PROBES_MAX
-            && self.loaded().any(is_reason)
+            && (self.loaded().any(is_reason) || self.hangs(timer.now) && has_rested(LATE))
     }
 }
 
@@ -514,6 +524,7 @@ impl Receiver {
         if may_be_timeout {
             return;
         }
+        self.session.hung_at = None;
         let vouches = probe.bytes > 0 && waited < VOUCHED_WITHIN + probe.round_trip;
         let was_waiting =
             |it: &&mut Connection| !matches!(it.phase, Phase::Answered(_, at) if now > at + SETTLES);
@@ -639,6 +650,7 @@ impl Receiver {
         connection.into_pieces().iter().for_each(|piece| work.queue.confirm(piece));
         (self.session.retry_at, self.answered_in) = (None, Some(fin.answered_in));
         (self.is_overdue, self.is_refusing) = (false, false);
+        self.session.hung_at = None;
         work.has_progress = true;
     }
 
@@ -683,6 +695,9 @@ impl Receiver {
             }
             _ => format!("{}: {loss}", self.endpoint),
         };
+        if self.settings.has_stand_ins && matches!(loss, Loss::Silent(_)) {
+            self.session.hung_at = Some(now);
+        }
         if loss.is_failure() {
             self.session.retry_at = Some(now + AVOIDED_FOR);
         }
@@ -706,7 +721,12 @@ mod tests {
     fn a_connection_that_is_passed_after_a_long_wait_still_has_time_to_answer() {
         let (began, settings) = (
             Instant::now(),
-            Settings { confirm: GraphiteConfirm::HalfClose, carriers_max: 4, is_in_order: false },
+            Settings {
+                confirm: GraphiteConfirm::HalfClose,
+                carriers_max: 4,
+                is_in_order: false,
+                has_stand_ins: false,
+            },
         );
         let mut receiver = Receiver::new(0, SocketAddr::from(([127, 0, 0, 1], 2003)).into(), settings);
         let queue = Queue::new(1, Box::new(|_| ()));

@@ -98,11 +98,16 @@ impl Job {
 
     /// Ends each lease, and reports the samples that are refused for the first time.
     pub(super) fn finish(&mut self, refusals: &dyn Refusals) -> Vec<Event> {
-        let Search { client, fates, said, .. } = &self.search;
+        let Search { client, fates, said, .. } = &mut self.search;
         let mut refused_series = HashMap::default();
         let mut new = BTreeMap::new();
         for sample in samples(&self.loads) {
             let Fate::Refused(fault) = fates[sample.id] else { continue };
+            // The database has a later sample that says the same.
+            if fault == SampleFault::OutOfOrder && client.sender.has_target_info_in(&sample.entry) {
+                fates[sample.id] = Fate::Taken;
+                continue;
+            }
             refused_series.insert(sample.series, fault);
             if sample.kind != Kind::Note && client.memory.lock().counted.insert(sample.fingerprint()) {
                 *new.entry(fault).or_default() += 1;

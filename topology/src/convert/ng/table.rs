@@ -89,7 +89,11 @@ impl Table {
                 .collect(),
         };
         let blocks = items(&top, "blocklist").chain(items(&top, "blacklist"));
-        table.blocks.extend(blocks.map(|it| Entry::new(&at(it), scalar(it).split_once(' ').as_slice(), &[])));
+        table.blocks.extend(blocks.map(|it| {
+            // Early versions have a table for each.
+            let pattern = get(it, "patt").map(|part| ("sub", scalar(part))).or(scalar(it).split_once(' '));
+            Entry::new(&at(it), pattern.as_slice(), &[])
+        }));
         table.rewriters.extend(items(&top, "rewriter").map(entry));
         table.aggregations.extend(items(&top, "aggregation").map(at));
         table.routes.extend(items(&top, "route").map(entry));

@@ -89,8 +89,9 @@ fn c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<Places>, S
         for line in answer.lines() {
             if line.starts_with("    into(") {
                 name = line.rsplit(" -> ").next().unwrap_or_default();
-            } else if let Some(store) =
-                line.strip_prefix("        ").filter(|it| !it.contains(' ') && *it != "match")
+            } else if let Some(store) = line
+                .strip_prefix("        ")
+                .filter(|it| !it.contains(' ') && !["match", "/dev/null"].contains(it))
             {
                 places.insert(place(store, &format!("{name}{tags}")));
             }

@@ -92,7 +92,7 @@ pub struct LinkReport {
     pub fresh_oldest_ms: Option<Wall>,
     /// Everything that the next hop has confirmed.
     pub delivered: Amount,
-    /// When the next hop last confirmed a batch, accurate to about a second.
+    /// When the next hop last confirmed a batch, accurate to three seconds.
     pub confirmed_ms: Option<Wall>,
     /// Batches that are set aside.
     pub aside: Amount,

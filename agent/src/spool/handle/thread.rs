@@ -369,6 +369,7 @@ impl SpoolThread {
             self.spool.claim_growth()?;
         }
         let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());
+        let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < ACKS_ALONE_AFTER);
         let tickets = if acks.is_empty() { Vec::new() } else { self.pending.tickets.lock().clone() };
         let (new, duplicates) = self.spool.transact(|transaction| {
             tickets.iter().for_each(|(queue, ticket)| transaction.record_issued(queue, *ticket));
@@ -386,7 +387,7 @@ impl SpoolThread {
                 transaction.settle(link, rows, &verdict)?;
             }
             // While a next hop confirms batches, the new ones will soon be gone, too.
-            if appends_any && confirmed.is_some() {
+            if appends_any && (confirmed.is_some() || has_lately_acked) {
                 transaction.spare_pages()?;
             }
             if let Some((excess, incoming)) = &excess {

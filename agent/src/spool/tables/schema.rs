@@ -83,9 +83,8 @@ pub(crate) const FIND_SET_ASIDE: &str = "
     SELECT batch FROM delivery WHERE link = ?1 AND state = 1 AND (?2 IS NULL OR reason = ?2) AND batch > ?3
     ORDER BY batch LIMIT ?4";
 
-/// Notes that the next hop of a link has confirmed a batch. It changes the row at most once a second.
-pub(crate) const NOTE_CONFIRMED: &str =
-    "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1 AND abs(?2 - coalesce(confirmed_ms, 0)) >= 1000";
+/// Notes that the next hop of a link has confirmed a batch. Each change costs a page, and only `hold` needs one every second.
+pub(crate) const NOTE_CONFIRMED: &str = "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1 AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
 
 /// Deletes the batches within a range that no link needs or holds. It looks up each link by the primary key, so
 /// that `delivery` needs no second index. The last parameter is [`HELD`]. If no link holds batches, it is

@@ -45,7 +45,7 @@ CREATE TABLE link (
     id           INTEGER PRIMARY KEY,
     name         TEXT NOT NULL UNIQUE,
     queue        TEXT NOT NULL, -- the queue that it carries: queue.name
-    confirmed_ms INTEGER,       -- ms; the next hop's last confirmation, to about a second
+    confirmed_ms INTEGER,       -- ms; the next hop's last confirmation, to three seconds
     declared     INTEGER NOT NULL, -- 1: the topology had it at the last start
     patterns     TEXT,          -- the link's `match` at the last start; NULL if unknown
     hold_ms      INTEGER,       -- how long its held batches stay; NULL if unknown

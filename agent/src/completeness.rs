@@ -158,7 +158,7 @@ struct State {
     /// The times that have left, by backlog.
     passed: HashMap<String, Times>,
     marks: HashMap<String, watch::Sender<Marks>>,
-    /// Those of the last round, by name.
+    /// The sharers that gave no answer in the last round, by name.
     unasked: HashMap<String, Unasked>,
     holes: Holes,
 }
@@ -382,7 +382,7 @@ impl Completeness {
 }
 
 impl State {
-    /// Those of the plan, and the former origins that still have metrics on the way.
+    /// The writers of the plan, with the former origins that still have metrics on the way.
     fn writers(&self) -> BTreeMap<(String, String), usize> {
         let mut writers = self.plan.writers.clone();
         for outlet in &self.plan.outlets {

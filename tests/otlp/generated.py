@@ -9,8 +9,12 @@ import urllib.request
 
 import grpc
 from google.protobuf import json_format
-from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
-from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2_grpc import MetricsServiceStub
+from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
+    ExportMetricsServiceRequest,
+)
+from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2_grpc import (
+    MetricsServiceStub,
+)
 
 NAMES = ["http.server.{}", "9lives.{}", "a..b__{}-", "total.{}.seconds", "größe/{}:x", "ratio.{}", "Up.{}.bytes"]
 UNITS = ["", "s", "ms", "By", "1", "%", "{request}", "By/s", "{packet}/m", "1/s", "kg/m3", "Cel", "[degF]", "TiBy", "a b"]

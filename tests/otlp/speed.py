@@ -16,7 +16,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
+from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
+    ExportMetricsServiceRequest,
+)
 
 VMAGENT = "/var/cache/packetboat-tests/testing/usr/bin/vmagent"
 CONNECTIONS, RUNS, POINTS, SERIES = 8, 5, 500_000, 20_000

@@ -32,7 +32,7 @@ pub(super) const LOST_AFTER: Duration = UNACKED_MAX.saturating_add(Duration::fro
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Proof {
-    /// Those of the marks that count. An origin that now takes another way stays until a mark without it counts.
+    /// The times of the marks that count. An origin that now takes another way stays until a mark without it counts.
     times: Times,
     /// When the last of these marks was told.
     counted_ms: Option<Wall>,

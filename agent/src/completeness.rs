@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::wire::{MarkFeed, Marks, Ticket};
-use forwarder::{Reading, Wall};
+use forwarder::{Period, Reading, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ pub(crate) use feed::{Overdue, Proof};
 pub(crate) use holes::Hole;
 use holes::Holes;
 pub(crate) use mark::Times;
-use mark::{Mark, STEP_MIN, advance};
+use mark::{Mark, advance};
 
 /// The time of a healthy mesh is less than this behind.
 pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
@@ -120,18 +120,12 @@ pub(crate) struct Saved {
     pub(crate) holes: Vec<Hole>,
 }
 
-/// When the oldest metrics were accepted that have not left a backlog.
+/// When the batches were accepted that have not left a backlog.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Oldest {
-    pub(crate) by_site: HashMap<String, Wall>,
+pub(crate) struct Waiting {
+    pub(crate) by_site: HashMap<String, Period>,
     /// For batches that name no site. Besides this node's own metrics, those of a ring have the lines of any site.
-    pub(crate) of_any_site: Option<Wall>,
-}
-
-impl Oldest {
-    fn of(&self, site: &str) -> Option<Wall> {
-        self.by_site.get(site).copied().into_iter().chain(self.of_any_site).min()
-    }
+    pub(crate) of_any_site: Option<Period>,
 }
 
 /// A sharer that gave no answer.
@@ -283,21 +277,25 @@ impl Completeness {
         times.into_iter().filter_map(|(origin, time)| Some((origin.clone(), time?))).collect()
     }
 
-    /// Holds the `times` that have arrived back to the `oldest` metrics that have not left.
-    pub(crate) fn hold_back(&self, times: &mut Times, oldest: &Oldest, now: Wall) {
+    /// Holds the `times` that have arrived back to the oldest metrics that are `waiting`.
+    pub(crate) fn hold_back(&self, times: &mut Times, waiting: &Waiting, now: Wall) {
         let State { plan, origins, planned_at, .. } = &*self.0.lock();
         // A site that now takes another way may still have batches here, or lines in those of a ring.
-        let may_be_in_ring =
-            planned_at.iter().filter(|(_, at)| oldest.of_any_site.is_some_and(|it| it < **at + LATE_AFTER));
-        let sites = oldest.by_site.keys().chain(may_be_in_ring.map(|(site, _)| site));
+        let may_be_in_ring = planned_at
+            .iter()
+            .filter(|(_, at)| waiting.of_any_site.is_some_and(|it| it.first < **at + LATE_AFTER));
+        let sites = waiting.by_site.keys().chain(may_be_in_ring.map(|(site, _)| site));
         for site in sites.filter(|site| !origins.contains(*site) && plan.sites.contains(*site)) {
             times.entry(site.clone()).or_insert(now);
         }
         times.retain(|origin, time| {
-            let Some(oldest) = oldest.of(origin) else { return true };
-            *time = oldest.min(*time);
+            let own =
+                if *origin == plan.node { waiting.of_any_site } else { waiting.by_site.get(origin).copied() };
+            let all = waiting.by_site.get(origin).into_iter().chain(&waiting.of_any_site);
+            let oldest = all.map(|period| period.first).min();
+            *time = oldest.unwrap_or(Wall::MAX).min(*time);
             // The age of a batch from the future is unknown. The clocks of two nodes may differ a little.
-            oldest.since(now) < if *origin == plan.node { STEP_MIN } else { LATE_AFTER }
+            own.map(|period| period.last).max(oldest) < Some(now + LATE_AFTER)
         });
     }
 

@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use forwarder::Clock;
+use rustix::process::Signal;
 use serde_json::Value;
 use tests::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
 use tests::load::plaintext;
-use tests::mesh_agent_fixture::MeshAgentFixture;
+use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::ports::Port;
@@ -217,4 +218,20 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
             outages.clone(),
         )
     });
+}
+
+#[test]
+fn the_marks_of_a_site_count_once_its_hub_has_reloaded() {
+    let (scratch, sinks) = (Scratch::new("complete-late-hub"), [Sink::alone()]);
+    let [site, hub] = ["site", "hub"].map(MeshAgentFixture::new);
+    let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sinks[0].address());
+    let alone = format!("mesh: test\nself_metrics: off\nagents:\n{}", hub.entry(&scratch, &[&forward]));
+    let mut hub = hub.start(&scratch.write("topology.yaml", &alone), &scratch);
+    let topology = scratch.write("topology.yaml", &(alone + &site.entry(&scratch, &["forward: hub"])));
+    let agent = site.start(&topology, &scratch);
+    let mut site = Site::new(site.graphite(), &topology, &sinks);
+    site.send();
+    drained(&agent, "hub");
+    hub.signal(Signal::HUP);
+    site.catches_up();
 }

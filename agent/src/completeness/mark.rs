@@ -16,7 +16,7 @@ const TIMES_BYTES_MAX: usize = 3500;
 const TIME_BYTES: usize = 18;
 
 /// Two tasks may read the clock in another order than they use it. A time that is further ahead shows a step of the clock.
-pub(super) const STEP_MIN: Duration = Duration::from_secs(2);
+const STEP_MIN: Duration = Duration::from_secs(2);
 
 /// For each origin, a time on its clock. An origin whose time is unknown has no entry.
 pub(crate) type Times = BTreeMap<String, Wall>;

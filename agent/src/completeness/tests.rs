@@ -36,7 +36,7 @@ struct Node {
     /// The tickets in its spool.
     redeemed: NumberSet,
     lost: Vec<Overdue>,
-    unsent: Oldest,
+    unsent: Waiting,
 }
 
 impl Node {
@@ -46,7 +46,7 @@ impl Node {
             Setup::of_agent(&mesh, name).or_else(|_| Setup::of_consumer(&mesh, name, "/".into())).unwrap();
         let completeness = Completeness::default();
         completeness.follow(setup.marks);
-        Self { completeness, redeemed: NumberSet::default(), lost: Vec::new(), unsent: Oldest::default() }
+        Self { completeness, redeemed: NumberSet::default(), lost: Vec::new(), unsent: Waiting::default() }
     }
 
     /// Runs a round, and returns the marks of the first outlet. Its broker has confirmed the `issued` tickets.
@@ -246,21 +246,22 @@ fn a_hole_has_its_range_and_the_time_at_which_it_was_filled() {
 #[test]
 fn a_wrong_clock_hides_no_backlog() {
     let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
-    us.unsent.of_any_site = Some(at(8700));
+    us.unsent.of_any_site = Some(Period::at(at(8700)));
     h1.completeness.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(1000));
     // The clock is set right.
     us.tell(&h1, at(1010));
     assert_eq!(h1.completeness.arrived("/queue/graphite", at(1020))["us"], at(700));
     let mut times = h1.completeness.arrived("/queue/graphite", at(1020));
-    h1.completeness.hold_back(&mut times, &us.unsent, at(1020));
-    assert_eq!(times.get("us"), None, "the same batch waits at the hub");
+    let by_site = [("us".to_owned(), Period { first: at(1015), last: at(8700) })].into();
+    h1.completeness.hold_back(&mut times, &Waiting { by_site, of_any_site: None }, at(1020));
+    assert_eq!(times.get("us"), None, "the same batch waits at the hub, beside a new one");
 }
 
 #[test]
 fn a_site_that_has_moved_waits_for_its_former_hub() {
     let [before, after] = ["h1", "h2"].map(|hub| HUBS.replace("[h1, h2]", hub));
     let [mut us, mut h1, mut h2, mut eu] = ["us", "h1", "h2", "eu"].map(|name| Node::new(&before, name));
-    h1.unsent.by_site.insert("us".to_owned(), at(5));
+    h1.unsent.by_site.insert("us".to_owned(), Period::at(at(5)));
     us.tell(&h1, at(11));
     h1.tell(&eu, at(12));
     for Node { completeness, .. } in [&us, &h1, &h2, &eu] {
@@ -274,10 +275,10 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     let saved = h1.completeness.for_file();
     h1 = Node::new(&after, "h1");
     h1.completeness.learn(saved, at(25));
-    h1.unsent.of_any_site = Some(at(6));
+    h1.unsent.of_any_site = Some(Period::at(at(6)));
     h1.tell(&eu, at(25));
     assert_eq!(eu.complete(at(25)).until_ms, Some(at(6)), "a ring may have its lines, also after a restart");
-    h1.unsent = Oldest::default();
+    h1.unsent = Waiting::default();
     h1.tell(&eu, at(26));
     assert_eq!(eu.complete(at(27)).until_ms, Some(at(20)));
 }

@@ -147,7 +147,7 @@ impl Marking {
         let mut times = self.completeness.arrived(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
             let unsent = self.unsent(&outlet.backlog).await?;
-            self.completeness.hold_back(&mut times, &unsent.oldest, self.clock.now());
+            self.completeness.hold_back(&mut times, &unsent.waiting, self.clock.now());
         }
         let tickets = match outlet.leads_to.clone() {
             FarEnd::Broker(queue) => self.read(move |spool| spool.issued(&queue)).await?,

@@ -1,9 +1,9 @@
 //! Reads what a mark of a backlog needs: the oldest metrics of each site that have not left, and the tickets of those that have.
 
-use forwarder::{Epoch, Wall};
+use forwarder::{Epoch, Period};
 use rusqlite::Connection;
 
-use crate::completeness::Oldest;
+use crate::completeness::Waiting;
 use crate::number_set::NumberSet;
 use crate::spool::tables::schema::{self, StoredLink};
 use crate::spool::tables::seen::{self, Record};
@@ -22,14 +22,14 @@ const NEXT_UNSENT: &str = "
         SELECT min(batch) AS first FROM delivery WHERE link = ?1 AND state = 0 AND batch > ?2
         UNION ALL SELECT min(batch) FROM delivery WHERE link = ?1 AND state = 1 AND batch > ?2)";
 const OLDEST_BY_HOPS: &str = "
-    SELECT hops, min(accepted_first_ms) FROM delivery JOIN batch ON batch.id = delivery.batch
+    SELECT hops, min(accepted_first_ms), max(accepted_first_ms) FROM delivery JOIN batch ON batch.id = delivery.batch
     WHERE link = ?1 AND state IN (0, 1) AND delivery.batch BETWEEN ?2 AND ?3 GROUP BY hops";
 
 /// The batches that wait in a backlog or are set aside there, as far as they are read. Batches may come and go between two
 /// slices. Those that were there before the first slice, and still are after the last, are all counted.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Unsent {
-    pub(crate) oldest: Oldest,
+    pub(crate) waiting: Waiting,
     /// The links that are still to be read, the next one last. Each has the last batch that was read.
     to_read: Vec<(i64, i64)>,
     /// The number of batches that had come before the first slice.
@@ -53,12 +53,12 @@ impl Unsent {
             let mut oldest = db.prepare_cached(OLDEST_BY_HOPS)?;
             let mut rows = oldest.query([link, first, last])?;
             while let Some(row) = rows.next()? {
-                let time = Wall(row.get(1)?);
-                let oldest = match row.get_ref(0)?.as_str_or_null()?.and_then(|hops| hops.split(',').next()) {
-                    None | Some("") => self.oldest.of_any_site.get_or_insert(time),
-                    Some(site) => self.oldest.by_site.entry(site.to_owned()).or_insert(time),
+                let time = Period::from_ms(row.get(1)?, row.get(2)?);
+                let period = match row.get_ref(0)?.as_str_or_null()?.and_then(|hops| hops.split(',').next()) {
+                    None | Some("") => self.waiting.of_any_site.get_or_insert(time),
+                    Some(site) => self.waiting.by_site.entry(site.to_owned()).or_insert(time),
                 };
-                *oldest = time.min(*oldest);
+                *period = time.join(*period);
             }
             self.to_read.extend(next(link, last)?.map(|_| (link, last)));
             break;

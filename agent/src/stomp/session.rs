@@ -306,8 +306,7 @@ impl Session {
         self.knows.series &= self.is_node;
         // Only nodes with a link may send compressed frames. Other clients send plain lines.
         let forms = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
-        let more =
-            [(wire::SERIES, self.knows.series), (wire::MARKS, self.knows.marks && self.peer.is_some())];
+        let more = [(wire::SERIES, self.knows.series), (wire::MARKS, self.knows.marks && self.is_node)];
         let more = more.into_iter().filter_map(|(name, is_offered)| is_offered.then_some(name));
         let encodings = Vec::from_iter([forms].into_iter().chain(more)).join(",");
         let Settings { beats_offered, beats_wished, .. } = *self.settings;
@@ -427,11 +426,14 @@ impl Session {
         Ok(self.gather(frame.body, queue, frame, context))
     }
 
-    /// The action for a SEND that has only the mark of a node. It needs no room in the spool.
+    /// The action for a SEND that has only the mark of a node. It needs no room in the spool. The marks of a node count
+    /// once a reload has declared its link.
     fn mark(&self, frame: &Frame<'_>) -> Option<Action> {
-        let peer =
-            self.peer.as_ref().filter(|_| frame.body.is_empty() && frame.header("receipt").is_none())?;
-        Some(Action::Mark(peer.clone(), wire::read_mark(&frame.header(wire::MARK)?)))
+        if !self.is_node || !frame.body.is_empty() || frame.header("receipt").is_some() {
+            return None;
+        }
+        let mark = wire::read_mark(&frame.header(wire::MARK)?);
+        Some(self.peer.clone().map_or(Action::GoOn, |peer| Action::Mark(peer, mark)))
     }
 
     /// Checks and gathers the lines that a producer has sent in `frame`.

@@ -40,6 +40,26 @@ struct Entry {
     text_end: u32,
 }
 
+/// The decisions of one look-up.
+pub(super) struct Found<'d> {
+    decisions: &'d Decisions,
+    places: Vec<usize>,
+}
+
+impl<'d> Found<'d> {
+    /// The choice and the text for the name with this number.
+    #[inline]
+    pub(super) fn get(&self, name: usize) -> (&'d [usize], &'d [u8]) {
+        let (all, place) = (self.decisions, self.places[name]);
+        let Entry { choice, text_end } = all.entries[place];
+        (&all.choices[choice as usize].0, &all.texts[all.text_start(place)..text_end as usize])
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&'d [usize], &'d [u8])> {
+        (0..self.places.len()).map(|name| self.get(name))
+    }
+}
+
 impl Decisions {
     /// Returns the decision for each of the `names` in a `queue`, and counts so many `metrics` for it. For a new name, `decide`
     /// appends the text and returns the choice.
@@ -49,7 +69,7 @@ impl Decisions {
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
         mut decide: impl FnMut(&[u8], &mut Vec<u8>) -> Vec<usize>,
-    ) -> Vec<(&[usize], &[u8])> {
+    ) -> Found<'_> {
         const NEW: usize = usize::MAX;
         self.make_room();
         // Each step has its own short loop, so that the cache misses of many names overlap.
@@ -66,12 +86,11 @@ impl Decisions {
                 }
             }
         }
-        places.iter().for_each(|&place| self.choices[self.entries[place].choice as usize].1 += metrics);
-        let decisions = places.into_iter().map(|place| {
-            let Entry { choice, text_end } = self.entries[place];
-            (&self.choices[choice as usize].0[..], &self.texts[self.text_start(place)..text_end as usize])
-        });
-        decisions.collect()
+        let choice = |place: usize| self.entries[place].choice as usize;
+        for run in places.chunk_by(|&one, &next| choice(one) == choice(next)) {
+            self.choices[choice(run[0])].1 += metrics * run.len() as u64;
+        }
+        Found { decisions: self, places }
     }
 
     /// By number, the metrics for which it was chosen.
@@ -129,7 +148,7 @@ mod tests {
             text.append(&mut vec![name[0]; 1 << 20]);
             vec![usize::from(name[0] % 2)]
         });
-        for (&name, (choice, text)) in names.iter().zip(found) {
+        for (&name, (choice, text)) in names.iter().zip(found.iter()) {
             assert_eq!((choice, text.len(), text[0]), (&[usize::from(name % 2)][..], 1 << 20, name));
         }
         new

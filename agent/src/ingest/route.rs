@@ -117,7 +117,7 @@ impl Router {
             return smallvec![(*first_set, None)];
         }
         let mut decisions = self.decisions.lock();
-        let decision = decisions.look_up(queue, std::iter::once(name), metrics, decider(routes))[0];
+        let decision = decisions.look_up(queue, std::iter::once(name), metrics, decider(routes)).get(0);
         self.ways(decision, name, metrics)
             .map(|(set, new)| (first_set + set, (new != name).then(|| new.to_vec())))
             .collect()
@@ -135,7 +135,7 @@ impl Router {
         let mut pieces = Vec::from_iter((0..routes.link_sets().len()).map(|set| piece(set, Cow::default())));
         let (mut decisions, mut broken) = (self.decisions.lock(), Vec::new());
         let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
-        for ((name, rest), decision) in checked.split_lines().zip(decisions) {
+        for ((name, rest), decision) in checked.split_lines().zip(decisions.iter()) {
             let (mut is_copy, mut fault) = (false, None);
             for (set, new) in self.ways(decision, name, 1) {
                 if let Some(reason) = fault_of_new_name(new, rest).filter(|_| new != name) {

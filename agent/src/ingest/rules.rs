@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 
-use crate::ingest::decisions::Decisions;
+use crate::ingest::decisions::{Decisions, Found};
 use crate::line::{self, Checked, Reason, Refused, Revision};
 
 /// The most rules that a status lists. `/metrics` has all.
@@ -61,7 +61,8 @@ impl Rules {
         let Some(state) = &self.state else { return 0 };
         let refused_before = checked.refused_count();
         let state = &mut *state.lock();
-        let decisions = state.look_up(&self.rules, checked.names(), 1).into_iter().enumerate();
+        let found = state.look_up(&self.rules, checked.names(), 1);
+        let decisions = found.iter().enumerate();
         checked.revise(decisions.filter_map(|(line, decision)| Some((line, self.revision(decision)?))));
         checked.refused_count() - refused_before
     }
@@ -74,7 +75,7 @@ impl Rules {
     pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
         let Some(state) = &self.state else { return Ruling::Passed(name.into()) };
         let state = &mut *state.lock();
-        match self.revision(state.look_up(&self.rules, std::iter::once(name), metrics)[0]) {
+        match self.revision(state.look_up(&self.rules, std::iter::once(name), metrics).get(0)) {
             None => Ruling::Passed(name.into()),
             Some(Revision::Named(new)) => Ruling::Passed(new.to_vec().into()),
             Some(_) => Ruling::Dropped,
@@ -147,7 +148,7 @@ impl State {
         rules: &[Rule],
         names: impl Iterator<Item = &'n [u8]> + Clone,
         metrics: u64,
-    ) -> Vec<(&[usize], &[u8])> {
+    ) -> Found<'_> {
         self.decisions.look_up(0, names, metrics, |name, text| {
             let (ruling, applied) = apply_rules(rules, name, |from, name| self.patterns.first(from, name));
             if let Ruling::Passed(Cow::Owned(new)) = ruling {

@@ -98,8 +98,9 @@ impl Checked {
                 self.lines.reserve(old.capacity());
             }
             self.lines.extend_from_slice(&old[copied..start]);
-            self.lengths[number] = self.follow(revision, &old[start..end], rest);
-            let is_gone = self.lengths[number].line == 0;
+            let lengths = self.follow(revision, &old[start..end], rest);
+            self.lengths[number] = lengths;
+            let is_gone = lengths.line == 0;
             copied = if is_gone { end } else { end - rest.len() };
             has_gaps |= is_gone;
         }

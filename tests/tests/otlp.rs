@@ -63,11 +63,11 @@ impl Site {
     }
 
     /// The status, `Retry-After` and the body of the answer.
-    fn post(&self, path: &str, headers: &[(&str, &str)], body: &str) -> (u16, String, Value) {
+    fn post(&self, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>) -> (u16, String, Value) {
         let request = ureq::post(format!("http://{}{path}", self.ports[1].address()))
             .header("content-type", "application/json");
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let mut answer = request.config().http_status_as_error(false).build().send(body).unwrap();
+        let mut answer = request.config().http_status_as_error(false).build().send(body.as_ref()).unwrap();
         let pause = answer.headers().get("retry-after").map_or("", |it| it.to_str().unwrap()).to_owned();
         (answer.status().as_u16(), pause, serde_json::from_reader(answer.body_mut().as_reader()).unwrap())
     }
@@ -317,6 +317,16 @@ fn the_answers_follow_the_specification() {
             program.log(),
         )
     });
+}
+
+#[test]
+fn a_body_that_unpacks_beyond_the_memory_is_refused() {
+    let site = Site::start("otlp", &[], &[]);
+    let cap = ["--pid", &site.edge.id().to_string(), &format!("--data={}", 256 << 20)];
+    assert!(Command::new("prlimit").args(cap).status().unwrap().success());
+    let body = Command::new("sh").args(["-c", "head -c 512M /dev/zero | gzip -1"]).output().unwrap().stdout;
+    assert_eq!(site.post("/v1/metrics", &[("content-encoding", "gzip")], body).0, 413);
+    assert_eq!(site.post("/v1/metrics", &[], request([(2, "c".to_owned())])).0, 200);
 }
 
 #[test]

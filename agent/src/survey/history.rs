@@ -14,6 +14,8 @@ use super::seen::Seen;
 
 /// After this time, a node that has stopped answering is taken for one that cannot be reached by design.
 const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
+/// Surveys run only while somebody looks. After a longer pause, nobody knows when a node has failed.
+const TIMED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The results of earlier surveys, by node. They outlive a reload. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +30,8 @@ struct NodeHistory {
     has_answered: bool,
     /// When the failures after its last answer began.
     lost_since: Option<Wall>,
+    /// Whether that answer came shortly before.
+    is_loss_timed: bool,
 }
 
 impl SurveyHistory {
@@ -55,12 +59,16 @@ impl SurveyHistory {
                     earlier
                 }
                 (Err(why), earlier) => {
-                    let NodeHistory { has_answered, lost_since, .. } = earlier.unwrap_or_default();
-                    let lost_since = lost_since.or(has_answered.then_some(now));
-                    NodeHistory { asked_at: now, failure: Some(why.clone()), has_answered, lost_since }
+                    let mut earlier = earlier.unwrap_or_default();
+                    if earlier.has_answered && earlier.lost_since.is_none() {
+                        earlier.lost_since = Some(now);
+                        earlier.is_loss_timed = now.since(earlier.asked_at) <= TIMED_WITHIN;
+                    }
+                    NodeHistory { asked_at: now, failure: Some(why.clone()), ..earlier }
                 }
             };
             node.lost_since = entry.lost_since.filter(|&since| now.since(since) < LOST_FOR);
+            node.failed_at = node.lost_since.filter(|_| entry.is_loss_timed);
             known.insert((*name).to_owned(), entry);
         }
     }

@@ -37,6 +37,8 @@ pub(super) struct SeenNode {
     pub(super) heard: Option<Heard>,
     /// Since when the surveys have got no answer, if one got an answer before.
     pub(super) lost_since: Option<Wall>,
+    /// The same, unless it may have failed long before a survey noticed.
+    pub(super) failed_at: Option<Wall>,
     /// An entry for each origin and database that the topology lets it write, and for former origins that it tells.
     pub(super) complete: BTreeMap<(String, String), Complete>,
 }
@@ -69,7 +71,13 @@ impl<'r> Seen<'r> {
             let written = member.written.iter().flat_map(|(database, origins)| {
                 origins.iter().map(|origin| ((origin.clone(), database.clone()), Complete::default()))
             });
-            SeenNode { answer: Err(skipped()), heard: None, lost_since: None, complete: written.collect() }
+            SeenNode {
+                answer: Err(skipped()),
+                heard: None,
+                lost_since: None,
+                failed_at: None,
+                complete: written.collect(),
+            }
         };
         let nodes = roster.members.iter().map(|member| (&*member.name, unseen(member))).collect();
         Self { roster, nodes, brokers: HashMap::new() }

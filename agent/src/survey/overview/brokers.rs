@@ -147,7 +147,7 @@ fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
     };
     let mut found: Vec<_> = queues.into_iter().filter_map(judge).collect();
     for MeshProblem { problem, nodes, .. } in &mut found {
-        problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.lost_since).max();
+        problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.failed_at).max();
     }
     found
 }

@@ -116,13 +116,15 @@ fn unanswered(
     };
     let check = status_command(member);
     let error = foreign(&why.text);
-    let mut since = node.lost_since;
+    let last_heard = heard.map(|heard| now - Duration::from_secs(heard.ago_seconds));
+    let mut since = node.failed_at;
     let (severity, state, text, remedy) = match (why.cause, heard) {
         (Cause::Refused, _) => {
+            since = since.or(last_heard);
             (Severity::Critical, NodeState::Dead, "it refuses the connection".to_owned(), when_dead(member))
         }
         (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
-            since = Some(now - Duration::from_secs(*ago_seconds));
+            since = last_heard;
             let text = format!("{by} has heard nothing from it for {}", rounded(*ago_seconds));
             (Severity::Critical, NodeState::Silent, text, format!("{check} and `packetboat status`"))
         }

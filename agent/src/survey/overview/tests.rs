@@ -97,6 +97,23 @@ fn dead_consumers_come_before_everything_else() {
 }
 
 #[test]
+fn a_node_does_not_die_when_somebody_opens_the_page() {
+    let roster = roster();
+    let minutes_dead = |minutes_unwatched: i64, heard: Value| {
+        let (history, mut seen) = (SurveyHistory::default(), seen(&roster));
+        history.compare(&mut seen, Wall(NOW_MS - minutes_unwatched * MINUTE_MS));
+        fails(&mut seen, "dmz", Cause::Refused);
+        answers(&mut seen, "eu", heard);
+        history.compare(&mut seen, Wall(NOW_MS));
+        let since = Overview::of("m", seen, Wall(NOW_MS)).problems[0].problem.since_ms;
+        since.map(|since| (NOW_MS - since.0) / MINUTE_MS)
+    };
+    assert_eq!(minutes_dead(0, json!({})), Some(0));
+    assert_eq!(minutes_dead(600, json!({})), None);
+    assert_eq!(minutes_dead(600, hearing(90)), Some(90));
+}
+
+#[test]
 fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
     let roster = roster();
     let mut seen = seen(&roster);

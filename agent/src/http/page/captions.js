@@ -24,6 +24,7 @@ function titleOf({ name, members, canFold, isOpen }) {
   return canFold ? `${isOpen ? "−" : "+"} ${short(name)} (${members.length})${troubles.join("")}` : short(name);
 }
 
+/** A small `aside` may follow the first line, and a large `figure` the second. */
 function ofBox({ members, level }, isFetched) {
   const [{ name, kind, what, isDatabase }] = members;
   const states = new Set(members.map(({ state }) => state));
@@ -31,18 +32,18 @@ function ofBox({ members, level }, isFetched) {
   const remark = state !== "ok" && (level === "ok" ? state : `${MARKS[level]} ${state}`);
   // The backlog stands on the arrow, unless the next hop fetches it or the node tells no links.
   const backlog = (isFetched || members.every(({ links }) => links.length === 0)) && backlogOf(members);
-  const complete = completeOf(members);
-  if (members.length === 1) {
-    return { lines: [short(name), joined(remark || (!complete && kind), complete, backlog)], hint: plain(joined(name, kind, remark && state, what)) };
-  }
-  const title = `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
-  return { lines: [title, joined(remark || (!complete && "folded"), complete, backlog)], hint: joined(title, remark && state, "folded") };
+  const isAlone = members.length === 1;
+  const title = isAlone ? short(name) : `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
+  const hint = isAlone ? plain(joined(name, kind, remark && state, what)) : joined(title, remark && state, "folded");
+  const figure = completeOf(members);
+  if (figure) return { lines: [title, "complete"], aside: joined(remark, backlog), figure, hint };
+  return { lines: [title, joined(remark || (isAlone ? kind : "folded"), backlog)], hint };
 }
 
 /** The earliest time of all `members`, if each of them knows its own. */
 function completeOf(members) {
   const ages = members.flatMap(({ complete }) => complete).map(({ behind_seconds }) => behind_seconds);
-  return ages.length > 0 && !ages.includes(null) && `complete ${duration(Math.max(...ages) * 1000)} ago`;
+  return ages.length > 0 && !ages.includes(null) && `${duration(Math.max(...ages) * 1000)} ago`;
 }
 
 function backlogOf(members) {

@@ -70,7 +70,9 @@ function arrow({ level, isFetch, lines, hint, path, x, y }) {
   );
 }
 
-function box({ id, groupId, level, members, lines, hint, x, y, width, height }) {
+const behind = (style, text) => (text ? svg("tspan", { class: style }, ` ${text}`) : null);
+
+function box({ id, groupId, level, members, lines, aside, figure, hint, x, y, width, height }) {
   const [isShared, { isDatabase }] = [members.length > 1, members[0]];
   const outline = (shift) => svg("rect", { x: x + shift, y: y + shift, width, height, rx: isDatabase ? 14 : 2 });
   return svg(
@@ -79,7 +81,7 @@ function box({ id, groupId, level, members, lines, hint, x, y, width, height }) 
     svg("title", {}, hint),
     isShared ? outline(3) : null,
     outline(0),
-    svg("text", { class: "name", x: x + 8, y: y + height / 2 - 3 }, lines[0]),
-    svg("text", { class: "note", x: x + 8, y: y + height / 2 + 12 }, lines[1]),
+    svg("text", { class: "name", x: x + 8, y: y + height / 2 - 4 }, lines[0], behind("aside", aside)),
+    svg("text", { class: "note", x: x + 8, y: y + height / 2 + 13 }, lines[1], behind("largest", figure)),
   );
 }

@@ -4,8 +4,8 @@
 
 import { grouped } from "./graph.js";
 
-/** The width of a character of a name, and of the small texts. mesh.css has their sizes. */
-const [NAME_CHAR, NOTE_CHAR] = [8.5, 7.3];
+/** The width of a character of a name, of the small texts, and of the large figure. mesh.css has their sizes. */
+const [NAME_CHAR, NOTE_CHAR, FIGURE_CHAR] = [8.5, 7.3, 10.3];
 /** The height of a box with one arrow, and what each further arrow adds. */
 const ROW = 38;
 const GAP = 8;
@@ -162,5 +162,7 @@ const inFlowOrder = (groups) => groups.toSorted((one, other) => firstColumn(one)
 
 /** The characters of East Asia, and emoji, are about twice as wide. */
 const widthOf = (text, char) => Math.ceil(char * (text.length + (text.match(/[\u2e80-\ud7ff\uff00-\uff60]/g)?.length ?? 0)));
-const boxWidth = ({ lines: [name, note] }) => Math.max(80, widthOf(name, NAME_CHAR), widthOf(note, NOTE_CHAR)) + 2 * PADDING;
+const widthBehind = (text, char) => (text ? widthOf(` ${text}`, char) : 0);
+const boxWidth = ({ lines: [name, note], aside, figure }) =>
+  Math.max(80, widthOf(name, NAME_CHAR) + widthBehind(aside, NOTE_CHAR), widthOf(note, NOTE_CHAR) + widthBehind(figure, FIGURE_CHAR)) + 2 * PADDING;
 const labelWidth = ({ lines }) => most(lines, (line) => widthOf(line, NOTE_CHAR)) + 2.5 * PADDING;

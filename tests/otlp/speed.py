@@ -2,7 +2,7 @@
 
     target/python/bin/python tests/otlp/speed.py target/dist/packetboat
 
-Both get the same requests over eight connections, with their links down. Both translate names as Prometheus does.
+Both get the same requests with their links down, and translate names as Prometheus does. A connection waits for each answer.
 """
 
 import concurrent.futures
@@ -21,7 +21,9 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import (
 )
 
 VMAGENT = "/var/cache/packetboat-tests/testing/usr/bin/vmagent"
-CONNECTIONS, RUNS, POINTS, SERIES = 8, 5, 500_000, 20_000
+RUNS, POINTS, SERIES = 5, 500_000, 20_000
+# Connections, points in a request, and whether some are histograms.
+LOADS = [(8, 100, True), (64, 100, True), (8, 1000, True), (8, 10_000, True), (8, 1000, False), (8, 10_000, False)]
 BOUNDS = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5, 10]
 TIME_NS = time.time_ns() - 1800 * 10**9
 
@@ -75,7 +77,7 @@ def cpu_seconds(process):
     return sum(map(int, Path(f"/proc/{process.pid}/stat").read_text().split()[13:15])) / 100
 
 
-def measure(is_vmagent, bodies):
+def measure(is_vmagent, connections, bodies):
     (own, address), (away, nobody) = reserved(), reserved()
     with own, away, tempfile.TemporaryDirectory() as folder:
         agent = f"listen: {{ otlp: {address} }}, spool: {{ dir: {folder}/a }}, "
@@ -90,21 +92,21 @@ def measure(is_vmagent, bodies):
         try:
             time.sleep(1)
             began, before = time.monotonic(), cpu_seconds(process)
-            with concurrent.futures.ThreadPoolExecutor(CONNECTIONS) as pool:
-                list(pool.map(lambda it: send(address, path, bodies[it::CONNECTIONS]), range(CONNECTIONS)))
+            with concurrent.futures.ThreadPoolExecutor(connections) as pool:
+                list(pool.map(lambda it: send(address, path, bodies[it::connections]), range(connections)))
             return POINTS / (time.monotonic() - began), (cpu_seconds(process) - before) / POINTS * 1e6
         finally:
             process.kill()
             process.wait()
 
 
-print("| points in a request | points a second | CPU seconds for a million |\n|---|---|---|")
-for points, with_histograms in [(100, True), (1000, True), (10_000, True), (1000, False), (10_000, False)]:
+print("| connections | points in a request | points a second | CPU seconds for a million |\n|---|---|---|---|")
+for connections, points, with_histograms in LOADS:
     bodies = requests(points, with_histograms)
-    runs = [measure(False, bodies) + measure(True, bodies) for _ in range(RUNS)]
+    runs = [measure(False, connections, bodies) + measure(True, connections, bodies) for _ in range(RUNS)]
     rate, cpu, other_rate, other_cpu = map(statistics.median, zip(*runs, strict=True))
     print(
-        f"| {points:,}, {'a fifth are histograms' if with_histograms else 'only sums'} "
+        f"| {connections} | {points:,}, {'a fifth are histograms' if with_histograms else 'only sums'} "
         f"| {round(rate, -3):,.0f} ({round(other_rate, -3):,.0f}) × {rate / other_rate:.2f} "
         f"| {cpu:.2f} ({other_cpu:.2f}) × {cpu / other_cpu:.2f} |",
         flush=True,

@@ -7,7 +7,6 @@
 //! ```
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-#![expect(clippy::print_stdout, reason = "a person reads how far the complete time was behind")]
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -340,7 +340,7 @@ fn a_late_point_leaves_no_target_info_aside() {
             json!({ "asInt": 1, "timeUnixNano": (forwarder::Clock::system().now_ms() - age_ms) * 1_000_000 });
         let scope = json!({ "metrics": [{ "name": name, "gauge": { "dataPoints": [point] } }] });
         let resource = json!({ "resource": { "attributes": attributes }, "scopeMetrics": [scope] });
-        site.post("/v1/metrics", &[], &json!({ "resourceMetrics": [resource] }).to_string());
+        site.post("/v1/metrics", &[], json!({ "resourceMetrics": [resource] }).to_string());
         drained(&site.edge, "hub");
         drained(&hub, "db");
     }

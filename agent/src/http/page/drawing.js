@@ -81,7 +81,7 @@ function box({ id, groupId, level, members, lines, aside, figure, hint, x, y, wi
     svg("title", {}, hint),
     isShared ? outline(3) : null,
     outline(0),
-    svg("text", { class: "name", x: x + 8, y: y + height / 2 - 4 }, lines[0], behind("aside", aside)),
+    svg("text", { x: x + 8, y: y + height / 2 - 4 }, svg("tspan", { class: "name" }, lines[0]), behind("aside", aside)),
     svg("text", { class: "note", x: x + 8, y: y + height / 2 + 13 }, lines[1], behind("largest", figure)),
   );
 }

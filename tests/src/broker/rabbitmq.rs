@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::programs::debian13_command;
 use crate::wait::until;
 
-use super::{Kind, LOGIN, PASSCODE, Ports, WATCHER};
+use super::{Kind, LOGIN, PASSCODE, Ports, START_LIMIT, WATCHER};
 
 const CONTROL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
 pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
@@ -33,7 +33,13 @@ pub(super) fn launch_node(kind: Kind, folder: &Path, ports: &Ports) -> Process {
 pub(super) fn control(kind: Kind, folder: &Path, ports: &Ports, arguments: &[&str]) -> String {
     let mut command = command(kind, CONTROL);
     environment(&mut command, folder, ports);
-    let output = command.args(arguments).stdin(Stdio::null()).output().expect("rabbitmqctl can be run");
+    command.args(arguments).stdin(Stdio::null());
+    // A node takes logins before it takes commands.
+    let output = until(START_LIMIT, "the end of RabbitMQ's start", || {
+        let output = command.output().expect("rabbitmqctl can be run");
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        if said.contains("requires the 'rabbit' app to be running") { Err(said) } else { Ok(output) }
+    });
     let [printed, said] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "rabbitmqctl {arguments:?}: {printed}{said}");
     printed.into_owned()

@@ -27,11 +27,9 @@ struct NodeHistory {
     asked_at: Wall,
     /// Why it did not answer then.
     failure: Option<NoAnswer>,
-    has_answered: bool,
+    answered_at: Option<Wall>,
     /// When the failures after its last answer began.
     lost_since: Option<Wall>,
-    /// Whether that answer came shortly before.
-    is_loss_timed: bool,
 }
 
 impl SurveyHistory {
@@ -50,7 +48,7 @@ impl SurveyHistory {
         for (name, node) in &mut seen.nodes {
             let earlier = known.remove(*name);
             let entry = match (&mut node.answer, earlier) {
-                (Ok(_), _) => NodeHistory { asked_at: now, has_answered: true, ..NodeHistory::default() },
+                (Ok(_), _) => NodeHistory { asked_at: now, answered_at: Some(now), ..NodeHistory::default() },
                 (Err(why), _) if why.cause == Cause::Closed => continue,
                 (Err(why), None) if why.cause == Cause::Skipped => continue,
                 // An old failure may stand in for a new one. An old answer never does.
@@ -59,16 +57,14 @@ impl SurveyHistory {
                     earlier
                 }
                 (Err(why), earlier) => {
-                    let mut earlier = earlier.unwrap_or_default();
-                    if earlier.has_answered && earlier.lost_since.is_none() {
-                        earlier.lost_since = Some(now);
-                        earlier.is_loss_timed = now.since(earlier.asked_at) <= TIMED_WITHIN;
-                    }
-                    NodeHistory { asked_at: now, failure: Some(why.clone()), ..earlier }
+                    let NodeHistory { answered_at, lost_since, .. } = earlier.unwrap_or_default();
+                    let lost_since = lost_since.or(answered_at.map(|_| now));
+                    NodeHistory { asked_at: now, failure: Some(why.clone()), answered_at, lost_since }
                 }
             };
             node.lost_since = entry.lost_since.filter(|&since| now.since(since) < LOST_FOR);
-            node.failed_at = node.lost_since.filter(|_| entry.is_loss_timed);
+            let is_timed = |lost: &Wall| entry.answered_at.is_some_and(|at| lost.since(at) <= TIMED_WITHIN);
+            node.failed_at = node.lost_since.filter(is_timed);
             known.insert((*name).to_owned(), entry);
         }
     }

@@ -37,7 +37,7 @@ pub(super) struct SeenNode {
     pub(super) heard: Option<Heard>,
     /// Since when the surveys have got no answer, if one got an answer before.
     pub(super) lost_since: Option<Wall>,
-    /// The same, unless it may have failed long before a survey noticed.
+    /// When it failed. That is known only if a survey got an answer shortly before.
     pub(super) failed_at: Option<Wall>,
     /// An entry for each origin and database that the topology lets it write, and for former origins that it tells.
     pub(super) complete: BTreeMap<(String, String), Complete>,

@@ -147,7 +147,8 @@ fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
     };
     let mut found: Vec<_> = queues.into_iter().filter_map(judge).collect();
     for MeshProblem { problem, nodes, .. } in &mut found {
-        problem.since_ms = nodes.iter().filter_map(|name| seen.nodes.get(&**name)?.failed_at).max();
+        let readers = nodes.iter().filter_map(|name| seen.nodes.get(&**name));
+        problem.since_ms = readers.max_by_key(|node| node.lost_since).and_then(|last| last.failed_at);
     }
     found
 }

@@ -114,6 +114,19 @@ fn a_node_does_not_die_when_somebody_opens_the_page() {
 }
 
 #[test]
+fn a_queue_is_undrained_only_since_its_last_consumer_died() {
+    let roster = roster();
+    let (history, mut seen) = (SurveyHistory::default(), seen(&roster));
+    history.compare(&mut seen, Wall(NOW_MS - 600 * MINUTE_MS));
+    for (name, minutes_ago) in [("one", 600), ("two", 0)] {
+        fails(&mut seen, name, Cause::Refused);
+        history.compare(&mut seen, Wall(NOW_MS - minutes_ago * MINUTE_MS));
+    }
+    let first = &Overview::of("m", seen, Wall(NOW_MS)).problems[0].problem;
+    assert_eq!((&*first.subject.to_string(), first.since_ms), ("both consumers of mq are dead", None));
+}
+
+#[test]
 fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
     let roster = roster();
     let mut seen = seen(&roster);

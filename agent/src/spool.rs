@@ -13,7 +13,8 @@
 //! batches again.
 //!
 //! **Packing.** The bodies of batches that have waited a while move into blocks, which say each name only once (`block`,
-//! `upkeep/packing.rs`). All other rows of such a batch stay. `tables/bodies.rs` reads a body wherever it is.
+//! `upkeep/packing.rs`). All other rows of such a batch stay, except that the small batches of a store become one
+//! (`transaction/runs.rs`). `tables/bodies.rs` reads a body wherever it is.
 //!
 //! **Room.** The spool claims disk space for confirmations before it appends a batch, and keeps a reserve for file
 //! systems that cannot promise space (`file/reserve.rs`). So the backlog can leave while the disk is full.

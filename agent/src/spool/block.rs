@@ -6,6 +6,8 @@
 //! A segment begins with the number of its batches. For each batch follow its id less that of the block, and the length of its
 //! content. All these numbers have four bytes, in little-endian order. The rest are chunks of the series code.
 
+use std::ops::RangeInclusive;
+
 use forwarder::crc::crc32c;
 use forwarder::series_code::{Decoder, Encoder};
 
@@ -43,6 +45,22 @@ impl Contents {
         }
         self.batches.push((id, self.bytes.len() - start));
         Some(self.bytes.len() - start)
+    }
+
+    /// Gives the content of the batches in `rows` to the last of them.
+    pub(super) fn join(&mut self, rows: &RangeInclusive<i64>) {
+        self.batches.dedup_by(|(id, bytes), before| {
+            let joins = rows.contains(&before.0) && rows.contains(id);
+            if joins {
+                *before = (*id, before.1 + *bytes);
+            }
+            joins
+        });
+    }
+
+    /// The id of the first batch.
+    pub(super) fn first(&self) -> i64 {
+        self.batches.first().map_or(0, |&(id, _)| id)
     }
 
     /// The id and the content of each batch.

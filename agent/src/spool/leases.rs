@@ -328,6 +328,11 @@ impl LinkLeases {
         self.table.lock().first_given_back(lane).is_some_and(|(first, _)| first < row)
     }
 
+    /// Whether row `id` is in no lease, not even in one that was read ahead, was given back, or rests.
+    pub(super) fn is_free(&self, id: i64) -> bool {
+        self.table.lock().leases(id, id).next().is_none()
+    }
+
     /// Gives back the lease of row `id` if it was read ahead or rests, because the row is about to be dropped or
     /// moved. Returns false if the batch has left already.
     pub(super) fn recall(&self, id: i64) -> bool {

@@ -5,6 +5,7 @@ mod ends;
 mod held;
 mod packed;
 mod ring;
+mod runs;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::RangeInclusive;

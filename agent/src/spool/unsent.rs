@@ -32,7 +32,7 @@ pub(crate) struct Unsent {
     pub(crate) waiting: Waiting,
     /// The links that are still to be read, the next one last. Each has the last batch that was read.
     to_read: Vec<(i64, i64)>,
-    /// The number of batches that had come before the first slice.
+    /// The number of lines that had come before the first slice. That of batches also changes when they are joined.
     pub(crate) accepted: i64,
     /// The number of those that had left.
     pub(crate) ended: i64,
@@ -81,8 +81,8 @@ impl Spool {
             let [accepted, waiting, aside] =
                 [Account::Accepted, Account::Backlog, Account::Aside].map(|it| accounts.get(it));
             unsent.to_read.push((link.row, 0));
-            unsent.accepted = unsent.accepted.saturating_add(accepted.batches);
-            unsent.ended = unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).batches);
+            unsent.accepted = unsent.accepted.saturating_add(accepted.lines);
+            unsent.ended = unsent.ended.saturating_add(accepted.minus(waiting).minus(aside).lines);
         }
         Ok(Some(unsent))
     }

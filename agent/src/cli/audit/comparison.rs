@@ -233,6 +233,8 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     let dropped = numbers(
         [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
     );
+    let joined =
+        numbered.common(&numbers(account.records.get(&Record::Renumbered.to_string()))).without(&dropped);
     let missing = came.without(&kept).without(&left);
     let (why, forgotten) = match account.is_salvaging {
         true => ("not provable until its damaged file is copied", missing.clone()),
@@ -240,7 +242,8 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
     };
     let (not_provable, unexplained) = (missing.common(&forgotten), missing.without(&forgotten));
     let parts = [
-        (&came.common(&left).without(&dropped).without(&kept), "sent on"),
+        (&came.common(&left).without(&dropped).without(&kept).without(&joined), "sent on"),
+        (&joined.without(&kept), "joined with others"),
         (&came.common(&kept), "in its spool"),
         (&came.common(&dropped).without(&kept), "dropped, as `packetboat outages` shows"),
         (&not_provable, why),

@@ -31,8 +31,7 @@ impl SpoolTransaction<'_> {
     ) -> Result<(), rusqlite::Error> {
         let mut bytes = segment.bytes.len() as u64;
         let mut raw_bytes: u64 = contents.iter().map(|(_, content)| content.len() as u64).sum();
-        let first = contents.iter().next().map_or(0, |(id, _)| id);
-        let states: Vec<(i64,)> = all_rows(self.tx, STATES, [first, segment.last])?;
+        let states: Vec<(i64,)> = all_rows(self.tx, STATES, [contents.first(), segment.last])?;
         let states = Vec::from_iter(states.into_iter().map(|(state,)| state));
         for (id, content) in contents.iter() {
             let share = bytes * content.len() as u64 / raw_bytes.max(1);

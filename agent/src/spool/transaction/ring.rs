@@ -15,7 +15,7 @@ use crate::spool::tables::seen::Record;
 use crate::spool::{DropReason, RawBatch, Sealed};
 
 /// `max_age` and `--older-than` look at the newest line of a batch. So lines join only others of about their age.
-const AGES_APART_MAX: Duration = Duration::from_secs(10);
+pub(super) const AGES_APART_MAX: Duration = Duration::from_secs(10);
 
 /// The new batches of one store.
 #[derive(Default)]

@@ -278,7 +278,7 @@ impl Spool {
             self.records.packer.allowance = 0;
             return Ok(());
         }
-        let Taken { contents, batches, cost, accepted } =
+        let Taken { mut contents, batches, cost, accepted } =
             group.take(&self.db, links, &mut self.records.readers)?;
         let packer = &mut self.records.packer;
         packer.allowance = packer.allowance.saturating_sub(cost);
@@ -289,12 +289,14 @@ impl Spool {
         // A limit drops the blocks of all groups together. `group` is not among the others now.
         let groups = packer.groups.len() as u64 + 1;
         let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.max_size_bytes / BLOCKS_OF_A_SPOOL_MIN / groups);
+        let runs = self.find_runs(links, &contents)?;
+        runs.iter().for_each(|run| contents.join(&run.rows));
         // The group gets its block back only after the commit.
         let mut block = match group.block.take() {
             Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
             ended => {
                 spare_bytes += ended.map_or(0, |ended| ended.writer.table_bytes());
-                let writer = BlockWriter::new(batches[0].0);
+                let writer = BlockWriter::new(contents.first());
                 GrowingBlock { writer, began: accepted, cost: 0, bytes: 0, idle_ticks: 0 }
             }
         };
@@ -305,7 +307,10 @@ impl Spool {
             );
             return Ok(());
         };
-        self.transact(|transaction| transaction.pack(&block.writer.reader, &segment, &contents))?;
+        self.transact(|transaction| {
+            runs.iter().try_for_each(|run| transaction.join_run(run))?;
+            transaction.pack(&block.writer.reader, &segment, &contents)
+        })?;
         let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
         group.block = Some(GrowingBlock { cost, bytes, idle_ticks: 0, ..block });
         self.measure();

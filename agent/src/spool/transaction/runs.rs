@@ -1,0 +1,141 @@
+//! Joins the small batches of a ring's store while they are packed. Their rows would take as much room as their packed lines.
+//!
+//! A run of batches becomes its last one. So a reader that goes through the backlog in slices misses no line. Graphite knows
+//! no batch numbers, so no next hop misses the others. Only batches of the present epoch join, because an earlier topology may have sent the others to a node.
+
+use std::ops::RangeInclusive;
+
+use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
+use forwarder::{Period, remote_write};
+use rusqlite::params;
+
+use super::ring::AGES_APART_MAX;
+use super::{Counted, SpoolTransaction};
+use crate::spool::block::Contents;
+use crate::spool::sqlite::all_rows;
+use crate::spool::tables::schema::{self, WAITING};
+use crate::spool::tables::seen::Record;
+use crate::spool::tables::tally::Account;
+use crate::spool::{Amount, Spool};
+
+/// `max_age` spares a batch by its latest timestamp, unless that lies in the future. One sender's wrong clock must not decide for a whole run.
+const TIMESTAMPS_APART_SECONDS_MAX: u64 = 120;
+
+/// The batches that wait for a link between two rows. The last column tells whether one has no hops, no marks and no other link.
+/// Even a store may share batches, for example after a salvage.
+const CANDIDATES: &str = "
+    SELECT id, identity, lines, accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max,
+        coalesce(hops, reason) IS NULL AND id NOT IN (
+            SELECT other.batch FROM link CROSS JOIN delivery AS other
+            WHERE link.id <> ?1 AND other.link = link.id AND other.state IN (0, 1, 2) AND other.batch BETWEEN ?2 AND ?3)
+    FROM delivery CROSS JOIN batch ON id = batch WHERE link = ?1 AND state = 0 AND batch BETWEEN ?2 AND ?3 ORDER BY batch";
+const GROW: &str = "
+    UPDATE batch SET lines = ?2, raw_bytes = ?3, accepted_first_ms = ?4, accepted_last_ms = ?5, timestamp_min = ?6, timestamp_max = ?7
+    WHERE id = ?1";
+
+/// Batches that follow each other in the backlog of a store.
+#[derive(Debug)]
+pub(in crate::spool) struct Run {
+    /// The row of the store's link.
+    link: i64,
+    /// Batches of other links lie between them.
+    pub(in crate::spool) rows: RangeInclusive<i64>,
+    lines: i64,
+    raw_bytes: usize,
+    accepted_at: Period,
+    timestamps: (i64, i64),
+}
+
+impl Run {
+    /// This run and the `next` one, if they fit into one batch.
+    fn and(&self, next: &Self) -> Option<Self> {
+        let both = Self {
+            link: self.link,
+            rows: *self.rows.start()..=*next.rows.end(),
+            lines: self.lines.checked_add(next.lines)?,
+            raw_bytes: self.raw_bytes + next.raw_bytes,
+            accepted_at: self.accepted_at.join(next.accepted_at),
+            timestamps: (self.timestamps.0.min(next.timestamps.0), self.timestamps.1.max(next.timestamps.1)),
+        };
+        let fits = (0..=BATCH_LINES_MAX.into()).contains(&both.lines)
+            && self.timestamps.1.abs_diff(next.timestamps.1) <= TIMESTAMPS_APART_SECONDS_MAX
+            && both.raw_bytes <= BATCH_RAW_BYTES_MAX
+            && both.accepted_at.last.since(both.accepted_at.first) <= AGES_APART_MAX;
+        fits.then_some(both)
+    }
+}
+
+impl Spool {
+    /// The runs of several batches among `contents`, which wait for the `links` in these rows. A batch that cannot join ends a
+    /// run, so the lines keep their order.
+    pub(in crate::spool) fn find_runs(
+        &self,
+        links: &[i64],
+        contents: &Contents,
+    ) -> Result<Vec<Run>, rusqlite::Error> {
+        let store = self
+            .links
+            .iter()
+            .zip(&self.config.links)
+            .find(|(it, config)| links == [it.row] && config.ring.is_some());
+        let (Some((store, _)), Some((last, _))) = (store, contents.iter().last()) else {
+            return Ok(Vec::new());
+        };
+        let candidates = all_rows(&self.db, CANDIDATES, [store.row, contents.first(), last])?;
+        let (mut runs, mut open, mut contents) = (Vec::new(), None::<Run>, contents.iter().peekable());
+        for (id, identity, lines, first_ms, last_ms, earliest, latest, is_bare) in candidates {
+            let content = contents.next_if(|&(next, _)| next == id).filter(|(_, content)| {
+                is_bare
+                    && !remote_write::is_request(content)
+                    && self.records.names.own.contains(&identity)
+                    && store.leases.is_free(id)
+            });
+            let (accepted_at, timestamps) = (Period::from_ms(first_ms, last_ms), (earliest, latest));
+            let next = content.map(|(_, it)| Run {
+                link: store.row,
+                rows: id..=id,
+                lines,
+                raw_bytes: it.len(),
+                accepted_at,
+                timestamps,
+            });
+            match open.as_ref().zip(next.as_ref()).and_then(|(open, next)| open.and(next)) {
+                Some(both) => open = Some(both),
+                None => runs.extend(std::mem::replace(&mut open, next)),
+            }
+        }
+        Ok(runs.into_iter().chain(open).filter(|run| run.rows.start() < run.rows.end()).collect())
+    }
+}
+
+impl SpoolTransaction<'_> {
+    /// Makes one row of those of `run`. The same transaction must pack their joined content.
+    pub(in crate::spool) fn join_run(&mut self, run: &Run) -> Result<(), rusqlite::Error> {
+        let Run { link, lines, raw_bytes, accepted_at, timestamps: (earliest, latest), .. } = *run;
+        let (first, last) = (*run.rows.start(), *run.rows.end());
+        self.written.recent = None;
+        for Counted { origin, epoch, seqs, amount, .. } in
+            self.list_deliveries(link, WAITING, first, last - 1)?
+        {
+            self.ends.add(Record::Renumbered, epoch, seqs);
+            for account in [Account::Accepted, Account::Backlog] {
+                self.tallies.add(
+                    link,
+                    &origin,
+                    account,
+                    Amount::default().minus(Amount { lines: 0, ..amount }),
+                );
+            }
+        }
+        for delete in [
+            "DELETE FROM body WHERE id IN (SELECT batch FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4)",
+            "DELETE FROM batch WHERE id IN (SELECT batch FROM delivery WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4)",
+            schema::DELETE_DELIVERIES,
+        ] {
+            self.tx.prepare_cached(delete)?.execute([link, WAITING, first, last - 1])?;
+        }
+        let grown =
+            params![last, lines, raw_bytes, accepted_at.first.0, accepted_at.last.0, earliest, latest];
+        self.tx.prepare_cached(GROW)?.execute(grown).map(drop)
+    }
+}

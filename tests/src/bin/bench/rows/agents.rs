@@ -12,6 +12,9 @@ use crate::subject::Subject;
 use crate::usage::{cpu_seconds, cpu_seconds_at_rest, forget_peak_rss};
 
 const LINES: usize = 20_000_000;
+/// The receiver decodes and checks every line, and one task does that for a connection. So the rate is about that of one
+/// core at the receiver's 0.2 CPU seconds for a million lines.
+const RATE: Mark = Mark::AtLeast(4.5e6);
 const AGENTS: &str = "drain agent to agent, zstd";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
@@ -26,7 +29,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     let before = cpu_seconds(hub.process())?;
     let drained = edge.measured(|| edge.watch_drain(sent.lines))?;
     let receiver = cpu_seconds_at_rest(hub.process())? - before;
-    report.add_marked(AGENTS, "lines/s", drained.per_second(), Mark::AtLeast(8e6));
+    report.add_marked(AGENTS, "lines/s", drained.per_second(), RATE);
     report.add(AGENTS, "CPU s/M lines, sender", drained.cpu_seconds * 1e6 / sent.lines_f64());
     report.add(AGENTS, "CPU s/M lines, receiver", receiver * 1e6 / sent.lines_f64());
     report.add_marked(AGENTS, "peak RSS MiB, sender", edge.peak_rss_mib()?, PEAK_RSS);

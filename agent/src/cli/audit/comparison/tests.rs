@@ -183,6 +183,17 @@ fn neighbours_tell_of_an_agent_that_cannot_be_reached() {
 }
 
 #[test]
+fn joined_batches_are_not_called_sent() {
+    let mut accounts = healthy();
+    let us = accounts.get_mut("us").unwrap();
+    us.kept = [numbers("us", [12])].into();
+    us.records.insert(Record::Renumbered.to_string(), [numbers("us", 10..=11)].into());
+    let found = found(&accounts);
+    let expected = "us: 12 batches taken in: 9 sent on, 2 joined with others, 1 in its spool\n";
+    assert!(found.starts_with(expected), "{found}");
+}
+
+#[test]
 fn while_a_damaged_file_is_copied_its_batches_are_not_provable() {
     let mut accounts = healthy();
     let us = accounts.get_mut("us").unwrap();

@@ -177,13 +177,11 @@ impl Agents {
         let [_, epoch, seq] = *last.split(['\t', ':']).take(3).collect::<Vec<_>>() else { panic!("{last}") };
         let spool = Connection::open(dir.join("spool.db")).unwrap();
         let id: i64 = spool.query_row("SELECT max(id) FROM batch", [], |row| row.get(0)).unwrap();
-        for sql in [
-            "DELETE FROM delivery WHERE batch = ?1",
-            "DELETE FROM batch WHERE id = ?1",
-            "DELETE FROM body WHERE id = ?1",
-        ] {
+        for sql in ["DELETE FROM delivery WHERE batch = ?1", "DELETE FROM batch WHERE id = ?1"] {
             assert_eq!(spool.execute(sql, [id]).unwrap(), 1);
         }
+        // A batch of a nearly empty spool has its body in its own row.
+        spool.execute("DELETE FROM body WHERE id = ?1", [id]).unwrap();
         drop(spool);
         self.agents[0].restart();
         self.agents[0].ready();

@@ -12,7 +12,7 @@ const ROUNDS_PER_SWEEP: usize = 8;
 /// But not before this many records.
 const RECORDS_PER_SWEEP_MIN: usize = 1 << 16;
 /// A vector of this size is large.
-const LARGE_BYTES: usize = 512 << 10;
+const LARGE_BYTES: usize = 32 << 10;
 /// glibc takes no allocation of this size from its heap.
 const MAPPED_BYTES: usize = 32 << 20;
 
@@ -140,12 +140,16 @@ impl<K: Copy + Default> Table<K> {
 
 /// Makes room for `more` elements. A vector that doubles could take twice the granted memory.
 ///
-/// A large one gets so much address space that the allocator maps it apart. Only its used pages take memory, and they
-/// return to the system with it. Vectors that grow in turns on the heap leave holes of their own size.
+/// Vectors that grow in turns on the heap leave holes of their own size. So a large one first asks for so much that the
+/// allocator maps it apart. It stays there when it shrinks, and its pages return to the system with it.
 pub(super) fn reserve<T>(vector: &mut Vec<T>, more: usize) {
     if vector.capacity() - vector.len() < more {
-        let is_large = vector.len() * size_of::<T>() >= LARGE_BYTES;
-        let mapped = if is_large { MAPPED_BYTES / size_of::<T>() } else { 0 };
-        vector.reserve_exact(mapped.max(more + vector.len() / 8));
+        let more = more + vector.len() / 8;
+        if vector.len() * size_of::<T>() >= LARGE_BYTES
+            && vector.try_reserve_exact(MAPPED_BYTES / size_of::<T>()).is_ok()
+        {
+            vector.shrink_to(vector.len() + more);
+        }
+        vector.reserve_exact(more);
     }
 }

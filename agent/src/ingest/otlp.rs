@@ -39,6 +39,8 @@ use crate::line::Input;
 
 /// How long a request waits for its turn, for memory or for room, and how long its sender then pauses.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// Such a message takes about a millisecond, which is not worth a change of threads.
+const QUICK_BYTES: usize = 64 << 10;
 /// The header that names another queue than the default one.
 const QUEUE: &str = "packetboat-queue";
 /// The series of several points are cut together, up to about this size.
@@ -146,7 +148,7 @@ async fn take(
     let of_json = if transport == Transport::Json { json::memory_for(message.len()) } else { 0 };
     let memory = road.memory(address, of_json + translation::memory_for(message.len())).await?;
     if transport == Transport::Json {
-        message = at_length(message.len(), || json::to_protobuf(&message))?;
+        message = at_length(message.len() > QUICK_BYTES, || json::to_protobuf(&message))?;
     }
     let intake = post.intake.clone();
     let routing = road.routing(&mut post, &intake).await?;
@@ -160,7 +162,7 @@ async fn take(
         (*post.from.peer).into()
     };
     let writer = SeriesWriter::new(&names, &host, intake.now().1);
-    let rejected = at_length(message.len(), || cut(&message, writer, &post, &mut cutting))?;
+    let rejected = at_length(message.len() > QUICK_BYTES, || cut(&message, writer, &post, &mut cutting))?;
     let cut = cutting.finish()?;
     drop(message);
     let receipt = transport.receipt(rejected, &cut.refusals());

@@ -27,6 +27,8 @@ use crate::line::Input;
 
 /// The usual path. The name of a queue may follow it.
 const PATH: &str = "/api/v1/write";
+/// Such a message takes about 2 ms, which is not worth a change of threads. The usual request of a Prometheus is smaller.
+const QUICK_BYTES: usize = 512 << 10;
 /// How long a request waits for its turn, for memory or for room. Prometheus gives up after 30 s.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -133,7 +135,9 @@ async fn take(
     let intake = post.intake.clone();
     let routing = road.routing(&mut post, &intake).await?;
     let sender = road.hash((address, head.headers.get(header::USER_AGENT), post.rights().login()));
-    let cut = at_length(message.len(), || cut(road, (&post, &routing), &said, sender, &message, memory))?;
+    let cut = at_length(message.len() > QUICK_BYTES, || {
+        cut(road, (&post, &routing), &said, sender, &message, memory)
+    })?;
     let hash = road.hash((sender, head.uri.path_and_query().map(|it| it.as_str()), &said.tenant, message));
     let answer = receipt(&cut);
     road.commit(&mut post, routing, hash, cut).await?;
@@ -161,7 +165,7 @@ async fn read_message(
         return Err(RoadError::TooLarge.into());
     }
     let memory = road.memory(client, memory_for(bytes)).await?;
-    let message = at_length(bytes, || match compression {
+    let message = at_length(bytes > QUICK_BYTES, || match compression {
         Compression::Snappy => {
             snap::raw::Decoder::new().decompress_vec(&compressed).map_err(|_| WriteError::Snappy)
         }

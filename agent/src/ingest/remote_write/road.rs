@@ -33,8 +33,6 @@ pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
 const MEMORY_BYTES: usize = 128 << 20;
 /// How long a whole body may take. It holds memory in the meantime.
 const BODY_TIME: Duration = Duration::from_secs(120);
-/// A larger message is decompressed and checked on another thread, because that takes more than a millisecond.
-const QUICK_BYTES: usize = 64 << 10;
 /// So many bytes of a request stay uncompressed in the place of its message, for a link that sends them at once.
 const PLAIN_BYTES_MAX: usize = 512 << 10;
 
@@ -330,10 +328,10 @@ pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, RoadError> {
     }
 }
 
-/// Does `work` on a message of so many bytes. Other tasks go on meanwhile if it is large.
-pub(crate) fn at_length<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+/// Does `work` on a message. If that `is_large`, another thread runs the other tasks meanwhile.
+pub(crate) fn at_length<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
-    if bytes > QUICK_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+    if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(work)
     } else {
         work()

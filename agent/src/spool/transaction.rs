@@ -21,7 +21,7 @@ use crate::spool::leases::recent::RecentBatch;
 use crate::spool::seal::COMPRESSORS;
 use crate::spool::tables::dead_letters::DeadLetters;
 use crate::spool::tables::losses::Dropped;
-use crate::spool::tables::schema::{ASIDE, HELD, Names, OriginEpoch, WAITING};
+use crate::spool::tables::schema::{ASIDE, Names, OriginEpoch, WAITING};
 use crate::spool::tables::seen::{Arrival, Record};
 use crate::spool::tables::segments;
 use crate::spool::tables::tally::{Account, NODE, Tallies};
@@ -516,8 +516,11 @@ impl<'a> SpoolTransaction<'a> {
     /// Deletes the batches between two rows that no link needs or holds any more.
     fn release_batches(&mut self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
         let packed = segments::shares(self.tx, first, last)?;
-        let last_state = if self.records.may_hold { HELD } else { ASIDE };
-        self.tx.prepare_cached(schema::DELETE_UNNEEDED)?.execute([first, last, last_state])?;
+        self.tx.prepare_cached(schema::DELETE_UNNEEDED)?.execute(params![
+            first,
+            last,
+            self.records.may_hold
+        ])?;
         self.tx.prepare_cached(schema::DELETE_BODIES)?.execute([first, last])?;
         if !packed.is_empty() {
             let staying = segments::shares(self.tx, first, last)?.into_iter();

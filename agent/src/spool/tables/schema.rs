@@ -87,12 +87,14 @@ pub(crate) const FIND_SET_ASIDE: &str = "
 pub(crate) const NOTE_CONFIRMED: &str = "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1 AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
 
 /// Deletes the batches within a range that no link needs or holds. It looks up each link by the primary key, so
-/// that `delivery` needs no second index. The last parameter is [`HELD`]. If no link holds batches, it is
-/// [`ASIDE`], which saves a lookup.
+/// that `delivery` needs no second index. The last parameter tells whether any link may hold batches. For a list
+/// of three states, SQLite would build a temporary table each time.
 pub(crate) const DELETE_UNNEEDED: &str = "
     DELETE FROM batch WHERE id BETWEEN ?1 AND ?2 AND NOT EXISTS (
-        SELECT 1 FROM link CROSS JOIN delivery
-        WHERE delivery.link = link.id AND delivery.state IN (0, 1, ?3) AND delivery.batch = batch.id)";
+        SELECT 1 FROM link
+        WHERE EXISTS (SELECT 1 FROM delivery WHERE link = link.id AND state = 0 AND delivery.batch = batch.id)
+            OR EXISTS (SELECT 1 FROM delivery WHERE link = link.id AND state = 1 AND delivery.batch = batch.id)
+            OR ?3 AND EXISTS (SELECT 1 FROM delivery WHERE link = link.id AND state = 2 AND delivery.batch = batch.id))";
 /// Deletes the bodies within a range that have no batch any more.
 pub(crate) const DELETE_BODIES: &str = "
     DELETE FROM body WHERE id BETWEEN ?1 AND ?2 AND NOT EXISTS (SELECT 1 FROM batch WHERE batch.id = body.id)";

@@ -7,7 +7,10 @@
 //! A batch names its links by number, and a reload changes the numbers. So callers hold the `Routes` from routing a line
 //! until the line is in a batch, and a reload pauses them. Nobody waits for a client meanwhile.
 
-use std::future::pending;
+mod pending_commit;
+mod refused;
+mod sealing;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,34 +19,31 @@ use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, MessageError};
 use forwarder::{Batch, Clock, Period, Wall};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, Semaphore, watch};
-use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
+use tokio::time::Instant;
 
+use self::sealing::SharedBatch;
 use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::census::Census;
 use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::{Incoming, OpenBatch};
-use crate::ingest::pace::{CommitPace, Patience, Rounds};
+use crate::ingest::pace::{Patience, Rounds};
 use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
 use crate::ingest::route::{Piece, Router};
 use crate::ingest::rules::Rules;
 use crate::ingest::taps::Taps;
 use crate::ingest::transit::{RefusedLines, Transit};
-use crate::line::{Checked, Reason, Refused};
-use crate::line::{Input, Sender};
+use crate::line::{Checked, Input, Sender};
 use crate::metrics::Metrics;
 use crate::spool::{
-    Commit, CommitChain, CommitError, Delivery, Done, DropReason, Entry, FullQueues, NewDeadLetter, Number,
-    Occasion, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs,
+    Commit, CommitChain, CommitError, Delivery, Done, DropReason, Entry, FullQueues, Number, PeerBatch,
+    RawBatch, Sealed, SpoolHandle, StoredAs,
 };
 use crate::users::{Rights, TrustedPeer};
 
+pub use self::pending_commit::PendingCommit;
 pub use crate::spool::DEFAULT_QUEUE;
-
-/// The time between two checks whether batches still wait for their links.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Passes checked lines on to the spool. Cheap to clone. Each node has one.
 #[derive(Clone)]
@@ -91,78 +91,8 @@ pub(crate) struct Paused<'a> {
     _alone: RwLockWriteGuard<'a, ()>,
 }
 
-/// The open batch of one set of links, shared by all connections.
-struct SharedBatch {
-    link_set: usize,
-    open: Mutex<OpenBatch>,
-    /// Notified when the open batch gets its first line.
-    started: Notify,
-    /// One permit. Only its holder seals the open batch, so batches reach the spool in the order in which
-    /// they were filled. This keeps the lines of a connection in order.
-    turn: Semaphore,
-}
-
-/// The lines that an open batch took.
-struct Filled {
-    bytes: usize,
-    commit: Arc<Commit>,
-    /// Whether the batch has no room for the next line.
-    is_full: bool,
-}
-
 /// Deliveries that subscribers have acknowledged.
 pub type Acks = Vec<Delivery>;
-
-/// Tells when the lines of one [`Intake::accept`] are on disk. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub struct PendingCommit(Vec<Arc<Commit>>);
-
-impl PendingCommit {
-    /// Asks for an early commit, and waits until every line is fsynced, or until a commit has failed. Cancel-safe.
-    pub async fn committed(&self) -> Result<(), CommitError> {
-        self.hurry();
-        self.settled().await
-    }
-
-    /// Asks for an early commit, because a sender waits.
-    pub fn hurry(&self) {
-        self.0.iter().for_each(|commit| commit.hurry());
-    }
-
-    /// Waits like [`Self::committed`], but lets the lines wait for others. Cancel-safe.
-    pub async fn settled(&self) -> Result<(), CommitError> {
-        for commit in &self.0 {
-            commit.settled().await?;
-        }
-        Ok(())
-    }
-
-    /// Why one of the commits has failed, if one has.
-    pub fn failure(&self) -> Option<CommitError> {
-        self.0.iter().find_map(|commit| commit.result()?.clone().err())
-    }
-
-    /// Waits for the lines of `other`, too. It forgets the commits that have succeeded, so it stays as small as the work
-    /// that the spool takes at once.
-    pub fn add(&mut self, other: Self) {
-        self.0.retain(|commit| commit.result() != Some(&Ok(())));
-        self.0.extend(other.0);
-        self.0.sort_unstable_by_key(Arc::as_ptr);
-        self.0.dedup_by(|one, next| Arc::ptr_eq(one, next));
-    }
-
-    /// Whether both wait for exactly the same commit, so that one wait serves both.
-    pub fn shares_commit_with(&self, other: &Self) -> bool {
-        matches!((&self.0[..], &other.0[..]), ([one], [other]) if Arc::ptr_eq(one, other))
-    }
-
-    /// Lines that were not taken.
-    fn failed(error: CommitError) -> Self {
-        let commit = Arc::<Commit>::default();
-        commit.settle(Err(error));
-        Self(vec![commit])
-    }
-}
 
 impl Intake {
     /// An intake that routes by `router` and commits through `spool`.
@@ -274,23 +204,8 @@ impl Intake {
         let (pieces, broken) = self.admit(from, router, routing.queue, checked);
         let mut commits = Vec::new();
         for piece in pieces {
-            let shared_batch = &shared_batches[piece.link_set];
-            let mut rest = Incoming::new(&piece, from.input);
-            let mut filled = shared_batch.fill(&mut rest, chain, self.now());
-            loop {
-                let Filled { bytes, commit, is_full } = filled;
-                if bytes > 0 {
-                    commits.push(Arc::clone(&commit));
-                }
-                if rest.lines.is_empty() {
-                    if is_full {
-                        self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
-                    }
-                    break;
-                }
-                let fill = || shared_batch.fill(&mut rest, chain, self.now());
-                filled = self.fill_in_turn(shared_batch, fill).await;
-            }
+            let incoming = Incoming::new(&piece, from.input);
+            self.fill(&shared_batches[piece.link_set], incoming, chain, &mut commits).await;
         }
         let dead_letters = self.dead_letters(from, checked);
         self.lose_broken(broken, checked);
@@ -452,14 +367,6 @@ impl Intake {
         self.append(pieces.into(), Vec::new()).await
     }
 
-    /// Counts the refused lines in `checked`, of which a rule has `broken` some. Returns their dead letters as a batch.
-    fn seal_refused(&self, from: &Sender, broken: u64, checked: &mut Checked) -> Option<Sealed> {
-        let dead_letters = self.dead_letters(from, checked);
-        self.lose_broken(broken, checked);
-        (!dead_letters.is_empty())
-            .then(|| self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0))
-    }
-
     /// Keeps a `batch` that `upstream` has sent and the database does not take now, for the one link of a consumer. Waits
     /// while there is no room.
     pub(crate) async fn keep_for_later(&self, batch: &Batch, upstream: &str) -> Result<(), CommitError> {
@@ -507,143 +414,6 @@ impl Intake {
         PendingCommit(vec![commit])
     }
 
-    /// Seals the open batches in time until `stop`, and then seals what is left. The module `pace` tells when.
-    pub async fn keep_sealing(&self, stop: CancellationToken) {
-        let mut changes = self.0.routes.subscribe();
-        while !stop.is_cancelled() {
-            let routes = Arc::clone(&changes.borrow_and_update());
-            let end = stop.child_token();
-            let sealers =
-                routes.shared_batches.iter().map(|batch| self.keep_sealing_batch(&routes, batch, &end));
-            let replaced = async {
-                stop.run_until_cancelled(changes.changed()).await;
-                end.cancel();
-            };
-            let rounds = end.run_until_cancelled(self.keep_ending_rounds());
-            tokio::join!(futures_util::future::join_all(sealers), rounds, replaced);
-            self.0.spool.end_round().await;
-        }
-        self.pause().await;
-    }
-
-    /// Ends the rounds in which the spool has got batches of other nodes.
-    async fn keep_ending_rounds(&self) {
-        loop {
-            self.0.deferred.notified().await;
-            sleep_until(self.end_of_round()).await;
-            self.0.spool.end_round().await;
-        }
-    }
-
-    /// When lines that come now are committed, if nobody waits for them.
-    pub(crate) fn end_of_round(&self) -> Instant {
-        let routes = self.0.routes.borrow();
-        routes.rounds.lock().join(Instant::now(), routes.patience.unawaited)
-    }
-
-    async fn keep_sealing_batch(
-        &self,
-        routes: &Routes,
-        shared_batch: &SharedBatch,
-        stop: &CancellationToken,
-    ) {
-        let mut pace = CommitPace::new(Instant::now());
-        loop {
-            let due = async {
-                let Some((since, commit)) = shared_batch.waiting() else { return pending().await };
-                (routes.due(shared_batch, since, &commit, &mut pace).await, commit)
-            };
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => break,
-                () = shared_batch.started.notified() => {}
-                (occasion, commit) = due => self.seal_if_open(shared_batch, &commit, occasion).await,
-            }
-        }
-        self.seal_waiting(shared_batch).await;
-    }
-
-    /// Seals the open batch of `shared_batch` if it has anything.
-    async fn seal_waiting(&self, shared_batch: &SharedBatch) {
-        if let Some((_, commit)) = shared_batch.waiting() {
-            self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
-        }
-    }
-
-    /// Fills the next batch after a full one. All senders with more lines than fit wait in turn. So a sender that
-    /// fills batch after batch does not keep the others waiting.
-    async fn fill_in_turn(&self, shared_batch: &SharedBatch, mut fill: impl FnMut() -> Filled) -> Filled {
-        // Nobody closes the semaphore.
-        let _turn = shared_batch.turn.acquire().await.ok();
-        let filled = fill();
-        if filled.bytes > 0 {
-            return filled;
-        }
-        let slot = self.0.spool.slot().await;
-        let Some(batch) = shared_batch.take_if_open(&filled.commit) else { return fill() };
-        // Fill the new batch before the old one is compressed. Others could fill it meanwhile.
-        let next = fill();
-        self.0.spool.append(self.entry(batch, shared_batch, Occasion::Urgent), filled.commit, slot);
-        next
-    }
-
-    /// Seals the open batch of `shared_batch` if `commit` is still its commit.
-    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>, occasion: Occasion) {
-        if !shared_batch.is_open(commit) {
-            return;
-        }
-        // Nobody closes the semaphore.
-        let _turn = shared_batch.turn.acquire().await.ok();
-        if !shared_batch.is_open(commit) {
-            return;
-        }
-        let slot = self.0.spool.slot().await;
-        if let Some(batch) = shared_batch.take_if_open(commit) {
-            self.0.spool.append(self.entry(batch, shared_batch, occasion), Arc::clone(commit), slot);
-        }
-    }
-
-    /// Seals a `batch` that was the open one of `shared_batch`.
-    fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, occasion: Occasion) -> Entry {
-        let mut sealed = self.0.spool.seal(batch, shared_batch.link_set);
-        sealed.is_unawaited = occasion == Occasion::EndOfRound;
-        let mut entry = Entry::from(vec![sealed]);
-        entry.occasion = occasion;
-        entry
-    }
-
-    /// Stores dead letters, even if some queues are at their limit. On a full disk it
-    /// waits until there is room.
-    pub async fn keep(&self, dead_letters: Vec<NewDeadLetter>) -> Result<(), CommitError> {
-        loop {
-            self.0.spool.any_room().await;
-            match PendingCommit(vec![self.refuse(dead_letters.clone())]).committed().await {
-                Err(CommitError::Full) => {}
-                settled => return settled,
-            }
-        }
-    }
-
-    /// Counts up to `broken` lines as lost: their sender sent them correctly, and the dead letters had no room for them. Call this
-    /// after [`Intake::dead_letters`], which leaves such lines in `checked`.
-    pub(crate) fn lose_broken(&self, broken: u64, checked: &Checked) {
-        if let lost @ 1.. = broken.min(checked.refused_count()) {
-            self.lose(DropReason::Refused, u32::try_from(lost).unwrap_or(u32::MAX));
-        }
-    }
-
-    /// Stores dead letters without waiting for room or for their commit.
-    pub(crate) fn keep_soon(&self, dead_letters: Vec<NewDeadLetter>) {
-        if !dead_letters.is_empty() {
-            self.refuse(dead_letters);
-        }
-    }
-
-    /// Adds dead letters to an open batch. They belong to no link, so they need not wait for a reload.
-    fn refuse(&self, dead_letters: Vec<NewDeadLetter>) -> Arc<Commit> {
-        self.0.routes.borrow().shared_batches[0].refuse(dead_letters, Instant::now())
-    }
-
     /// The clients of which something was refused. The listeners add those whose sessions fail.
     pub(crate) fn troubled_clients(&self) -> Arc<TroubledClients> {
         Arc::clone(&self.0.troubled_clients)
@@ -669,29 +439,6 @@ impl Intake {
         Arc::clone(&self.0.producers)
     }
 
-    /// Counts the refused lines, and returns those to keep as dead letters.
-    pub fn dead_letters(&self, from: &Sender, checked: &mut Checked) -> Vec<NewDeadLetter> {
-        if let Some(last) = checked.refused.last() {
-            self.0.troubled_clients.lines_refused(from, checked.refused_count(), last);
-        }
-        for refused in &checked.refused {
-            self.0.metrics.rejected(from.input, refused.reason, 1);
-        }
-        let counted = Reason::ALL.iter().copied().zip(&checked.refused_only_counted);
-        for (reason, &lines) in counted.filter(|(_, lines)| **lines > 0) {
-            self.0.metrics.rejected(from.input, reason, u64::from(lines));
-        }
-        let at = self.0.clock.now();
-        self.0.dead_letter_limit.lock().limit(from, at.seconds(), checked);
-        let dead_letter = |refused: Refused| NewDeadLetter {
-            at,
-            from: from.clone(),
-            reason: refused.reason.as_str().into(),
-            line: refused.line,
-        };
-        checked.refused.drain(..).map(dead_letter).collect()
-    }
-
     pub(super) fn now(&self) -> (Instant, Wall) {
         (Instant::now(), self.0.clock.now())
     }
@@ -699,45 +446,9 @@ impl Intake {
 
 impl Routes {
     fn new(router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) -> Arc<Self> {
-        let shared_batch = |link_set| SharedBatch {
-            link_set,
-            open: Mutex::default(),
-            started: Notify::new(),
-            turn: Semaphore::new(1),
-        };
-        let shared_batches = (0..router.link_sets().len()).map(shared_batch).collect();
+        let shared_batches = (0..router.link_sets().len()).map(SharedBatch::new).collect();
         let patience = Patience::new(commit_interval);
         Arc::new(Self { router, shared_batches, spool, patience, rounds: Mutex::default() })
-    }
-
-    /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`.
-    async fn due(
-        &self,
-        shared_batch: &SharedBatch,
-        since: Instant,
-        commit: &Commit,
-        pace: &mut CommitPace,
-    ) -> Occasion {
-        let Patience { unawaited, in_a_backlog } = self.patience;
-        let end_of_round = self.rounds.lock().join(since, unawaited);
-        let occasion = tokio::select! {
-            biased;
-            () = commit.hurried() => Occasion::Urgent,
-            () = sleep_until(end_of_round) => Occasion::EndOfRound,
-        };
-        match occasion {
-            Occasion::Request | Occasion::Urgent => sleep_until(pace.next_commit(Instant::now())).await,
-            // A batch that has joined its round late does not miss the commit of the others.
-            Occasion::EndOfRound if in_a_backlog <= unawaited => return occasion,
-            Occasion::EndOfRound => {}
-        }
-        // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
-        // again before it treats them as a backlog.
-        let latest = since + in_a_backlog;
-        while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
-            sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
-        }
-        occasion
     }
 }
 
@@ -752,46 +463,6 @@ impl Paused<'_> {
     /// Lets the callers go on with the routes of another topology. `spool` has the links of that topology.
     pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
         self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval));
-    }
-}
-
-impl SharedBatch {
-    /// Takes as many lines off `incoming` as fit.
-    fn fill(&self, incoming: &mut Incoming<'_>, chain: Option<&CommitChain>, now: (Instant, Wall)) -> Filled {
-        let mut open = self.open.lock();
-        let first = open.is_empty();
-        let bytes = open.fill(incoming, now);
-        if first {
-            self.started.notify_one();
-        }
-        if let Some(chain) = chain.filter(|_| bytes > 0) {
-            open.commit.join(chain);
-        }
-        let is_full = !incoming.lines.is_empty() || open.is_full();
-        Filled { bytes, commit: Arc::clone(&open.commit), is_full }
-    }
-
-    fn refuse(&self, dead_letters: Vec<NewDeadLetter>, now: Instant) -> Arc<Commit> {
-        let mut open = self.open.lock();
-        if open.is_empty() {
-            self.started.notify_one();
-        }
-        open.refuse(dead_letters, now);
-        Arc::clone(&open.commit)
-    }
-
-    fn waiting(&self) -> Option<(Instant, Arc<Commit>)> {
-        let open = self.open.lock();
-        open.since().map(|since| (since, Arc::clone(&open.commit)))
-    }
-
-    fn is_open(&self, commit: &Arc<Commit>) -> bool {
-        Arc::ptr_eq(&self.open.lock().commit, commit)
-    }
-
-    fn take_if_open(&self, commit: &Arc<Commit>) -> Option<RawBatch> {
-        let mut open = self.open.lock();
-        Arc::ptr_eq(&open.commit, commit).then(|| open.take().0)
     }
 }
 

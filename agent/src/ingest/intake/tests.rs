@@ -4,6 +4,7 @@ use forwarder::{Encoding, Epoch, Label, Part, Source as _};
 use futures_util::FutureExt;
 use tempfile::TempDir;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use topology::model::{Pattern, Peer};
 
 use super::*;
@@ -11,8 +12,8 @@ use crate::ingest::route::{LinkFilter, QueueLink};
 use crate::line;
 use crate::line::Input;
 use crate::spool::{
-    Currency, LinkConfig, QueueConfig, SUBSCRIBER_RESTS, Spool, SpoolConfig, SpoolSource, SpoolThread,
-    Subscribers,
+    Currency, LinkConfig, NewDeadLetter, QueueConfig, SUBSCRIBER_RESTS, Spool, SpoolConfig, SpoolSource,
+    SpoolThread, Subscribers,
 };
 
 const LIMIT: Duration = Duration::from_secs(20);

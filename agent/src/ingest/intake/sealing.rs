@@ -1,0 +1,246 @@
+//! Fills the open batches that all connections share. Seals each one when it is full, or when its time has come.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::Wall;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::{Intake, Routes};
+use crate::ingest::open_batch::{Incoming, OpenBatch};
+use crate::ingest::pace::{CommitPace, Patience};
+use crate::spool::{Commit, CommitChain, Entry, NewDeadLetter, Occasion, RawBatch};
+
+/// The time between two checks whether batches still wait for their links.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The open batch of one set of links, shared by all connections.
+pub(super) struct SharedBatch {
+    link_set: usize,
+    open: Mutex<OpenBatch>,
+    /// Notified when the open batch gets its first line.
+    started: Notify,
+    /// One permit. Only its holder seals the open batch, so batches reach the spool in the order in which
+    /// they were filled. This keeps the lines of a connection in order.
+    pub(super) turn: Semaphore,
+}
+
+/// The lines that an open batch took.
+struct Filled {
+    bytes: usize,
+    commit: Arc<Commit>,
+    /// Whether the batch has no room for the next line.
+    is_full: bool,
+}
+
+impl Intake {
+    /// Puts all lines of `rest` into `shared_batch`, and adds their `commits`.
+    pub(super) async fn fill(
+        &self,
+        shared_batch: &SharedBatch,
+        mut rest: Incoming<'_>,
+        chain: Option<&CommitChain>,
+        commits: &mut Vec<Arc<Commit>>,
+    ) {
+        let mut filled = shared_batch.fill(&mut rest, chain, self.now());
+        loop {
+            let Filled { bytes, commit, is_full } = filled;
+            if bytes > 0 {
+                commits.push(Arc::clone(&commit));
+            }
+            if rest.lines.is_empty() {
+                if is_full {
+                    self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
+                }
+                break;
+            }
+            let fill = || shared_batch.fill(&mut rest, chain, self.now());
+            filled = self.fill_in_turn(shared_batch, fill).await;
+        }
+    }
+
+    /// Seals the open batches in time until `stop`, and then seals what is left. The module `pace` tells when.
+    pub async fn keep_sealing(&self, stop: CancellationToken) {
+        let mut changes = self.0.routes.subscribe();
+        while !stop.is_cancelled() {
+            let routes = Arc::clone(&changes.borrow_and_update());
+            let end = stop.child_token();
+            let sealers =
+                routes.shared_batches.iter().map(|batch| self.keep_sealing_batch(&routes, batch, &end));
+            let replaced = async {
+                stop.run_until_cancelled(changes.changed()).await;
+                end.cancel();
+            };
+            let rounds = end.run_until_cancelled(self.keep_ending_rounds());
+            tokio::join!(futures_util::future::join_all(sealers), rounds, replaced);
+            self.0.spool.end_round().await;
+        }
+        self.pause().await;
+    }
+
+    /// Ends the rounds in which the spool has got batches of other nodes.
+    async fn keep_ending_rounds(&self) {
+        loop {
+            self.0.deferred.notified().await;
+            sleep_until(self.end_of_round()).await;
+            self.0.spool.end_round().await;
+        }
+    }
+
+    /// When lines that come now are committed, if nobody waits for them.
+    pub(crate) fn end_of_round(&self) -> Instant {
+        let routes = self.0.routes.borrow();
+        routes.rounds.lock().join(Instant::now(), routes.patience.unawaited)
+    }
+
+    async fn keep_sealing_batch(
+        &self,
+        routes: &Routes,
+        shared_batch: &SharedBatch,
+        stop: &CancellationToken,
+    ) {
+        let mut pace = CommitPace::new(Instant::now());
+        loop {
+            let due = async {
+                let Some((since, commit)) = shared_batch.waiting() else { return pending().await };
+                (routes.due(shared_batch, since, &commit, &mut pace).await, commit)
+            };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                () = shared_batch.started.notified() => {}
+                (occasion, commit) = due => self.seal_if_open(shared_batch, &commit, occasion).await,
+            }
+        }
+        self.seal_waiting(shared_batch).await;
+    }
+
+    /// Seals the open batch of `shared_batch` if it has anything.
+    pub(super) async fn seal_waiting(&self, shared_batch: &SharedBatch) {
+        if let Some((_, commit)) = shared_batch.waiting() {
+            self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
+        }
+    }
+
+    /// Fills the next batch after a full one. All senders with more lines than fit wait in turn. So a sender that
+    /// fills batch after batch does not keep the others waiting.
+    async fn fill_in_turn(&self, shared_batch: &SharedBatch, mut fill: impl FnMut() -> Filled) -> Filled {
+        // Nobody closes the semaphore.
+        let _turn = shared_batch.turn.acquire().await.ok();
+        let filled = fill();
+        if filled.bytes > 0 {
+            return filled;
+        }
+        let slot = self.0.spool.slot().await;
+        let Some(batch) = shared_batch.take_if_open(&filled.commit) else { return fill() };
+        // Fill the new batch before the old one is compressed. Others could fill it meanwhile.
+        let next = fill();
+        self.0.spool.append(self.entry(batch, shared_batch, Occasion::Urgent), filled.commit, slot);
+        next
+    }
+
+    /// Seals the open batch of `shared_batch` if `commit` is still its commit.
+    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>, occasion: Occasion) {
+        if !shared_batch.is_open(commit) {
+            return;
+        }
+        // Nobody closes the semaphore.
+        let _turn = shared_batch.turn.acquire().await.ok();
+        if !shared_batch.is_open(commit) {
+            return;
+        }
+        let slot = self.0.spool.slot().await;
+        if let Some(batch) = shared_batch.take_if_open(commit) {
+            self.0.spool.append(self.entry(batch, shared_batch, occasion), Arc::clone(commit), slot);
+        }
+    }
+
+    /// Seals a `batch` that was the open one of `shared_batch`.
+    fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, occasion: Occasion) -> Entry {
+        let mut sealed = self.0.spool.seal(batch, shared_batch.link_set);
+        sealed.is_unawaited = occasion == Occasion::EndOfRound;
+        let mut entry = Entry::from(vec![sealed]);
+        entry.occasion = occasion;
+        entry
+    }
+}
+
+impl Routes {
+    /// Waits until it is time to seal the open batch of `shared_batch`, which got its first line at `since`.
+    async fn due(
+        &self,
+        shared_batch: &SharedBatch,
+        since: Instant,
+        commit: &Commit,
+        pace: &mut CommitPace,
+    ) -> Occasion {
+        let Patience { unawaited, in_a_backlog } = self.patience;
+        let end_of_round = self.rounds.lock().join(since, unawaited);
+        let occasion = tokio::select! {
+            biased;
+            () = commit.hurried() => Occasion::Urgent,
+            () = sleep_until(end_of_round) => Occasion::EndOfRound,
+        };
+        match occasion {
+            Occasion::Request | Occasion::Urgent => sleep_until(pace.next_commit(Instant::now())).await,
+            // A batch that has joined its round late does not miss the commit of the others.
+            Occasion::EndOfRound if in_a_backlog <= unawaited => return occasion,
+            Occasion::EndOfRound => {}
+        }
+        // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
+        // again before it treats them as a backlog.
+        let latest = since + in_a_backlog;
+        while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
+            sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
+        }
+        occasion
+    }
+}
+
+impl SharedBatch {
+    pub(super) fn new(link_set: usize) -> Self {
+        Self { link_set, open: Mutex::default(), started: Notify::new(), turn: Semaphore::new(1) }
+    }
+
+    /// Takes as many lines off `incoming` as fit.
+    fn fill(&self, incoming: &mut Incoming<'_>, chain: Option<&CommitChain>, now: (Instant, Wall)) -> Filled {
+        let mut open = self.open.lock();
+        let first = open.is_empty();
+        let bytes = open.fill(incoming, now);
+        if first {
+            self.started.notify_one();
+        }
+        if let Some(chain) = chain.filter(|_| bytes > 0) {
+            open.commit.join(chain);
+        }
+        let is_full = !incoming.lines.is_empty() || open.is_full();
+        Filled { bytes, commit: Arc::clone(&open.commit), is_full }
+    }
+
+    pub(super) fn refuse(&self, dead_letters: Vec<NewDeadLetter>, now: Instant) -> Arc<Commit> {
+        let mut open = self.open.lock();
+        if open.is_empty() {
+            self.started.notify_one();
+        }
+        open.refuse(dead_letters, now);
+        Arc::clone(&open.commit)
+    }
+
+    fn waiting(&self) -> Option<(Instant, Arc<Commit>)> {
+        let open = self.open.lock();
+        open.since().map(|since| (since, Arc::clone(&open.commit)))
+    }
+
+    fn is_open(&self, commit: &Arc<Commit>) -> bool {
+        Arc::ptr_eq(&self.open.lock().commit, commit)
+    }
+
+    fn take_if_open(&self, commit: &Arc<Commit>) -> Option<RawBatch> {
+        let mut open = self.open.lock();
+        Arc::ptr_eq(&open.commit, commit).then(|| open.take().0)
+    }
+}

@@ -28,8 +28,8 @@ pub(super) struct Batches {
     fresh_first: bool,
     /// Batches without a lease, for each [`Lane`]. In strict order, all are in the first.
     waiting: [BTreeMap<LeaseKey, Unanswered>; 2],
-    /// Batches that are leased or rest.
-    leased: HashMap<LeaseKey, Unanswered>,
+    /// Batches that are leased or rest. They are boxed, because most places of the map are empty.
+    leased: HashMap<LeaseKey, Box<Unanswered>>,
     /// Batches that may be at fault.
     resting: Resting<()>,
     /// Fresh lines since the last batch of the backlog.
@@ -86,7 +86,7 @@ impl Batches {
         let ends_message = std::mem::take(&mut next.ends_message);
         let lease = Lease::new(key, next.batch.clone(), self.returned.clone());
         next.batch.forget_plain();
-        self.leased.insert(key, next);
+        self.leased.insert(key, Box::new(next));
         Some((lease, ends_message))
     }
 
@@ -135,7 +135,7 @@ impl Batches {
 
     fn wait_again(&mut self, key: LeaseKey) {
         if let Some(batch) = self.leased.remove(&key) {
-            self.wait(key, batch);
+            self.wait(key, *batch);
         }
     }
 

@@ -108,8 +108,8 @@ struct Unacked {
     batches: usize,
     /// The size of its bad lines, until they are durable.
     bad_bytes: Option<usize>,
-    /// Its numbers, until their recording begins.
-    numbers: Option<Numbers>,
+    /// Its numbers, until their recording begins. They are boxed, because the many small messages of producers have none.
+    numbers: Option<Box<Numbers>>,
 }
 
 /// Keeps the session of one subscription. Run it beside the pump that drains the subscription.
@@ -384,7 +384,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             memory: 0,
             batches: 1,
             bad_bytes: None,
-            numbers,
+            numbers: numbers.map(Box::new),
         };
         let batches = match outcome {
             Outcome::Taken(batches, bad_lines) => {
@@ -449,7 +449,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         if let Some(bytes) = unacked.bad_bytes {
             // Other messages must not wait for the memory of a body that is gone.
             self.count_memory(key, bytes);
-        } else if let Some(recorded) = unacked.numbers.take().and_then(|it| self.checker.inspect.record(it)) {
+        } else if let Some(recorded) = unacked.numbers.take().and_then(|it| self.checker.inspect.record(*it))
+        {
             self.count_memory(key, 0);
             self.recording.push(recorded.map(move |()| key).boxed());
         } else if let Some(unacked) = self.forget(key) {

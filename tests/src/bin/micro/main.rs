@@ -15,6 +15,7 @@
 //! - **stomp-decode**: decodes frames. **stomp-session**: also interprets each SEND, checks its lines and
 //!   writes its RECEIPT. Both get 1000 lines, with 500 or 1 in a SEND.
 //! - **intake**: adds 900 checked lines of new series to an open batch. It does not become full, so none is sealed.
+//!   **intake-known**: adds 450 lines of series that have come before.
 //! - **seal**: seals a batch of 1000 lines.
 //! - **commit**, **lease**, **confirm**: commits 32 such batches in one transaction, leases them, or confirms
 //!   them in one transaction. There is no checkpoint in any of them. Wall time includes the fsync,

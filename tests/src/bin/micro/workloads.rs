@@ -35,7 +35,7 @@ const STORED_LINES: usize = BATCHES * BATCH_LINES;
 /// Less than a full batch.
 const INTAKE_LINES: usize = 900;
 
-pub(crate) const ALL: [Workload; 18] = [
+pub(crate) const ALL: [Workload; 19] = [
     workload("check-usual", BATCH_LINES, || checking(lines::usual(BATCH_LINES))),
     workload("check-odd", BATCH_LINES, || checking(lines::odd(BATCH_LINES))),
     workload("rules-idle", BATCH_LINES, || ruling("{ drop: none.** }")),
@@ -45,7 +45,8 @@ pub(crate) const ALL: [Workload; 18] = [
     workload("stomp-decode-1", BATCH_LINES, || decoding(1)),
     workload("stomp-session-500", BATCH_LINES, || session(500)),
     workload("stomp-session-1", BATCH_LINES, || session(1)),
-    workload("intake", INTAKE_LINES, intake),
+    workload("intake", INTAKE_LINES, || intake(1, INTAKE_LINES)),
+    workload("intake-known", INTAKE_LINES / 2, || intake(INTAKE_LINES / 2, INTAKE_LINES / 2)),
     workload("seal", BATCH_LINES, sealing),
     workload("commit", STORED_LINES, committing),
     workload("lease", STORED_LINES, || leasing(Store::store)),
@@ -121,7 +122,8 @@ fn again(mut work: impl FnMut() -> usize + 'static) -> Work {
     Box::new(work)
 }
 
-fn intake() -> Work {
+/// Takes the lines of so many `series`, of which the first ones are `known`.
+fn intake(known: usize, series: usize) -> Work {
     let (spool, kept) = store::handle();
     let metrics = Arc::new(Metrics::new().expect("metrics"));
     let intake = Intake::new(Router::to_one_link(), spool, metrics, Clock::system(), None);
@@ -137,8 +139,8 @@ fn intake() -> Work {
         black_box(pending.expect("it does not wait while no batch is full"));
         lines
     };
-    take(&mut checked(1));
-    let mut checked = checked(INTAKE_LINES);
+    take(&mut checked(known));
+    let mut checked = checked(series);
     Box::new(move || {
         let _kept = &kept;
         take(&mut checked)

@@ -176,12 +176,13 @@ impl Agents {
         let last = export.lines().next_back().unwrap();
         let [_, epoch, seq] = *last.split(['\t', ':']).take(3).collect::<Vec<_>>() else { panic!("{last}") };
         let spool = Connection::open(dir.join("spool.db")).unwrap();
-        let id: i64 = spool.query_row("SELECT max(id) FROM batch", [], |row| row.get(0)).unwrap();
+        // A batch of a nearly empty spool has its body in its own row.
+        let newest = "SELECT max(id), inline IS NULL AND block IS NULL FROM batch";
+        let (id, has_body): (i64, bool) = spool.query_row(newest, [], |row| row.try_into()).unwrap();
         for sql in ["DELETE FROM delivery WHERE batch = ?1", "DELETE FROM batch WHERE id = ?1"] {
             assert_eq!(spool.execute(sql, [id]).unwrap(), 1);
         }
-        // A batch of a nearly empty spool has its body in its own row.
-        spool.execute("DELETE FROM body WHERE id = ?1", [id]).unwrap();
+        assert_eq!(spool.execute("DELETE FROM body WHERE id = ?1", [id]).unwrap(), usize::from(has_body));
         drop(spool);
         self.agents[0].restart();
         self.agents[0].ready();

@@ -39,7 +39,7 @@ use crate::line::Input;
 
 /// How long a request waits for its turn, for memory or for room, and how long its sender then pauses.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Such a message takes about a millisecond, which is not worth a change of threads.
+/// A message of this size takes about a millisecond, which is not worth a change of threads.
 const QUICK_BYTES: usize = 64 << 10;
 /// The header that names another queue than the default one.
 const QUEUE: &str = "packetboat-queue";

@@ -27,7 +27,7 @@ use crate::line::Input;
 
 /// The usual path. The name of a queue may follow it.
 const PATH: &str = "/api/v1/write";
-/// Such a message takes about 2 ms, which is not worth a change of threads. The usual request of a Prometheus is smaller.
+/// A message of this size takes about 2 ms, which is not worth a change of threads. The usual request of a Prometheus is smaller.
 const QUICK_BYTES: usize = 512 << 10;
 /// How long a request waits for its turn, for memory or for room. Prometheus gives up after 30 s.
 const PATIENCE: Duration = Duration::from_secs(10);

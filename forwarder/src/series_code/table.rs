@@ -140,8 +140,8 @@ impl<K: Copy + Default> Table<K> {
 
 /// Makes room for `more` elements. A vector that doubles could take twice the granted memory.
 ///
-/// Vectors that grow in turns on the heap leave holes of their own size. So a large one first asks for so much that the
-/// allocator maps it apart. It stays there when it shrinks, and its pages return to the system with it.
+/// Vectors that grow in turns on the heap leave holes of their own size. So a large one first asks for [`MAPPED_BYTES`],
+/// and glibc gives it a mapping of its own. The vector keeps that mapping when it shrinks to the size that it needs.
 pub(super) fn reserve<T>(vector: &mut Vec<T>, more: usize) {
     if vector.capacity() - vector.len() < more {
         let more = more + vector.len() / 8;

@@ -87,8 +87,8 @@ pub(crate) const FIND_SET_ASIDE: &str = "
 pub(crate) const NOTE_CONFIRMED: &str = "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1 AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
 
 /// Deletes the batches within a range that no link needs or holds. It looks up each link by the primary key, so
-/// that `delivery` needs no second index. The last parameter tells whether any link may hold batches. For a list
-/// of three states, SQLite would build a temporary table each time.
+/// that `delivery` needs no second index. The last parameter tells whether any link may hold batches. Each state
+/// has its own lookup, because SQLite would build a temporary table for `state IN (0, 1, 2)`.
 pub(crate) const DELETE_UNNEEDED: &str = "
     DELETE FROM batch WHERE id BETWEEN ?1 AND ?2 AND NOT EXISTS (
         SELECT 1 FROM link

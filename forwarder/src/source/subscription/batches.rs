@@ -28,7 +28,7 @@ pub(super) struct Batches {
     fresh_first: bool,
     /// Batches without a lease, for each [`Lane`]. In strict order, all are in the first.
     waiting: [BTreeMap<LeaseKey, Unanswered>; 2],
-    /// Batches that are leased or rest. They are boxed, because most places of the map are empty.
+    /// Batches that are leased or rest. They are boxed, so that the empty places of the map are small.
     leased: HashMap<LeaseKey, Box<Unanswered>>,
     /// Batches that may be at fault.
     resting: Resting<()>,

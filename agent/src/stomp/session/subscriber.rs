@@ -1,0 +1,119 @@
+//! Serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
+
+use bytes::Bytes;
+use forwarder::wire::{self, Encoded, MarkFeed};
+use forwarder::{Batch, Lane};
+
+use super::{Action, BUFFERED, Outgoing, Session};
+use crate::spool::{BacklogName, Delivery};
+use crate::stomp::frame::{Command, Frame};
+use crate::stomp::message;
+use crate::stomp::refusal::{Refusal, reason};
+use crate::stomp::subscriptions::{AckMode, Subscription};
+use crate::stomp::transaction::BufferedAck;
+
+impl Session {
+    /// The name that the client has given itself as a node.
+    pub(in crate::stomp) fn node(&self) -> Option<&[u8]> {
+        self.node.as_deref()
+    }
+
+    pub(super) fn subscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+        let queue = self.queue(frame)?;
+        let destination = &self.settings.destinations[queue];
+        if !self.rights.may_subscribe(destination) {
+            return Err(self.not_allowed("SUBSCRIBE to", destination));
+        }
+        if !self.settings.serves {
+            return Err(Refusal::NotServed(destination.clone()));
+        }
+        if !self.subscriber_place.resize(1) {
+            return Err(Refusal::Subscribers);
+        }
+        let subscription =
+            self.subscriptions.subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
+        self.reply(frame, None, 0);
+        Ok(Action::Subscribe(subscription))
+    }
+
+    pub(super) fn unsubscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+        let (number, given_back) = self.subscriptions.unsubscribe(frame)?;
+        drop(given_back);
+        if !self.subscriptions.any_open() {
+            self.subscriber_place.resize(0);
+        }
+        self.reply(frame, None, 0);
+        Ok(Action::Unsubscribe(number))
+    }
+
+    /// Processes ACK and NACK.
+    pub(super) fn answer(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
+        let named = self.subscriptions.named(frame, self.version)?;
+        let is_ack = frame.command == Command::Ack;
+        if let Some(name) = frame.header("transaction") {
+            self.transactions.answer(&name, BufferedAck { named, is_ack })?;
+            self.reply(frame, Some(BUFFERED), 0);
+            return Ok(Action::GoOn);
+        }
+        let deliveries = self.subscriptions.take(&named);
+        if is_ack {
+            return Ok(Action::Acked { deliveries, receipts: self.receipts(frame, 0) });
+        }
+        self.reply(frame, None, 0);
+        // A node says why it can never take a batch.
+        if let Some(said) = frame.header("packetboat-reason").filter(|_| self.is_node) {
+            return Ok(Action::SetAside { deliveries, reason: reason(&said) });
+        }
+        deliveries.into_iter().for_each(Delivery::refused);
+        Ok(Action::GoOn)
+    }
+
+    /// The marks that `subscription` gets, if it is that of a node which takes them.
+    pub(in crate::stomp) fn marks_for(&self, subscription: &Subscription) -> Option<MarkFeed> {
+        let Subscription { queue, takes_frames, lane, .. } = *subscription;
+        let backlog = BacklogName::Subscribers(&self.settings.destinations[queue]).to_string();
+        let takes_marks = takes_frames && self.knows.marks && lane != Some(Lane::Backlog);
+        takes_marks.then(|| self.settings.neighbours.completeness().marks_of(&backlog))
+    }
+
+    /// Makes a MESSAGE from each mark. The session ignores their ACKs.
+    pub(in crate::stomp) fn deliver_marks(&mut self, subscription: u32, marks: &[Bytes]) {
+        let Some(open) = self.subscriptions.get(subscription).cloned() else { return };
+        for mark in marks {
+            let encoded =
+                Encoded { headers: vec![(wire::MARK, wire::mark_header(mark))], ..Encoded::default() };
+            let number = self.subscriptions.next_message();
+            self.replies.extend(message::frame(self.version, &open, number, false, &encoded));
+        }
+    }
+
+    /// Makes a MESSAGE from a batch (STOMP 1.2, "MESSAGE").
+    pub(in crate::stomp) fn deliver(
+        &mut self,
+        subscription: u32,
+        mut delivery: Delivery,
+        batch: Batch,
+    ) -> Outgoing {
+        let Some(open) = self.subscriptions.get(subscription).cloned() else { return Outgoing::Nobody };
+        let mut encoded = match message::encode(batch, &open, self.knows, &self.settings) {
+            Ok(encoded) => encoded,
+            Err(error) => return Outgoing::Damaged(delivery, error.to_string()),
+        };
+        let redelivered = delivery.is_redelivered();
+        if open.takes_frames {
+            encoded.headers.extend(self.news.take().headers());
+        } else {
+            // If a subscriber does not acknowledge this batch, the batch rests. For a node it does not rest,
+            // because a broken connection is not the fault of the batch.
+            delivery.delivered();
+        }
+        let (number, done) = match open.ack {
+            AckMode::Auto => (self.subscriptions.next_message(), Some(delivery)),
+            AckMode::Client | AckMode::ClientIndividual => {
+                (self.subscriptions.send(subscription, delivery), None)
+            }
+        };
+        let frame = message::frame(self.version, &open, number, redelivered, &encoded);
+        Outgoing::Message { frame, is_for_code: encoded.is_for_code, done, left_out: encoded.left_out }
+    }
+}

@@ -357,12 +357,12 @@ impl ChangeProgress {
     }
 
     /// Whether the change copies batches although the spool is at its limit. The next append would drop others for them.
-    fn lacks_room(&self, spool: &Spool) -> bool {
+    fn lacks_room(&self, spool: &Spool) -> Result<bool, rusqlite::Error> {
         let lacks_room = match &self.ring {
-            Some(ring) => ring.lacks_room(spool),
+            Some(ring) => ring.lacks_room(spool)?,
             None => self.replay.is_some() && spool.excess_bytes() > 0,
         };
-        lacks_room && !self.is_dry_run
+        Ok(lacks_room && !self.is_dry_run)
     }
 
     /// The batches that the change has touched, by link. It is an error if a replay ended early.
@@ -410,7 +410,7 @@ impl Spool {
 
     /// Makes the next slice of a change. Returns whether there is more to do.
     pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
-        if progress.lacks_room(self) {
+        if progress.lacks_room(self)? {
             return Ok(false);
         }
         let mut slice =

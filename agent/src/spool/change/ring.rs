@@ -6,6 +6,7 @@ use topology::model::StoreLink;
 
 use super::{ChangeError, FoundDelivery};
 use crate::spool::file::limits::Usage;
+use crate::spool::tables::schema;
 use crate::spool::transaction::ReplayNumbers;
 use crate::spool::{LinkConfig, Spool, SpoolError};
 
@@ -33,12 +34,20 @@ impl RingMove {
         Ok(Self { stores, numbers: ReplayNumbers::draw(db).map_err(SpoolError::from)? })
     }
 
-    /// Whether the next slice has to wait for the stores. It goes on if they have no backlog, because the old backlog
-    /// may be all that fills the spool.
-    pub(super) fn lacks_room(&self, spool: &Spool) -> bool {
+    /// Whether the next slice has to wait for the stores, because it could exceed the limit of the spool or of a store. It
+    /// goes on if they have no backlog, because the old backlog may be all that fills the spool.
+    pub(super) fn lacks_room(&self, spool: &Spool) -> Result<bool, rusqlite::Error> {
         let usage = Usage { pages_bytes: spool.disk.usage.pages_bytes + SLICE_BYTES, ..spool.disk.usage };
-        spool.disk.limits.excess_bytes(usage) > 0
-            && self.stores.iter().any(|&store| spool.links[store].leases.has_backlog())
+        let fills_spool = spool.disk.limits.excess_bytes(usage) > 0;
+        for &store in &self.stores {
+            let bytes = schema::backlog_bytes(&spool.db, spool.links[store].row)?.unsigned_abs();
+            // The other half of a store's limit stays free for fresh metrics.
+            let fills_store = spool.config.links[store].max_size_bytes.is_some_and(|max| bytes > max / 2);
+            if fills_store || fills_spool && spool.links[store].leases.has_backlog() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -401,6 +401,28 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
 }
 
 #[test]
+fn a_move_into_a_ring_waits_before_a_store_reaches_its_own_limit() {
+    const LIMIT_BYTES: u64 = 4 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_with(dir.path(), "{ to: a }");
+    let mut batches = (0..).map(super::faults::noise);
+    while spool.disk.usage.pages_bytes < 2 * LIMIT_BYTES {
+        append_to(&mut spool, "a", raw(&batches.by_ref().take(4).collect::<String>()));
+        spool.measure();
+    }
+    drop(spool);
+    let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
+    spool.config.links.iter_mut().for_each(|store| store.max_size_bytes = Some(LIMIT_BYTES));
+    let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
+    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
+    let incoming = vec![1000; spool.links.len()];
+    spool.transact(|transaction| transaction.drop_excess_of_links(&incoming, Wall(0))).unwrap();
+    assert!(spool.report().unwrap().links.iter().all(|link| link.dropped_lines() == 0));
+    let touched = progress.into_touched().unwrap();
+    assert!(touched[0].is_unfinished && touched[0].lines > 0);
+}
+
+#[test]
 fn a_move_into_a_ring_needs_the_running_agent() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_with(dir.path(), &format!("{{ to: a }}, {{ {RING} }}")));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forwarder::Steady;
 
-use crate::spool::{DropReason, Report};
+use crate::spool::{DropReason, Report, file_bytes_of};
 
 /// The weight of a rate that was measured a minute ago. A forecast follows a change within about a minute.
 const KEPT_AFTER_A_MINUTE: f64 = 0.37;
@@ -69,9 +69,7 @@ impl Forecast {
         }
         let is_full = report.is_full || self.is_dropping(report, now);
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
-        // Held batches make room for others.
-        let held_bytes: i64 = report.links.iter().map(|link| link.held.bytes).sum();
-        let used_bytes = report.used_bytes.saturating_sub(held_bytes.unsigned_abs());
+        let used_bytes = needed_bytes(report);
         // The write-ahead log takes room. But it stops growing by itself, so it has no part in the rate.
         self.used_bytes.take(used_bytes as f64, seconds);
         let room_bytes = report.limit_bytes.saturating_sub(used_bytes + report.wal_bytes);
@@ -143,6 +141,17 @@ impl Forecast {
     }
 }
 
+/// The bytes that the spool cannot free without a loss. Held batches make room for others, unless another link waits for
+/// them. So beside these, the backlogs give an estimate. It is too high if several links wait for the same batches.
+fn needed_bytes(report: &Report) -> u64 {
+    if report.links.iter().all(|link| link.held.batches == 0) {
+        return report.used_bytes;
+    }
+    let unsent = report.links.iter().map(|link| link.backlog.plus(link.aside));
+    let bytes = unsent.map(|it| file_bytes_of(it.batches.unsigned_abs(), it.bytes.unsigned_abs()));
+    bytes.fold(0, u64::saturating_add).min(report.used_bytes)
+}
+
 impl Rate {
     /// Sets the amount and updates the rate. `seconds` is the time since the last amount, if there was one.
     fn take(&mut self, amount: f64, seconds: Option<f64>) {
@@ -199,6 +208,24 @@ mod tests {
     fn a_growing_spool_shows_when_it_will_be_full() {
         let forecast = after_ten_minutes(|second| 100_000 + 1000 * second, |_| 0);
         assert!(is_about(forecast.full_seconds(), 300.0), "{}", forecast.full_seconds());
+    }
+
+    #[test]
+    fn held_batches_fill_the_spool_only_if_another_link_waits_for_them() {
+        let [alone, shared] = [false, true].map(|other_waits| {
+            let mut forecast = Forecast::default();
+            for second in 0..=600 {
+                let held = Amount { batches: second, lines: second, bytes: 800 * second };
+                let backlog = if other_waits { held } else { Amount::default() };
+                let mut report = report(1000 * second.unsigned_abs(), 0);
+                report.links[0].backlog = backlog;
+                report.links.push(LinkReport { held, ..LinkReport::default() });
+                forecast.take(&report, [], Steady(second * 1000));
+            }
+            forecast.full_seconds()
+        });
+        assert_eq!(alone, f64::INFINITY);
+        assert!(is_about(shared, 400.0), "{shared}");
     }
 
     #[test]

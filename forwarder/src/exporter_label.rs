@@ -39,18 +39,26 @@ pub fn exported(label: &str, is_taken: impl Fn(&str) -> bool) -> String {
 /// Graphite splits names at `;` and at blanks, and a value must not begin with `~`.
 fn tag_value(value: &str) -> Cow<'_, str> {
     let is_unfit = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
-    if !value.contains(is_unfit) && !value.starts_with('~') {
+    if (is_plain(value) || !value.contains(is_unfit)) && !value.starts_with('~') {
         return value.into();
     }
     let value = value.strip_prefix('~').map_or(Cow::Borrowed(value), |rest| format!("_{rest}").into());
     value.replace(is_unfit, "_").into()
 }
 
+/// Whether `value` has only visible ASCII that needs no escape. Without branches, the CPU checks many bytes at once.
+fn is_plain(value: &str) -> bool {
+    value.bytes().fold(true, |all, byte| all & byte.is_ascii_graphic() & (byte != b';') & (byte != b'%'))
+}
+
 /// Adds a label to a tagged name. The `tag` that Graphite gets in its place must follow.
 fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
     // Writing into a String cannot fail.
     _ = write!(name, ";{tag}={MARK}{label}=");
-    escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name);
+    match is_plain(value) {
+        true => name.push_str(value),
+        false => escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name),
+    }
 }
 
 /// Appends `text`, with its unfit characters percent-encoded.

@@ -94,7 +94,7 @@ fn encoded(name: &str) -> Cow<'_, str> {
     let is_unfit = |char: char| {
         !matches!(char, '_' | ':' | '.' | '-') && (!char.is_alphanumeric() || is_invisible(char))
     };
-    if !name.contains(is_unfit) {
+    if is_classic(name.as_bytes(), b"_") || !name.contains(is_unfit) {
         return name.into();
     }
     let mut text = String::new();

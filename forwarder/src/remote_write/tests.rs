@@ -240,8 +240,11 @@ proptest! {
 
 #[test]
 fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
-    const TEXTS: &str = "a,a2,a_b,b,c,d,e,id,A,,name,__name__,--name--,1,a:b,a.b,~a,a b,a;,a%,|a=,ü";
-    let (texts, mut rng, mut copied) = (Vec::from_iter(TEXTS.split(',')), fastrand::Rng::with_seed(1), 0);
+    const TEXTS: &str =
+        "a,a2,a_b,b,c,d,e,id,A,,name,exported_name,__name__,--name--,1,a:b,a.b,~a,a b,a;,a%,|a=,ü";
+    let long = "x".repeat(300);
+    let texts = Vec::from_iter(TEXTS.split(',').chain([123, 127, 128, 300].map(|bytes| &long[..bytes])));
+    let (mut rng, mut copied) = (fastrand::Rng::with_seed(1), 0);
     for number in 0..50_000 {
         let mut text = || rng.choice(&texts).unwrap().as_bytes();
         let mut labels = vec![(NAME, text())];
@@ -258,6 +261,8 @@ fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
             };
             series.write_key(&mut written);
             assert_eq!(key, written);
+            let verbatim = verbatim::Verbatim::read(&mut protobuf::Fields(&message)).unwrap();
+            assert_eq!(verbatim.name_bytes, series.name().unwrap().len());
             time_ms >= 0
         };
         if Message::new(&message, Version::One).unwrap().copy_into(&mut cutter, is_plain) == 1 {
@@ -267,4 +272,21 @@ fn a_copied_series_gives_the_same_piece_as_one_that_was_read() {
         }
     }
     assert!(copied > 1000, "{copied}");
+}
+
+#[test]
+fn the_series_of_common_exporters_are_copied() {
+    let cgroup = "/kubepods.slice".repeat(12);
+    for (name, label, value) in [
+        ("container_memory_rss", "id", &*cgroup),
+        ("node_systemd_unit_state", "name", "ssh.service"),
+        ("jvm_memory_used_bytes", "id", "G1 Eden Space"),
+        ("job:requests:rate5m", "site", "Zürich"),
+        ("DCGM_FI_DEV_GPU_TEMP", "gpu", "0"),
+    ] {
+        let labels = [(NAME, name.as_bytes()), (label.as_bytes(), value.as_bytes())];
+        let (bytes, mut cutter) = (series(&labels, &sample(1.5, TIME_MS)), Cutter::new(&Sender::default()));
+        let mut message = Message::new(&bytes, Version::One).unwrap();
+        assert_eq!(message.copy_into(&mut cutter, |_, _| true), 1, "{name}");
+    }
 }

@@ -1,10 +1,12 @@
 //! Finds the series of a message that are already entries of a piece, so that they can be copied.
 //!
-//! Nearly all series of version 1.0 are: they have sorted labels that need no escape, and one float. To take such a series
+//! Nearly all series of version 1.0 are: they have sorted labels with classic names, and one float. To take such a series
 //! apart and write it again would give the same bytes, in several times as long.
 
 use super::NAME;
 use super::protobuf::{Fields, varint};
+use crate::exporter_label::sample::is_classic;
+use crate::exporter_label::write_tag;
 
 const IN_A_NAME: u8 = 1;
 const IN_A_VALUE: u8 = 2;
@@ -23,6 +25,8 @@ const PLACES: [u8; 256] = {
 };
 /// No limit refuses a series of this size.
 const BYTES_MAX: usize = 4096;
+/// Graphite has a tag `name` of its own. Such a label gets this tag, unless another label has it.
+const TAG_FOR_NAME: &str = "exported_name";
 
 /// A valid series with one float.
 #[derive(Debug, Clone, Copy)]
@@ -46,14 +50,14 @@ impl<'a> Verbatim<'a> {
         let field = &before[..before.len() - fields.0.len()];
         let all = rest;
         let (mut before, name) =
-            take_label(&mut rest).filter(|&(label, name)| label == NAME && is_name(name))?;
-        let mut name_bytes = name.len();
+            take_label(&mut rest).filter(|&(label, name)| label == NAME && is_metric(name))?;
+        let (mut name_bytes, mut is_tag_taken) = (name.len(), false);
         while rest.first() == Some(&0x0a) {
             let (label, value) = take_label(&mut rest)?;
-            // Graphite has a tag `name` of its own.
-            let is_plain = is_name(label) && label != b"name" && !value.is_empty() && fits(value, IN_A_VALUE);
+            is_tag_taken |= label == TAG_FOR_NAME.as_bytes();
+            let is_plain = is_name(label) && !value.is_empty() && !(is_tag_taken && label == b"name");
             before = (is_plain && before.iter().lt(label)).then_some(label)?;
-            name_bytes += label.len() + value.len() + ";=".len();
+            name_bytes += tag_bytes(label, value)?;
         }
         let key = &all[..all.len() - rest.len()];
         let time_ms = time_of(take_short(2, &mut rest)?)?;
@@ -64,6 +68,18 @@ impl<'a> Verbatim<'a> {
             time_ms,
         })
     }
+}
+
+/// The bytes that a label takes in the name of its series. `None` if its value is no text.
+#[inline]
+fn tag_bytes(label: &[u8], value: &[u8]) -> Option<usize> {
+    if label != b"name" && fits(value, IN_A_VALUE) {
+        return Some(label.len() + value.len() + ";=".len());
+    }
+    let (label, value) = (str::from_utf8(label).ok()?, str::from_utf8(value).ok()?);
+    let mut written = String::with_capacity(256);
+    write_tag(if label == "name" { TAG_FOR_NAME } else { label }, (label, value), true, &mut written);
+    Some(written.len())
 }
 
 /// Whether `rest` has metadata and perhaps a start time, as [`super::Series`] writes them.
@@ -79,6 +95,7 @@ fn is_metadata_and_start(mut rest: &[u8]) -> bool {
 }
 
 /// Does the same as [`take_short`], also if the length needs two bytes.
+#[inline]
 fn take_long<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[key, low @ 0x80..=0xff, high @ 1..0x80, ..] = *rest else { return take_short(number, rest) };
     rest.split_off(..3 + usize::from(low & 0x7f) + (usize::from(high) << 7))?
@@ -96,8 +113,8 @@ fn time_of(sample: &[u8]) -> Option<i64> {
 
 #[inline]
 fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let mut fields = take_short(1, rest)?;
-    let label = (take_short(1, &mut fields)?, take_short(2, &mut fields)?);
+    let mut fields = take_long(1, rest)?;
+    let label = (take_short(1, &mut fields)?, take_long(2, &mut fields)?);
     fields.is_empty().then_some(label)
 }
 
@@ -106,6 +123,10 @@ fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
 fn take_short<'a>(number: u8, rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[key, length @ ..0x80] = rest.split_off(..2)? else { return None };
     rest.split_off(..length.into()).filter(|_| key == number << 3 | 2)
+}
+
+fn is_metric(text: &[u8]) -> bool {
+    is_name(text) || !text.is_empty() && is_classic(text, b"_:")
 }
 
 fn is_name(text: &[u8]) -> bool {

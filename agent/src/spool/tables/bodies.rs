@@ -20,8 +20,8 @@ const PASSED_BYTES_MAX: usize = 256 * 1024;
 const SERVED_MAX: usize = 512;
 /// One call of [`BodyReader::approach`] decodes this many segments. Each takes a few milliseconds.
 const SEGMENTS_OF_A_SLICE: usize = 1;
-/// A block that nobody has read or extended for this many ticks gives up its memory.
-pub(crate) const IDLE_TICKS_MAX: u32 = 60;
+/// A block that nobody has read for this many ticks gives up its memory.
+const IDLE_TICKS_MAX: u32 = 60;
 
 /// The intact body of a batch.
 pub(crate) struct Body {

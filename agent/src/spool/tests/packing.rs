@@ -225,7 +225,7 @@ fn a_block_ends_when_it_is_delivered_old_or_idle() {
     let mut spool = packed(config(dir.path()), 1);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     for (number, (accepted_ms, seconds, expected)) in
-        [(0, 0, 1), (599_000, 0, 1), (601_000, 0, 2), (601_000, 60, 3)].into_iter().enumerate()
+        [(0, 0, 1), (599_000, 300, 1), (601_000, 0, 2), (601_000, 600, 3)].into_iter().enumerate()
     {
         pass(&mut spool, seconds);
         let batch = RawBatch { accepted_at: Period::at(Wall(accepted_ms)), ..raw(&batch(number)) };

@@ -12,7 +12,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::block::{BlockWriter, Contents, SEGMENTS_MAX};
 use crate::spool::sqlite::all_rows;
-use crate::spool::tables::bodies::{BodyReaders, IDLE_TICKS_MAX};
+use crate::spool::tables::bodies::BodyReaders;
 use crate::spool::tables::segments;
 use crate::spool::{Spool, SpoolError};
 
@@ -96,7 +96,7 @@ struct GrowingBlock {
     began: Wall,
     cost: u64,
     bytes: u64,
-    idle_ticks: u32,
+    idle_ticks: u64,
 }
 
 /// The batches for one segment.
@@ -123,6 +123,10 @@ impl Packer {
         if let Some(bytes) = bytes {
             self.thinned.insert(block, 0);
             self.spent.insert(block, before.saturating_add(bytes).min(BLOCK_BYTES_MAX));
+        } else {
+            for group in self.groups.values_mut() {
+                group.block.take_if(|growing| growing.writer.reader.block == block);
+            }
         }
     }
 
@@ -141,7 +145,7 @@ impl Packer {
         self.allowance = if moved > BUSY_LINES { 0 } else { TICK_COST_MAX };
         self.groups.retain(|_, group| {
             group.block.iter_mut().for_each(|block| block.idle_ticks += 1);
-            group.block.take_if(|block| block.idle_ticks >= IDLE_TICKS_MAX);
+            group.block.take_if(|block| block.idle_ticks >= BLOCK_TIME_MAX.as_secs());
             group.block.is_some() || !group.next.is_empty()
         });
     }

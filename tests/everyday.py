@@ -252,7 +252,9 @@ async def relays_of(traffic, rate, folder):
         relays.append(agent("broker-packed", await Broker().open(), {"to": "mq", "encoding": packed}))
     if (traffic, rate) == ("collectd", FULL_RATE):
         sites, hubs = await sites_and_hubs(folder)
-        relays += [*hubs, *itertools.starmap(agent, await ways_to_graphite([1, 2]))]
+        ways, hold = await ways_to_graphite([1, 2]), {"hold": {"for": "24h"}}
+        ways += [(f"{name}-held", far_end, link | hold) for name, far_end, link in ways if name.endswith("up")]
+        relays += [*hubs, *itertools.starmap(agent, ways)]
     if traffic == "collectd" and rate > FULL_RATE:
         relays += [agent(*way) for way in await ways_to_graphite([1]) if way[0] == "ring1-down"]
     return {hub.program: hub for hub in (ours, theirs)}, relays, sites
@@ -348,7 +350,7 @@ async def measure(traffic, rate, seconds, stack):
     for relay in [*hubs.values(), *relays, *sites]:
         stack.callback(relay.kill)
         await relay.start()
-        if relay.name.endswith("down"):
+        if relay.name.endswith(("down", "held")):
             empty[relay] = await relay.stop()
             await relay.start()
     way_in = Requests() if traffic == "node_exporter" else Lines()

@@ -177,11 +177,12 @@ def outage(rate, rows):
 def ring(row):
     def figures(name, way):
         up, down = row.ours[f"{way}-up"], row.ours[f"{way}-down"]
-        return [name, up["cpu"], down["cpu"], down["spool"], up["written"]]
+        held = row.ours.get(f"{way}-up-held", {})
+        return [name, up["cpu"], down["cpu"], down["spool"], held.get("spool"), up["written"]]
 
     return table(
         "Rings and hubs",
-        [row.name, "% of a core, up", "% of a core, down", "bytes a metric in the spool", "written to the disk, up"],
+        [row.name, "% of a core, up", "down", "bytes a metric in the spool", "held", "written to the disk, up"],
         [
             figures("one link", "graphite"),
             figures("12 stores", "ring1"),

@@ -61,7 +61,11 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
         advice.map(|flags| format!("spool move {flags}")).ok_or(problems.clone())
     });
     let said = run(&advice.split(' ').collect::<Vec<_>>());
-    assert!(said.contains("as the stores drain") && said.ends_with("done: 400,000 metrics\n"), "{said}");
+    assert!(
+        said.contains("has little room, so the rest moves as the stores drain")
+            && said.ends_with("done: 400,000 metrics\n"),
+        "{said}"
+    );
     let moved = stores.take(ROUNDS * NAMES * REPLICAS);
 
     send(edge.graphite(), &round(&mut random));

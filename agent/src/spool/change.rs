@@ -356,7 +356,7 @@ impl ChangeProgress {
         !self.lists.is_empty()
     }
 
-    /// Whether the change copies batches although the spool is at its limit. The next append would drop others for them.
+    /// Whether the change would copy batches beyond a limit. The next append would drop others for them.
     fn lacks_room(&self, spool: &Spool) -> Result<bool, rusqlite::Error> {
         let lacks_room = match &self.ring {
             Some(ring) => ring.lacks_room(spool)?,

@@ -141,8 +141,8 @@ impl Forecast {
     }
 }
 
-/// The bytes that the spool cannot free without a loss. Held batches make room for others, unless another link waits for
-/// them. So beside these, the backlogs give an estimate. It is too high if several links wait for the same batches.
+/// The bytes that the spool cannot free without a loss. It can free held batches, unless another link waits for them.
+/// So if it holds any, this adds up the backlogs. The sum is too high if several links wait for the same batches.
 fn needed_bytes(report: &Report) -> u64 {
     if report.links.iter().all(|link| link.held.batches == 0) {
         return report.used_bytes;

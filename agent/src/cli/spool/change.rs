@@ -149,7 +149,7 @@ fn finish(dir: &Path, change: &Change, out: &mut impl Write) -> Result<u64> {
         if !std::mem::replace(&mut has_waited, true) {
             writeln!(
                 out,
-                "a `max_size` is near, so the rest moves as the stores drain; Ctrl-C leaves it where it is"
+                "the spool or the link has little room, so the rest moves as the stores drain; Ctrl-C leaves it where it is"
             )?;
         }
         block_on(async { sleep(ROOM_WAIT).await })?;

@@ -9,11 +9,13 @@ use crate::batch::Batch;
 const BYTES_PER_MICROSECOND: usize = 16;
 /// After a pause, it codes this much at once.
 const BURST_BYTES: usize = 4 << 20;
+/// To send a batch as it is stored takes about this share of the time to code it.
+const STORED_SHARE: usize = 8;
 
-/// Whether the process has the time to code `batch`. If so, that time counts as spent.
+/// Whether the process has the time to code `batch`. The time to send it counts as spent, in either form.
 ///
 /// A path that carries more than the process codes is fast, and there the processors are the limit. A stored batch costs
-/// them nothing at the sender, and less at the receiver.
+/// them less at both ends. So a faster path gets fewer batches coded, and none from 128 MB a second on.
 pub(super) fn has_time_for(batch: &Batch) -> bool {
     static TIME: Mutex<Allowance> = Mutex::new(Allowance::FULL);
     TIME.lock().take(batch.weight(), Instant::now())
@@ -33,7 +35,7 @@ impl Allowance {
         let earned = usize::try_from(passed).unwrap_or(usize::MAX).min(BURST_BYTES) * BYTES_PER_MICROSECOND;
         self.bytes = (self.bytes + earned).min(BURST_BYTES);
         let has_enough = bytes <= self.bytes;
-        self.bytes -= if has_enough { bytes } else { 0 };
+        self.bytes = self.bytes.saturating_sub(if has_enough { bytes } else { bytes / STORED_SHARE });
         has_enough
     }
 }
@@ -45,13 +47,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_path_gets_all_batches_coded_and_a_fast_one_16_mb_a_second() {
+    fn a_slow_path_gets_all_batches_coded_and_a_fast_one_only_the_first() {
         let coded_in_ten_seconds = |batches: u32| {
             let (mut allowance, began) = (Allowance::FULL, Instant::now());
             let each = Duration::from_secs(10) / batches;
             (0..batches).filter(|&batch| allowance.take(64_000, began + each * batch)).count()
         };
         assert_eq!(coded_in_ten_seconds(2000), 2000);
-        assert!((2500..2600).contains(&coded_in_ten_seconds(50_000)));
+        assert!((2100..2300).contains(&coded_in_ten_seconds(5000)));
+        assert!((60..80).contains(&coded_in_ten_seconds(50_000)));
     }
 }

@@ -217,8 +217,6 @@ struct Records {
     dead_letters: DeadLetters,
     /// Corrupt files that are not fully copied yet.
     salvages: Vec<Salvage>,
-    /// Whether a link holds confirmed batches, or did so before this start.
-    may_hold: bool,
     packer: Packer,
     readers: BodyReaders,
 }

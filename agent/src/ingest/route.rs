@@ -16,9 +16,6 @@ use crate::ingest::rules::Rules;
 use crate::line::{Checked, fault_of_new_name};
 use crate::spool::LinkSet;
 
-/// A piece begins with this much memory, which holds its share of a usual read.
-const PIECE_BYTES: usize = 512;
-
 /// Routes lines to sets of links. The rules of the node come first.
 #[derive(Debug, Clone)]
 pub struct Router {
@@ -133,6 +130,8 @@ impl Router {
             return (Vec::from_iter((checked.count() > 0).then(|| piece(0, checked.lines[..].into()))), 0);
         }
         let mut pieces = Vec::from_iter((0..routes.link_sets().len()).map(|set| piece(set, Cow::default())));
+        // Twice the mean, so that few pieces have to grow.
+        let piece_bytes = 2 * checked.lines.len() / pieces.len().max(2);
         let (mut decisions, mut broken) = (self.decisions.lock(), Vec::new());
         let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
         for ((name, rest), decision) in checked.split_lines().zip(decisions.iter()) {
@@ -143,7 +142,7 @@ impl Router {
                     continue;
                 }
                 let own = pieces[set].lines.to_mut();
-                own.reserve(if own.is_empty() { PIECE_BYTES.min(checked.lines.len()) } else { 0 });
+                own.reserve(if own.is_empty() { piece_bytes } else { 0 });
                 own.extend_from_slice(new);
                 own.extend_from_slice(rest);
                 pieces[set].copies += u32::from(std::mem::replace(&mut is_copy, true));

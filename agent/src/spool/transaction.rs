@@ -4,6 +4,7 @@ mod drops;
 mod ends;
 mod held;
 mod packed;
+mod release;
 mod ring;
 mod runs;
 
@@ -55,6 +56,8 @@ pub struct SpoolTransaction<'a> {
     tallies: Tallies,
     ends: BatchEnds,
     joined: Joined,
+    /// The batches that a link has just delivered. Others may still need them.
+    delivered: Vec<i64>,
     /// The blocks that may have lost their last batch, with the bytes of the batches that they have lost.
     thinned: BTreeMap<i64, i64>,
     /// The oldest batch, if small batches may keep their body in their row.
@@ -174,6 +177,7 @@ impl<'a> SpoolTransaction<'a> {
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
             joined: Joined::default(),
+            delivered: Vec::new(),
             thinned: BTreeMap::new(),
             inline_from: None,
             written,
@@ -390,6 +394,29 @@ impl<'a> SpoolTransaction<'a> {
         rows: RangeInclusive<i64>,
         verdict: &Verdict,
     ) -> Result<(), rusqlite::Error> {
+        self.settle_all([(link, rows, verdict)])
+    }
+
+    /// Does the same for several verdicts. The rows of a ring's stores alternate, so they are deleted together.
+    pub(super) fn settle_all<'v>(
+        &mut self,
+        verdicts: impl IntoIterator<Item = (usize, RangeInclusive<i64>, &'v Verdict)>,
+    ) -> Result<(), rusqlite::Error> {
+        verdicts
+            .into_iter()
+            .try_for_each(|(link, rows, verdict)| self.end_deliveries(link, rows, verdict))?;
+        let mut delivered = std::mem::take(&mut self.delivered);
+        delivered.sort_unstable();
+        delivered.dedup();
+        self.release(&delivered)
+    }
+
+    fn end_deliveries(
+        &mut self,
+        link: usize,
+        rows: RangeInclusive<i64>,
+        verdict: &Verdict,
+    ) -> Result<(), rusqlite::Error> {
         if self.records.salvages.iter().any(|salvage| salvage.is_ahead_of(&rows)) {
             self.written.postponed.push((link, rows, verdict.clone()));
             return Ok(());
@@ -450,9 +477,8 @@ impl<'a> SpoolTransaction<'a> {
                     self.note_taken(link, first, last)?;
                 }
                 let end = if holds { schema::HOLD_DELIVERIES } else { schema::DELETE_DELIVERIES };
-                let settled = self.tx.prepare_cached(end)?.execute(params![row, state, first, last])?;
-                self.release_batches(first, last)?;
-                Ok(settled)
+                self.delivered.extend(rows.clone());
+                self.tx.prepare_cached(end)?.execute(params![row, state, first, last])
             }
             Some(reason) => {
                 let mut set_aside = self.tx.prepare_cached(schema::SET_ASIDE)?;
@@ -513,26 +539,6 @@ impl<'a> SpoolTransaction<'a> {
         Ok(counted)
     }
 
-    /// Deletes the batches between two rows that no link needs or holds any more.
-    fn release_batches(&mut self, first: i64, last: i64) -> Result<(), rusqlite::Error> {
-        let packed = segments::shares(self.tx, first, last)?;
-        self.tx.prepare_cached(schema::DELETE_UNNEEDED)?.execute(params![
-            first,
-            last,
-            self.records.may_hold
-        ])?;
-        self.tx.prepare_cached(schema::DELETE_BODIES)?.execute([first, last])?;
-        if !packed.is_empty() {
-            let staying = segments::shares(self.tx, first, last)?.into_iter();
-            for (block, bytes) in staying.map(|(block, bytes)| (block, bytes.saturating_neg())).chain(packed)
-            {
-                let lost = self.thinned.entry(block).or_default();
-                *lost = lost.saturating_add(bytes);
-            }
-        }
-        Ok(())
-    }
-
     /// Settles `rows` as delivered over link number `link`, except for the lines `left`. If no more lines than these are in
     /// the rows, the next hop took nothing, and the rows themselves are set aside.
     ///
@@ -552,7 +558,7 @@ impl<'a> SpoolTransaction<'a> {
         let (lines, accepted_at): (u32, _) = self.tx.prepare_cached(sql)?.query_row([first, last], read)?;
         let batch = RawBatch::of_content(left.to_vec(), accepted_at);
         if lines <= batch.lines {
-            return self.settle(link, rows, &Verdict::SetAside(reason.to_owned()));
+            return self.end_deliveries(link, rows, &Verdict::SetAside(reason.to_owned()));
         }
         let counted = self.list_deliveries(self.links[link].row, WAITING, first, last)?;
         let counted =
@@ -561,7 +567,7 @@ impl<'a> SpoolTransaction<'a> {
             .tx
             .prepare_cached(READ_FIRST)?
             .query_row(params![first, last], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        self.settle(link, rows, &Verdict::Delivered)?;
+        self.end_deliveries(link, rows, &Verdict::Delivered)?;
 
         if let Some(Counted { origin, .. }) = counted {
             // The link accepts the rest anew, as a batch of its own.

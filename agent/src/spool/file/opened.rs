@@ -14,7 +14,6 @@ use crate::spool::salvage::Salvage;
 use crate::spool::sqlite;
 use crate::spool::tables::bodies::BodyReaders;
 use crate::spool::tables::dead_letters::DeadLetters;
-use crate::spool::tables::held;
 use crate::spool::tables::link_rows::LinkRows;
 use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::seen::SeenBatches;
@@ -97,8 +96,6 @@ impl OpenedSpool {
             leases.renumber(number);
             links.push(SpoolLink { row, leases, retries });
         }
-        let may_hold = config.links.iter().any(|link| link.hold.is_some())
-            || held::oldest(&tx, &schema::link_rows(&tx)?)?.is_some();
         let next_id = last_id + 1;
         schema::bound_clock_jump(&tx, last_id)?;
         let seen = SeenBatches::count(&tx, limits.max_size_bytes)?;
@@ -107,18 +104,8 @@ impl OpenedSpool {
         tx.commit()?;
         rows.log(config);
         let next_seqs = vec![1; names.own.len()];
-        let records = Records {
-            epoch,
-            next_id,
-            next_seqs,
-            names,
-            seen,
-            dead_letters,
-            salvages,
-            may_hold,
-            packer,
-            readers,
-        };
+        let records =
+            Records { epoch, next_id, next_seqs, names, seen, dead_letters, salvages, packer, readers };
         Ok((links, records))
     }
 }

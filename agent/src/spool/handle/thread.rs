@@ -379,13 +379,15 @@ impl SpoolThread {
             let acks = acks
                 .iter()
                 .filter_map(|(link, rows, verdict)| Some((link.number()?, rows.clone(), verdict.clone())));
+            let acks = joined(acks.chain(acknowledged).collect());
             let mut confirmed = None;
-            for (link, rows, verdict) in joined(acks.chain(acknowledged).collect()) {
+            for (link, _, verdict) in &acks {
                 if !matches!(verdict, Verdict::SetAside(_)) && confirmed.replace(link) != Some(link) {
-                    transaction.note_confirmed(link, now)?;
+                    transaction.note_confirmed(*link, now)?;
                 }
-                transaction.settle(link, rows, &verdict)?;
             }
+            transaction
+                .settle_all(acks.iter().map(|(link, rows, verdict)| (*link, rows.clone(), verdict)))?;
             // While a next hop confirms batches, the new ones will soon be gone, too.
             if appends_any && (confirmed.is_some() || has_lately_acked) {
                 transaction.spare_pages()?;

@@ -86,19 +86,6 @@ pub(crate) const FIND_SET_ASIDE: &str = "
 /// Notes that the next hop of a link has confirmed a batch. Each change costs a page, and only `hold` needs one every second.
 pub(crate) const NOTE_CONFIRMED: &str = "UPDATE link SET confirmed_ms = ?2 WHERE id = ?1 AND abs(?2 - coalesce(confirmed_ms, 0)) >= iif(hold_ms > 0, 1000, 3000)";
 
-/// Deletes the batches within a range that no link needs or holds. It looks up each link by the primary key, so
-/// that `delivery` needs no second index. The last parameter tells whether any link may hold batches. Each state
-/// has its own lookup, because SQLite would build a temporary table for `state IN (0, 1, 2)`.
-pub(crate) const DELETE_UNNEEDED: &str = "
-    DELETE FROM batch WHERE id BETWEEN ?1 AND ?2 AND NOT EXISTS (
-        SELECT 1 FROM link
-        WHERE EXISTS (SELECT 1 FROM delivery WHERE link = link.id AND state = 0 AND delivery.batch = batch.id)
-            OR EXISTS (SELECT 1 FROM delivery WHERE link = link.id AND state = 1 AND delivery.batch = batch.id)
-            OR ?3 AND EXISTS (SELECT 1 FROM delivery WHERE link = link.id AND state = 2 AND delivery.batch = batch.id))";
-/// Deletes the bodies within a range that have no batch any more.
-pub(crate) const DELETE_BODIES: &str = "
-    DELETE FROM body WHERE id BETWEEN ?1 AND ?2 AND NOT EXISTS (SELECT 1 FROM batch WHERE batch.id = body.id)";
-
 /// The deliveries of a link within a range of batches, oldest first. The first columns are those of [`BodyReader::of_row`].
 pub(crate) const LEASE: &str = "
     SELECT batch.id, batch.encoding, batch.checksum, batch.block, coalesce(body.bytes, batch.inline),

@@ -154,3 +154,20 @@ proptest! {
         prop_assert!(is_empty(&spool));
     }
 }
+
+#[test]
+fn verdicts_of_one_transaction_delete_only_their_own_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
+    add(&mut spool, 0..6, 4);
+    let (delivered, refused) = (Verdict::Delivered, Verdict::SetAside("no".to_owned()));
+    // The first store has the odd rows.
+    let verdicts = [1, 3, 5, 11, 2, 4, 8]
+        .map(|row| (usize::from(row % 2 == 0), row..=row, if row == 4 { &refused } else { &delivered }));
+    spool.transact(|transaction| transaction.settle_all(verdicts)).unwrap();
+    for table in ["batch", "body"] {
+        let left: Vec<(i64,)> = sqlite::all_rows(&spool.db, &format!("SELECT id FROM {table}"), []).unwrap();
+        assert_eq!(left, [4, 6, 7, 9, 10, 12].map(|id| (id,)), "{table}");
+    }
+    verify(dir.path());
+}

@@ -50,7 +50,7 @@ impl SpoolTransaction<'_> {
                         self.drop_delivery(link, id, DropReason::SpoolLimit, now)?;
                     }
                     freed += schema::stored_bytes(self.tx, id)?;
-                    self.release_batches(id, id)?;
+                    self.release(&[id])?;
                 }
             }
         }
@@ -96,12 +96,12 @@ impl SpoolTransaction<'_> {
                 self.drop_delivery(link, id, DropReason::Corrupt, now)?;
             }
         }
-        self.release_batches(id, id)
+        self.release(&[id])
     }
 
     /// Drops batch `id` for the link in row `link`, whether it waits or is set aside. Every drop of accepted
     /// metrics goes through here, so that the tallies and the list of losses are complete. The caller then
-    /// calls [`Self::release_batches`].
+    /// calls [`Self::release`].
     pub(super) fn drop_delivery(
         &mut self,
         link: i64,
@@ -135,7 +135,7 @@ impl SpoolTransaction<'_> {
         at: Wall,
     ) -> Result<(), rusqlite::Error> {
         self.drop_delivery(link, id, reason, at)?;
-        self.release_batches(id, id)
+        self.release(&[id])
     }
 
     /// Records metrics that were not taken, in the node's own tallies and in the list of losses.

@@ -166,13 +166,13 @@ impl SpoolTransaction<'_> {
         {
             let held = self.end_hold(oldest.link, oldest.batch)?;
             dropped = dropped.plus(held.map(|held| held.amount).unwrap_or_default());
-            self.release_batches(oldest.batch, oldest.batch)?;
+            self.release(&[oldest.batch])?;
         }
         Ok(dropped)
     }
 
     /// Ends the hold of the link in row `link` on batch `id`. Returns `None` if there is none. The caller then calls
-    /// [`Self::release_batches`], or sends the batch again.
+    /// [`Self::release`], or sends the batch again.
     pub(super) fn end_hold(&mut self, link: i64, id: i64) -> Result<Option<Counted>, rusqlite::Error> {
         let held = self.list_deliveries(link, HELD, id, id)?.pop();
         if let Some(Counted { origin, amount, .. }) = &held {

@@ -87,7 +87,7 @@ impl SpoolTransaction<'_> {
                 wanted |= Stores::from(!self.is_needed_by(self.links[link].row, id)?) << store;
             }
             sort(&content, accepted_at, (ring, wanted), &mut shares);
-            self.release_batches(id, id)?;
+            self.release(&[id])?;
         }
         for (&link, Share(batches)) in stores.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {

@@ -291,6 +291,15 @@ impl Batch {
         self.parts = vec![Part { seq, lines, raw_bytes, body, plain: Some(content) }];
     }
 
+    /// Decodes its parts now, so that the sink need not. The sink reports a part that does not decode.
+    pub fn keep_plain(&mut self) {
+        for part in self.parts.iter_mut().filter(|part| part.plain_content(self.encoding).is_none()) {
+            let mut content = Vec::with_capacity(part.raw_bytes as usize);
+            part.plain =
+                decode_zstd(part, self.encoding, Trust::Checked, &mut content).ok().map(|()| content.into());
+        }
+    }
+
     /// Frees the decoded lines. They only save decoding.
     pub(crate) fn forget_plain(&mut self) {
         self.parts.iter_mut().for_each(|part| part.plain = None);

@@ -1,7 +1,9 @@
 //! Lists the backlogs of an agent: one for each queue of each link, and one for the subscribers of each
 //! queue. Pure: the list follows from the topology alone.
 
-use topology::model::{Agent, Database, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name};
+use topology::model::{
+    Agent, Database, Encoding, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name,
+};
 
 use crate::completeness::{FarEnd, Outlet};
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
@@ -66,6 +68,7 @@ impl Backlogs {
                         fresh_first: link.pacing.fresh_first,
                         is_by_site: link.pacing.is_by_site(),
                         refuses_repeats: link.upstream.database().is_some_and(Database::needs_order),
+                        is_plain: link.upstream.database().is_none() && link.encoding == Encoding::Plain,
                         max_age: link.max_age,
                         hold: link.hold,
                     },

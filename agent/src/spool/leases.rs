@@ -14,7 +14,7 @@ mod passing;
 pub(super) mod recent;
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
 use forwarder::{Batch, Lane, LeaseKey, LeaseOwner, RestRule, Resting, Wall};
@@ -28,6 +28,9 @@ use crate::spool::LeasedBatch;
 /// With fewer batches ready than this, a source requests more. At full speed they last for 10 to 20 ms, in which
 /// the spool thread writes and fsyncs the confirmations.
 const READY_MIN: usize = 96;
+/// The places of the ready batches that the spool thread decodes after a read. That is a third of a read, so the thread has about
+/// as much work in a drain as the link's task. The task takes the earlier ones meanwhile.
+const DECODED_AHEAD: Range<usize> = 12..24;
 /// The number of leases that belong to no link any more.
 const RETIRED: usize = usize::MAX;
 
@@ -293,6 +296,18 @@ impl LinkLeases {
         // The source of the fresh lane may wait for batches that the other source has requested.
         if self.is_backlog_stranded() {
             self.wake();
+        }
+    }
+
+    /// Decodes some batches that will soon leave in `lane`. Only the spool thread may call this, because it fills the table.
+    pub(super) fn decode_ahead(&self, lane: Lane) {
+        let table = self.table.lock();
+        let soon = table.ready[lane as usize].iter().take(DECODED_AHEAD.end).skip(DECODED_AHEAD.start);
+        let soon = Vec::from_iter(soon.map(|(&first, ready)| (first, ready.batch.clone())));
+        drop(table);
+        for (first, mut batch) in soon {
+            batch.keep_plain();
+            self.table.lock().ready[lane as usize].entry(first).and_modify(|ready| ready.batch = batch);
         }
     }
 

@@ -50,6 +50,10 @@ impl Spool {
                 }
             }
         }
+        // While it reads blocks, this thread has more work than the link's task.
+        if self.config.links[link].is_plain && self.records.readers.table_bytes() == 0 {
+            leases.decode_ahead(lane);
+        }
         self.drop_damaged(now.wall)
     }
 

@@ -32,7 +32,7 @@ HOST = "127.0.0.1"
 TURNS = [
     [("collectd", 200), ("small senders", 200), ("collectd", 2000), ("small senders", 2000), ("node_exporter", 2000)],
     [("collectd", 20_000), ("node_exporter", 20_000)],
-    [("small senders", 20_000)],
+    [("small senders", 20_000), ("closing senders", 200), ("random floats", 1000)],
 ]
 # Rows of this rate also measure the way to a broker and a backlog on a slow link. That of collectd measures rings and hubs.
 FULL_RATE = 2000
@@ -292,6 +292,21 @@ class Lines:
         pass
 
 
+class Closing:
+    """Writes each report on a connection of its own, as a script does, and closes it at once."""
+
+    async def open(self, relays, *_):
+        self.ports = [relay.input for relay in relays]
+
+    async def send(self, _, lines):
+        for port in self.ports:
+            with Lines.connect(port) as connection:
+                connection.sendall(b"".join(lines))
+
+    async def flush(self):
+        pass
+
+
 class Requests:
     """Writes as one shard of a Prometheus does: full requests, each after the answer to the last."""
 
@@ -353,7 +368,7 @@ async def measure(traffic, rate, seconds, stack):
         if relay.name.endswith(("down", "held")):
             empty[relay] = await relay.stop()
             await relay.start()
-    way_in = Requests() if traffic == "node_exporter" else Lines()
+    way_in = {"node_exporter": Requests, "closing senders": Closing}.get(traffic, Lines)()
     await way_in.open(relays, sites, senders)
     # Otherwise the senders would pause while Python searches all their series for garbage.
     gc.freeze()

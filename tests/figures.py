@@ -18,6 +18,8 @@ import time
 from pathlib import Path
 
 OUTAGE_HOURS = [1, 8, 24, 72]
+# Traffic that costs much by its nature. It has a table of its own, and no marks.
+COSTLY = ["closing senders", "random floats"]
 # Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
 PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
 # The groups of `tests/bench` that carry lines at full speed.
@@ -109,8 +111,8 @@ class Row:
             relays["next hop"] = {"memory": relays["up"]["memory of next hop"]}
 
     @classmethod
-    def all(cls, lines):
-        rows = dict.fromkeys((it["traffic"], it["rate"]) for it in lines[1:])
+    def all(cls, lines, is_costly=False):
+        rows = dict.fromkeys((it["traffic"], it["rate"]) for it in lines[1:] if (it["traffic"] in COSTLY) == is_costly)
         return [cls(*row, lines[1:]) for row in rows]
 
     def ratio(self, relay, figure):
@@ -148,6 +150,14 @@ def everyday(lines):
         [
             [it.name, it.compared("up", "wire"), it.compared("down", "spool"), it.pair("up", "written"), it.gigabytes_a_day()]
             for it in rows
+        ],
+    )
+    text += table(
+        "Costly traffic",
+        [name, "% of a core, link up", "bytes a metric on the link", "in the spool", "GB written a day"],
+        [
+            [it.name, it.compared("up", "cpu"), it.compared("up", "wire"), it.compared("down", "spool"), it.gigabytes_a_day()]
+            for it in Row.all(lines, is_costly=True)
         ],
     )
     text += table(

@@ -86,6 +86,15 @@ class Plaintext(Sender):
         return [f"{name} {next(values):{form}} {int(now)}\n".encode() for name, form, values in self.series]
 
 
+class RandomFloats(Plaintext):
+    """Has the same names. Its values have 17 digits, and no relation to each other."""
+
+    def __init__(self, number, series):
+        super().__init__(number, series)
+        values = iter(random.Random(number).random, None)
+        self.series = [(name, "", values) for name, *_ in self.series]
+
+
 class Exporter(Sender):
     @staticmethod
     def name(recorded, host):
@@ -103,8 +112,8 @@ class Exporter(Sender):
 
 def senders(traffic, rate):
     """The senders of about `rate` metrics a second, in the order of their moments."""
-    kind, program = (Exporter, "node_exporter") if traffic == "node_exporter" else (Plaintext, "collectd")
-    series = recording(program)
-    each = SMALL_SERIES if traffic == "small senders" else len(series)
+    kind = {"node_exporter": Exporter, "random floats": RandomFloats}.get(traffic, Plaintext)
+    series = recording("node_exporter" if kind is Exporter else "collectd")
+    each = SMALL_SERIES if traffic.endswith("senders") else len(series)
     parts = itertools.cycle(series[first : first + each] for first in range(0, len(series) - each + 1, each))
     return sorted(map(kind, range(round(rate * INTERVAL / each)), parts), key=lambda sender: sender.moment)

@@ -123,7 +123,7 @@ pub struct LinkConfig {
     /// Whether the next hop refuses metrics that it has already. Then its receipts are written at once, so that few are
     /// sent again after a crash.
     pub refuses_repeats: bool,
-    /// Whether it sends plain bodies over STOMP. Such a next hop may take them faster than one core decodes them.
+    /// Whether it sends plain bodies over STOMP. The next hop may take them faster than one core decodes them.
     pub is_plain: bool,
     /// Batches that were accepted longer ago are dropped.
     pub max_age: Option<Duration>,

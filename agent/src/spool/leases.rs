@@ -12,6 +12,7 @@ pub(super) mod freshness;
 mod leasing;
 mod passing;
 pub(super) mod recent;
+mod table;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::passing::Passing;
+use self::table::{LeaseTable, LeasedRows, ReadyBatch};
 use crate::spool::LeasedBatch;
 
 /// With fewer batches ready than this, a source requests more. At full speed they last for 10 to 20 ms, in which
@@ -94,148 +96,6 @@ impl Span {
     }
 }
 
-/// A lease that is read ahead, out, given back or resting. The maps lead to it from its first row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct LeasedRows {
-    last: i64,
-    lane: Lane,
-}
-
-/// A batch that was read ahead. It still counts as waiting.
-#[derive(Debug)]
-struct ReadyBatch {
-    rows: LeasedRows,
-    batch: Batch,
-}
-
-/// The leases of one link by state.
-#[derive(Debug)]
-struct LeaseTable {
-    /// Rows up to this one belong to the backlog, and later ones are fresh. `i64::MAX`: no row is fresh.
-    border: i64,
-    /// By lane. Every row of the lane up to this one has been leased since the file was opened or replaced, or
-    /// never waited.
-    cursors: [i64; Lane::ALL.len()],
-    /// Rows after the border that belong to the backlog all the same, and were not leased yet. From the first row
-    /// of each range to its last.
-    late: BTreeMap<i64, i64>,
-    /// By the lane in which they go out.
-    ready: [BTreeMap<i64, ReadyBatch>; Lane::ALL.len()],
-    out: BTreeMap<i64, LeasedRows>,
-    /// Leases that the next hop has answered. The spool has not written the verdict yet.
-    ended: BTreeMap<i64, LeasedRows>,
-    /// By the lane in which they go out again.
-    given_back: [BTreeMap<i64, LeasedRows>; Lane::ALL.len()],
-    /// Leases that were given back and are not leased again before their rest is over.
-    resting: Resting<LeasedRows>,
-    passing: Passing,
-}
-
-impl LeaseTable {
-    fn cursor(&self, lane: Lane) -> i64 {
-        self.cursors[lane as usize]
-    }
-
-    /// Lets a lease go out again. One that has grown old goes in the backlog lane.
-    fn give_back(&mut self, first: i64, rows: LeasedRows) {
-        let lane = if first <= self.border { Lane::Backlog } else { rows.lane };
-        self.given_back[lane as usize].insert(first, rows);
-    }
-
-    /// Gives back the batches of `lane` that were read ahead and that `is_stale` selects. Returns whether there were any.
-    fn recall(&mut self, lane: Lane, is_stale: impl Fn(i64, &ReadyBatch) -> bool) -> bool {
-        let stale = self.ready[lane as usize].iter().filter(|(first, ready)| is_stale(**first, ready));
-        let stale: Vec<_> = stale.map(|(&first, ready)| (first, ready.rows)).collect();
-        for &(first, rows) in &stale {
-            self.ready[lane as usize].remove(&first);
-            self.give_back(first, rows);
-        }
-        !stale.is_empty()
-    }
-
-    /// Whether rows pass, and have not left yet.
-    fn has_passing(&self) -> bool {
-        let lane = Lane::Fresh as usize;
-        self.border == i64::MAX && !(self.given_back[lane].is_empty() && self.ready[lane].is_empty())
-    }
-
-    /// Returns the rows that pass to their places, because those from `first` on wait again. `last` is the last row that waits.
-    fn stop_passing(&mut self, first: i64, last: i64) {
-        self.passing.restart(first, last);
-        if self.has_passing() {
-            self.recall(Lane::Fresh, |_, _| true);
-            let [passing, others] = &mut self.given_back;
-            others.append(passing);
-        }
-    }
-
-    /// The last row that `lane` can lease from its cursor on. In strict order, the fresh lane has none.
-    fn end_of(&self, lane: Lane, last_committed: i64) -> i64 {
-        match lane {
-            Lane::Backlog => self.border.min(last_committed),
-            Lane::Fresh if self.border == i64::MAX => 0,
-            Lane::Fresh => last_committed,
-        }
-    }
-
-    /// The oldest lease that was given back and goes out in `lane`.
-    fn first_given_back(&self, lane: Lane) -> Option<(i64, i64)> {
-        self.given_back[lane as usize].first_key_value().map(|(&first, rows)| (first, rows.last))
-    }
-
-    /// Whether the link keeps strict order, and a batch that was given back goes before those that are ready.
-    fn is_out_of_order(&self, lane: Lane) -> bool {
-        let firsts = self.first_given_back(lane).zip(self.ready[lane as usize].keys().next());
-        self.border == i64::MAX && firsts.is_some_and(|((given_back, _), &ready)| given_back < ready)
-    }
-
-    /// The lane and the first row of the batch that was read ahead and has row `id`.
-    fn ready_with(&self, id: i64) -> Option<(Lane, i64)> {
-        Lane::ALL.into_iter().find_map(|lane| {
-            let (first, _) = touching(&self.ready[lane as usize], id, id, |ready| ready.rows.last).next()?;
-            Some((lane, first))
-        })
-    }
-
-    fn is_out(&self, id: i64) -> bool {
-        [&self.out, &self.ended]
-            .into_iter()
-            .any(|leases| touching(leases, id, id, |rows| rows.last).count() > 0)
-    }
-
-    /// The first and the last row of each lease that has a row from `next` to `end`.
-    fn leases(&self, next: i64, end: i64) -> impl Iterator<Item = (i64, i64)> {
-        let known = [&self.out, &self.ended].into_iter().chain(&self.given_back);
-        let known = known.flat_map(move |leases| touching(leases, next, end, |rows| rows.last));
-        let ready =
-            self.ready.iter().flat_map(move |ready| touching(ready, next, end, |ready| ready.rows.last));
-        let resting = self.resting.iter().map(|(key, rows)| (row_of(key), rows.last));
-        known.chain(ready).chain(resting.filter(move |&(first, last)| first <= end && last >= next))
-    }
-
-    /// The rows from `next` to `end` that `lane` must leave out, in order.
-    fn taken(&self, lane: Lane, next: i64, end: i64) -> Vec<(i64, i64)> {
-        let mut taken: Vec<_> = self.leases(next, end).collect();
-        if lane == Lane::Fresh {
-            taken.extend(touching(&self.late, next, end, |&last| last));
-        }
-        taken.sort_unstable();
-        taken
-    }
-}
-
-/// The first and the last row of those `ranges` that have a row from `next` to `end`, from the last range backwards. The
-/// ranges must not overlap. The time does not depend on the other ranges, of which there may be 30,000.
-fn touching<T>(
-    ranges: &BTreeMap<i64, T>,
-    next: i64,
-    end: i64,
-    last_of: fn(&T) -> i64,
-) -> impl Iterator<Item = (i64, i64)> {
-    let ranges = ranges.range(..=end).rev().map(move |(&first, range)| (first, last_of(range)));
-    ranges.take_while(move |&(_, last)| last >= next)
-}
-
 impl LinkLeases {
     /// The leases of a link for which a batch waits up to row `last_committed`. Rows after `border` are fresh.
     /// Without a border, the link keeps strict order.
@@ -299,7 +159,7 @@ impl LinkLeases {
         }
     }
 
-    /// Decodes some batches that will soon leave in `lane`. Only the spool thread may call this, because it fills the table.
+    /// Decodes some batches that will soon leave in `lane`. Only the spool thread may call this. So nobody reads these rows anew meanwhile.
     pub(super) fn decode_ahead(&self, lane: Lane) {
         let table = self.table.lock();
         let soon = table.ready[lane as usize].iter().take(DECODED_AHEAD.end).skip(DECODED_AHEAD.start);

@@ -15,7 +15,7 @@ const NEEDED: &str = "
 impl SpoolTransaction<'_> {
     /// Deletes those of the batches `ids` that have no delivery. The ids ascend.
     pub(super) fn release(&mut self, ids: &[i64]) -> Result<(), rusqlite::Error> {
-        // The batches of one round are at most a row for each link apart. To read past these costs less than a further query.
+        // The batches of other stores lie between those of one. Reading their deliveries costs less than a query for each batch.
         let apart_max = (self.links.len() as u64).max(1);
         for near in ids.chunk_by(|one, next| one.abs_diff(*next) <= apart_max) {
             let mut needed: Vec<(i64,)> = all_rows(self.tx, NEEDED, params![near.first(), near.last()])?;

@@ -74,7 +74,8 @@ struct Routes {
     /// It numbers the links as the router does.
     spool: SpoolHandle,
     patience: Patience,
-    rounds: Mutex<Rounds>,
+    /// They go on through a reload, because sessions doze until the end of the present one.
+    rounds: Arc<Mutex<Rounds>>,
 }
 
 /// The right to route lines into one queue. A reload waits until it is dropped.
@@ -108,7 +109,7 @@ impl Intake {
             input.reasons().for_each(|reason| metrics.rejected(input, reason, 0));
         }
         Self(Arc::new(Shared {
-            routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval)),
+            routes: watch::Sender::new(Routes::new(router, spool.clone(), commit_interval, Arc::default())),
             routing: RwLock::default(),
             dead_letter_limit: Mutex::default(),
             refused_of_nodes: RefusedLines::default(),
@@ -445,10 +446,15 @@ impl Intake {
 }
 
 impl Routes {
-    fn new(router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) -> Arc<Self> {
+    fn new(
+        router: Router,
+        spool: SpoolHandle,
+        commit_interval: Option<Duration>,
+        rounds: Arc<Mutex<Rounds>>,
+    ) -> Arc<Self> {
         let shared_batches = (0..router.link_sets().len()).map(SharedBatch::new).collect();
         let patience = Patience::new(commit_interval);
-        Arc::new(Self { router, shared_batches, spool, patience, rounds: Mutex::default() })
+        Arc::new(Self { router, shared_batches, spool, patience, rounds })
     }
 }
 
@@ -462,7 +468,8 @@ impl Routing<'_> {
 impl Paused<'_> {
     /// Lets the callers go on with the routes of another topology. `spool` has the links of that topology.
     pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
-        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval));
+        let rounds = Arc::clone(&self.intake.routes().rounds);
+        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval, rounds));
     }
 }
 

@@ -227,6 +227,19 @@ async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
     }
 }
 
+/// A session that dozes brings lines that have waited since the round began.
+#[tokio::test(start_paused = true)]
+async fn a_reload_begins_no_new_round() {
+    commits_of("a", None, async |intake, spool| {
+        let end = intake.end_of_round();
+        intake.pause().await.resume(Router::to_one_link(), spool.clone(), None);
+        tokio::time::sleep(Duration::from_millis(230)).await;
+        assert_eq!(send(intake, 'a').await.settled().await, Ok(()));
+        assert_eq!(Instant::now(), end);
+    })
+    .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
     commits_of("ab", None, async |intake, _| {

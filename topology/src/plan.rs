@@ -294,7 +294,7 @@ mod tests {
             &agent("forward: { to: eu }"),
             &[
                 "Orphan a: nothing sends the backlog of `us` any more; let it drain first, or move it afterwards: packetboat spool \
-                 move --dir /var/lib/packetboat/a --from us --to LINK",
+                 move --dir /var/lib/packetboat/a --from us --to eu",
                 "Reroute a: metrics: now to eu, before to eu and us",
                 "Reload a: systemctl reload packetboat@a",
             ],

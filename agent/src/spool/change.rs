@@ -137,7 +137,7 @@ pub enum ChangeError {
     NoSuchLink {
         /// The name that was asked for.
         name: String,
-        /// The links that the spool knows.
+        /// The links and rings that the command could name instead.
         known: Vec<String>,
     },
     /// The batches would end in another queue.
@@ -243,13 +243,14 @@ impl ChangeProgress {
     fn begin(db: &Connection, links: &[LinkConfig], change: Change, last: i64) -> Result<Self, ChangeError> {
         let Change { selection, action, is_dry_run } = change;
         let known = schema::links(db).map_err(SpoolError::from)?;
-        let find = |name: &String| {
-            known.iter().find(|link| link.name == *name).ok_or_else(|| ChangeError::NoSuchLink {
-                name: name.clone(),
-                known: known.iter().map(|link| link.name.clone()).collect(),
-            })
+        let find = |name: &String, offered| {
+            known
+                .iter()
+                .find(|link| link.name == *name)
+                .ok_or_else(|| ChangeError::NoSuchLink { name: name.clone(), known: offered })
         };
-        let only = selection.link.as_ref().map(find).transpose()?;
+        let names = known.iter().map(|link| link.name.clone());
+        let only = selection.link.as_ref().map(|name| find(name, names.collect())).transpose()?;
         let mut ring = None;
         if let ChangeAction::MoveTo(target) = &action {
             // A ring comes first, because it may have the name of the link that it has replaced.
@@ -263,7 +264,10 @@ impl ChangeProgress {
                 None if selection.link.as_ref() == Some(target) => {
                     return Err(ChangeError::SameLink(target.clone()));
                 }
-                None => find(target)?,
+                None => {
+                    let declared = known.iter().filter(|link| link.is_declared);
+                    find(target, StoreLink::targets(declared.map(|link| &*link.name)))?
+                }
             };
             only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;
         }

@@ -49,9 +49,7 @@ impl SpoolConfig {
     /// The command that moves the backlog of `from` to another link or a ring. The topology no longer has `from`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> String {
         let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
-        let mut targets: Vec<String> =
-            links.map(|(_, it)| StoreLink::ring_of(&it.name).unwrap_or_else(|| it.name.clone())).collect();
-        targets.dedup();
+        let targets = StoreLink::targets(links.map(|(_, it)| &*it.name));
         let to = if let [only] = &*targets { only } else { "LINK" };
         let dir = ShellWord::path(&self.dir);
         let [from, to] = [from, to].map(ShellWord::of);

@@ -1,5 +1,7 @@
 //! The links to the stores of rings, as their names tell them. A backlog outlives the topology, and then has only its name.
 
+use std::collections::BTreeSet;
+
 /// The parts of `RING:HOST:PORT` or `RING:HOST:PORT:INSTANCE`. The name of no other link has a colon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreLink<'n> {
@@ -24,6 +26,12 @@ impl<'n> StoreLink<'n> {
     pub fn ring_of(name: &'n str) -> Option<String> {
         let queue = name.find(":/").map_or("", |start| &name[start..]);
         Some(format!("{}{queue}", Self::parse(name)?.ring))
+    }
+
+    /// The names with which `spool move --to` reaches these `backlogs`, in alphabetical order. All stores of a ring have one.
+    pub fn targets(backlogs: impl Iterator<Item = &'n str>) -> Vec<String> {
+        let targets = backlogs.map(|name| Self::ring_of(name).unwrap_or_else(|| name.to_owned()));
+        Vec::from_iter(BTreeSet::from_iter(targets))
     }
 }
 

@@ -51,10 +51,13 @@ pub(super) fn compare<'m>(
             effects.add(Reroute, format!("the backlog of `{name}` goes over to `{}`", heir.name));
             limits(effects, before.1, backlog, heir);
         } else {
-            let dir = now.1.spool.dir.display();
+            let (dir, queue) = (now.1.spool.dir.display(), key_now(backlog).1);
+            let targets =
+                StoreLink::targets(new.iter().filter(|it| it.queue.name == queue).map(|it| &*it.name));
+            let to = if let [only] = &*targets { only } else { "LINK" };
             let text = format!(
                 "nothing sends the backlog of `{name}` any more; let it drain first, or move it afterwards: packetboat \
-                 spool move --dir {dir} --from {name} --to LINK"
+                 spool move --dir {dir} --from {name} --to {to}"
             );
             effects.add(Orphan, text);
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forwarder::fault::LinkFault;
 use forwarder::{LinkState, Rounded};
+use topology::model::StoreLink;
 
 use super::far_end::FarEnd;
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics};
@@ -155,7 +156,7 @@ pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
     let reports = &status.spool.links;
     reports
         .iter()
-        .flat_map(|report| [of_subscribers(status, report), orphaned(report), aside(status, report)])
+        .flat_map(|report| [of_subscribers(status, report), orphaned(status, report), aside(status, report)])
         .flatten()
         .collect()
 }
@@ -203,10 +204,16 @@ fn served_queue(report: &LinkReport) -> Subject {
     Subject::Queue(name.to_owned())
 }
 
-fn orphaned(report: &LinkReport) -> Option<Problem> {
+fn orphaned(status: &Status, report: &LinkReport) -> Option<Problem> {
     let subject = Subject::Link(report.name.clone());
     let text = format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines()));
-    let remedy = format!("to send them over another link, run `{}`", report.remedy.as_ref()?);
+    let command = report.remedy.as_ref()?;
+    let mut remedy = format!("to send them over another link, run `{command}`");
+    let targets =
+        StoreLink::targets(status.spool.links.iter().filter(|it| it.is_configured).map(|it| &*it.name));
+    if command.ends_with(" LINK") && !targets.is_empty() {
+        remedy += &format!(" with {} in place of LINK", targets.join(" or "));
+    }
     Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))
 }
 

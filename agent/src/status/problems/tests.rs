@@ -494,6 +494,22 @@ fn a_certificate_that_expires_soon() {
 }
 
 #[test]
+fn a_backlog_that_could_go_to_several_links_lists_them() {
+    let backlog = Amount { lines: 7, ..Amount::default() };
+    let old = LinkReport { backlog, remedy: Some("move --to LINK".to_owned()), ..report("old") };
+    let others = ["graphite:a:2003", "graphite:b:2003", "billing"];
+    let others = others.map(|name| LinkReport { is_configured: true, ..report(name) });
+    let links = [old].into_iter().chain(others).collect();
+    check(
+        Status { spool: Report { links, ..Report::default() }, ..Status::default() },
+        &[
+            "Warning link old: 7 metrics wait for it, but the topology no longer has it | to send them over another \
+           link, run `move --to LINK` with billing or graphite in place of LINK",
+        ],
+    );
+}
+
+#[test]
 fn backlogs_that_no_link_carries() {
     let backlog = Amount { lines: 7, ..Amount::default() };
     let oldest_ms = Some(Wall(NOW_MS - HOUR_MS));

@@ -1,8 +1,21 @@
 //! Finds the ids of the batches that a damaged file may hold.
+//!
+//! Each batch is in `batch` and in `delivery`, so the second table stands in for a damaged page of the first. `body` cannot do
+//! that, because it lacks packed batches and some small ones. It only adds batches that have nothing else left.
 
 use rusqlite::{Connection, OptionalExtension};
 
 use super::batch::Damaged;
+
+/// The next batch after an id that has a delivery, and the last one. Each link and state is a lookup by the primary key.
+const NEXT_DELIVERY: &str = "
+    SELECT min((SELECT min(batch) FROM delivery WHERE link = link.id AND state = column1 AND batch > ?1))
+    FROM (VALUES (0), (1), (2)) CROSS JOIN link";
+const LAST_DELIVERY: &str = "
+    SELECT max((SELECT max(batch) FROM delivery WHERE link = link.id AND state = column1))
+    FROM (VALUES (0), (1), (2)) CROSS JOIN link";
+const NEXT_BATCH: &str = "SELECT id FROM batch WHERE id > ?1 ORDER BY id LIMIT 1";
+const NEXT_BODY: &str = "SELECT id FROM body WHERE id > ?1 ORDER BY id LIMIT 1";
 
 /// Goes through every id that may be in the file, in ascending order. If the next id cannot be looked up, it
 /// tries one number after the other, so that a damaged page hides only its own rows.
@@ -26,11 +39,13 @@ impl Ids {
 
     /// The highest id of a batch in `from`, as far as it can be read.
     pub(super) fn last_of(from: &Connection) -> Option<i64> {
-        let last = |table: &str| {
-            let last = from.query_row(&format!("SELECT max(id) FROM {table}"), [], |row| row.get(0)).ok();
+        let last = |sql| {
+            let last = from.query_row(sql, [], |row| row.get(0)).ok();
             last.map(|last: Option<i64>| last.unwrap_or(0))
         };
-        last("batch").max(last("body"))
+        last("SELECT max(id) FROM batch")
+            .or_else(|| last(LAST_DELIVERY))
+            .max(last("SELECT max(id) FROM body"))
     }
 
     /// The next id that may be in `from`.
@@ -46,19 +61,21 @@ impl Ids {
             }
             Err(Damaged) => {
                 self.tried = 0;
-                self.behind_damage(from)?
+                let body = next_by(from, NEXT_BODY, self.after).unwrap_or_default();
+                self.behind_damage(from).into_iter().chain(body).min()?
             }
         };
         self.after = next;
         Some(next)
     }
 
-    /// The smallest id after `after` that either table knows. A batch needs a row in both tables,
-    /// so one of them is enough.
+    /// The smallest id after `after` that the tables know. Fails if damage may hide a smaller one.
     fn known(&self, from: &Connection, after: i64) -> Result<Option<i64>, Damaged> {
-        match [known_to(from, "batch", after), known_to(from, "body", after)] {
-            [Ok(None), Ok(None)] => Ok(None),
-            found => found.into_iter().flatten().flatten().min().map(Some).ok_or(Damaged),
+        let batch =
+            next_by(from, NEXT_BATCH, after).or_else(|Damaged| next_by(from, NEXT_DELIVERY, after))?;
+        match (batch, next_by(from, NEXT_BODY, after)) {
+            (None, body) => body,
+            (Some(batch), body) => Ok(Some(batch.min(body.unwrap_or_default().unwrap_or(batch)))),
         }
     }
 
@@ -83,10 +100,9 @@ impl Ids {
     }
 }
 
-fn known_to(from: &Connection, table: &str, after: i64) -> Result<Option<i64>, Damaged> {
-    let mut next =
-        from.prepare_cached(&format!("SELECT id FROM {table} WHERE id > ?1 ORDER BY id LIMIT 1"))?;
-    match next.query_row([after], |row| row.get(0)).optional()? {
+/// The id that the query `sql` finds after `after`.
+fn next_by(from: &Connection, sql: &str, after: i64) -> Result<Option<i64>, Damaged> {
+    match from.prepare_cached(sql)?.query_row([after], |row| row.get(0)).optional()?.flatten() {
         // SQLite does not check that the rows of a page are in order.
         Some(id) if id <= after => Err(Damaged),
         id => Ok(id),

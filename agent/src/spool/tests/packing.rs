@@ -430,6 +430,42 @@ fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed
     }
 }
 
+/// In an outage the newest batches have bodies, and the older ones do not. New batches come during the salvage.
+#[test]
+fn a_damaged_page_of_packed_batches_hides_no_later_ones() {
+    const PACKED: usize = 8 * ROUND;
+    for all in [PACKED, PACKED + 1] {
+        let base = tempfile::tempdir().unwrap();
+        add(&mut packed(config(base.path()), PACKED / ROUND), PACKED..all);
+        let file = fs::read(base.path().join("spool.db")).unwrap();
+        let sql = "SELECT pageno, ncell FROM dbstat WHERE name = 'batch' AND pagetype = 'leaf' ORDER BY path";
+        let pages: Vec<(usize, usize)> =
+            sqlite::all_rows(&Connection::open(base.path().join("spool.db")).unwrap(), sql, []).unwrap();
+        assert!(pages.len() >= 3, "{pages:?}");
+        let mut first = 0;
+        for (page, rows) in pages {
+            let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
+            damaged[(page - 1) * 4096..][..4096].fill(0xa5);
+            fs::write(dir.path().join("spool.db"), damaged).unwrap();
+            let mut spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
+            if spool.records.salvages.is_empty() {
+                begin_to_replace(&mut spool);
+            }
+            add(&mut spool, all..all + 1);
+            finish_salvage(&mut spool);
+            let lost = first..PACKED.min(first + rows);
+            let got = deliver(&mut spool, 0, Lane::Backlog, 0);
+            assert!(
+                got == text((0..=all).filter(|number| !lost.contains(number))),
+                "page {page}, {all} batches"
+            );
+            let listed: i64 = spool.losses(Wall(0)).unwrap().iter().map(|loss| loss.lines).sum();
+            assert_eq!(usize::try_from(listed), Ok(lost.len() * LINES));
+            first += rows;
+        }
+    }
+}
+
 #[test]
 fn an_export_goes_on_while_batches_are_packed_and_delivered() {
     let dir = tempfile::tempdir().unwrap();

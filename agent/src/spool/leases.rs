@@ -30,8 +30,8 @@ use crate::spool::LeasedBatch;
 /// With fewer batches ready than this, a source requests more. At full speed they last for 10 to 20 ms, in which
 /// the spool thread writes and fsyncs the confirmations.
 const READY_MIN: usize = 96;
-/// The places of the ready batches that the spool thread decodes after a read. That is a third of a read, so the thread has about
-/// as much work in a drain as the link's task. The task takes the earlier ones meanwhile.
+/// After a read, the spool thread decodes the 13th to the 24th ready batch, while the link's task takes the first twelve. A read
+/// has about 36 full batches, so both threads then have about the same work.
 const DECODED_AHEAD: Range<usize> = 12..24;
 /// The number of leases that belong to no link any more.
 const RETIRED: usize = usize::MAX;

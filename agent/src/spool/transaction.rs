@@ -397,7 +397,7 @@ impl<'a> SpoolTransaction<'a> {
         self.settle_all([(link, rows, verdict)])
     }
 
-    /// Does the same for several verdicts. The rows of a ring's stores alternate, so they are deleted together.
+    /// Does the same for several verdicts. The rows of a ring's stores alternate, and together form a range that is cheap to delete.
     pub(super) fn settle_all<'v>(
         &mut self,
         verdicts: impl IntoIterator<Item = (usize, RangeInclusive<i64>, &'v Verdict)>,

@@ -9,8 +9,8 @@ use crate::batch::Batch;
 const BYTES_PER_MICROSECOND: usize = 16;
 /// After a pause, it codes this much at once.
 const BURST_BYTES: usize = 4 << 20;
-/// To send a batch as it is stored takes about this share of the time to code it.
-const STORED_SHARE: usize = 8;
+/// Sending a batch as it is stored is about this many times as fast as coding it.
+const STORED_SPEEDUP: usize = 8;
 
 /// Whether the process has the time to code `batch`. The time to send it counts as spent, in either form.
 ///
@@ -35,7 +35,7 @@ impl Allowance {
         let earned = usize::try_from(passed).unwrap_or(usize::MAX).min(BURST_BYTES) * BYTES_PER_MICROSECOND;
         self.bytes = (self.bytes + earned).min(BURST_BYTES);
         let has_enough = bytes <= self.bytes;
-        self.bytes = self.bytes.saturating_sub(if has_enough { bytes } else { bytes / STORED_SHARE });
+        self.bytes = self.bytes.saturating_sub(if has_enough { bytes } else { bytes / STORED_SPEEDUP });
         has_enough
     }
 }

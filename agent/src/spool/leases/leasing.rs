@@ -50,7 +50,7 @@ impl Spool {
                 }
             }
         }
-        // While it reads blocks, this thread has more work than the link's task.
+        // This thread has time to help only while it decodes no blocks.
         if self.config.links[link].is_plain && self.records.readers.table_bytes() == 0 {
             leases.decode_ahead(lane);
         }

@@ -208,12 +208,13 @@ fn orphaned(status: &Status, report: &LinkReport) -> Option<Problem> {
     let subject = Subject::Link(report.name.clone());
     let text = format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines()));
     let command = report.remedy.as_ref()?;
-    let mut remedy = format!("to send them over another link, run `{command}`");
     let targets =
         StoreLink::targets(status.spool.links.iter().filter(|it| it.is_configured).map(|it| &*it.name));
-    if command.ends_with(" LINK") && !targets.is_empty() {
-        remedy += &format!(" with {} in place of LINK", targets.join(" or "));
-    }
+    let choice = match command.ends_with(" LINK") && !targets.is_empty() {
+        true => format!("put {} in place of LINK, and ", targets.join(" or ")),
+        false => String::new(),
+    };
+    let remedy = format!("to send them over another link, {choice}run `{command}`");
     Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))
 }
 

@@ -504,7 +504,7 @@ fn a_backlog_that_could_go_to_several_links_lists_them() {
         Status { spool: Report { links, ..Report::default() }, ..Status::default() },
         &[
             "Warning link old: 7 metrics wait for it, but the topology no longer has it | to send them over another \
-           link, run `move --to LINK` with billing or graphite in place of LINK",
+           link, put billing or graphite in place of LINK, and run `move --to LINK`",
         ],
     );
 }

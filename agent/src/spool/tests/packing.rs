@@ -401,6 +401,18 @@ fn a_damaged_segment_is_a_loss_of_the_rest_of_its_block() {
     }
 }
 
+/// A spool that has begun to salvage a copy of `file`, in which `page` is damaged.
+fn salvaging(file: &[u8], page: usize) -> (tempfile::TempDir, Spool) {
+    let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.to_vec());
+    damaged[(page - 1) * 4096..][..4096].fill(0xa5);
+    fs::write(dir.path().join("spool.db"), damaged).unwrap();
+    let mut spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
+    if spool.records.salvages.is_empty() {
+        begin_to_replace(&mut spool);
+    }
+    (dir, spool)
+}
+
 #[test]
 fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed() {
     let base = tempfile::tempdir().unwrap();
@@ -410,13 +422,7 @@ fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed
     let all = text(0..4 * ROUND);
     let all: BTreeSet<&str> = all.lines().collect();
     for page in 1..=file.len() / 4096 {
-        let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
-        damaged[(page - 1) * 4096..][..4096].fill(0xa5);
-        fs::write(dir.path().join("spool.db"), damaged).unwrap();
-        let mut spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
-        if spool.records.salvages.is_empty() {
-            begin_to_replace(&mut spool);
-        }
+        let (dir, mut spool) = salvaging(&file, page);
         finish_salvage(&mut spool);
         verify(dir.path());
         assert_eq!(count(&spool, "body"), 0, "a salvage keeps batches packed");
@@ -444,13 +450,7 @@ fn a_damaged_page_of_packed_batches_hides_no_later_ones() {
         assert!(pages.len() >= 3, "{pages:?}");
         let mut first = 0;
         for (page, rows) in pages {
-            let (dir, mut damaged) = (tempfile::tempdir().unwrap(), file.clone());
-            damaged[(page - 1) * 4096..][..4096].fill(0xa5);
-            fs::write(dir.path().join("spool.db"), damaged).unwrap();
-            let mut spool = Spool::open(config(dir.path()), Wall(1_700_000_000_000)).unwrap();
-            if spool.records.salvages.is_empty() {
-                begin_to_replace(&mut spool);
-            }
+            let (_dir, mut spool) = salvaging(&file, page);
             add(&mut spool, all..all + 1);
             finish_salvage(&mut spool);
             let lost = first..PACKED.min(first + rows);

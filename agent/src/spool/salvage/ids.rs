@@ -1,7 +1,7 @@
 //! Finds the ids of the batches that a damaged file may hold.
 //!
 //! Each batch is in `batch` and in `delivery`, so the second table stands in for a damaged page of the first. `body` cannot do
-//! that, because it lacks packed batches and some small ones. It only adds batches that have nothing else left.
+//! that, because it lacks packed batches and some small ones. It adds the batches of which only the body is readable.
 
 use rusqlite::{Connection, OptionalExtension};
 

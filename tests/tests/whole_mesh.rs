@@ -11,6 +11,7 @@ use std::time::Duration;
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use forwarder::sink::stomp::WINDOW_BYTES;
 use tests::broker::Kind;
+use tests::flight::EndedSession;
 use tests::load::{StompLoad, plaintext};
 use tests::points::Points;
 use tests::short_or_full;
@@ -71,7 +72,15 @@ fn cut_the_link_in_a_frame(mesh: &WholeMesh, points: &Points) -> u64 {
     outage(short_or_full(Duration::from_secs(4), Duration::from_secs(30)));
     assert!(mesh.backlog() >= (POINTS / 4) as f64, "the backlog holds at least the lines of the outage");
     assert!(mesh.ledger.distinct() < POINTS / 2, "a cut link passes nothing");
-    mesh.flight.ended().iter().map(|session| session.open.lines).sum()
+    ended_sessions(mesh).iter().map(|session| session.open.lines).sum()
+}
+
+/// Waits for the end of every session over the link. The backlog has its own beside that of the fresh metrics.
+fn ended_sessions(mesh: &WholeMesh) -> Vec<EndedSession> {
+    until(LIMIT, "the end of all sessions", || {
+        let (ended, begun) = (mesh.flight.ended(), mesh.link.accepted());
+        when(ended.len() as u64 == begun, format!("{} of {begun}", ended.len())).map(|()| ended)
+    })
 }
 
 /// The test needs an outage of this length. It does not wait for an event.
@@ -91,10 +100,7 @@ fn kill_the_agent_with_a_window_in_flight(mesh: &mut WholeMesh) -> u64 {
     mesh.agent.kill();
     // Data that the proxy held back still reaches the broker.
     mesh.link.mend();
-    let ended = until(LIMIT, "the end of its session", || {
-        let ended = mesh.flight.ended().split_off(before);
-        when(!ended.is_empty(), "it stands").map(|()| ended)
-    });
+    let ended = ended_sessions(mesh).split_off(before);
     mesh.agent.restart();
     mesh.agent.ready();
     ended.iter().map(|session| session.open.lines + session.late.lines).sum()

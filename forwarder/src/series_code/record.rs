@@ -112,12 +112,7 @@ fn value(text: &[u8]) -> (Value<'_>, &[u8]) {
 
 /// Reads an entry that has one float and no exemplar.
 fn entry(content: &[u8]) -> Option<Metric<'_>> {
-    let mut rest = content;
-    while let [FIRST_FIELD, label @ ..] = rest {
-        rest = label;
-        nested(&mut rest)?;
-    }
-    let head = &content[..content.len() - rest.len()];
+    let (head, rest) = content.split_at(labels_bytes(content)?);
     let mut tail = rest.strip_prefix(&[SAMPLE])?;
     let sample = nested(&mut tail)?;
     let (bits, time) = match sample.strip_prefix(&[FLOAT]).and_then(<[u8]>::split_first_chunk) {
@@ -131,6 +126,22 @@ fn entry(content: &[u8]) -> Option<Metric<'_>> {
         value: Value::Float(bits),
         time: Number { digits, scale: 0 },
     })
+}
+
+/// The length of the labels of an entry. Mostly a sample of a usual size ends the entry, which saves the walk over them.
+#[inline]
+fn labels_bytes(content: &[u8]) -> Option<usize> {
+    if let [labels @ .., SAMPLE, 16, FLOAT, _, _, _, _, _, _, _, _, TIME, _, _, _, _, _, _]
+    | [labels @ .., SAMPLE, 7, TIME, _, _, _, _, _, _] = content
+    {
+        return Some(labels.len());
+    }
+    let mut rest = content;
+    while let [FIRST_FIELD, label @ ..] = rest {
+        rest = label;
+        nested(&mut rest)?;
+    }
+    Some(content.len() - rest.len())
 }
 
 /// Takes a length and so many bytes off the front.

@@ -48,7 +48,8 @@ pub(crate) fn text(rng: &mut Rng) -> Vec<u8> {
             1..=3 => {
                 let floats = [rng.choice(ODD_FLOATS).unwrap(), rng.f64(), f64::from(rng.i32(..)) / 100.0];
                 let bits = rng.choice(floats).map(f64::to_bits).filter(|_| rng.u8(..5) > 0);
-                let tail = rng.choice([&b""[..], b"\x30\x07", b"\x1a\x00"]).unwrap();
+                let like_a_sample = b"\x12\x07\x10\x81\x81\x81\x81\x81\x01";
+                let tail = rng.choice([&b""[..], b"", b"\x30\x07", b"\x1a\x00", like_a_sample]).unwrap();
                 put_entry(&name, bits, rng.u64(..) >> rng.choice([0, 23, 62]).unwrap(), tail, &mut text);
             }
             _ => text.extend(format!("{name} {} {}\n", number(rng), number(rng)).bytes()),
@@ -147,22 +148,19 @@ fn a_text_of_several_chunks_comes_back_only_within_its_limit() {
 
 #[test]
 fn entries_of_remote_write_are_series_too() {
-    let mut pair = Pair::new(1 << 20);
-    let sizes = [0u32, 1, 2].map(|turn| {
-        let mut piece = b"\0\x02id".to_vec();
-        for series in 0..500 {
-            let bits = (f64::from(series * 1000 + turn) / 100.0).to_bits();
-            put_entry(
-                &format!("node_{series}"),
-                Some(bits),
-                1 << 40 | u64::from(turn),
-                b"\x30\x07",
-                &mut piece,
-            );
-        }
-        pair.carry(&piece)
-    });
-    assert!(sizes[2] < 500, "{sizes:?}");
+    for (has_value, tail) in [(true, &b""[..]), (false, b""), (true, b"\x30\x07")] {
+        let mut pair = Pair::new(1 << 20);
+        let sizes = [0u32, 1, 2].map(|turn| {
+            let mut piece = b"\0\x02id".to_vec();
+            for series in 0..500 {
+                let bits = (f64::from(series * 1000 + turn) / 100.0).to_bits();
+                let time_ms = 1 << 40 | u64::from(turn);
+                put_entry(&format!("node_{series}"), has_value.then_some(bits), time_ms, tail, &mut piece);
+            }
+            pair.carry(&piece)
+        });
+        assert!(sizes[2] < 500, "{sizes:?} with {tail:?}");
+    }
 }
 
 #[test]

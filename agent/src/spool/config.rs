@@ -46,11 +46,15 @@ impl SpoolConfig {
         &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
     }
 
-    /// The command that moves the backlog of `from` to another link or a ring. The topology no longer has `from`.
-    pub(super) fn move_command(&self, from: &str, queue: &str) -> String {
+    /// The links and rings that can take a backlog of `queue`.
+    pub(super) fn targets(&self, queue: &str) -> Vec<String> {
         let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
-        let targets = StoreLink::targets(links.map(|(_, it)| &*it.name));
-        let to = if let [only] = &*targets { only } else { "LINK" };
+        StoreLink::targets(links.map(|(_, it)| &*it.name))
+    }
+
+    /// The command that moves the backlog of `from` to one of the `targets`. The topology no longer has `from`.
+    pub(super) fn move_command(&self, from: &str, targets: &[String]) -> String {
+        let to = if let [only] = targets { only } else { "LINK" };
         let dir = ShellWord::path(&self.dir);
         let [from, to] = [from, to].map(ShellWord::of);
         format!("packetboat spool move --dir {dir} --from {from} --to {to}")

@@ -82,6 +82,9 @@ pub struct LinkReport {
     pub is_configured: bool,
     /// The command that moves its backlog to another link, if the topology no longer has this one.
     pub remedy: Option<String>,
+    /// The links and rings to which that command can move it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub move_targets: Vec<String>,
     /// Whether fresh metrics wait behind its backlog.
     pub keeps_order: bool,
     /// Batches that are committed and not confirmed.
@@ -250,7 +253,10 @@ pub(super) fn links(
         };
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
-            report.remedy = (report.orphaned_lines() > 0).then(|| config.move_command(&report.name, &queue));
+            if report.orphaned_lines() > 0 {
+                report.move_targets = config.targets(&queue);
+                report.remedy = Some(config.move_command(&report.name, &report.move_targets));
+            }
         } else {
             report.refused = refusals::read(db, row)?;
         }

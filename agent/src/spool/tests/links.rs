@@ -45,7 +45,7 @@ fn fill(config: SpoolConfig) {
 }
 
 /// Describes each backlog that is not empty. If its link is gone, the text includes the options of the
-/// command that moves it.
+/// command that moves it, with the targets in place of `LINK`.
 fn backlogs(spool: &Spool) -> Vec<String> {
     let report = spool.report().unwrap();
     let held = report.links.iter().filter(|link| link.backlog.lines > 0);
@@ -53,6 +53,7 @@ fn backlogs(spool: &Spool) -> Vec<String> {
         None => format!("{} {}", link.name, link.backlog.lines),
         Some(remedy) => {
             let options = remedy.split_once(" --from ").unwrap().1;
+            let options = options.replace("LINK", &format!("{:?}", link.move_targets).replace('"', ""));
             format!("{} {}, move --from {options}", link.name, link.backlog.lines)
         }
     })
@@ -94,7 +95,7 @@ fn without_a_clear_successor_an_orphaned_backlog_stays_and_names_its_remedy() {
     );
     check_one_queue(
         &["forward: { to: a }", "forward: [{ to: b }, { to: c }]"],
-        &["a 1, move --from a --to LINK"],
+        &["a 1, move --from a --to [b, c]"],
     );
     check_one_queue(
         &["forward: [{ to: a }, { to: b }]", "forward: { to: c }"],
@@ -116,7 +117,7 @@ fn a_new_link_takes_over_only_metrics_that_it_would_get() {
     ] {
         let old = format!("forward: [{{ to: a, {old} }}, {{ to: c }}]");
         let new = format!("forward: [{{ to: b, {new} }}, {{ to: c }}]");
-        let backlog = if is_taken { "b 1" } else { "a 1, move --from a --to LINK" };
+        let backlog = if is_taken { "b 1" } else { "a 1, move --from a --to [b, c]" };
         check_one_queue(&[&old, &new], &[backlog, "c 1"]);
         let [old, new] = [old, new].map(|edge| mesh_of(Path::new("/spool"), ONE_QUEUE, &edge));
         assert_eq!(plan(&old, &new).iter().all(|change| change.effect != Effect::Orphan), is_taken);
@@ -135,7 +136,7 @@ fn a_store_takes_over_only_the_backlog_of_a_store_in_its_place() {
         (
             two.clone(),
             ring("x:1", "name: g") + ", { to: a }",
-            &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to LINK"],
+            &["g:x:1 1", "g:y:1 1, move --from g:y:1 --to [a, g]"],
         ),
         (ring("x:1", "name: g") + ", { to: a }", two, &["g:x:1 1", "a 1, move --from a --to g"]),
         (
@@ -257,7 +258,7 @@ fn a_backlog_keeps_its_queue_when_another_one_becomes_the_default() {
     let expected = ["a:/queue/graphite 1", "rest:/queue/graphite 1", "a 1", "rest 1"];
     check(&[(TWO_QUEUES, links), (TWO_TURNED, links)], &expected);
     let queue_gone = [(TWO_QUEUES, "forward: { to: a }"), ("queue: /queue/billing", "forward: { to: a }")];
-    check(&queue_gone, &["a:/queue/graphite 1, move --from a:/queue/graphite --to LINK", "a 1"]);
+    check(&queue_gone, &["a:/queue/graphite 1, move --from a:/queue/graphite --to []", "a 1"]);
     check(&[(ONE_QUEUE, "forward: { to: a }"), ("queue: /queue/metrics", "forward: { to: a }")], &["a 1"]);
 }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use forwarder::fault::LinkFault;
 use forwarder::{LinkState, Rounded};
-use topology::model::StoreLink;
 
 use super::far_end::FarEnd;
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics};
@@ -156,7 +155,7 @@ pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
     let reports = &status.spool.links;
     reports
         .iter()
-        .flat_map(|report| [of_subscribers(status, report), orphaned(status, report), aside(status, report)])
+        .flat_map(|report| [of_subscribers(status, report), orphaned(report), aside(status, report)])
         .flatten()
         .collect()
 }
@@ -204,15 +203,13 @@ fn served_queue(report: &LinkReport) -> Subject {
     Subject::Queue(name.to_owned())
 }
 
-fn orphaned(status: &Status, report: &LinkReport) -> Option<Problem> {
+fn orphaned(report: &LinkReport) -> Option<Problem> {
     let subject = Subject::Link(report.name.clone());
     let text = format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines()));
     let command = report.remedy.as_ref()?;
-    let targets =
-        StoreLink::targets(status.spool.links.iter().filter(|it| it.is_configured).map(|it| &*it.name));
-    let choice = match command.ends_with(" LINK") && !targets.is_empty() {
-        true => format!("put {} in place of LINK, and ", targets.join(" or ")),
-        false => String::new(),
+    let choice = match &report.move_targets[..] {
+        [] | [_] => String::new(),
+        several => format!("put {} in place of LINK, and ", several.join(" or ")),
     };
     let remedy = format!("to send them over another link, {choice}run `{command}`");
     Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))

@@ -496,10 +496,9 @@ fn a_certificate_that_expires_soon() {
 #[test]
 fn a_backlog_that_could_go_to_several_links_lists_them() {
     let backlog = Amount { lines: 7, ..Amount::default() };
-    let old = LinkReport { backlog, remedy: Some("move --to LINK".to_owned()), ..report("old") };
-    let others = ["graphite:a:2003", "graphite:b:2003", "billing"];
-    let others = others.map(|name| LinkReport { is_configured: true, ..report(name) });
-    let links = [old].into_iter().chain(others).collect();
+    let (remedy, move_targets) =
+        (Some("move --to LINK".to_owned()), vec!["billing".into(), "graphite".into()]);
+    let links = vec![LinkReport { backlog, remedy, move_targets, ..report("old") }];
     check(
         Status { spool: Report { links, ..Report::default() }, ..Status::default() },
         &[

@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import deque
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -260,13 +261,19 @@ async def relays_of(traffic, rate, folder):
     return {hub.program: hub for hub in (ours, theirs)}, relays, sites
 
 
+def in_turns(relays):
+    """Lets another one of the `relays` be the first. The first one that wakes up needs about a tenth more CPU."""
+    relays.rotate()
+    return relays
+
+
 class Lines:
     """Writes plaintext as collectd does: each sender keeps its connection, and waits for no receipt."""
 
     async def open(self, relays, sites, senders):
         ports = [relay.input for relay in relays if relay.input]
         of_sites = itertools.cycle([[site.port] for site in sites] or [[]])
-        self.connections = [list(map(self.connect, ports + next(of_sites))) for _ in senders[:CONNECTIONS_MAX]]
+        self.connections = [deque(map(self.connect, ports + next(of_sites))) for _ in senders[:CONNECTIONS_MAX]]
 
     @staticmethod
     def connect(port):
@@ -285,7 +292,7 @@ class Lines:
             asyncio.get_running_loop().call_later(place * WRITE_PAUSE, self.write, number, data)
 
     def write(self, number, data):
-        for connection in self.connections[number % CONNECTIONS_MAX]:
+        for connection in in_turns(self.connections[number % CONNECTIONS_MAX]):
             connection.sendall(data)
 
     async def flush(self):
@@ -296,10 +303,10 @@ class Closing:
     """Writes each report on a connection of its own, as a script does, and closes it at once."""
 
     async def open(self, relays, *_):
-        self.ports = [relay.input for relay in relays]
+        self.ports = deque(relay.input for relay in relays)
 
     async def send(self, _, lines):
-        for port in self.ports:
+        for port in in_turns(self.ports):
             with Lines.connect(port) as connection:
                 connection.sendall(b"".join(lines))
 
@@ -311,7 +318,7 @@ class Requests:
     """Writes as one shard of a Prometheus does: full requests, each after the answer to the last."""
 
     async def open(self, relays, *_):
-        self.connections = [await asyncio.open_connection(HOST, relay.input.number) for relay in relays]
+        self.connections = deque([await asyncio.open_connection(HOST, relay.input.number) for relay in relays])
         self.entries = []
 
     async def send(self, _, entries):
@@ -325,7 +332,7 @@ class Requests:
             body = snappy(body)
             head = f"POST /api/v1/write HTTP/1.1\r\nHost: {HOST}\r\nContent-Type: application/x-protobuf\r\n"
             head += f"Content-Encoding: snappy\r\nContent-Length: {len(body)}\r\n\r\n"
-            for _, writer in self.connections:
+            for _, writer in in_turns(self.connections):
                 writer.write(head.encode() + body)
             for place, (reader, writer) in enumerate(self.connections):
                 answer = await reader.readuntil(b"\r\n\r\n")

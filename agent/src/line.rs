@@ -339,6 +339,7 @@ fn store(good: &LineFields<'_>, content: &[u8], into: &mut Checked) {
         return into.refuse(Reason::TooLong, content);
     }
     into.lines.push(b'\n');
+    into.has_timeless |= good.timestamp.is_none();
     into.note(good.name.len(), into.lines.len() - start, good.seconds);
 }
 

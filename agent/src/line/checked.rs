@@ -18,6 +18,8 @@ pub struct Checked {
     lengths: Vec<Lengths>,
     /// Smallest and largest timestamp of the lines that passed, in whole seconds since the Unix epoch.
     pub timestamps: Option<(i64, i64)>,
+    /// Whether one of them has got the present time, because it had none.
+    pub(crate) has_timeless: bool,
     /// The first [`REFUSED_KEPT_MAX`] lines that did not pass.
     pub refused: Vec<Refused>,
     /// How many more lines did not pass, by reason, in the order of [`Reason::ALL`]. `nan`
@@ -137,6 +139,7 @@ impl Checked {
         self.lines.clear();
         self.lengths.clear();
         self.timestamps = None;
+        self.has_timeless = false;
         self.refused.clear();
         self.refused_only_counted = Default::default();
     }

@@ -14,15 +14,20 @@ const PIECE_BYTES: usize = 1024;
 /// A doze ends this long before its round, so that its lines share that commit also on a busy machine.
 const BEFORE_THE_END: Duration = Duration::from_millis(20);
 
-/// Knows the round in which a connection was read last.
+/// Knows how a connection sends.
 #[derive(Debug, Default)]
-pub(super) struct Doze(Option<Instant>);
+pub(super) struct Doze {
+    /// The end of the round in which it was read last.
+    round: Option<Instant>,
+    /// Whether it has sent a line without a time. Such a line gets the time at which it is read, so it must not wait.
+    pub(super) has_timeless: bool,
+}
 
 impl Doze {
     /// Notes a read of so many `bytes`. Returns until when the connection may doze, if more is likely to come in this round.
     pub(super) fn after(&mut self, bytes: usize, now: Instant, end_of_round: Instant) -> Option<Instant> {
-        let goes_on = self.0.replace(end_of_round) == Some(end_of_round) || bytes >= PIECE_BYTES;
-        (goes_on && bytes < WAKING_BYTES && now + BEFORE_THE_END < end_of_round)
+        let goes_on = self.round.replace(end_of_round) == Some(end_of_round) || bytes >= PIECE_BYTES;
+        (goes_on && !self.has_timeless && bytes < WAKING_BYTES && now + BEFORE_THE_END < end_of_round)
             .then(|| end_of_round - BEFORE_THE_END)
     }
 }

@@ -277,6 +277,7 @@ impl<W: Wire> Session<W> {
         }
         if !checked.is_empty() {
             self.refused += checked.refused_count();
+            self.doze.has_timeless |= checked.has_timeless;
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
             // A reset after the wait would discard all that the client sends meanwhile.
             tokio::select! {

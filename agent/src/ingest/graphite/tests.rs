@@ -344,6 +344,26 @@ async fn the_last_piece_of_a_report_is_taken_however_the_doze_ends() {
     }
 }
 
+/// A late line could get the time of the next report, which would overwrite it in Graphite.
+#[tokio::test]
+async fn lines_without_a_time_are_read_at_once() {
+    for (time, series_read) in [(" 1700000001", 1), ("", 2), (" -1", 2)] {
+        let agent = Agent::new().await;
+        let mut client = agent.connect().await;
+        client.set_nodelay(true).unwrap();
+        assert_no_answer(&mut client).await;
+        tokio::time::pause();
+        for name in ["a", "b"] {
+            client.try_write(format!("{name} 1{time}\n").repeat(300).as_bytes()).unwrap();
+            // The paused clock moves only when the session waits.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(agent.shared().intake.census().shown().known, series_read, "{time:?}");
+        tokio::time::resume();
+    }
+}
+
 #[tokio::test]
 async fn a_stopping_agent_does_not_doze() {
     let mut agent = Agent::new().await;

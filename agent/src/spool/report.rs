@@ -18,6 +18,10 @@ use crate::spool::tables::schema::{self, StoredLink};
 use crate::spool::tables::tally::{Account, Accounts, NODE};
 use crate::spool::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
 
+/// Younger lines are no backlog for the next nodes. They may only wait for their receipt, and a quiet link would correct the
+/// figure a minute later.
+const UNDER_WAY: Duration = Duration::from_secs(1);
+
 /// A summary of a spool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -135,9 +139,12 @@ impl Report {
         links.partition(|link| link.backlog.bytes > most / 10)
     }
 
-    /// The waiting lines and their age, as the next nodes learn them.
-    pub(crate) fn waiting(&self) -> Waiting {
-        Waiting { lines: self.waiting_lines(), oldest: self.oldest().unwrap_or_default() }
+    /// The waiting lines and their age, as the next nodes learn them at `now`.
+    pub(crate) fn waiting(&self, now: Wall) -> Waiting {
+        match self.oldest().unwrap_or_default() {
+            oldest if (now - UNDER_WAY..=now).contains(&oldest) => Waiting::default(),
+            oldest => Waiting { lines: self.waiting_lines(), oldest },
+        }
     }
 }
 
@@ -299,5 +306,19 @@ fn backlog(accounts: &Accounts) -> Amount {
         batches: copied.batches + left.batches.max(0),
         lines: copied_lines + left.lines.max(0),
         bytes: copied.bytes + left.bytes.max(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_that_are_under_way_are_no_backlog_for_the_next_nodes() {
+        let backlog = Amount { lines: 30, ..Amount::default() };
+        let link = LinkReport { backlog, oldest_ms: Some(Wall(5000)), ..LinkReport::default() };
+        let report = Report { links: vec![link], ..Report::default() };
+        // In the first case, the lines came from a node whose clock is ahead.
+        assert_eq!([0, 5000, 5300, 6001].map(|now| report.waiting(Wall(now)).lines), [30, 0, 0, 30]);
     }
 }

@@ -228,7 +228,7 @@ impl Monitor {
             return Ok(());
         };
         let now = self.correct(&mut report);
-        self.0.neighbours.report(report.waiting(), now.wall);
+        self.0.neighbours.report(report.waiting(now.wall), now.wall);
         self.tick_links(&report, now.wall);
         self.measure(&report, now.steady());
         for loss in self.recent().warnings.due(&losses, now.steady(), is_last) {

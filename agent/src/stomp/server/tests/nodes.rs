@@ -331,7 +331,8 @@ async fn nodes_tell_each_other_how_much_waits() {
         let shown = &neighbours.shown(Clock::system().read())[0];
         assert_eq!((shown.backlog_metrics, shown.backlog_oldest_ms), (Some(12), Some(forwarder::Wall(700))));
 
-        neighbours.report(rig.report().await.waiting(), forwarder::Wall(900));
+        let now = forwarder::Wall(9000);
+        neighbours.report(rig.report().await.waiting(now), now);
         node.say(&subscribers::subscribe("s", "ack:client-individual\npacketboat-wire:1\n")).await;
         node.hears("\npacketboat-waiting:1\\c5\n").await;
         rig.stop();

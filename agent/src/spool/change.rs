@@ -170,6 +170,11 @@ pub enum ChangeError {
     /// Source and target are the same.
     #[error("`--from` and `--to` both name the link `{0}`: name two different links")]
     SameLink(String),
+    /// The ring would give the store its share back, and the move would never end.
+    #[error(
+        "`{0}` is a store of the ring in `--to`, so its metrics would come back to it: let its backlog drain"
+    )]
+    OwnRing(String),
     /// The pattern of a replay is not valid.
     #[error("`--match` {0}")]
     Pattern(#[from] PatternError),
@@ -256,6 +261,9 @@ impl ChangeProgress {
             // A ring comes first, because it may have the name of the link that it has replaced.
             let is_store =
                 |it: &&StoredLink| it.is_declared && StoreLink::ring_of(&it.name).as_ref() == Some(target);
+            if let Some(from) = only.filter(is_store) {
+                return Err(ChangeError::OwnRing(from.name.clone()));
+            }
             let to = match known.iter().find(is_store) {
                 Some(store) => {
                     ring = Some(RingMove::begin(db, links, target)?);

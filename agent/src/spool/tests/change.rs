@@ -429,3 +429,11 @@ fn a_move_into_a_ring_needs_the_running_agent() {
     let refused = Inspection::open(dir.path()).unwrap().dry_run(move_all("a", "graphite"));
     assert!(matches!(refused, Err(ChangeError::UnknownRing(_))), "{refused:?}");
 }
+
+#[test]
+fn the_backlog_of_a_store_does_not_move_into_its_own_ring() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open_with(dir.path(), "{ graphite: { ring: [x:1, y:1], replicas: 2 } }"));
+    let refused = Inspection::open(dir.path()).unwrap().dry_run(move_all("graphite:x:1", "graphite"));
+    assert!(matches!(refused, Err(ChangeError::OwnRing(_))), "{refused:?}");
+}

@@ -34,7 +34,7 @@ pub(crate) struct Usage {
     pub(crate) held_bytes: u64,
     /// The part of `pages_bytes` that the records of numbers take. They have room of their own.
     pub(crate) records_bytes: u64,
-    /// The part of `pages_bytes` that blocks take for batches that have left. The margin lends this room, because a full spool
+    /// The part of `pages_bytes` that blocks take for batches that have left. They do not count, because a full spool
     /// would otherwise take nothing until a whole block has crossed a slow link.
     pub(crate) spent_bytes: u64,
 }
@@ -71,6 +71,11 @@ impl SpoolLimits {
         log_bytes(self.max_size_bytes)
     }
 
+    /// The size at which the growing blocks of all links together end.
+    pub(crate) fn blocks_bytes(&self) -> u64 {
+        self.max_size_bytes / 128
+    }
+
     /// Bytes of pages in use above `close_at_bytes`; 0 while there is room. The write-ahead log does not
     /// count, because dropping batches makes it longer.
     pub(crate) fn excess_bytes(&self, usage: Usage) -> u64 {
@@ -96,7 +101,8 @@ impl SpoolLimits {
             // The next tick drops those that have no room.
             WhenFull::DropOldest => usage.set_aside_bytes,
         };
-        let lent = usage.spent_bytes.min(self.margin_bytes() / 3);
+        // In a large spool this is more than the margin can lend, and comes on top of the limit.
+        let lent = usage.spent_bytes.min(self.blocks_bytes().max(self.margin_bytes() / 3));
         usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes + lent)
     }
 
@@ -165,6 +171,17 @@ mod tests {
             let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
             assert!(limits.close_at_bytes + limits.log_bytes() < limits.max_size_bytes);
             assert!(limits.close_at_bytes >= limits.max_size_bytes / 16 * 13);
+        }
+    }
+
+    #[test]
+    fn metrics_that_have_left_the_blocks_of_all_links_make_room() {
+        for size_mib in [16, 512, 4096, 100 * 1024] {
+            let limits = SpoolLimits::new(Some(size_mib * MIB), WhenFull::Refuse, 0, 0);
+            let spent_bytes = limits.blocks_bytes();
+            let usage =
+                Usage { pages_bytes: limits.close_at_bytes + spent_bytes, spent_bytes, ..Usage::default() };
+            assert!(!limits.is_full(usage), "{size_mib} MiB");
         }
     }
 

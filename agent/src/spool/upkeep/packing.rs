@@ -31,9 +31,8 @@ const TICK_COST_MAX: u64 = 16 * MIB;
 const BUSY_LINES: i64 = 500_000;
 /// A block ends at this cost. That is eight rounds of 200,000 series of remote write.
 const BLOCK_COST_MAX: u64 = 192 * MIB;
-/// A block ends at this size, or when the blocks of all groups have the share of `max_size` below. Its pages are free only after its last batch.
+/// A block ends at this size, or when the blocks of all groups have their share of `max_size`. Its pages are free only after its last batch.
 const BLOCK_BYTES_MAX: u64 = 8 * MIB;
-const BLOCKS_OF_A_SPOOL_MIN: u64 = 128;
 /// A block takes no segment whose batches were accepted this much later than its first ones. Damage may cost a whole block.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(600);
 /// The memory for the tables of series of all open blocks. Packing gets the part that readers leave.
@@ -292,7 +291,7 @@ impl Spool {
         }
         // A limit drops the blocks of all groups together. `group` is not among the others now.
         let groups = packer.groups.len() as u64 + 1;
-        let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.max_size_bytes / BLOCKS_OF_A_SPOOL_MIN / groups);
+        let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / groups);
         let runs = self.find_runs(links, &contents)?;
         runs.iter().for_each(|run| contents.join(&run.rows));
         // The group gets its block back only after the commit.

@@ -46,18 +46,19 @@ impl SpoolConfig {
         &self.queues[self.link_sets.get(self.set_of(link)).map_or(0, |set| set.queue)].name
     }
 
-    /// The links and rings that can take a backlog of `queue`.
-    pub(super) fn targets(&self, queue: &str) -> Vec<String> {
+    /// The command that moves the orphaned backlog of `from`. Unless `queue` has exactly one link or ring, the command
+    /// has `LINK` as its target. Also returns the names that may replace `LINK`.
+    pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
         let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
-        StoreLink::targets(links.map(|(_, it)| &*it.name))
-    }
-
-    /// The command that moves the backlog of `from` to one of the `targets`. The topology no longer has `from`.
-    pub(super) fn move_command(&self, from: &str, targets: &[String]) -> String {
-        let to = if let [only] = targets { only } else { "LINK" };
+        let of_queue = StoreLink::targets(links.map(|(_, it)| &*it.name));
+        let (to, choices) = match &*of_queue {
+            [only] => (&**only, Vec::new()),
+            [] => ("LINK", StoreLink::targets(self.links.iter().map(|it| &*it.name))),
+            several => ("LINK", several.to_vec()),
+        };
         let dir = ShellWord::path(&self.dir);
         let [from, to] = [from, to].map(ShellWord::of);
-        format!("packetboat spool move --dir {dir} --from {from} --to {to}")
+        (format!("packetboat spool move --dir {dir} --from {from} --to {to}"), choices)
     }
 }
 

@@ -86,7 +86,7 @@ pub struct LinkReport {
     pub is_configured: bool,
     /// The command that moves its backlog to another link, if the topology no longer has this one.
     pub remedy: Option<String>,
-    /// The links and rings to which that command can move it.
+    /// The links and rings that may replace `LINK` in that command.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub move_targets: Vec<String>,
     /// Whether fresh metrics wait behind its backlog.
@@ -261,8 +261,8 @@ pub(super) fn links(
         if let Some(config) = config {
             report.is_configured = config.links.iter().any(|link| link.name == report.name);
             if report.orphaned_lines() > 0 {
-                report.move_targets = config.targets(&queue);
-                report.remedy = Some(config.move_command(&report.name, &report.move_targets));
+                let (command, targets) = config.move_command(&report.name, &queue);
+                (report.remedy, report.move_targets) = (Some(command), targets);
             }
         } else {
             report.refused = refusals::read(db, row)?;

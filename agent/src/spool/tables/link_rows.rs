@@ -86,7 +86,7 @@ impl LinkRows {
                     link = row.name,
                     queue = row.queue,
                     "a backlog waits for a link that the topology no longer has; to send it over another link, run: {}",
-                    config.move_command(&row.name, &config.targets(&row.queue))
+                    config.move_command(&row.name, &row.queue).0
                 );
             }
         }

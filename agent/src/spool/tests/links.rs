@@ -258,7 +258,7 @@ fn a_backlog_keeps_its_queue_when_another_one_becomes_the_default() {
     let expected = ["a:/queue/graphite 1", "rest:/queue/graphite 1", "a 1", "rest 1"];
     check(&[(TWO_QUEUES, links), (TWO_TURNED, links)], &expected);
     let queue_gone = [(TWO_QUEUES, "forward: { to: a }"), ("queue: /queue/billing", "forward: { to: a }")];
-    check(&queue_gone, &["a:/queue/graphite 1, move --from a:/queue/graphite --to []", "a 1"]);
+    check(&queue_gone, &["a:/queue/graphite 1, move --from a:/queue/graphite --to [a]", "a 1"]);
     check(&[(ONE_QUEUE, "forward: { to: a }"), ("queue: /queue/metrics", "forward: { to: a }")], &["a 1"]);
 }
 

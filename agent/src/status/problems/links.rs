@@ -208,8 +208,8 @@ fn orphaned(report: &LinkReport) -> Option<Problem> {
     let text = format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines()));
     let command = report.remedy.as_ref()?;
     let choice = match &report.move_targets[..] {
-        [] | [_] => String::new(),
-        several => format!("put {} in place of LINK, and ", several.join(" or ")),
+        [] => String::new(),
+        targets => format!("put {} in place of LINK, and ", targets.join(" or ")),
     };
     let remedy = format!("to send them over another link, {choice}run `{command}`");
     Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))

@@ -18,8 +18,8 @@ use crate::spool::tables::schema::{self, StoredLink};
 use crate::spool::tables::tally::{Account, Accounts, NODE};
 use crate::spool::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLink};
 
-/// Younger lines are no backlog for the next nodes. They may only wait for their receipt, and a quiet link would correct the
-/// figure a minute later.
+/// The next nodes learn of a backlog only once it has this age. Younger lines are usually in flight, and a quiet link would
+/// take a minute to correct the figure.
 const UNDER_WAY: Duration = Duration::from_secs(1);
 
 /// A summary of a spool.

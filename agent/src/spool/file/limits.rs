@@ -34,8 +34,8 @@ pub(crate) struct Usage {
     pub(crate) held_bytes: u64,
     /// The part of `pages_bytes` that the records of numbers take. They have room of their own.
     pub(crate) records_bytes: u64,
-    /// The part of `pages_bytes` that blocks take for batches that have left. They do not count, because a full spool
-    /// would otherwise take nothing until a whole block has crossed a slow link.
+    /// The part of `pages_bytes` that blocks take for batches that have left. New batches may use this room. Otherwise
+    /// a full spool would take nothing until a whole block has crossed a slow link.
     pub(crate) spent_bytes: u64,
 }
 
@@ -71,7 +71,7 @@ impl SpoolLimits {
         log_bytes(self.max_size_bytes)
     }
 
-    /// The size at which the growing blocks of all links together end.
+    /// The most bytes that the growing blocks of all links may have together.
     pub(crate) fn blocks_bytes(&self) -> u64 {
         self.max_size_bytes / 128
     }
@@ -101,7 +101,7 @@ impl SpoolLimits {
             // The next tick drops those that have no room.
             WhenFull::DropOldest => usage.set_aside_bytes,
         };
-        // In a large spool this is more than the margin can lend, and comes on top of the limit.
+        // The margin of a large spool cannot cover all blocks, so its file may exceed the limit by their size.
         let lent = usage.spent_bytes.min(self.blocks_bytes().max(self.margin_bytes() / 3));
         usage.pages_bytes.saturating_sub(own_room + usage.held_bytes + usage.records_bytes + lent)
     }

@@ -3,11 +3,12 @@
 
 /// How many digits the latest timestamp has.
 const TIMESTAMP_DIGITS_MAX: usize = 10;
+/// A one in each byte of a word.
+const EACH: u64 = 0x0101_0101_0101_0101;
 
 /// How many bytes from `!` to `~` there are at the start. It checks eight at a time,
 /// because names are most of a line.
 pub(super) fn graphic_ascii(bytes: &[u8]) -> usize {
-    const EACH: u64 = 0x0101_0101_0101_0101;
     let mut at = 0;
     while let Some(word) = bytes[at..].first_chunk::<8>() {
         let word = u64::from_le_bytes(*word);
@@ -42,11 +43,42 @@ pub(super) fn digits(bytes: &[u8]) -> usize {
 
 /// Length and value of the integer at the start. It reads at most as many digits as a timestamp has.
 pub(super) fn short_integer(bytes: &[u8]) -> (usize, i64) {
-    let mut value = 0;
-    let mut length = 0;
-    for byte in bytes.iter().take(TIMESTAMP_DIGITS_MAX).take_while(|byte| byte.is_ascii_digit()) {
+    let (mut length, mut value) =
+        bytes.first_chunk().and_then(eight_digits).map_or((0, 0), |value| (8, value));
+    for byte in bytes.iter().take(TIMESTAMP_DIGITS_MAX).skip(length).take_while(|byte| byte.is_ascii_digit())
+    {
         value = value * 10 + i64::from(byte - b'0');
         length += 1;
     }
     (length, value)
+}
+
+/// The value of `bytes`, if all are digits. It joins neighbours three times: into numbers of two, four and eight digits.
+fn eight_digits(bytes: &[u8; 8]) -> Option<i64> {
+    let ones = u64::from_le_bytes(*bytes) ^ (EACH * u64::from(b'0'));
+    // Only a digit is now below 10.
+    if (ones | ones.wrapping_add(EACH * 6)) & (EACH * 0xf0) != 0 {
+        return None;
+    }
+    let twos = (ones * 10 + (ones >> 8)) & 0x00ff_00ff_00ff_00ff;
+    let fours = (twos * 100 + (twos >> 16)) & 0x0000_ffff_0000_ffff;
+    Some(((fours & 0xffff) * 10_000 + (fours >> 32)).cast_signed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_integer_ends_at_the_first_other_byte_or_after_ten_digits() {
+        for digits in [*b"179752462813", *b"999999999999", *b"000000000000"] {
+            for (at, byte) in (0..digits.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+                let mut text = digits;
+                text[at] = byte;
+                let length = super::digits(&text).min(TIMESTAMP_DIGITS_MAX);
+                let value = str::from_utf8(&text[..length]).unwrap().parse().unwrap_or(0);
+                assert_eq!(short_integer(&text), (length, value), "{text:?}");
+            }
+        }
+    }
 }

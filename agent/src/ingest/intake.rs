@@ -203,7 +203,7 @@ impl Intake {
         };
         let Routes { router, shared_batches, .. } = &*routing.routes;
         let (pieces, broken) = self.admit(from, router, routing.queue, checked);
-        let mut commits = Vec::new();
+        let mut commits = Vec::with_capacity(pieces.len());
         for piece in pieces {
             let incoming = Incoming::new(&piece, from.input);
             self.fill(&shared_batches[piece.link_set], incoming, chain, &mut commits).await;

@@ -125,13 +125,21 @@ impl Router {
     pub(crate) fn sort<'a>(&self, queue: usize, checked: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
         let QueueRoutes { routes, first_set } = &self.queues[queue];
         let timestamps = checked.timestamps;
-        let piece = |set, lines| Piece { link_set: first_set + set, lines, copies: 0, timestamps };
+        let piece = |set, lines: &'a [u8], copies| {
+            (!lines.is_empty()).then(|| Piece {
+                link_set: first_set + set,
+                lines: lines.into(),
+                copies,
+                timestamps,
+            })
+        };
         if !routes.reads_names() {
-            return (Vec::from_iter((checked.count() > 0).then(|| piece(0, checked.lines[..].into()))), 0);
+            return (Vec::from_iter(piece(0, &checked.lines, 0)), 0);
         }
-        let mut pieces = Vec::from_iter((0..routes.link_sets().len()).map(|set| piece(set, Cow::default())));
-        // Twice the mean, so that few pieces have to grow.
-        let piece_bytes = 2 * checked.lines.len() / pieces.len().max(2);
+        let (mut sorted, mut copies) =
+            (std::mem::take(&mut checked.sorted), vec![0; routes.link_sets().len()]);
+        sorted.resize(copies.len(), Vec::new());
+        sorted.iter_mut().for_each(Vec::clear);
         let (mut decisions, mut broken) = (self.decisions.lock(), Vec::new());
         let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
         for ((name, rest), decision) in checked.split_lines().zip(decisions.iter()) {
@@ -141,17 +149,17 @@ impl Router {
                     fault = Some(reason);
                     continue;
                 }
-                let own = pieces[set].lines.to_mut();
-                own.reserve(if own.is_empty() { piece_bytes } else { 0 });
-                own.extend_from_slice(new);
-                own.extend_from_slice(rest);
-                pieces[set].copies += u32::from(std::mem::replace(&mut is_copy, true));
+                sorted[set].extend_from_slice(new);
+                sorted[set].extend_from_slice(rest);
+                copies[set] += u32::from(std::mem::replace(&mut is_copy, true));
             }
             broken.extend(fault.map(|reason| (reason, [name, rest.trim_ascii_end()].concat())));
         }
         broken.iter().for_each(|(reason, line)| checked.refuse(*reason, line));
-        pieces.retain(|piece| !piece.lines.is_empty());
-        (pieces, broken.len() as u64)
+        checked.sorted = sorted;
+        let pieces =
+            checked.sorted.iter().enumerate().filter_map(|(set, lines)| piece(set, lines, copies[set]));
+        (pieces.collect(), broken.len() as u64)
     }
 
     /// Reads the decision for so many `metrics` with this `name`: each of their sets, and the name that they have there.

@@ -16,6 +16,8 @@ pub struct Checked {
     pub lines: Vec<u8>,
     /// One for each line that passed, so that nobody has to search for the names again.
     lengths: Vec<Lengths>,
+    /// The buffers into which a router sorts these lines, one for each set of links.
+    pub(crate) sorted: Vec<Vec<u8>>,
     /// Smallest and largest timestamp of the lines that passed, in whole seconds since the Unix epoch.
     pub timestamps: Option<(i64, i64)>,
     /// Whether one of them has got the present time, because it had none.
@@ -64,6 +66,9 @@ impl Checked {
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         self.lines.shrink_to(bytes);
         self.lengths.shrink_to(bytes / USUAL_LINE_BYTES_MIN);
+        if self.sorted.iter().map(Vec::capacity).sum::<usize>() > bytes {
+            self.sorted.clear();
+        }
     }
 
     /// How many lines passed.

@@ -15,7 +15,7 @@ use forwarder::{Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, SinkEnd, kee
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Database, GraphiteUpstream, Pacing, PrometheusUpstream, StompUpstream};
 
@@ -28,7 +28,7 @@ mod stomp;
 
 pub(crate) use stomp::StompUplink;
 
-/// How often a link checks whether it has a backlog.
+/// How often a link checks whether it still has a backlog.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The connection for the backlog is closed after this many checks without one.
 const IDLE_POLLS_MAX: u32 = 10;
@@ -212,7 +212,7 @@ impl BacklogNeeds {
             if self.spool.has_backlog(self.backlog) {
                 return;
             }
-            drop(timeout(POLL_INTERVAL, self.spool.batches_aged(self.backlog)).await);
+            self.spool.backlog_noticed(self.backlog).await;
         }
     }
 

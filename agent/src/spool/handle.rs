@@ -476,8 +476,8 @@ impl SpoolHandle {
         self.links.leases[link].has_backlog()
     }
 
-    /// Waits until fresh batches of link number `link` may have become backlog. Only the task of its backlog lane may call this.
-    pub async fn batches_aged(&self, link: usize) {
+    /// Waits until link number `link` may have a backlog. The next tick notices one. Only the task of its backlog lane may call this.
+    pub async fn backlog_noticed(&self, link: usize) {
         self.links.leases[link].given_back(Lane::Backlog).await;
     }
 

@@ -274,8 +274,6 @@ impl LinkLeases {
         let [fresh, backlog] = &mut table.given_back;
         let still_fresh = fresh.split_off(&(row + 1));
         backlog.extend(std::mem::replace(fresh, still_fresh));
-        drop(table);
-        self.wake();
     }
 
     /// Notes that `rows`, which are committed now, belong to the backlog, as they did before they came here.

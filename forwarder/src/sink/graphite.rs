@@ -98,25 +98,25 @@ pub struct GraphiteSink {
 impl GraphiteSink {
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Result<Event, SinkEnd>> {
         let mut pool = self.graphite.pool.lock();
+        let mut deadline = self.alarm.deadline();
         loop {
             if let Some(event) = pool.next_event() {
                 return Poll::Ready(event);
             }
             let now = Instant::now();
             // A verdict may be due, and the runtime may not know yet that the witness has ended.
-            let is_due = now >= self.alarm.deadline();
+            let is_due = now >= deadline;
             for (&id, wire) in &mut self.wires {
                 while let Poll::Ready(input) = wire.poll(cx, is_due) {
                     pool.handle(id, input, now);
                 }
             }
-            let deadline = pool.advance(now);
+            deadline = pool.advance(now).unwrap_or(now + Duration::from_secs(3600));
             if pool.take_progress() {
                 self.progress.note();
             }
             let actions = pool.take_actions();
             if actions.is_empty() && !pool.has_event() {
-                let deadline = deadline.unwrap_or(now + Duration::from_secs(3600));
                 if self.alarm.deadline() != deadline {
                     self.alarm.as_mut().reset(deadline);
                 }

@@ -34,6 +34,7 @@ use ends::BatchEnds;
 use ring::Joined;
 
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
+pub(super) use runs::Run;
 
 /// So many batches from the oldest one on may keep their body in their row, if it has at most half a page.
 /// The oldest one may have twice as much.

@@ -11,7 +11,7 @@ use crate::spool::leases::key_of;
 use crate::spool::seal::COMPRESSORS;
 
 /// The links of [`two_links`], as the stores of a ring.
-fn ring(dir: &Path) -> SpoolConfig {
+pub(super) fn ring(dir: &Path) -> SpoolConfig {
     let mesh =
         Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [a, b] } } } }").unwrap();
     let mut config = two_links(dir);
@@ -170,4 +170,21 @@ fn verdicts_of_one_transaction_delete_only_their_own_batches() {
         assert_eq!(left, [4, 6, 7, 9, 10, 12].map(|id| (id,)), "{table}");
     }
     verify(dir.path());
+}
+
+#[test]
+fn neighbours_with_a_small_segment_share_a_transaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
+    let sent = add(&mut spool, 0..240, 10);
+    for _ in 0..11 {
+        spool.tick(at(0), || false).unwrap();
+    }
+    let segments =
+        |spool: &Spool| sqlite::all_rows::<(i64,)>(&spool.db, "SELECT id FROM segment", []).unwrap().len();
+    while segments(&spool) == 0 {
+        assert!(spool.work_a_slice(Wall(0)).unwrap());
+    }
+    assert_eq!(segments(&spool), 2);
+    assert_eq!(deliver(&mut spool, 1, Lane::Backlog, 0), sent);
 }

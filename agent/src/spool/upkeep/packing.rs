@@ -1,7 +1,7 @@
 //! Packs the batches that have waited a while into [blocks](crate::spool::block).
 //!
 //! The batches of a block wait for the same links. So they leave together, and a link decodes no batches of others. One
-//! transaction swaps the bodies of some batches for one segment. It takes a few milliseconds, and takes turns with commands.
+//! transaction swaps the bodies of some batches for their segments. It takes a few milliseconds, and takes turns with commands.
 //! Packing only saves room. After a start, a reload or an error, some batches keep their bodies, and new blocks begin.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,10 +10,11 @@ use std::time::Duration;
 use forwarder::Wall;
 use rusqlite::{Connection, OptionalExtension, params};
 
-use crate::spool::block::{BlockWriter, Contents, SEGMENTS_MAX};
+use crate::spool::block::{BlockWriter, Contents, SEGMENTS_MAX, Segment};
 use crate::spool::sqlite::all_rows;
 use crate::spool::tables::bodies::BodyReaders;
 use crate::spool::tables::segments;
+use crate::spool::transaction::Run;
 use crate::spool::{Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
@@ -21,10 +22,12 @@ const MIB: u64 = 1024 * 1024;
 const WAITS_TICKS: usize = 10;
 /// The work for a batch is that for its content, and for this many bytes more. Their sum is its cost.
 const BATCH_COST: u64 = 1024;
-/// The least cost of a segment. A smaller one would leave much of its page empty.
+/// A group is packed at this cost, or at half of it beside another one. A smaller segment would leave much of its page empty.
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment ends at this cost, so that commits wait only a few milliseconds for it.
 const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
+/// So many groups may share a transaction.
+const NEIGHBOURS: usize = 6;
 /// The cost that is packed after one tick at most: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
 /// Nothing is packed after a tick in which more metrics have come or left. The spool's thread is needed for these.
@@ -109,6 +112,15 @@ struct Taken {
     accepted: Wall,
 }
 
+/// A segment that is ready to replace the bodies of its batches.
+struct Swap {
+    runs: Vec<Run>,
+    contents: Contents,
+    segment: Segment,
+    /// Its group gets it back only after the commit.
+    block: GrowingBlock,
+}
+
 impl Packer {
     /// Goes on behind the newest block of `db`.
     pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
@@ -178,10 +190,16 @@ impl Packer {
     }
 
     /// Takes out a group that has enough batches for a segment. Segments are as large as the waiting batches allow.
-    fn take_due(&mut self) -> Option<(Links, Group)> {
+    ///
+    /// Neighbours with a small segment come along. The rows of a ring's stores share pages, and a transaction writes each page once.
+    fn take_due(&mut self) -> Vec<(Links, Group)> {
         let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
-        let links = self.groups.iter().find(|(_, group)| group.cost >= least)?.0.clone();
-        self.groups.remove_entry(&links)
+        let Some(due) = self.groups.values().position(|group| group.cost >= least) else { return Vec::new() };
+        let small = self.segment_cost_min.div_ceil(2)..SEGMENT_COST_MAX / 2;
+        let neighbours = self.groups.iter().enumerate().skip(due - due % NEIGHBOURS).take(NEIGHBOURS);
+        let taken = neighbours.filter(|(place, (_, group))| *place == due || small.contains(&group.cost));
+        let taken = Vec::from_iter(taken.map(|(_, (links, _))| links.clone()));
+        taken.iter().filter_map(|links| self.groups.remove_entry(links)).collect()
     }
 }
 
@@ -203,6 +221,8 @@ impl Group {
         links: &[i64],
         readers: &mut BodyReaders,
     ) -> Result<Taken, rusqlite::Error> {
+        // Otherwise each query locks and unlocks the file.
+        let _read = db.unchecked_transaction()?;
         let (mut waiting, mut taken) = (db.prepare_cached(STILL_WAITING)?, Taken::default());
         while taken.cost < SEGMENT_COST_MAX
             && let Some((id, cost)) = self.next.pop_front()
@@ -251,16 +271,20 @@ impl Spool {
         Ok(())
     }
 
-    /// Packs one segment, or looks for its batches. Returns whether more can be done at once.
+    /// Packs the groups that are due, or looks for their batches. Returns whether more can be done at once.
     pub(super) fn pack(&mut self) -> Result<bool, SpoolError> {
         let packer = &mut self.records.packer;
         let spare_bytes = packer.spare_table_bytes(&self.records.readers);
         if packer.allowance == 0 {
             return Ok(false);
         }
-        if let Some((links, mut group)) = packer.take_due() {
-            let packed = self.pack_group(&links, &mut group, spare_bytes);
-            self.records.packer.groups.insert(links, group);
+        // A limit drops the blocks of all groups together.
+        let bytes_max =
+            BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / packer.groups.len().max(1) as u64);
+        let mut due = packer.take_due();
+        if !due.is_empty() {
+            let packed = self.pack_groups(&mut due, bytes_max, spare_bytes);
+            self.records.packer.groups.extend(due);
             packed?;
         } else if packer.scanned < packer.until {
             packer.scan(&self.db)?;
@@ -270,54 +294,82 @@ impl Spool {
         Ok(self.records.packer.allowance > 0)
     }
 
-    /// Packs the next batches of the `group` of `links`. The tables of series grow by at most `spare_bytes`.
-    fn pack_group(
+    /// Packs the next batches of `groups` in one transaction. A block ends at `bytes_max`. The tables of series grow by at most
+    /// `spare_bytes`.
+    fn pack_groups(
         &mut self,
-        links: &[i64],
-        group: &mut Group,
+        groups: &mut [(Links, Group)],
+        bytes_max: u64,
         mut spare_bytes: usize,
     ) -> Result<(), SpoolError> {
         if !self.has_room_to_swap() {
             self.records.packer.allowance = 0;
             return Ok(());
         }
+        let mut swaps = Vec::new();
+        for (links, group) in groups {
+            swaps.extend(
+                self.prepare_swap(links, group, bytes_max, &mut spare_bytes)?.map(|swap| (group, swap)),
+            );
+        }
+        if swaps.is_empty() {
+            return Ok(());
+        }
+        self.transact(|transaction| {
+            swaps.iter().flat_map(|(_, swap)| &swap.runs).try_for_each(|run| transaction.join_run(run))?;
+            swaps
+                .iter()
+                .try_for_each(|(_, it)| transaction.pack(&it.block.writer.reader, &it.segment, &it.contents))
+        })?;
+        swaps.into_iter().for_each(|(group, swap)| group.block = Some(swap.block));
+        self.measure();
+        Ok(())
+    }
+
+    /// Writes a segment with the next batches of the `group` of `links`, if they are enough. Takes the growth of its table off
+    /// `spare_bytes`.
+    fn prepare_swap(
+        &mut self,
+        links: &[i64],
+        group: &mut Group,
+        bytes_max: u64,
+        spare_bytes: &mut usize,
+    ) -> Result<Option<Swap>, SpoolError> {
         let Taken { mut contents, batches, cost, accepted } =
             group.take(&self.db, links, &mut self.records.readers)?;
         let packer = &mut self.records.packer;
         packer.allowance = packer.allowance.saturating_sub(cost);
-        if cost < packer.segment_cost_min {
+        if cost < packer.segment_cost_min.div_ceil(2) {
             batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
-            return Ok(());
+            return Ok(None);
         }
-        // A limit drops the blocks of all groups together. `group` is not among the others now.
-        let groups = packer.groups.len() as u64 + 1;
-        let bytes_max = BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / groups);
         let runs = self.find_runs(links, &contents)?;
         runs.iter().for_each(|run| contents.join(&run.rows));
-        // The group gets its block back only after the commit.
+        let table_bytes_max =
+            *spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
         let mut block = match group.block.take() {
             Some(block) if block.takes(&self.db, accepted, bytes_max)? => block,
-            ended => {
-                spare_bytes += ended.map_or(0, |ended| ended.writer.table_bytes());
+            _ => {
                 let writer = BlockWriter::new(contents.first());
                 GrowingBlock { writer, began: accepted, cost: 0, bytes: 0, idle_ticks: 0 }
             }
         };
-        let Some(segment) = block.writer.write(&contents, spare_bytes) else {
+        let Some(segment) = block.writer.write(&contents, table_bytes_max - block.writer.table_bytes())
+        else {
             tracing::warn!(
                 batches = batches.len(),
                 "packed batches did not read back the same, so they stay unpacked; please report this"
             );
-            return Ok(());
+            return Ok(None);
         };
-        self.transact(|transaction| {
-            runs.iter().try_for_each(|run| transaction.join_run(run))?;
-            transaction.pack(&block.writer.reader, &segment, &contents)
-        })?;
+        *spare_bytes = table_bytes_max.saturating_sub(block.writer.table_bytes());
         let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
-        group.block = Some(GrowingBlock { cost, bytes, idle_ticks: 0, ..block });
-        self.measure();
-        Ok(())
+        Ok(Some(Swap {
+            runs,
+            contents,
+            segment,
+            block: GrowingBlock { cost, bytes, idle_ticks: 0, ..block },
+        }))
     }
 
     /// Whether the disk has room for a transaction that nobody needs. A reader of the file may keep the log from shrinking.

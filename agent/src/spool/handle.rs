@@ -230,6 +230,7 @@ impl SpoolHandle {
             left_over: Vec::new(),
             deferred: Vec::new(),
             has_slices: true,
+            is_trickling: false,
             committed_at: None,
             acked_at: None,
             full: tell_full,
@@ -288,10 +289,10 @@ impl SpoolHandle {
         self.failures.clone()
     }
 
-    /// Whether new batches wait for a link of set number `link_set`.
-    pub fn has_waiting(&self, link_set: usize) -> bool {
+    /// Whether a link of set number `link_set` is behind: new batches wait, and it has not asked for them.
+    pub fn is_behind(&self, link_set: usize) -> bool {
         let mut leases = self.links.sets[link_set].links.iter().map(|&link| &self.links.leases[link]);
-        leases.any(|leases| leases.has_waiting(leases.newest_lane()))
+        leases.any(|it| it.has_waiting(it.newest_lane()) && !self.pending.has_asked(it, it.newest_lane()))
     }
 
     /// Waits for the right to append one batch. Cancel-safe.

@@ -194,7 +194,7 @@ impl Routes {
         // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
         // again before it treats them as a backlog.
         let latest = since + in_a_backlog;
-        while self.spool.has_waiting(shared_batch.link_set) && Instant::now() < latest {
+        while self.spool.is_behind(shared_batch.link_set) && Instant::now() < latest {
             sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
         }
         occasion

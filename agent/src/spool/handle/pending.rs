@@ -68,6 +68,14 @@ impl Pending {
         std::mem::take(&mut *self.acks.lock())
     }
 
+    /// Whether a source waits for batches in `lane` of `link`.
+    pub(super) fn has_asked(&self, link: &Arc<LinkLeases>, lane: Lane) -> bool {
+        self.requests
+            .lock()
+            .iter()
+            .any(|it| Arc::ptr_eq(&it.link, link) && it.lane == lane && !it.reply.is_closed())
+    }
+
     /// Takes out the requests that `is_due` selects. Forgets requests whose sender no longer waits.
     pub(super) fn take_requests(&self, is_due: impl Fn(&LeaseRequest) -> bool) -> Vec<LeaseRequest> {
         let mut requests = self.requests.lock();

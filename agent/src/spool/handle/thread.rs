@@ -15,8 +15,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Clock;
 use forwarder::batch::{BATCH_OVERHEAD_BYTES, BATCH_RAW_BYTES_MAX};
+use forwarder::{Clock, Lane};
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -62,6 +62,8 @@ pub struct SpoolThread {
     pub(super) deferred: Vec<Append>,
     /// Whether a salvage or the packing can do more at once.
     pub(super) has_slices: bool,
+    /// Whether nobody has waited for the lines of the last commit, and no tick has come since.
+    pub(super) is_trickling: bool,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,
     /// When acks were written last.
@@ -200,6 +202,9 @@ impl SpoolThread {
         if !self.are_acks_due(&group) {
             self.left_over = std::mem::take(&mut group.acks);
         }
+        if !group.appends.is_empty() {
+            self.is_trickling = group.ends_a_round();
+        }
         if !group.appends.is_empty() || !group.acks.is_empty() {
             self.commit(&mut group)?;
             self.tell_full();
@@ -215,6 +220,7 @@ impl SpoolThread {
                     done
                 }
                 Command::Tick => {
+                    self.is_trickling = false;
                     let done = self.spool.tick(self.clock.read(), || !self.inbox.is_empty());
                     self.tell_full();
                     done
@@ -435,10 +441,14 @@ impl SpoolThread {
         Ok(())
     }
 
-    /// If the disk has no room for acks, nothing is leased, so that there are few of them.
-    fn can_lease(&self, request: &LeaseRequest) -> bool {
+    /// If the disk has no room for acks, nothing is leased, so that there are few of them. The stores of a ring get a
+    /// trickle only once a tick, because a write to a socket costs about as much for a few lines as for hundreds.
+    fn can_lease(&self, &LeaseRequest { ref link, lane, .. }: &LeaseRequest) -> bool {
+        let Some(link) = link.number() else { return false };
         let acks_wait = self.spool.is_disk_full() && !self.left_over.is_empty();
-        !acks_wait && request.link.number().is_some_and(|link| self.spool.can_lease(link, request.lane))
+        let lines_wait =
+            self.is_trickling && lane == Lane::Fresh && self.spool.config.links[link].ring.is_some();
+        !acks_wait && !lines_wait && self.spool.can_lease(link, lane)
     }
 
     /// Recovers from an error if that is possible.

@@ -293,7 +293,7 @@ async fn drain(handle: &SpoolHandle) -> String {
     while handle.inspect(|spool| !spool.records.salvages.is_empty()).await.unwrap() {}
     let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
     let mut drained = String::new();
-    while handle.has_waiting(0) || !drained.contains("after.the.damage") {
+    while handle.leases(0).has_waiting(Lane::Backlog) || !drained.contains("after.the.damage") {
         let lease = source.lease().await.unwrap();
         drained.push_str(&lines_of(&lease));
         handle.end_lease(0, lease.end(), Verdict::Delivered).unwrap();

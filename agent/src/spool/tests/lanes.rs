@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forwarder::Lease;
+use futures_util::FutureExt as _;
 use proptest::prelude::*;
 use tokio::time::timeout;
 
@@ -454,4 +455,47 @@ fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
         }
         assert_eq!(confirmed, link.sent, "seed {seed}");
     }
+}
+
+#[tokio::test]
+async fn a_store_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = super::runs::ring(dir.path());
+    config.links[1].ring = None;
+    config.links.iter_mut().for_each(|link| link.fresh_first = true);
+    config.link_sets[0].links = vec![0, 1];
+    with_spool_thread(Spool::open(config, Wall(0)).unwrap(), async |handle| {
+        let mut sources = [0, 1].map(|link| SpoolSource::new(handle.clone(), link, Lane::Fresh));
+        let mut leases = Vec::new();
+        let mut leased = async || {
+            // The thread answers the requests of the links before it reads the next command.
+            for _ in 0..2 {
+                handle.inspect(|_| ()).await.unwrap();
+            }
+            sources.each_mut().map(|source| {
+                let new = Vec::from_iter(std::iter::from_fn(|| source.lease().now_or_never()?.ok()));
+                let lines = String::from_iter(new.iter().map(lines_of));
+                leases.extend(new);
+                lines
+            })
+        };
+        let trickle = async |lines: &str| {
+            let (mut entry, commit) =
+                (Entry::from(vec![handle.seal(raw(lines), 0)]), Arc::<Commit>::default());
+            entry.occasion = Occasion::EndOfRound;
+            handle.append(entry, Arc::clone(&commit), handle.slot().await);
+            commit.settled().await.unwrap();
+        };
+        assert_eq!(leased().await, ["", ""]);
+        trickle("a 1 1\n").await;
+        assert_eq!(leased().await, ["", "a 1 1\n"]);
+        assert!(!handle.is_behind(0), "a producer would wait for its receipt");
+        handle.tick().await.unwrap();
+        assert_eq!(leased().await, ["a 1 1\n", ""]);
+
+        trickle("b 1 1\n").await;
+        append(&handle, "c 1 1\n").await;
+        assert_eq!(leased().await[0], "b 1 1\nc 1 1\n");
+    })
+    .await;
 }

@@ -59,6 +59,19 @@ pub(crate) fn bytes(db: &Connection, block: i64) -> Result<i64, rusqlite::Error>
     db.prepare_cached(sql)?.query_row(ids(block), |row| row.get(0))
 }
 
+/// For the block at which each link has stopped, the bytes of its batches that have left.
+pub(crate) fn spent(db: &Connection) -> Result<Vec<(i64, u64)>, rusqlite::Error> {
+    let next = "SELECT DISTINCT block FROM link CROSS JOIN batch WHERE block IS NOT NULL
+                AND batch.id = (SELECT min(batch) FROM delivery WHERE link = link.id AND state = 0)";
+    let left =
+        "SELECT CAST(total(stored_bytes) AS INTEGER) FROM batch WHERE id BETWEEN ?1 AND ?2 AND block = ?1";
+    let spent = |(block,): (i64,)| {
+        let left: i64 = db.query_row(left, params![block, last_batch(db, block)?], |row| row.get(0))?;
+        Ok((block, bytes(db, block)?.unsigned_abs().saturating_sub(left.unsigned_abs())))
+    };
+    all_rows(db, next, [])?.into_iter().map(spent).collect()
+}
+
 /// The block of each packed batch between two rows, and its share of the block's bytes.
 pub(crate) fn shares(db: &Connection, first: i64, last: i64) -> Result<Vec<(i64, i64)>, rusqlite::Error> {
     let sql = "SELECT block, stored_bytes FROM batch WHERE id BETWEEN ?1 AND ?2 AND block IS NOT NULL";

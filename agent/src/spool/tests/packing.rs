@@ -294,6 +294,9 @@ fn a_full_spool_has_room_before_a_whole_block_has_left() {
     assert!(spool.is_full());
     spool.transact(|transaction| transaction.settle(0, 1..=20, &Verdict::Delivered)).unwrap();
     assert_eq!((spool.is_full(), spool.disk.usage.pages_bytes), (false, pages_bytes));
+    let spent_bytes = spool.disk.usage.spent_bytes;
+    spool.reconfigure(config(dir.path()), &[]).unwrap();
+    assert_eq!(spool.usage().unwrap().spent_bytes, spent_bytes, "a reload or a start finds the room again");
     deliver(&mut spool, 0, Lane::Backlog, 0);
     assert_eq!(spool.usage().unwrap().spent_bytes, 0);
 }

@@ -124,7 +124,14 @@ struct Swap {
 impl Packer {
     /// Goes on behind the newest block of `db`.
     pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
-        Ok(Self { scanned: segments::last_block(db)?, segment_cost_min: SEGMENT_COST_MIN, ..Self::default() })
+        // A link finds a damaged page when it gets there.
+        let spent = segments::spent(db).unwrap_or_default().into_iter().collect();
+        Ok(Self {
+            scanned: segments::last_block(db)?,
+            segment_cost_min: SEGMENT_COST_MIN,
+            spent,
+            ..Self::default()
+        })
     }
 
     /// Notes that batches with so many `bytes` have left `block`. `None`: the block is gone with them.
@@ -141,7 +148,7 @@ impl Packer {
         }
     }
 
-    /// The bytes that blocks still take for batches that have left since the start or the last reload.
+    /// The bytes that blocks still take for batches that have left.
     pub(in crate::spool) fn spent_bytes(&self) -> u64 {
         self.spent.values().sum()
     }

@@ -47,6 +47,8 @@ pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("
 
 /// A spool fills for real if its oldest metric has waited for this long.
 const FILLS_AFTER: Duration = Duration::from_secs(5 * 60);
+/// Younger metrics usually wait only for their receipt. Their number has no trend.
+const DRAINS_AFTER: Duration = Duration::from_secs(10);
 /// A spool that would be full later than this does not fill.
 const FILLS_WITHIN_SECONDS: u64 = 365 * 24 * 3600;
 
@@ -204,7 +206,7 @@ pub(crate) struct ForecastShown {
     pub(crate) full_seconds: Option<u64>,
     /// How long an empty spool could keep everything that comes, at the average rate of the last day.
     pub(crate) holds_seconds: Option<u64>,
-    /// The time until a backlog is gone at the present rate, by link. A backlog that does not shrink is missing.
+    /// The time until a backlog is gone at the present rate, by link. A backlog that is young or does not shrink is missing.
     pub(crate) drain_seconds: BTreeMap<String, u64>,
 }
 
@@ -271,12 +273,14 @@ impl ForecastShown {
         let has_backlog = spool.oldest().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
         let is_filling = has_backlog || spool.used_bytes >= spool.limit_bytes / 10;
         let drain = |name: &str| Some((name.to_owned(), whole(forecast.drain_seconds(name))?));
+        let links =
+            spool.links.iter().filter(|it| it.oldest_ms.is_none_or(|at| now.wall.since(at) >= DRAINS_AFTER));
         Self {
             full_since_ms: forecast.full_since().map(|since| now.to_wall(since)),
             full_seconds: whole(forecast.full_seconds())
                 .filter(|seconds| is_filling && *seconds < FILLS_WITHIN_SECONDS),
             holds_seconds: whole(forecast.lasts_seconds()),
-            drain_seconds: spool.links.iter().filter_map(|link| drain(&link.name)).collect(),
+            drain_seconds: links.filter_map(|link| drain(&link.name)).collect(),
         }
     }
 }

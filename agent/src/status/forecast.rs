@@ -300,6 +300,18 @@ mod tests {
     }
 
     #[test]
+    fn metrics_that_wait_for_their_receipt_show_no_time_to_drain() {
+        let (forecast, now) =
+            (after_ten_minutes(|_| 0, |second| 900 - second), forwarder::Clock::system().read());
+        let is_shown = [5, 15].map(|age| {
+            let mut report = report(0, 300);
+            report.links[0].oldest_ms = Some(now.wall - Duration::from_secs(age));
+            crate::status::ForecastShown::of(&forecast, &report, now).drain_seconds.contains_key("eu")
+        });
+        assert_eq!(is_shown, [false, true]);
+    }
+
+    #[test]
     fn a_clock_set_back_does_not_spoil_the_forecast() {
         let mut forecast = after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
         forecast.take(&report(0, 40_000), [], Steady(0));

@@ -22,11 +22,11 @@ const MIB: u64 = 1024 * 1024;
 const WAITS_TICKS: usize = 10;
 /// The work for a batch is that for its content, and for this many bytes more. Their sum is its cost.
 const BATCH_COST: u64 = 1024;
-/// A group is packed at this cost, or at half of it beside another one. A smaller segment would leave much of its page empty.
+/// A group is due at this cost. A segment with less than half of it would leave much of its page empty.
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment ends at this cost, so that commits wait only a few milliseconds for it.
 const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
-/// So many groups may share a transaction.
+/// So many groups with small segments may share a transaction. It then takes up to three times as long as a full segment.
 const NEIGHBOURS: usize = 6;
 /// The cost that is packed after one tick at most: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
@@ -198,14 +198,17 @@ impl Packer {
 
     /// Takes out a group that has enough batches for a segment. Segments are as large as the waiting batches allow.
     ///
-    /// Neighbours with a small segment come along. The rows of a ring's stores share pages, and a transaction writes each page once.
+    /// If its segment is small, neighbours with small ones come along. The rows of a ring's stores share pages, and a transaction writes
+    /// each page once.
     fn take_due(&mut self) -> Vec<(Links, Group)> {
         let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
-        let Some(due) = self.groups.values().position(|group| group.cost >= least) else { return Vec::new() };
+        let due = self.groups.iter().enumerate().find(|(_, (_, group))| group.cost >= least);
+        let Some((place, (links, group))) = due else { return Vec::new() };
         let small = self.segment_cost_min.div_ceil(2)..SEGMENT_COST_MAX / 2;
-        let neighbours = self.groups.iter().enumerate().skip(due - due % NEIGHBOURS).take(NEIGHBOURS);
-        let taken = neighbours.filter(|(place, (_, group))| *place == due || small.contains(&group.cost));
-        let taken = Vec::from_iter(taken.map(|(_, (links, _))| links.clone()));
+        let neighbours = self.groups.iter().skip(place - place % NEIGHBOURS).take(NEIGHBOURS);
+        let taken =
+            neighbours.filter(|(_, group)| small.contains(&group.cost)).map(|(links, _)| links.clone());
+        let taken = if small.contains(&group.cost) { taken.collect() } else { vec![links.clone()] };
         taken.iter().filter_map(|links| self.groups.remove_entry(links)).collect()
     }
 }
@@ -333,7 +336,7 @@ impl Spool {
         Ok(())
     }
 
-    /// Writes a segment with the next batches of the `group` of `links`, if they are enough. Takes the growth of its table off
+    /// Makes a segment with the next batches of the `group` of `links`, if they are enough. Takes the growth of its table off
     /// `spare_bytes`.
     fn prepare_swap(
         &mut self,

@@ -198,6 +198,9 @@ impl Node {
         systemd::stopping();
         // The listeners finish what they have received, and the links wait for the receipts of their batches.
         let pages = listening.finish_inputs().await?;
+        // A link that keeps up still gets the lines that have waited for others.
+        drop(self.parts.intake.pause().await);
+        self.parts.spool.flush().await?;
         self.jobs.finish().await?;
         sealing.finish().await?;
         upkeep.finish().await?;

@@ -10,11 +10,13 @@ pub(super) mod subscribers;
 mod thread;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use forwarder::batch::BATCH_RAW_BYTES_MAX;
 use forwarder::source::subscription::Numbers;
 use forwarder::{Clock, Lane, LeaseKey, Period, Wall};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep};
 
 use crate::metrics::Metrics;
 use crate::spool::handle::full_queues::FullQueues;
@@ -32,6 +34,8 @@ use crate::spool::{
 const SLOTS: usize = 64;
 /// So many small batches share the room of a full one.
 const SHARES_OF_A_SLOT: usize = 16;
+/// A link that takes nothing for this long is probably down.
+const FLUSH_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Sends work to the spool thread. Cheap to clone. The thread ends once all clones are dropped, or after
 /// [`SpoolHandle::close`].
@@ -230,7 +234,7 @@ impl SpoolHandle {
             left_over: Vec::new(),
             deferred: Vec::new(),
             has_slices: true,
-            is_trickling: false,
+            trickle_bytes: 0,
             committed_at: None,
             acked_at: None,
             full: tell_full,
@@ -333,6 +337,17 @@ impl SpoolHandle {
     pub(crate) async fn end_round(&self) {
         // If the thread has ended, their senders know it already.
         self.send(Command::EndRound).await.ok();
+    }
+
+    /// Commits all entries, and gives the links without a backlog a moment to take their fresh batches.
+    pub(crate) async fn flush(&self) -> Result<(), SpoolClosed> {
+        self.inspect(|_| ()).await?;
+        let end = Instant::now() + FLUSH_WAIT_MAX;
+        let is_taking = |link: &Arc<LinkLeases>| link.has_more(Lane::Fresh) && !link.has_backlog();
+        while self.links.leases.iter().any(is_taking) && Instant::now() < end {
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(())
     }
 
     /// Counts `lines` that were lost without the knowledge of their sender. They came at `now`.
@@ -477,7 +492,7 @@ impl SpoolHandle {
         self.links.leases[link].has_backlog()
     }
 
-    /// Waits until link number `link` may have a backlog. The next tick notices one. Only the task of its backlog lane may call this.
+    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the task of its backlog lane may call this.
     pub async fn backlog_noticed(&self, link: usize) {
         self.links.leases[link].given_back(Lane::Backlog).await;
     }

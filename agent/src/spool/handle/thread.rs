@@ -46,6 +46,8 @@ const AFTER_MAX: usize = 64;
 /// window, and no prefetch at a broker.
 const DEFERRED_MAX: usize = 32;
 const DEFERRED_WEIGHT_MAX: usize = BATCH_RAW_BYTES_MAX;
+/// More content than this between two ticks is no trickle.
+const TRICKLE_BYTES_MAX: usize = 1024 * 1024;
 /// The inputs whose usual senders never repeat a line.
 const MOSTLY_UNAWAITED: [Input; 3] = [Input::Udp, Input::Graphite, Input::Pickle];
 
@@ -62,8 +64,8 @@ pub struct SpoolThread {
     pub(super) deferred: Vec<Append>,
     /// Whether a salvage or the packing can do more at once.
     pub(super) has_slices: bool,
-    /// Whether nobody has waited for the lines of the last commit, and no tick has come since.
-    pub(super) is_trickling: bool,
+    /// The content that has come since the last tick, in bytes. The highest number if a producer has waited for any of it.
+    pub(super) trickle_bytes: usize,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,
     /// When acks were written last.
@@ -203,7 +205,8 @@ impl SpoolThread {
             self.left_over = std::mem::take(&mut group.acks);
         }
         if !group.appends.is_empty() {
-            self.is_trickling = group.ends_a_round();
+            let bytes = if group.ends_a_round() { group.raw_bytes() } else { usize::MAX };
+            self.trickle_bytes = self.trickle_bytes.saturating_add(bytes);
         }
         if !group.appends.is_empty() || !group.acks.is_empty() {
             self.commit(&mut group)?;
@@ -213,6 +216,9 @@ impl SpoolThread {
             self.write_pending_losses()?;
         }
         for command in group.after {
+            if matches!(command, Command::Tick | Command::Work(_, Currency::Exact)) {
+                self.trickle_bytes = 0;
+            }
             let done = match command {
                 Command::Work(work, _) => {
                     let done = work(&mut self.spool);
@@ -220,7 +226,6 @@ impl SpoolThread {
                     done
                 }
                 Command::Tick => {
-                    self.is_trickling = false;
                     let done = self.spool.tick(self.clock.read(), || !self.inbox.is_empty());
                     self.tell_full();
                     done
@@ -441,14 +446,18 @@ impl SpoolThread {
         Ok(())
     }
 
-    /// If the disk has no room for acks, nothing is leased, so that there are few of them. The stores of a ring get a
-    /// trickle only once a tick, because a write to a socket costs about as much for a few lines as for hundreds.
+    /// If the disk has no room for acks, nothing is leased, so that there are few of them.
+    ///
+    /// A store of a ring that keeps up gets a trickle with the next tick. A write to its socket costs about as much for a few lines
+    /// as for hundreds.
     fn can_lease(&self, &LeaseRequest { ref link, lane, .. }: &LeaseRequest) -> bool {
-        let Some(link) = link.number() else { return false };
+        let Some(number) = link.number() else { return false };
         let acks_wait = self.spool.is_disk_full() && !self.left_over.is_empty();
-        let lines_wait =
-            self.is_trickling && lane == Lane::Fresh && self.spool.config.links[link].ring.is_some();
-        !acks_wait && !lines_wait && self.spool.can_lease(link, lane)
+        let trickle_waits = (1..TRICKLE_BYTES_MAX).contains(&self.trickle_bytes)
+            && lane == Lane::Fresh
+            && self.spool.config.links[number].ring.is_some()
+            && !link.has_backlog();
+        !acks_wait && !trickle_waits && self.spool.can_lease(number, lane)
     }
 
     /// Recovers from an error if that is possible.
@@ -503,21 +512,26 @@ impl Group {
 
     /// Whether its entries may wait for a later commit. A command that must see all of them ends the wait.
     fn may_wait(&self) -> bool {
-        let entries = || self.appends.iter().map(|(entry, ..)| entry);
-        let raw_bytes = entries().flat_map(Entry::all_sealed).map(|sealed| sealed.raw_bytes as usize);
         let is_routine =
             |command: &Command| matches!(command, Command::Tick | Command::Work(_, Currency::Recent));
         !self.is_round_over
-            && entries().all(Entry::may_wait)
+            && self.appends.iter().all(|(entry, ..)| entry.may_wait())
             && self.appends.len() < DEFERRED_MAX
-            && raw_bytes.sum::<usize>() + self.appends.len() * BATCH_OVERHEAD_BYTES < DEFERRED_WEIGHT_MAX
+            && self.raw_bytes() + self.appends.len() * BATCH_OVERHEAD_BYTES < DEFERRED_WEIGHT_MAX
             && self.after.iter().all(is_routine)
     }
 
-    /// The stored bytes of the batches that the entries append.
+    /// The batches that the entries append.
+    fn sealed(&self) -> impl Iterator<Item = &Sealed> {
+        self.appends.iter().flat_map(|(entry, ..)| entry.all_sealed())
+    }
+
     fn stored_bytes(&self) -> u64 {
-        let entries = self.appends.iter().map(|(entry, ..)| entry);
-        entries.flat_map(Entry::all_sealed).map(Sealed::stored_bytes).sum()
+        self.sealed().map(Sealed::stored_bytes).sum()
+    }
+
+    fn raw_bytes(&self) -> usize {
+        self.sealed().map(|sealed| sealed.raw_bytes as usize).sum()
     }
 
     fn take(&mut self, command: Command) {

@@ -468,9 +468,8 @@ async fn a_store_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
         let mut sources = [0, 1].map(|link| SpoolSource::new(handle.clone(), link, Lane::Fresh));
         let mut leases = Vec::new();
         let mut leased = async || {
-            // The thread answers the requests of the links before it reads the next command.
             for _ in 0..2 {
-                handle.inspect(|_| ()).await.unwrap();
+                handle.read_at(Currency::Recent, |_| Ok(())).await.unwrap().unwrap();
             }
             sources.each_mut().map(|source| {
                 let new = Vec::from_iter(std::iter::from_fn(|| source.lease().now_or_never()?.ok()));
@@ -494,8 +493,20 @@ async fn a_store_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
         assert_eq!(leased().await, ["a 1 1\n", ""]);
 
         trickle("b 1 1\n").await;
-        append(&handle, "c 1 1\n").await;
-        assert_eq!(leased().await[0], "b 1 1\nc 1 1\n");
+        handle.flush().await.unwrap();
+        assert_eq!(leased().await[0], "b 1 1\n");
+
+        let large = line(1).repeat(8000);
+        for _ in 0..20 {
+            trickle(&large).await;
+        }
+        assert!(!leased().await[0].is_empty(), "so much is no trickle");
+        handle.tick().await.unwrap();
+        leased().await;
+
+        trickle("c 1 1\n").await;
+        append(&handle, "d 1 1\n").await;
+        assert_eq!(leased().await[0], "c 1 1\nd 1 1\n");
     })
     .await;
 }

@@ -140,6 +140,8 @@ impl Router {
             (std::mem::take(&mut checked.sorted), vec![0; routes.link_sets().len()]);
         sorted.resize(copies.len(), Vec::new());
         sorted.iter_mut().for_each(Vec::clear);
+        // Twice the mean, so that few new buffers have to grow.
+        let piece_bytes = 2 * checked.lines.len() / sorted.len().max(2);
         let (mut decisions, mut broken) = (self.decisions.lock(), Vec::new());
         let decisions = decisions.look_up(queue, checked.names(), 1, decider(routes));
         for ((name, rest), decision) in checked.split_lines().zip(decisions.iter()) {
@@ -149,8 +151,10 @@ impl Router {
                     fault = Some(reason);
                     continue;
                 }
-                sorted[set].extend_from_slice(new);
-                sorted[set].extend_from_slice(rest);
+                let own = &mut sorted[set];
+                own.reserve(if own.is_empty() { piece_bytes } else { 0 });
+                own.extend_from_slice(new);
+                own.extend_from_slice(rest);
                 copies[set] += u32::from(std::mem::replace(&mut is_copy, true));
             }
             broken.extend(fault.map(|reason| (reason, [name, rest.trim_ascii_end()].concat())));

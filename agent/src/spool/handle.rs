@@ -492,7 +492,8 @@ impl SpoolHandle {
         self.links.leases[link].has_backlog()
     }
 
-    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the task of its backlog lane may call this.
+    /// Waits until link number `link` may have a backlog. Each tick wakes the links that have one. Only the task of its
+    /// backlog lane may call this.
     pub async fn backlog_noticed(&self, link: usize) {
         self.links.leases[link].given_back(Lane::Backlog).await;
     }

@@ -25,7 +25,7 @@ use anyhow::Result;
 use crate::report::{Mark, Report};
 use crate::settings::Bench;
 
-/// The mark for every figure of peak memory, in MiB.
+/// The usual mark for peak memory, in MiB.
 const PEAK_RSS: Mark = Mark::AtMost(32.0);
 /// The limit for a single wait.
 const LIMIT: Duration = Duration::from_secs(120);

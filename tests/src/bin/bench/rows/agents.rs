@@ -15,6 +15,8 @@ const LINES: usize = 20_000_000;
 /// The receiver decodes and checks every line, and one task does that for a connection. So the rate is about that of one
 /// core at the receiver's 0.2 CPU seconds for a million lines.
 const RATE: Mark = Mark::AtLeast(4.5e6);
+/// The sender keeps a table of series beside the batches that it reads ahead. 18 MiB are pages of the program's file.
+const SENDER_RSS: Mark = Mark::AtMost(36.0);
 const AGENTS: &str = "drain agent to agent, zstd";
 
 pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
@@ -32,7 +34,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     report.add_marked(AGENTS, "lines/s", drained.per_second(), RATE);
     report.add(AGENTS, "CPU s/M lines, sender", drained.cpu_seconds * 1e6 / sent.lines_f64());
     report.add(AGENTS, "CPU s/M lines, receiver", receiver * 1e6 / sent.lines_f64());
-    report.add_marked(AGENTS, "peak RSS MiB, sender", edge.peak_rss_mib()?, PEAK_RSS);
+    report.add_marked(AGENTS, "peak RSS MiB, sender", edge.peak_rss_mib()?, SENDER_RSS);
     report.add_marked(AGENTS, "peak RSS MiB, receiver", hub.peak_rss_mib()?, PEAK_RSS);
     Ok(())
 }

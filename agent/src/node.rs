@@ -198,7 +198,7 @@ impl Node {
         systemd::stopping();
         // The listeners finish what they have received, and the links wait for the receipts of their batches.
         let pages = listening.finish_inputs().await?;
-        // A link that keeps up still gets the lines that have waited for others.
+        // First, the links get the newest lines, which wait for the end of a round or for a tick.
         drop(self.parts.intake.pause().await);
         self.parts.spool.flush().await?;
         self.jobs.finish().await?;

@@ -56,7 +56,7 @@ pub(super) fn short_integer(bytes: &[u8]) -> (usize, i64) {
 /// The value of `bytes`, if all are digits. It joins neighbours three times: into numbers of two, four and eight digits.
 fn eight_digits(bytes: &[u8; 8]) -> Option<i64> {
     let ones = u64::from_le_bytes(*bytes) ^ (EACH * u64::from(b'0'));
-    // Only a digit is now below 10.
+    // Each digit is now its value, and any other byte is 10 or more.
     if (ones | ones.wrapping_add(EACH * 6)) & (EACH * 0xf0) != 0 {
         return None;
     }

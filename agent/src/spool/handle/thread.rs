@@ -64,7 +64,8 @@ pub struct SpoolThread {
     pub(super) deferred: Vec<Append>,
     /// Whether a salvage or the packing can do more at once.
     pub(super) has_slices: bool,
-    /// The content that has come since the last tick, in bytes. The highest number if a producer has waited for any of it.
+    /// The bytes of content that have come since the last tick or exact read. A commit that ends no round sets it to the maximum,
+    /// because a producer waits or a batch is full.
     pub(super) trickle_bytes: usize,
     /// When the last commit ended.
     pub(super) committed_at: Option<Instant>,

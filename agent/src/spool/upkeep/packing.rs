@@ -26,7 +26,7 @@ const BATCH_COST: u64 = 1024;
 const SEGMENT_COST_MIN: u64 = MIB / 4;
 /// A segment ends at this cost, so that commits wait only a few milliseconds for it.
 const SEGMENT_COST_MAX: u64 = MIB / 4 * 3;
-/// So many groups with small segments may share a transaction. It then takes up to three times as long as a full segment.
+/// So many groups with small segments may share a transaction. That transaction takes up to three times as long as a full segment.
 const NEIGHBOURS: usize = 6;
 /// The cost that is packed after one tick at most: about 200,000 metrics.
 const TICK_COST_MAX: u64 = 16 * MIB;
@@ -117,14 +117,14 @@ struct Swap {
     runs: Vec<Run>,
     contents: Contents,
     segment: Segment,
-    /// Its group gets it back only after the commit.
+    /// The group gets this block back only after the commit.
     block: GrowingBlock,
 }
 
 impl Packer {
     /// Goes on behind the newest block of `db`.
     pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
-        // A link finds a damaged page when it gets there.
+        // A damaged page must not fail the start here. The link finds it later.
         let spent = segments::spent(db).unwrap_or_default().into_iter().collect();
         Ok(Self {
             scanned: segments::last_block(db)?,
@@ -198,8 +198,8 @@ impl Packer {
 
     /// Takes out a group that has enough batches for a segment. Segments are as large as the waiting batches allow.
     ///
-    /// If its segment is small, neighbours with small ones come along. The rows of a ring's stores share pages, and a transaction writes
-    /// each page once.
+    /// With a small group, it also takes the small groups beside it. The rows of a ring's stores share pages, and one transaction
+    /// writes each page only once.
     fn take_due(&mut self) -> Vec<(Links, Group)> {
         let least = if self.scanned < self.until { SEGMENT_COST_MAX } else { self.segment_cost_min };
         let due = self.groups.iter().enumerate().find(|(_, (_, group))| group.cost >= least);

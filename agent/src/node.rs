@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use forwarder::{Clock, LogThrottle, Wall};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Mesh;
@@ -234,6 +234,8 @@ impl Node {
                 orders,
                 listen: self.setup.listen.clone(),
                 clock,
+                changing: Mutex::default(),
+                steering: Mutex::default(),
             };
             // Commands must reach the agent as soon as its pages say that it is ready.
             let control = control::serve(self.setup.spool.dir.clone(), agent);

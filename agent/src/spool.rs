@@ -45,8 +45,9 @@ pub(super) mod upkeep;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -229,6 +230,8 @@ struct InMemory {
     dropped_while_leased: DroppedWhileLeased,
     /// Rows whose bytes are damaged, and that are not dropped yet.
     damaged: BTreeSet<i64>,
+    /// The batch ids that a running replay has pinned. The replay owns the range, so the pin ends with it.
+    pinned: Weak<Range<i64>>,
 }
 
 /// A configured link: its row, its leases, and the retries of its set-aside batches.
@@ -341,11 +344,12 @@ impl Spool {
         &mut self,
         work: impl FnOnce(&mut SpoolTransaction<'_>) -> Result<T, rusqlite::Error>,
     ) -> Result<T, SpoolError> {
+        let pinned = self.pinned();
         let tx = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let recent = self.in_memory.recent.prepare(&self.links, self.records.next_id).then(Vec::new);
         let dropped = &self.in_memory.dropped_while_leased;
         let mut transaction =
-            SpoolTransaction::new(&tx, &self.config, &self.links, &mut self.records, dropped, recent);
+            SpoolTransaction::new(&tx, &self.config, &self.links, &mut self.records, dropped, pinned, recent);
         let done = work(&mut transaction)?;
         let mut written = transaction.finish()?;
         tx.commit()?;

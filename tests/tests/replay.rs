@@ -9,7 +9,7 @@ use std::time::Duration;
 use tests::carbon::Carbon;
 use tests::edge::{Edge, SUBSCRIBERS};
 use tests::load::plaintext;
-use tests::mesh_agent_fixture::MeshAgentFixture;
+use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::{Packetboat, command};
 use tests::points::Points;
 use tests::scratch::Scratch;
@@ -176,4 +176,31 @@ fn an_agent_takes_replayed_batches_again_and_no_other_misses_any() {
         assert_eq!(agent.metrics().get("packetboat_missing_batches{origin=\"us\"}"), Some(0.0));
         assert_eq!(agent.status()["spool"]["accepted"]["lines"], accepted);
     }
+}
+
+/// The spool has space for the held metrics, but not for their copies as well.
+#[test]
+fn a_replay_over_two_links_waits_for_space_and_sends_everything() {
+    let (scratch, edge, sinks) =
+        (Scratch::new("replay-space"), MeshAgentFixture::new("edge"), [Sink::alone(), Sink::alone()]);
+    let link = |name, sink: &Sink| {
+        format!("{{ name: {name}, to: 'graphite://{}', hold: {{ for: 1h }} }}", sink.address())
+    };
+    let forward = format!("forward: [{}, {}]", link("a", &sinks[0]), link("b", &sinks[1]));
+    let entry = edge.entry(&scratch, &[&forward]).replace("spool: {", "spool: { max_size: 16MiB,");
+    let topology =
+        scratch.write("topology.yaml", &format!("mesh: test\nself_metrics: off\nagents:\n{entry}"));
+    let agent = edge.start(&topology, &scratch);
+    let (points, mut count) = (Points::bulky("replay", 1000, 2_000_000), 0);
+    while agent.status()["spool"]["used_bytes"].as_u64() < Some(8 << 20) {
+        plaintext(edge.graphite(), &points, count..count + 5000).unwrap();
+        count += 5000;
+    }
+    ["a", "b"].iter().for_each(|link| drained(&agent, link));
+    sinks.iter().for_each(|sink| sink.ledger().forget());
+    sinks[0].proxy().throttle(4 << 20);
+    let (is_done, said) = spool(&scratch.path().join("edge"), &["replay", "--from", "1h"]);
+    assert!(is_done, "{said}");
+    ["a", "b"].iter().for_each(|link| drained(&agent, link));
+    assert_eq!(sinks.each_ref().map(|sink| sink.ledger().distinct()), [count; 2]);
 }

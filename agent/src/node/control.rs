@@ -13,13 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Clock;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
@@ -32,6 +34,8 @@ use crate::status::monitor::Monitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
 const REQUEST_BYTES_MAX: u64 = 64 * 1024;
+/// Clients are served concurrently, because a tap or a replay may run for a long time.
+const CLIENTS_MAX: usize = TAPS_MAX + 4;
 /// A client has this long to send its request, and as long to take its answer.
 const CLIENT_TIME: Duration = Duration::from_secs(5);
 /// How often the agent checks whether somebody has deleted the socket.
@@ -64,9 +68,13 @@ pub(super) struct Controlled {
     pub(super) orders: Orders,
     pub(super) listen: Listen,
     pub(super) clock: Clock,
+    /// Locked while a command changes the spool.
+    pub(super) changing: Mutex<()>,
+    /// Locked while a command pauses, resumes or drains.
+    pub(super) steering: Mutex<()>,
 }
 
-/// Opens the socket in `dir` at once. The future answers its requests, one after the other, for ever.
+/// Opens the socket in `dir` at once. The future answers its requests for ever.
 pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()> {
     let mut bound = bind(&dir);
     async move {
@@ -88,23 +96,23 @@ pub(super) fn serve(dir: PathBuf, agent: Controlled) -> impl Future<Output = ()>
 }
 
 async fn answer_until_deleted(listener: UnixListener, dir: &Path, agent: &Controlled) {
-    let mut taps = JoinSet::new();
+    let mut clients = FuturesUnordered::new();
     // The spool makes a deleted directory again.
     while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
-        let Ok(accepted) = timeout(POLL_INTERVAL, listener.accept()).await else { continue };
-        match accepted {
-            Ok((mut stream, _)) => match converse(&mut stream, agent).await {
-                Ok(None) => {}
-                Ok(Some(tap)) => {
-                    while taps.try_join_next().is_some() {}
-                    taps.spawn(pass_on(tap, stream));
+        tokio::select! {
+            Some(served) = clients.next() => {
+                if let Err(error) = served {
+                    tracing::debug!(%error, "a control connection failed");
                 }
-                Err(error) => tracing::debug!(%error, "a control connection failed"),
-            },
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept on the control socket, retrying in a minute");
-                sleep(RETRY).await;
             }
+            accepted = listener.accept(), if clients.len() < CLIENTS_MAX => match accepted {
+                Ok((stream, _)) => clients.push(converse(stream, agent)),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept on the control socket, retrying in a minute");
+                    sleep(RETRY).await;
+                }
+            },
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -131,10 +139,10 @@ fn at_socket<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Res
     act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(CONTROL_SOCKET))
 }
 
-/// Answers one request. Returns the tap that it has opened.
-async fn converse(stream: &mut UnixStream, agent: &Controlled) -> io::Result<Option<Arc<Tap>>> {
+/// Answers one request, and then streams the tap if it has opened one.
+async fn converse(mut stream: UnixStream, agent: &Controlled) -> io::Result<()> {
     let mut line = String::new();
-    let mut reader = BufReader::new((&mut *stream).take(REQUEST_BYTES_MAX));
+    let mut reader = BufReader::new((&mut stream).take(REQUEST_BYTES_MAX));
     timeout(CLIENT_TIME, reader.read_line(&mut line)).await??;
     let user = stream.peer_cred()?.uid();
     let mut tap = None;
@@ -146,7 +154,10 @@ async fn converse(stream: &mut UnixStream, agent: &Controlled) -> io::Result<Opt
     let mut line = serde_json::to_vec(&answer)?;
     line.push(b'\n');
     timeout(CLIENT_TIME, stream.write_all(&line)).await??;
-    Ok(tap)
+    match tap {
+        Some(tap) => pass_on(tap, stream).await,
+        None => Ok(()),
+    }
 }
 
 /// Writes the stream of a tap until its command ends.
@@ -183,6 +194,7 @@ async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>
 }
 
 async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, String> {
+    let _turn = agent.steering.lock().await;
     let watched = agent.monitor.watched();
     let links: Vec<&str> = watched.links.iter().map(|link| link.watch.name()).collect();
     if let Order::Pause(link) | Order::Resume(link) = order
@@ -212,6 +224,7 @@ async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, Stri
 }
 
 async fn make(change: Change, agent: &Controlled) -> Result<Vec<Touched>, String> {
+    let _turn = agent.changing.lock().await;
     let (action, is_dry_run) = (change.action.to_string(), change.is_dry_run);
     let touched = agent.spool.change(change, agent.clock.now()).await.map_err(|error| error.to_string())?;
     if !is_dry_run {

@@ -181,10 +181,10 @@ pub enum ChangeError {
     /// The spool could not be read.
     #[error(transparent)]
     Spool(#[from] SpoolError),
-    /// A replay stopped at the limit of the spool.
+    /// A replay has no space to continue, and its link does not free any.
     #[error(
-        "{} metrics are sent again, and the rest is not, because the spool is at its `max_size`: run the command again \
-         once the links have drained", grouped(*lines)
+        "the replay stopped after {} metrics, because the spool or the link is near its `max_size` and the link is not \
+         delivering: run the command again once the agent is running and the link is up", grouped(*lines)
     )]
     NoRoom {
         /// The metrics that are sent again.
@@ -368,13 +368,9 @@ impl ChangeProgress {
         !self.lists.is_empty()
     }
 
-    /// Whether the change would copy batches beyond a limit. The next append would drop others for them.
-    fn lacks_room(&self, spool: &Spool) -> Result<bool, rusqlite::Error> {
-        let lacks_room = match &self.ring {
-            Some(ring) => ring.lacks_room(spool)?,
-            None => self.replay.is_some() && spool.excess_bytes() > 0,
-        };
-        Ok(lacks_room && !self.is_dry_run)
+    /// While a replay waits for space: the number of lines that its link has delivered so far.
+    pub(super) fn blocked_at_delivered(&self) -> Option<i64> {
+        self.replay.as_ref()?.blocked_at_delivered
     }
 
     /// The batches that the change has touched, by link. It is an error if a replay ended early.
@@ -416,19 +412,30 @@ impl ChangeProgress {
 
 impl Spool {
     /// Prepares a change. [`Self::change_slice`] then makes it, slice by slice.
-    pub fn begin_change(&self, change: Change) -> Result<ChangeProgress, ChangeError> {
-        ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)
+    pub fn begin_change(&mut self, change: Change) -> Result<ChangeProgress, ChangeError> {
+        let mut progress =
+            ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)?;
+        if let Some(replay) = progress.replay.as_mut().filter(|_| !progress.is_dry_run) {
+            self.pin(replay)?;
+        }
+        Ok(progress)
     }
 
-    /// Makes the next slice of a change. Returns whether there is more to do.
+    /// Makes the next slice of a change. Returns false if the change is done, or has no space to continue.
     pub fn change_slice(&mut self, progress: &mut ChangeProgress, now: Wall) -> Result<bool, SpoolError> {
-        if progress.lacks_room(self)? {
+        if let Some(ring) = &progress.ring
+            && !progress.is_dry_run
+            && ring.lacks_room(self)?
+        {
             return Ok(false);
         }
         let mut slice =
             progress.select(&self.db, &mut self.records.names, &mut self.records.readers.other)?;
         if let Some(replay) = &mut progress.replay {
             self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
+            if replay.blocked_at_delivered.is_some() {
+                return Ok(false);
+            }
         } else if !progress.is_dry_run {
             match &mut progress.ring {
                 Some(ring) => self.move_into_ring(ring, &slice.selected, now)?,

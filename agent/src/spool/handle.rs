@@ -1,6 +1,7 @@
 //! The way to the spool thread for all other tasks. A [`SpoolHandle`] sends it commands. Acks and lease
 //! requests wait in lists that the thread reads.
 
+mod change;
 pub(super) mod commit;
 pub(super) mod full_queues;
 mod pending;
@@ -430,30 +431,6 @@ impl SpoolHandle {
     /// Writes outages into the list. Returns false if that has to be tried again.
     pub async fn write_outages(&self, outages: Vec<Outage>) -> Result<bool, SpoolClosed> {
         Ok(self.attempt(move |spool| spool.write_outages(&outages)).await?.unwrap_or(false))
-    }
-
-    /// Makes a change for an operator, slice by slice. Between two slices, producers and links have their
-    /// turn. If the future is dropped, the change ends after the present slice.
-    pub async fn change(&self, change: Change, now: Wall) -> Result<Vec<Touched>, ChangeError> {
-        let (begun, epoch) = self.inspect(|spool| (spool.begin_change(change), spool.records.epoch)).await?;
-        let mut progress = begun?;
-        let mut is_retried = false;
-        loop {
-            let mut next = progress.clone();
-            let slice = self.attempt(move |spool| {
-                // After a reload, the names in the command may belong to other backlogs.
-                if spool.records.epoch != epoch {
-                    return Ok(Err(ChangeError::Reloaded));
-                }
-                Ok(Ok((spool.change_slice(&mut next, now)?, next)))
-            });
-            match slice.await?.transpose()? {
-                Some((true, done)) => (progress, is_retried) = (done, false),
-                Some((false, done)) => return done.into_touched(),
-                None if !is_retried => is_retried = true,
-                None => return Err(ChangeError::Failed),
-            }
-        }
     }
 
     /// Lets the spool do the upkeep of its file. Call it about once a second.

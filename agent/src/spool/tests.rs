@@ -33,6 +33,7 @@ mod peer_batches;
 mod recent;
 mod reconfigure;
 mod records;
+mod replay_space;
 mod runs;
 mod salvage;
 mod siblings;

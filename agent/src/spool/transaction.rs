@@ -9,7 +9,7 @@ mod ring;
 mod runs;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use forwarder::source::subscription::Numbers;
@@ -54,6 +54,8 @@ pub struct SpoolTransaction<'a> {
     links: &'a [SpoolLink],
     records: &'a mut Records,
     dropped_while_leased: &'a DroppedWhileLeased,
+    /// The held batches that must not be evicted. See [`super::Spool::pinned`].
+    pinned: Range<i64>,
     tallies: Tallies,
     ends: BatchEnds,
     joined: Joined,
@@ -159,6 +161,7 @@ impl<'a> SpoolTransaction<'a> {
         links: &'a [SpoolLink],
         records: &'a mut Records,
         dropped_while_leased: &'a DroppedWhileLeased,
+        pinned: Range<i64>,
         recent: Option<Vec<RecentBatch>>,
     ) -> Self {
         let written = Written {
@@ -175,6 +178,7 @@ impl<'a> SpoolTransaction<'a> {
             links,
             records,
             dropped_while_leased,
+            pinned,
             tallies: Tallies::default(),
             ends: BatchEnds::default(),
             joined: Joined::default(),

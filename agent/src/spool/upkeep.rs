@@ -442,9 +442,7 @@ impl Spool {
             return Ok(());
         }
         let until = Instant::now() + if self.disk.is_full { DELETES_FOR_FULL_DISK } else { DELETES_FOR };
-        while self.held_excess_bytes() > 0 && Instant::now() < until {
-            self.make_room_of_held()?;
-        }
+        while Instant::now() < until && self.evict_held(self.held_excess_bytes())? {}
         for row in schema::link_rows(&self.db)? {
             let link = self.links.iter().position(|link| link.row == row);
             let bytes_max = link.and_then(|link| self.config.links[link].hold?.max_size_bytes);
@@ -460,12 +458,13 @@ impl Spool {
         Ok(())
     }
 
-    /// Deletes held batches whose room others need, in one transaction.
-    pub(crate) fn make_room_of_held(&mut self) -> Result<(), SpoolError> {
-        match self.held_excess_bytes() {
-            0 => Ok(()),
-            excess => self.transact(|transaction| transaction.drop_held_excess(excess)),
+    /// Evicts about `bytes` of the oldest held batches in one transaction. Returns whether it evicted any.
+    pub(crate) fn evict_held(&mut self, bytes: u64) -> Result<bool, SpoolError> {
+        if bytes == 0 || held::oldest(&self.db, &schema::link_rows(&self.db)?, &self.pinned())?.is_none() {
+            return Ok(false);
         }
+        self.transact(|transaction| transaction.drop_held_excess(bytes))?;
+        Ok(true)
     }
 
     /// Deletes the oldest batches that the link in row `link` holds, if they were confirmed before `before` or
@@ -485,7 +484,7 @@ impl Spool {
             dropped.batches < DELETED_AT_ONCE && (is_old || dropped.bytes < excess)
         };
         // An idle spool must stay idle, so look before the transaction.
-        match held::oldest(&self.db, &[link])? {
+        match held::oldest(&self.db, &[link], &self.pinned())? {
             Some(oldest) if is_wanted(&Amount::default(), oldest) => {}
             _ => return Ok(false),
         }

@@ -132,6 +132,16 @@ pub(super) fn change_any(spool: &SpoolArguments, change: &Change, outcome: &str)
     out.flush()?;
     if !change.is_dry_run {
         let lines = finish(&spool.dir, change, &mut out)?;
+        let announced: u64 = planned.iter().map(|touched| touched.lines).sum();
+        // The other changes select from a backlog, which may drain in the meantime.
+        if matches!(change.action, ChangeAction::Replay { .. }) && lines < announced {
+            bail!(
+                "only {} of {} metrics were replayed. The others were damaged, had expired, or were evicted because new metrics \
+                 needed the space: check `packetboat outages`, and the link's `hold` and the spool's `max_size`",
+                grouped(lines),
+                grouped(announced)
+            );
+        }
         writeln!(out, "done: {} metrics", grouped(lines))?;
     }
     Ok(true)

@@ -1,6 +1,10 @@
 //! Sends held batches again.
+//!
+//! A replay copies the batches that it filters or that several links share, and a copy is about five times as large as a compacted
+//! original. So the replay pins its selection against eviction, and copies only as fast as the link delivers once space is short.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Wall;
@@ -8,9 +12,11 @@ use rusqlite::Connection;
 use topology::model::{Pattern, PatternError};
 
 use super::{ChangeAction, FoundDelivery};
+use crate::spool::file::limits::Usage;
 use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::held::{self, COPY_OF, HeldLines, MATCHED, REPLAYED};
-use crate::spool::tables::schema::Names;
+use crate::spool::tables::schema::{self, Names};
+use crate::spool::tables::tally::{self, Account};
 use crate::spool::transaction::ReplayNumbers;
 use crate::spool::{Spool, SpoolError};
 
@@ -18,6 +24,9 @@ use crate::spool::{Spool, SpoolError};
 const CONFIRMED_LATER: Duration = Duration::from_secs(1);
 /// A time that lies this far in the future is from a clock that was ahead.
 const AHEAD: Duration = Duration::from_secs(60);
+/// A replay keeps this much space free for its next copies, and less in a small spool. If the pinned batches leave no such space, it
+/// borrows that much from the headroom that held batches leave for new metrics.
+const WINDOW_BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// The progress of a replay.
 #[derive(Debug, Clone)]
@@ -28,6 +37,10 @@ pub(super) struct Replay {
     until_now: bool,
     /// The numbers for the present link, once it has a batch to send again.
     numbers: Option<ReplayNumbers>,
+    /// The batch ids from the first selected batch to the last batch that existed at the start.
+    pinned: Option<Arc<Range<i64>>>,
+    /// While the replay waits for space: the number of lines that the link has delivered so far.
+    pub(super) blocked_at_delivered: Option<i64>,
 }
 
 impl Replay {
@@ -42,6 +55,8 @@ impl Replay {
             only_once: *only_once,
             until_now: *until_now,
             numbers: None,
+            pinned: None,
+            blocked_at_delivered: None,
         }))
     }
 
@@ -110,7 +125,56 @@ impl Replay {
 }
 
 impl Spool {
-    /// Sends the held batches `found` again and sets their numbers of lines, unless this is a dry run.
+    /// Protects the selection of `replay` from eviction and expiry until the replay is dropped.
+    pub(super) fn pin(&mut self, replay: &mut Replay) -> Result<(), SpoolError> {
+        let first = held::first_confirmed_from(&self.db, *replay.confirmed.start())?;
+        let pinned = Arc::new(first.unwrap_or(i64::MAX)..self.records.next_id);
+        self.in_memory.pinned = Arc::downgrade(replay.pinned.insert(pinned));
+        Ok(())
+    }
+
+    /// The ids of the held batches that a replay has pinned. Undelivered metrics take precedence, so nothing is pinned while the
+    /// disk or the spool is full (I19).
+    pub(in crate::spool) fn pinned(&self) -> Range<i64> {
+        let has_space = !self.disk.is_full && self.disk.limits.fits_with_held(self.disk.usage);
+        self.in_memory.pinned.upgrade().filter(|_| has_space).as_deref().cloned().unwrap_or_default()
+    }
+
+    /// Evicts unpinned held batches to make space for replaying `found` over link number `link`. Returns false if the link has to
+    /// deliver some of its backlog first.
+    fn make_space_for(
+        &mut self,
+        replay: &Replay,
+        link: usize,
+        found: &[FoundDelivery],
+    ) -> Result<bool, SpoolError> {
+        let backlog_bytes = schema::backlog_bytes(&self.db, self.links[link].row)?.unsigned_abs();
+        // The other half of the link's own limit stays free for fresh metrics.
+        let fills_link = self.config.links[link].max_size_bytes.is_some_and(|max| backlog_bytes > max / 2);
+        if fills_link || self.excess_bytes() > 0 {
+            return Ok(false);
+        }
+        let mut copies = replay.reads_lines();
+        for found in found {
+            copies = copies || held::is_shared(&self.db, found.link, found.batch)?;
+        }
+        if !copies {
+            return Ok(true);
+        }
+        let (limits, is_running) = (self.disk.limits, !self.config.is_from_file);
+        let window_bytes = WINDOW_BYTES_MAX.min(limits.max_size_bytes / 32);
+        let with_window = |usage: Usage| Usage { pages_bytes: usage.pages_bytes + window_bytes, ..usage };
+        // Only the running agent knows the real limit, and only its links drain.
+        while is_running && self.evict_held(limits.held_excess_bytes(with_window(self.disk.usage)))? {
+            self.measure();
+        }
+        let usage = with_window(self.disk.usage);
+        let may_borrow = is_running && backlog_bytes < window_bytes && limits.fits_with_held(usage);
+        Ok(limits.held_excess_bytes(usage) == 0 || may_borrow)
+    }
+
+    /// Sends the held batches `found` again and sets their numbers of lines, unless this is a dry run. If there is no space, it
+    /// only sets [`Replay::blocked_at_delivered`].
     pub(super) fn replay(
         &mut self,
         replay: &mut Replay,
@@ -118,6 +182,7 @@ impl Spool {
         is_dry_run: bool,
         now: Wall,
     ) -> Result<(), SpoolError> {
+        replay.blocked_at_delivered = None;
         let row = found.first().map(|first| first.link);
         let Some(link) = self.links.iter().position(|link| Some(link.row) == row) else {
             // There is nothing, or the topology no longer has the link.
@@ -127,8 +192,11 @@ impl Spool {
         if is_dry_run {
             return Ok(());
         }
-        // Copies need room.
-        self.make_room_of_held()?;
+        if !self.make_space_for(replay, link, found)? {
+            let delivered = tally::amount(&self.db, self.links[link].row, Account::Delivered)?;
+            replay.blocked_at_delivered = Some(delivered.lines);
+            return Ok(());
+        }
         let mut numbers = match replay.numbers {
             Some(numbers) => numbers,
             None => ReplayNumbers::draw(&self.db)?,

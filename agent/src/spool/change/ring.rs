@@ -61,7 +61,7 @@ impl Spool {
     ) -> Result<(), SpoolError> {
         let Some(&FoundDelivery { link, state, .. }) = found.first() else { return Ok(()) };
         let batches: Vec<_> = found.iter().map(|found| (found.batch, found.accepted_at)).collect();
-        self.make_room_of_held()?;
+        self.evict_held(self.held_excess_bytes())?;
         let mut numbers = ring.numbers;
         self.transact(|tx| tx.move_into_ring((link, state), &batches, &ring.stores, &mut numbers, now))?;
         ring.numbers = numbers;

@@ -113,6 +113,11 @@ impl SpoolLimits {
         usage.pages_bytes.saturating_sub(hold_up_to_bytes + usage.records_bytes).min(usage.held_bytes)
     }
 
+    /// Whether the pages in use are within the limit even if the held batches count.
+    pub(crate) fn fits_with_held(&self, usage: Usage) -> bool {
+        self.excess_bytes(Usage { held_bytes: 0, ..usage }) == 0
+    }
+
     /// Room that set-aside batches have on top of the limit.
     fn set_aside_room_bytes(&self) -> u64 {
         self.max_size_bytes / 8

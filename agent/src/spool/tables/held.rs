@@ -1,5 +1,6 @@
 //! Finds and reads held batches, and marks what replays did with them. Marks are words in `delivery.reason`.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
@@ -49,11 +50,31 @@ pub(crate) struct HeldBatch {
     pub(crate) timestamp_max: i64,
 }
 
-/// The oldest batch that one of `links` holds.
-pub(crate) fn oldest(db: &Connection, links: &[i64]) -> Result<Option<HeldBatch>, rusqlite::Error> {
+/// Whether a link other than the one in row `link` needs or holds `batch`.
+pub(crate) fn is_shared(db: &Connection, link: i64, batch: i64) -> Result<bool, rusqlite::Error> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM link CROSS JOIN delivery
+               WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (0, 1, 2)
+                   AND delivery.batch = ?2)";
+    db.prepare_cached(sql)?.query_row([link, batch], |row| row.get(0))
+}
+
+/// The first held batch of any link that was confirmed at `from` or later.
+pub(crate) fn first_confirmed_from(db: &Connection, from: Wall) -> Result<Option<i64>, rusqlite::Error> {
+    let sql =
+        "SELECT min((SELECT batch FROM delivery WHERE link = link.id AND state = 2 AND confirmed_ms >= ?1
+                           ORDER BY batch LIMIT 1)) FROM link";
+    db.query_row(sql, [from.0], |row| row.get(0))
+}
+
+/// The oldest batch that one of `links` holds, and that is not `pinned` by a replay.
+pub(crate) fn oldest(
+    db: &Connection,
+    links: &[i64],
+    pinned: &Range<i64>,
+) -> Result<Option<HeldBatch>, rusqlite::Error> {
     let mut first = db.prepare_cached(
         "SELECT batch, confirmed_ms, coalesce((SELECT timestamp_max FROM batch WHERE id = delivery.batch), 0)
-         FROM delivery WHERE link = ?1 AND state = 2 ORDER BY batch LIMIT 1",
+         FROM delivery WHERE link = ?1 AND state = 2 AND batch >= ?2 ORDER BY batch LIMIT 1",
     )?;
     let mut oldest: Option<HeldBatch> = None;
     for &link in links {
@@ -65,7 +86,12 @@ pub(crate) fn oldest(db: &Connection, links: &[i64]) -> Result<Option<HeldBatch>
                 timestamp_max: row.get(2)?,
             })
         };
-        let first = first.query_row([link], held).optional()?;
+        let first = match first.query_row([link, i64::MIN], held).optional()? {
+            Some(found) if pinned.contains(&found.batch) => {
+                first.query_row([link, pinned.end], held).optional()?
+            }
+            found => found,
+        };
         oldest = oldest.into_iter().chain(first).min_by_key(|held| held.batch);
     }
     Ok(oldest)

@@ -125,8 +125,8 @@ fn batches_retried_by_a_command_are_sent_alone() {
 #[test]
 fn only_links_that_the_spool_knows_can_be_changed() {
     let dir = tempfile::tempdir().unwrap();
-    let spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    let error = |from: &str, to: &str| spool.begin_change(move_all(from, to)).unwrap_err().to_string();
+    let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
+    let mut error = |from: &str, to: &str| spool.begin_change(move_all(from, to)).unwrap_err().to_string();
     assert_eq!(error("ue", "eu"), "the spool has no link `ue`; its links are eu, archive");
     assert_eq!(error("eu", "ue"), "the spool has no link `ue`; its links are archive, eu");
     assert_eq!(error("eu", "eu"), "`--from` and `--to` both name the link `eu`: name two different links");

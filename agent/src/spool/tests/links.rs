@@ -163,8 +163,8 @@ fn only_the_backlog_of_a_store_can_move_to_a_store() {
     let topology = || {
         spool_of(dir.path(), ONE_QUEUE, "forward: [{ to: a }, { name: g, graphite: { ring: [x:1, y:1] } }]")
     };
-    let spool = Spool::open(topology(), Wall(0)).unwrap();
-    let moved = |from| spool.begin_change(change::all_of(from, ChangeAction::MoveTo("g:x:1".to_owned())));
+    let mut spool = Spool::open(topology(), Wall(0)).unwrap();
+    let mut moved = |from| spool.begin_change(change::all_of(from, ChangeAction::MoveTo("g:x:1".to_owned())));
     assert!(matches!(moved("a"), Err(ChangeError::IntoRing { .. })));
     assert!(moved("g:y:1").is_ok());
 }

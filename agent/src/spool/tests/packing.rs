@@ -43,7 +43,7 @@ fn add(spool: &mut Spool, numbers: Range<usize>) {
 }
 
 /// A spool whose blocks have a segment for each round.
-fn packed(config: SpoolConfig, rounds: usize) -> Spool {
+pub(super) fn packed(config: SpoolConfig, rounds: usize) -> Spool {
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     for round in 0..rounds {
         add(&mut spool, round * ROUND..(round + 1) * ROUND);

@@ -67,7 +67,7 @@ impl SpoolTransaction<'_> {
             self.lose_held(row, id, now)?;
             return Ok(Replayed { lines: 0, is_in_place: false });
         }
-        if pattern.is_some() || self.is_shared(row, id)? {
+        if pattern.is_some() || held::is_shared(self.tx, row, id)? {
             let lines = self.copy_lines((link, id), pattern, numbers, now)?;
             if pattern.is_none() {
                 self.end_hold(row, id)?;
@@ -135,14 +135,6 @@ impl SpoolTransaction<'_> {
         Ok((origin, identity, seq))
     }
 
-    /// Whether a link besides that in row `link` needs or holds batch `id`.
-    fn is_shared(&self, link: i64, id: i64) -> Result<bool, rusqlite::Error> {
-        let sql = "SELECT EXISTS (SELECT 1 FROM link CROSS JOIN delivery
-                   WHERE link.id <> ?1 AND delivery.link = link.id AND delivery.state IN (0, 1, 2)
-                       AND delivery.batch = ?2)";
-        self.tx.prepare_cached(sql)?.query_row([link, id], |row| row.get(0))
-    }
-
     /// Deletes the oldest held batches until `bytes` are free, but no more than 1000 of them.
     pub fn drop_held_excess(&mut self, bytes: u64) -> Result<(), rusqlite::Error> {
         if bytes > 0 {
@@ -161,7 +153,7 @@ impl SpoolTransaction<'_> {
         is_wanted: impl Fn(&Amount, HeldBatch) -> bool,
     ) -> Result<Amount, rusqlite::Error> {
         let mut dropped = Amount::default();
-        while let Some(oldest) = held::oldest(self.tx, links)?
+        while let Some(oldest) = held::oldest(self.tx, links, &self.pinned)?
             && is_wanted(&dropped, oldest)
         {
             let held = self.end_hold(oldest.link, oldest.batch)?;

@@ -1,0 +1,84 @@
+//! A replay that needs more space than the spool has still sends its whole selection.
+
+use super::change::verify;
+use super::faults::{append_now, noise, two_links};
+use super::hold::{deliver, holding};
+use super::packing::packed;
+use super::*;
+
+/// Two links hold the same compacted backlog. Returns the spool and the number of lines.
+fn held_by_two_links(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, usize) {
+    let mut config = SpoolConfig { max_size_bytes: Some(1 << 20), ..holding(two_links(dir)) };
+    config.link_sets.truncate(1);
+    config.links[1].hold = config.links[0].hold;
+    config.links.iter_mut().for_each(adjust);
+    let mut spool = packed(config, 30);
+    let [lines, _] = [0, 1].map(|link| deliver(&mut spool, link, Lane::Backlog, 0).lines().count());
+    spool.measure();
+    (spool, lines)
+}
+
+fn replay_all(pattern: Option<&str>) -> Change {
+    let (confirmed_ms, pattern) = (Wall(0)..=Wall(0), pattern.map(str::to_owned));
+    let action = ChangeAction::Replay { confirmed_ms, pattern, only_once: true, until_now: false };
+    Change { selection: Selection::default(), action, is_dry_run: false }
+}
+
+#[test]
+fn no_limit_evicts_the_selection_of_a_replay() {
+    let limits: [fn(&mut LinkConfig); 3] = [
+        |_| (),
+        |link| link.hold.as_mut().unwrap().max_size_bytes = Some(300_000),
+        |link| link.hold.as_mut().unwrap().time = Duration::from_secs(1),
+    ];
+    for (limit, pattern) in limits.into_iter().flat_map(|it| [(it, None), (it, Some("servers.**"))]) {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut spool, lines) = held_by_two_links(dir.path(), limit);
+        let mut progress = spool.begin_change(replay_all(pattern)).unwrap();
+        let (mut sent, mut rounds) = ([0; 2], 0);
+        while rounds == 0 || progress.blocked_at_delivered().is_some() {
+            while spool.change_slice(&mut progress, Wall(0)).unwrap() {
+                spool.trim_held(at(60_000)).unwrap();
+                assert!(spool.disk.limits.fits_with_held(spool.disk.usage));
+            }
+            for (link, sent) in sent.iter_mut().enumerate() {
+                *sent += deliver(&mut spool, link, Lane::Backlog, 5000).lines().count();
+            }
+            rounds += 1;
+            assert!(rounds < 1000, "the replay makes no progress");
+        }
+        assert!(rounds > 1, "the copies must not fit at once");
+        assert_eq!(sent, [lines; 2], "{pattern:?}");
+        progress.into_touched().unwrap();
+        assert!(spool.pinned().is_empty());
+        drop(spool);
+        verify(dir.path());
+    }
+}
+
+#[test]
+fn a_replay_that_gives_up_leaves_the_rest_held() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut spool, lines) = held_by_two_links(dir.path(), |_| ());
+    let mut progress = spool.begin_change(replay_all(None)).unwrap();
+    while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
+    assert!(matches!(progress.into_touched(), Err(ChangeError::NoRoom { lines: 1.. })));
+    spool.trim_held(at(0)).unwrap();
+    for link in spool.report().unwrap().links {
+        assert_eq!(link.held.lines + link.backlog.lines, i64::try_from(lines).unwrap());
+    }
+}
+
+#[test]
+fn new_metrics_take_precedence_over_a_pinned_selection() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut spool, _) = held_by_two_links(dir.path(), |_| ());
+    let _progress = spool.begin_change(replay_all(None)).unwrap();
+    for number in 0..170 {
+        append_now(&mut spool, &noise(number));
+        spool.measure();
+        spool.trim_held(at(0)).unwrap();
+    }
+    let report = spool.report().unwrap();
+    assert!(report.used_bytes < report.limit_bytes, "{report:?}");
+}

@@ -1,7 +1,8 @@
-//! A stand-in for Mimir, which no package registry has. It follows the source of Mimir 3: `pkg/distributor/validate.go` for
+//! A stand-in for Mimir, which has no package and is slow to build. It follows the source of Mimir 3: `pkg/distributor/validate.go` for
 //! names and times, `pkg/distributor/errors.go` for limits, and `pkg/ingester/errors.go` for the order of samples. Like
 //! Mimir, it stores the samples without a fault and answers with the first error. It keeps tenants apart, and takes only the first
-//! replica of a pair that it sees. All other settings are Mimir's defaults.
+//! replica of a pair that it sees. Its `Samples-Written` header counts the samples that it has received, also after an error
+//! (`pkg/distributor/push.go`). All other settings are Mimir's defaults.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -9,39 +10,25 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use forwarder::remote_write::{Item, Message, Version};
 use parking_lot::{Mutex, MutexGuard};
-use prost::Message;
 
 use crate::ports::Port;
 use crate::remote_write::Samples;
 
-#[derive(Clone, PartialEq, Message)]
-struct WriteRequest {
-    #[prost(message, repeated, tag = "1")]
-    series: Vec<Series>,
-}
-
-#[derive(Clone, PartialEq, Message)]
 struct Series {
-    #[prost(message, repeated, tag = "1")]
     labels: Vec<Label>,
-    #[prost(message, repeated, tag = "2")]
     samples: Vec<Sample>,
 }
 
-#[derive(Clone, PartialEq, Eq, Message)]
 struct Label {
-    #[prost(string, tag = "1")]
     name: String,
-    #[prost(string, tag = "2")]
     value: String,
 }
 
-#[derive(Clone, Copy, PartialEq, Message)]
+#[derive(Clone, Copy)]
 struct Sample {
-    #[prost(double, tag = "1")]
     value: f64,
-    #[prost(int64, tag = "2")]
     time_ms: i64,
 }
 
@@ -117,7 +104,7 @@ fn locked(tenant: &Mutex<Tenant>) -> MutexGuard<'_, Tenant> {
 fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
     let mut reader = BufReader::new(connection);
     loop {
-        let (mut length, mut prefix) = (0, String::new());
+        let (mut length, mut prefix, mut version) = (0, String::new(), Version::One);
         loop {
             let mut line = String::new();
             reader.read_line(&mut line).ok().filter(|read| *read > 0)?;
@@ -128,37 +115,63 @@ fn serve(mut connection: &TcpStream, tenant: &Mutex<Tenant>) -> Option<()> {
             if let Some(value) = line.strip_prefix("x-scope-orgid:") {
                 prefix = format!("{}/", value.trim());
             }
+            if line.contains("io.prometheus.write.v2.request") {
+                version = Version::Two;
+            }
             if line.is_empty() {
                 break;
             }
         }
         let mut body = vec![0; length];
         reader.read_exact(&mut body).ok()?;
-        let answer = match locked(tenant).push(&prefix, &body) {
-            Ok(()) => "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n".to_owned(),
+        let request = decode(&body, version).map_err(|error| (400, error.to_string()));
+        let received: usize = request.iter().flatten().map(|series| series.samples.len()).sum();
+        let count = match version {
+            Version::One => String::new(),
+            Version::Two => format!("X-Prometheus-Remote-Write-Samples-Written: {received}\r\n"),
+        };
+        let answer = match request.and_then(|request| locked(tenant).push(&prefix, request)) {
+            Ok(()) => format!("HTTP/1.1 200 OK\r\n{count}Content-Length: 0\r\n\r\n"),
             Err((status, text)) => {
                 let wish = if status == 429 { "Retry-After: 6\r\n" } else { "" };
-                format!("HTTP/1.1 {status} X\r\n{wish}Content-Length: {}\r\n\r\n{text}\n", text.len() + 1)
+                format!(
+                    "HTTP/1.1 {status} X\r\n{wish}{count}Content-Length: {}\r\n\r\n{text}\n",
+                    text.len() + 1
+                )
             }
         };
         connection.write_all(answer.as_bytes()).ok()?;
     }
 }
 
+fn decode(body: &[u8], version: Version) -> Result<Vec<Series>, Box<dyn std::error::Error>> {
+    let bytes = snap::raw::Decoder::new().decompress_vec(body)?;
+    let (mut message, mut all) = (Message::new(&bytes, version)?, Vec::new());
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    while let Some(item) = message.next_item()? {
+        let Item::Series(series) = item else { continue };
+        let labels =
+            series.labels.iter().map(|&(name, value)| Label { name: text(name), value: text(value) });
+        let samples = series
+            .points
+            .iter()
+            .filter_map(|it| Some(Sample { value: f64::from_bits(it.float?), time_ms: it.time_ms }));
+        all.push(Series { labels: labels.collect(), samples: samples.collect() });
+    }
+    Ok(all)
+}
+
 impl Tenant {
     /// `prefix` names the tenant, and stands before the names of its series.
-    fn push(&mut self, prefix: &str, body: &[u8]) -> Result<(), Refusal> {
-        let corrupt = |error: String| (400, error);
-        let message = snap::raw::Decoder::new().decompress_vec(body).map_err(|it| corrupt(it.to_string()))?;
-        let request = WriteRequest::decode(&*message).map_err(|it| corrupt(it.to_string()))?;
-        let mut labels = request.series.iter().take(1).flat_map(|first| &first.labels);
+    fn push(&mut self, prefix: &str, request: Vec<Series>) -> Result<(), Refusal> {
+        let mut labels = request.iter().take(1).flat_map(|first| &first.labels);
         if let Some(Label { value, .. }) = labels.find(|label| label.name == "__replica__")
             && self.elected.entry(prefix.to_owned()).or_insert_with(|| value.clone()) != value
         {
             return Err((202, "replicas did not match, rejecting sample".to_owned()));
         }
-        let (total, mut first, mut new) = (request.series.len(), None, 0);
-        for series in request.series {
+        let (total, mut first, mut new) = (request.len(), None, 0);
+        for series in request {
             let name = format!("{prefix}{}", name(&series.labels));
             if let Err(text) = validate(&series.labels) {
                 first.get_or_insert((400, text));

@@ -6,10 +6,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use serde_json::json;
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::mimir::Mimir;
 use tests::packetboat::{self, Packetboat};
 use tests::points::now_seconds;
+use tests::ports::Port;
 use tests::scratch::Scratch;
 use tests::wait::{until, when};
 
@@ -100,4 +102,32 @@ fn a_fault_that_the_answer_hides_does_not_count_as_delivered() {
     });
     let stored: usize = mimir.samples().values().map(|samples| samples.len()).sum();
     assert_eq!((stored, delivered, aside), (300, 300, 7));
+}
+
+/// OTLP is written over remote write 2.0, where Mimir reports rejected samples as written.
+#[test]
+fn rejected_samples_are_set_aside_whatever_mimir_counts() {
+    let (scratch, edge, mimir) =
+        (Scratch::new("count"), MeshAgentFixture::new("edge"), Mimir::start(usize::MAX));
+    let otlp = Port::free();
+    let forward =
+        format!("forward: {{ name: mimir, to: 'prometheus+http://{}/api/v1/push' }}", mimir.address());
+    let entry = edge
+        .entry(&scratch, &[&forward])
+        .replace("listen: {", &format!("listen: {{ otlp: '{}',", otlp.address()));
+    let text = format!("mesh: test\nself_metrics: off\nagents:\n{entry}");
+    let agent = edge.start(&scratch.write("topology.yaml", &text), &scratch);
+    let now = now_seconds();
+    for time in [now, now - 20, now - 10] {
+        let point = json!({ "timeUnixNano": time * 1_000_000_000, "asDouble": 1.0 });
+        let metric = |number| json!({ "name": format!("m{number}"), "gauge": { "dataPoints": [point] } });
+        let scope = json!({ "metrics": Vec::from_iter((0..600).map(metric)) });
+        let body = json!({ "resourceMetrics": [{ "scopeMetrics": [scope] }] }).to_string();
+        let post = ureq::post(format!("http://{}/v1/metrics", otlp.address()));
+        post.content_type("application/json").send(body).unwrap();
+        drained(&agent, "mimir");
+    }
+    let link = &agent.status()["spool"]["links"][0];
+    assert_eq!(mimir.samples().values().map(|samples| samples.len()).sum::<usize>(), 600);
+    assert_eq!(["delivered", "aside"].map(|state| link[state]["lines"].as_u64()), [Some(600), Some(1200)]);
 }

@@ -7,7 +7,7 @@ use httpdate::parse_http_date;
 
 use super::SampleFault;
 use super::error::{Rejection, WriteError};
-use super::meaning::Meaning;
+use super::meaning::{Meaning, names_no_sample};
 use crate::clock::Clock;
 use crate::http::{Response, StatusCode, header};
 use crate::remote_write::Version;
@@ -31,7 +31,7 @@ pub(super) struct Refusal {
     pub(super) meaning: Meaning,
     /// Whether it has kept the other samples.
     pub(super) keeps_good: bool,
-    /// How many it has kept, if it says so.
+    /// How many it has kept, if it says so and its error does not contradict that.
     pub(super) written: Option<usize>,
     /// How many of the oldest samples it names as too old. Prometheus writes a line for each.
     pub(super) too_old: usize,
@@ -62,14 +62,18 @@ pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answe
     let said = said.trim();
     let text = said.chars().filter(|char| !char.is_control()).take(SHOWN_CHARS).collect();
     let written = written.filter(|_| version == Version::Two && status == StatusCode::BAD_REQUEST);
-    // A database that counts has judged each sample.
+    // A database that sends a count has read the request, so a sample is the likely cause.
     let unknown = written.map(|_| (Meaning::Sample(SampleFault::Unknown), true));
     match Meaning::of(status, said).or(unknown) {
         Some((Meaning::Note, _)) => Ok(Answer::Taken),
         Some((meaning, keeps_good)) => {
-            let is_too_old = |line: &&str| matches!(Meaning::of(status, line), Some((Meaning::AllTooOld, _)));
+            let is_too_old =
+                |line: &&str| matches!(Meaning::of(status, line), Some((Meaning::AllTooOld, false)));
             let too_old = said.lines().filter(is_too_old).count();
             let keeps_good = keeps_good || written.is_some();
+            // Mimir and Cortex count the samples that they have received, including the rejected ones. So the count is
+            // only believed together with the errors of Prometheus that say which samples it covers.
+            let written = written.filter(|_| too_old > 0 || said.lines().next().is_some_and(names_no_sample));
             Ok(Answer::Refused(Refusal { meaning, keeps_good, written, too_old, text }))
         }
         None if said.starts_with("write to WAL") => Err(WriteError::DamagedLog(text)),
@@ -140,5 +144,28 @@ mod tests {
         assert_eq!(pause(&[date, ("retry-after", "Mon, 21 Dec 2026 20:01:00 GMT")]), Some(60));
         let rejection = answer(503, &[], "busy").unwrap_err();
         assert_eq!(rejection.to_string(), "the database answers 503 Service Unavailable: busy");
+    }
+
+    #[test]
+    fn an_error_about_a_sample_wins_over_the_count() {
+        let written = |text: &'static str| {
+            let response =
+                Response::builder().status(400).header("x-prometheus-remote-write-samples-written", "3");
+            match read(&response.body(Bytes::from(text)).unwrap(), Version::Two) {
+                Ok(Answer::Refused(refusal)) => refusal.written,
+                other => panic!("{other:?}"),
+            }
+        };
+        for text in [
+            "user=a: the sample has been rejected (err-mimir-sample-out-of-order). The affected sample",
+            "user=a: per-user series limit of 5 exceeded (err-mimir-max-series-per-user). To adjust",
+            "received a sample that a later version dislikes (err-mimir-unknown-here)",
+            "user=fake: err: out of bounds. timestamp=1970-01-01T00:00:00Z",
+            "",
+        ] {
+            assert_eq!(written(text), None, "{text}");
+        }
+        assert_eq!(written("out of order exemplar for series {}"), Some(3));
+        assert_eq!(written("out of bounds for series {}"), Some(3));
     }
 }

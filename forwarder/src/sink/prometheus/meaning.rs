@@ -127,6 +127,13 @@ impl Meaning {
     }
 }
 
+/// Whether this error of Prometheus concerns only exemplars or metadata.
+pub(super) fn names_no_sample(text: &str) -> bool {
+    ["out of order exemplar", "parsing exemplar", "TimeSeries must contain at least one sample"]
+        .iter()
+        .any(|known| text.starts_with(known))
+}
+
 fn find(texts: &[(&str, Meaning)], fits: impl Fn(&str) -> bool) -> Option<Meaning> {
     texts.iter().find(|(known, _)| fits(known)).map(|(_, meaning)| *meaning)
 }

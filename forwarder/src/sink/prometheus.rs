@@ -1,4 +1,4 @@
-//! A database that takes Prometheus remote write, as a sink. A status of success is its receipt.
+//! A database that takes Prometheus remote write, as a sink. A verified success response is its receipt (`success.rs`).
 //!
 //! Prometheus takes the samples of a series only in the order of their times. So a batch waits for the earlier ones with
 //! which it shares a series, and for no others (`waiting.rs`). The waiting batches of one sender become a `Job`. That is one
@@ -16,6 +16,7 @@ mod meaning;
 mod memory;
 mod profile;
 mod search;
+mod success;
 #[cfg(test)]
 mod tests;
 mod waiting;

@@ -12,6 +12,7 @@ use topology::model::{LabelTemplate, PrometheusUpstream};
 use super::answer::{self, Answer};
 use super::error::{ANSWER_WITHIN, Rejection, WriteError};
 use super::meaning::Meaning;
+use super::success::{Responder, Signature};
 use super::waiting::{Sample, hash};
 use super::{LinkMemory, SampleFault};
 use crate::dial::CONNECT_TIMEOUT;
@@ -21,6 +22,8 @@ use crate::http::{HttpConnection, HttpError, Request, Response, header};
 use crate::remote_write::{Kind, Sender, TENANT_HEADERS, Version, Writer};
 use crate::tls::TlsOnce;
 
+/// This is not valid in snappy. A database refuses it, after it has checked the login.
+pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
 /// A request may take a second more for each so many bytes. A tunnel or a proxy takes them at once, and hides a slow path.
 const SLOWEST_BYTES_PER_SECOND: u64 = 1000;
 /// A connection that was idle for this long is not used again, because the server or a proxy may be about to close it.
@@ -42,6 +45,8 @@ pub(super) struct Client {
     pub(super) sender: Sender,
     /// Whether the database may have got a request for which it has not answered. The caller clears it.
     pub(super) has_lost_answer: bool,
+    /// The signature of the last response to a POST, if it had a 2xx status.
+    success: Option<Signature>,
     /// The connections without a request, each with the time of its last answer. All clients of a session share them.
     idle: Arc<Mutex<Vec<(HttpConnection, PathWatch, Instant)>>>,
 }
@@ -58,6 +63,7 @@ impl Client {
             progress: Progress::default(),
             sender: Sender::default(),
             has_lost_answer: false,
+            success: None,
             idle: Arc::default(),
         })
     }
@@ -104,7 +110,7 @@ impl Client {
             let (version, had_plain_names) = (self.version(), self.has_plain_names());
             let mut writer = Writer::new(&self.sender, version, had_plain_names);
             samples.iter().try_for_each(|it| writer.add(&it.entry))?;
-            let answer = self.post(version, writer.finish()).await?;
+            let answer = self.post_verified(version, writer.finish()).await?;
             if had_plain_names || !matches!(&answer, Answer::Refused(it) if it.meaning == Meaning::Name) {
                 return Ok(answer);
             }
@@ -143,6 +149,52 @@ impl Client {
         Ok(self.write(&last).await? == Answer::Taken)
     }
 
+    /// Sends a `body`, and returns a success only if the database has sent it.
+    ///
+    /// A maintenance page may be gone by the time a probe arrives. So after an unfamiliar success the request is repeated between
+    /// probes. The numbers of probes differ, so that a round-robin balancer cannot hide the page from all of them.
+    async fn post_verified(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
+        let mut unfamiliar = None;
+        for probes in 2..2 + ATTEMPTS {
+            let answer = self.post(version, body.clone()).await?;
+            let Some(signature) = self.success else { return Ok(answer) };
+            let responder = self.memory.lock().successes.responder(signature);
+            if responder == Responder::Database {
+                return Ok(answer);
+            }
+            if responder == Responder::MaintenancePage {
+                continue;
+            }
+            // The database may have the samples, and would then reject the repeat as out of order.
+            self.has_lost_answer = true;
+            self.probe(probes).await?;
+            if responder == Responder::Plausible || unfamiliar.replace(signature) == Some(signature) {
+                self.memory.lock().successes.trust(signature);
+                return Ok(answer);
+            }
+        }
+        Err(WriteError::TakesAnything)
+    }
+
+    /// Checks so many `times` that the server rejects a body that is not remote write.
+    pub(super) async fn probe(&mut self, times: usize) -> Result<(), WriteError> {
+        for _ in 0..times {
+            if self.takes(NO_REQUEST).await? {
+                self.success.into_iter().for_each(|it| self.memory.lock().successes.distrust(it));
+                return Err(WriteError::TakesAnything);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the server accepts `body`. It is an error if it refuses it for anything but its content or its tenant.
+    pub(super) async fn takes(&mut self, body: Bytes) -> Result<bool, WriteError> {
+        match self.post(Version::One, body).await {
+            Err(error) if error.has_status(&[400, 415, 422]) => Ok(false),
+            answer => Ok(answer? == Answer::Taken),
+        }
+    }
+
     /// Sends a `body`, and again if that fails.
     pub(super) async fn post(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
         let mut attempts = 1;
@@ -173,6 +225,7 @@ impl Client {
         }
         let response = self.exchange(request, body, ANSWER_WITHIN).await?;
         self.memory.lock().ahead_ms = answer::ahead_ms(&response);
+        self.success = response.status().is_success().then(|| Signature::of(&response));
         let answer = answer::read(&response, version);
         match &answer {
             Ok(Answer::Refused(refusal)) => {

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 use super::SampleFault;
+use super::success::Successes;
 use super::waiting::Sample;
 use crate::remote_write::Sender;
 use crate::window::Window;
@@ -31,6 +32,7 @@ pub(super) struct Known {
     pub(super) address: Option<SocketAddr>,
     /// How far the clock of the database is ahead of ours, if it tells its time.
     pub(super) ahead_ms: Option<i64>,
+    pub(super) successes: Successes,
     pub(super) takes_version_2: bool,
     pub(super) needs_plain_names: bool,
     /// Whether it has kept the good samples of a refused request of version 1.

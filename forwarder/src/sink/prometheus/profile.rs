@@ -12,8 +12,6 @@ use crate::clock::Clock;
 use crate::http::Request;
 use crate::remote_write::{Version, Writer};
 
-/// This is not valid in snappy. A database refuses it, after it has checked the login.
-pub(super) const NO_REQUEST: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
 /// The path for remote write of Prometheus, and those where it tells its version, its settings and its state.
 const WRITE: &str = "/api/v1/write";
 const VERSION: &str = "/api/v1/status/buildinfo";
@@ -36,9 +34,7 @@ pub(super) async fn learn(client: &mut Client) -> Result<(), WriteError> {
     if client.upstream.url.path.contains(IMPORT_PATH) {
         return Err(WriteError::ImportPath);
     }
-    if takes(client, NO_REQUEST).await? {
-        return Err(WriteError::TakesAnything);
-    }
+    client.probe(1).await?;
     let empty = Writer::new(&client.sender, Version::Two, false).finish();
     let takes_version_2 = client.post(Version::Two, empty).await.is_ok_and(|it| it == Answer::Taken);
     client.memory.lock().takes_version_2 = takes_version_2;
@@ -80,7 +76,7 @@ pub(super) async fn out_of_order_window(client: &mut Client) -> Result<Option<Du
 async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError> {
     for has_dot in TRIED_DOTS {
         let name = if has_dot { "packetboat.probe" } else { "packetboat_probe" };
-        let taken = match takes(client, Writer::broken(name, Clock::system().now_ms())).await {
+        let taken = match client.takes(Writer::broken(name, Clock::system().now_ms())).await {
             Err(WriteError::Rejected(rejection)) if rejection.status == 500 => false,
             taken => taken?,
         };
@@ -89,14 +85,6 @@ async fn takes_only_dotted_names(client: &mut Client) -> Result<bool, WriteError
         }
     }
     Ok(true)
-}
-
-/// Whether the database takes `body`. It is an error if it refuses it for anything but its content or its tenant.
-async fn takes(client: &mut Client, body: Bytes) -> Result<bool, WriteError> {
-    match client.post(Version::One, body).await {
-        Err(error) if error.has_status(&[400, 415, 422]) => Ok(false),
-        answer => Ok(answer? == Answer::Taken),
-    }
 }
 
 /// Gets a page beside the path for remote write. `None` if that is no path of a Prometheus, or if the server does not answer.

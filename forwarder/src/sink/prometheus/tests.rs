@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 use topology::Topology;
 use topology::model::{Database, Upstream};
 
-use super::profile::NO_REQUEST;
+use super::client::NO_REQUEST;
 use super::*;
 use crate::batch::{Batch, Encoding, LeaseKey, LeaseOwner};
 use crate::clock::Clock;
@@ -230,6 +230,43 @@ async fn the_answer_of_a_balancer_is_no_receipt() {
     let page = answer(200, "Content-Type: text/html\r\n", "back soon");
     let server = Fixture::database(move |_| page.clone()).await;
     server.send(&mut server.open().await.unwrap(), "a 1 1\n").await.unwrap_err();
+}
+
+/// The page appears on an open connection: for good, for one request, or as one of several backends.
+#[tokio::test]
+async fn a_maintenance_page_is_never_a_receipt() {
+    let plain = "Content-Type: text/plain\r\n";
+    let schedules: [fn(usize) -> bool; 5] =
+        [|_| true, |n| n == 0, |n| n % 2 == 0, |n| n % 3 == 0, |n| n % 4 == 0];
+    for (usual, page) in [
+        (TAKEN.to_owned(), answer(200, plain, "We are back soon")),
+        (TAKEN.to_owned(), answer(202, "", "")),
+        (answer(200, "", ""), answer(200, "Server: nginx\r\n", "")),
+        (answer(200, plain, "ok"), answer(200, plain, "maintenance")),
+    ] {
+        for is_page in schedules {
+            let stored = Arc::<Mutex<Vec<String>>>::default();
+            let (usual, page, store, mut since_begin) =
+                (usual.clone(), page.clone(), Arc::clone(&stored), None);
+            let server = Fixture::new(move |samples| {
+                let begins = samples.iter().flatten().any(|it| it == "b 1 1");
+                since_begin = since_begin.map(|requests| requests + 1).or(begins.then_some(0));
+                match samples {
+                    _ if since_begin.is_some_and(is_page) => page.clone(),
+                    None => answer(400, "", "snappy: corrupt input"),
+                    Some(samples) => {
+                        store.lock().extend(samples);
+                        usual.clone()
+                    }
+                }
+            })
+            .await;
+            let mut sink = server.open().await.unwrap();
+            assert_eq!(server.send(&mut sink, "a 1 1\n").await, Ok(None));
+            let is_confirmed = server.send(&mut sink, "b 1 1\n").await == Ok(None);
+            assert_eq!(is_confirmed, stored.lock().contains(&"b 1 1".to_owned()));
+        }
+    }
 }
 
 #[tokio::test]

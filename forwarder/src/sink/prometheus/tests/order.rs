@@ -91,7 +91,8 @@ async fn a_backlog_of_few_series_goes_in_one_request_and_the_last_value_counts()
     let database = Database::new(Manner::Prometheus, 0).await;
     let batches =
         Vec::from_iter((1..=200).rev().map(|second| scrape(5, second)).chain(["m0 2 7\n".to_owned()]));
-    assert_eq!(database.send(&batches).await, (Vec::new(), 1));
+    let probes_after_first_success = 2;
+    assert_eq!(database.send(&batches).await, (Vec::new(), 1 + probes_after_first_success));
     assert_eq!((database.samples(), &*database.stored.lock()["m0"][&7]), (1000, "2"));
 }
 

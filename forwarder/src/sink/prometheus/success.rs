@@ -1,0 +1,78 @@
+//! Tells the success responses of a database from those of a load balancer that serves a maintenance page.
+//!
+//! A success is a receipt only if it looks like one that has been verified. [`Client::write`](super::client::Client::write) verifies
+//! an unfamiliar one with probes that a database rejects and a maintenance page accepts.
+
+use bytes::Bytes;
+use foldhash::HashMap;
+
+use super::waiting::hash;
+use crate::http::{Response, header};
+
+/// A signature covers this many words of the body. Mimir names the replicas after them.
+const WORDS: usize = 6;
+/// The table is cleared at this size, which only costs new probes.
+const SIGNATURES_MAX: usize = 64;
+
+/// The parts of a response that stay the same from one request to the next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Signature {
+    hash: u64,
+    has_body: bool,
+}
+
+/// What is known about the sender of a success response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Responder {
+    Database,
+    MaintenancePage,
+    /// It is the first success of the link, and has no body, like the responses of all common databases.
+    Plausible,
+    Unknown,
+}
+
+/// The success responses that a link has verified.
+#[derive(Debug, Default)]
+pub(super) struct Successes(HashMap<Signature, Responder>);
+
+impl Signature {
+    pub(super) fn of(response: &Response<Bytes>) -> Self {
+        let headers = [header::CONTENT_TYPE, header::SERVER].map(|name| response.headers().get(name));
+        // Words with digits are usually counts, times or request ids.
+        let words =
+            response.body().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'-');
+        let words = words.filter(|word| !word.is_empty() && !word.iter().any(u8::is_ascii_digit));
+        let hash = hash((response.status(), headers, Vec::from_iter(words.take(WORDS))));
+        Self { hash, has_body: !response.body().is_empty() }
+    }
+}
+
+impl Successes {
+    pub(super) fn responder(&self, signature: Signature) -> Responder {
+        match self.0.get(&signature) {
+            Some(responder) => *responder,
+            None if self.0.is_empty() && !signature.has_body => Responder::Plausible,
+            None => Responder::Unknown,
+        }
+    }
+
+    /// Records that a response with this `signature` has passed the verification.
+    pub(super) fn trust(&mut self, signature: Signature) {
+        self.insert(signature, Responder::Database);
+    }
+
+    /// Records that a probe got a success with this `signature`. An empty or verified response may also be the database's, so
+    /// it is not ruled out.
+    pub(super) fn distrust(&mut self, signature: Signature) {
+        if signature.has_body && !self.0.contains_key(&signature) {
+            self.insert(signature, Responder::MaintenancePage);
+        }
+    }
+
+    fn insert(&mut self, signature: Signature, responder: Responder) {
+        if self.0.len() >= SIGNATURES_MAX {
+            self.0.clear();
+        }
+        self.0.insert(signature, responder);
+    }
+}

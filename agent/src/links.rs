@@ -9,3 +9,4 @@ mod failover;
 pub(crate) mod inspector;
 mod series;
 pub(crate) mod uplink;
+pub(crate) mod written;

@@ -53,6 +53,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forwarder::batch::count_metrics;
 use forwarder::remote_write::Piece;
+use forwarder::source::subscription::BatchId;
 use forwarder::{Epoch, LogThrottle, Period, Wall};
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -73,7 +74,6 @@ pub(crate) use file::reserve::disk_free_bytes;
 use file::room::log_full_disk;
 pub(crate) use file::siblings::warn_of_siblings;
 pub(crate) use file::{CONTROL_SOCKET, is_owned};
-pub(crate) use handle::Done;
 use handle::InputLoss;
 pub use handle::commit::{Commit, CommitChain, CommitError};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
@@ -420,6 +420,11 @@ impl Spool {
         }
         self.measure();
         Ok(())
+    }
+
+    /// Calls `show` with the recorded batches from other nodes and their origin, oldest first.
+    pub(crate) fn each_recorded_batch(&self, show: impl FnMut(&str, &[BatchId])) -> Result<(), SpoolError> {
+        Ok(tables::seen::each_batch(&self.db, show)?)
     }
 
     /// The directory of the spool.

@@ -16,7 +16,7 @@ use tests::packetboat::Packetboat;
 use tests::points::now_seconds;
 use tests::ports::Port;
 use tests::process::Process;
-use tests::proxy::Proxy;
+use tests::proxy::{Direction, Proxy};
 use tests::remote_write::{Database, Kind, Samples};
 use tests::scratch::Scratch;
 use tests::wait::{until, when};
@@ -365,4 +365,60 @@ fn the_series_of_a_job_end_with_its_exporter() {
     drop(exporter);
     // Without a stale marker, the series would stay for five minutes.
     answers("up{job=\"node\"} == 0 unless node_time_seconds");
+}
+
+/// The agent resends what the broker has not confirmed, and the broker redelivers what the consumer has not acknowledged.
+#[test]
+fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
+    let (scratch, site, http) = (Scratch::new("repeats"), MeshAgentFixture::new("site"), Port::free());
+    let (broker, database) = (Broker::start(broker::Kind::RabbitMq), Database::start(Kind::all()[0]));
+    let [wan, lan] = [(); 2].map(|()| Proxy::before(broker.address()));
+    let topology = |name: &str, link: &Proxy| {
+        let text = format!(
+            "mesh: test\nself_metrics: off\nbrokers:\n{}agents:\n{}consumers:\n  \
+             db: {{ from: eu, to: 'prometheus+http://{}', listen: {{ http: '{}' }} }}\n",
+            broker::topology_entry("eu", link.address(), &broker::passcode_file(&scratch)),
+            site.entry(&scratch, &["forward: eu"]),
+            database.address(),
+            http.address()
+        );
+        scratch.write(name, &text)
+    };
+    wan.refuse();
+    let agent = site.start(&topology("site.yaml", &wan), &scratch);
+    let (begin, mut expected) = (now_seconds() - 1000, Samples::new());
+    for time in begin..begin + 200 {
+        send(site.graphite(), &String::from_iter((0..500).map(|series| format!("m{series} 1 {time}\n"))));
+        (0..500).for_each(|series| {
+            _ = expected.entry(format!("m{series}")).or_default().insert(time * 1000, 1.0)
+        });
+    }
+    let cut = |link: &Proxy, direction, bytes| {
+        link.mend();
+        link.cut_after_bytes(direction, bytes);
+        until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
+    };
+    wan.delay(Duration::from_millis(50));
+    (0..2).for_each(|_| cut(&wan, Direction::Up, 500_000));
+    wan.mend();
+    drained(&agent, "eu");
+
+    lan.refuse();
+    let mut consumer = Packetboat::consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
+    // These cuts lose ACKs.
+    (0..2).for_each(|_| cut(&lan, Direction::Up, 700));
+    lan.mend();
+    lan.hold_after_bytes(Direction::Up, 700);
+    until(LIMIT, "lost ACKs", || when(lan.is_held(), lan.bytes_up()));
+    assert_eq!(refused(&consumer, "out_of_order"), 0.0);
+    assert!(consumer.terminate(LIMIT).success());
+    lan.reset_all();
+    lan.mend();
+    consumer.restart();
+    consumer.answers();
+    send(site.graphite(), &format!("last 1 {begin}\n"));
+    expected.entry("last".to_owned()).or_default().insert(begin * 1000, 1.0);
+    arrived(&database, &expected);
+    assert!(consumer.metrics().sum("packetboat_duplicate_batches_total") > Some(0.0));
+    assert_eq!(refused(&consumer, "out_of_order"), 0.0);
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, MessageError};
+use forwarder::source::subscription::Numbers;
 use forwarder::{Batch, Clock, Period, Wall};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard, watch};
@@ -37,8 +38,8 @@ use crate::ingest::transit::{RefusedLines, Transit};
 use crate::line::{Checked, Input, Sender};
 use crate::metrics::Metrics;
 use crate::spool::{
-    Commit, CommitChain, CommitError, Delivery, Done, DropReason, Entry, FullQueues, Number, PeerBatch,
-    RawBatch, Sealed, SpoolHandle, StoredAs,
+    Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, Number, PeerBatch, RawBatch,
+    Sealed, SpoolHandle, StoredAs,
 };
 use crate::users::{Rights, TrustedPeer};
 
@@ -320,7 +321,7 @@ impl Intake {
     }
 
     /// Records the numbers of a message that is `done`. Cancel-safe.
-    pub(crate) async fn record(&self, done: Done) -> Result<(), CommitError> {
+    pub(crate) async fn record(&self, done: Numbers) -> Result<(), CommitError> {
         if self.full().all() {
             return Err(CommitError::Full);
         }

@@ -26,7 +26,8 @@ use crate::links::inspector::Inspector;
 use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
 };
-use crate::spool::{LinkConfig, LinkSet, QueueConfig, SpoolConfig, SpoolHandle, SpoolSource};
+use crate::links::written::WrittenBatches;
+use crate::spool::{LinkConfig, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
 pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -42,6 +43,7 @@ pub(crate) struct Consuming {
     /// Keeps the lines that are not valid.
     pub(crate) intake: Intake,
     pub(crate) neighbours: Neighbours,
+    pub(crate) written: WrittenBatches,
     pub(crate) clock: Clock,
 }
 
@@ -53,6 +55,12 @@ impl Consuming {
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) -> Result<()> {
+        let written = self.written.clone();
+        let load =
+            move |spool: &mut Spool| spool.each_recorded_batch(|origin, ids| written.insert(origin, ids));
+        if let Err(error) = spool.read(load).await? {
+            tracing::warn!(%error, "cannot read the record of written batches, so some may be written twice");
+        }
         let lanes = async {
             join_all(self.subscribers().into_iter().map(|subscriber| self.fetch(subscriber, watch, stop)))
                 .await;
@@ -66,7 +74,7 @@ impl Consuming {
 
     /// The subscriptions to the queue, one for each lane.
     pub(crate) fn subscribers(&self) -> Vec<Subscriber<Inspector>> {
-        let Self { mesh, consumer, intake, neighbours, clock } = self;
+        let Self { mesh, consumer, intake, neighbours, written, clock } = self;
         let settings = SubscriptionSettings {
             queue: consumer.queue.clone(),
             mesh: mesh.as_str().into(),
@@ -79,7 +87,8 @@ impl Consuming {
         };
         let upstream = (&*consumer.from, &consumer.broker);
         let inspector =
-            Inspector::new(upstream, intake.clone(), Input::Queue, neighbours.clone(), clock.clone());
+            Inspector::new(upstream, intake.clone(), Input::Queue, neighbours.clone(), clock.clone())
+                .skipping(written.clone());
         Subscriber::all(&consumer.broker, &consumer.name, &settings, inspector, consumer.pacing)
     }
 

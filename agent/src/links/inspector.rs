@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forwarder::source::subscription::{BadLines, Inspect, InspectError, Inspected, Numbers};
+use forwarder::source::subscription::{BadLines, BatchId, Inspect, InspectError, Inspected, Numbers};
 use forwarder::wire::News;
 use forwarder::{Batch, Clock, Label, remote_write};
 use futures_util::FutureExt;
@@ -19,7 +19,8 @@ use crate::ingest::intake::Intake;
 use crate::line;
 use crate::line::Checked;
 use crate::line::{Input, Sender};
-use crate::spool::{Done, DropReason, NewDeadLetter};
+use crate::links::written::WrittenBatches;
+use crate::spool::{DropReason, NewDeadLetter};
 
 /// The most messages with bad lines that wait for room while the disk is full. The upstream limits the
 /// messages without an answer, so more waiting ones would stop the good lines. The bad lines of further
@@ -40,6 +41,7 @@ pub(crate) struct Inspector {
     upstream: String,
     is_agent: bool,
     neighbours: Neighbours,
+    written: WrittenBatches,
 }
 
 impl Inspector {
@@ -61,7 +63,19 @@ impl Inspector {
             upstream: name.to_owned(),
             is_agent: upstream.is_agent,
             neighbours,
+            written: WrittenBatches::default(),
         }
+    }
+
+    /// Lets it skip the `written` batches, and add those that it records.
+    pub(crate) fn skipping(self, written: WrittenBatches) -> Self {
+        Self { written, ..self }
+    }
+
+    /// The name under which the batches of `origin` are remembered and counted. Origins that the topology does not expect share
+    /// the name of the upstream, which bounds the number of names.
+    fn known_as<'a>(&'a self, origin: &'a str) -> &'a str {
+        if self.neighbours.completeness().expects(origin) { origin } else { &self.upstream }
     }
 
     fn from(&self, sender: &str) -> Sender {
@@ -120,6 +134,14 @@ impl Inspect for Inspector {
         self.input == Input::Collect
     }
 
+    fn is_written(&self, origin: &str, batch: BatchId) -> bool {
+        self.written.contains(self.known_as(origin), batch)
+    }
+
+    fn skipped(&self, origin: &str) {
+        self.intake.metrics().duplicate(self.known_as(origin));
+    }
+
     fn heard(&self, label: &Label, news: News) {
         if self.is_agent {
             self.neighbours.heard(&self.upstream, news, self.clock.read());
@@ -138,16 +160,19 @@ impl Inspect for Inspector {
     }
 
     fn record(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        self.written.insert(self.known_as(&numbers.label.origin), &numbers.parts);
         let (intake, completeness) = (self.intake.clone(), self.neighbours.completeness().clone());
         let sender = numbers.label.hops.last().filter(|sender| completeness.expects(sender)).cloned()?;
         numbers.ticket.take_if(|_| self.is_agent);
-        let is_taken = self.sink_checks_batches() || !completeness.expects(&numbers.label.origin);
+        if !completeness.expects(&numbers.label.origin) {
+            numbers.parts.clear();
+        }
         let ticket = numbers.ticket;
-        if is_taken && ticket.is_none() {
+        if numbers.parts.is_empty() && ticket.is_none() {
             return None;
         }
         let recorded = async move {
-            let recorded = timeout(RECORDED_WITHIN, intake.record(Done { numbers, is_taken })).await;
+            let recorded = timeout(RECORDED_WITHIN, intake.record(numbers)).await;
             if let Some(ticket) = ticket.filter(|_| recorded != Ok(Ok(()))) {
                 completeness.redeem_unrecorded(&sender, ticket);
             }

@@ -21,6 +21,7 @@ use crate::line::{Input, Sender};
 use crate::links::backlog_sender::BacklogSender;
 use crate::links::collect::Collector;
 use crate::links::consume::Consuming;
+use crate::links::written::WrittenBatches;
 use crate::metrics::Metrics;
 use crate::node::listeners::Guards;
 use crate::node::setup::{Job, Setup};
@@ -180,7 +181,14 @@ impl Jobs {
             Job::Consume(consumer) => {
                 let watch = self.watch(&consumer.name, start);
                 let mesh = setup.node.mesh.clone();
-                let consuming = Consuming { mesh, consumer: consumer.clone(), intake, neighbours, clock };
+                let consuming = Consuming {
+                    mesh,
+                    consumer: consumer.clone(),
+                    intake,
+                    neighbours,
+                    written: WrittenBatches::default(),
+                    clock,
+                };
                 tasks.try_start(name, |stop| async move { consuming.run(spool, &watch, &stop).await });
             }
             Job::Poll(poll) => self.polls.start(poll, start, &mut tasks),

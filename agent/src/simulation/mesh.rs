@@ -132,6 +132,7 @@ impl Mesh {
             };
             let intake = &agents[0].intake;
             let consuming = Consuming {
+                written: Default::default(),
                 mesh: mesh.name.clone(),
                 consumer: consumer.clone(),
                 intake: intake.clone(),

@@ -27,8 +27,8 @@ pub use crate::spool::handle::thread::SpoolThread;
 use crate::spool::leases::LinkLeases;
 use crate::spool::seal::CompressorPool;
 use crate::spool::{
-    Change, ChangeError, Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, RawBatch,
-    Sealed, Spool, SpoolConfig, SpoolError, Touched, Verdict,
+    Commit, CommitError, Delivery, DropReason, LinkSet, Outage, PeerBatch, RawBatch, Sealed, Spool,
+    SpoolConfig, SpoolError, Verdict,
 };
 
 /// Full batches that may be sealed and not committed yet. This bounds the memory between intake and disk.
@@ -83,21 +83,13 @@ pub struct Entry {
     /// Deliveries that subscribers have acknowledged.
     pub(super) ends: Vec<Delivery>,
     /// A message whose ACK waits for its record.
-    pub(super) done: Option<Box<Done>>,
+    pub(super) done: Option<Box<Numbers>>,
     /// Why it comes now.
     pub occasion: Occasion,
 }
 
-/// A message of a subscription that needs nothing but its ACK.
-#[derive(Debug)]
-pub(crate) struct Done {
-    pub(crate) numbers: Numbers,
-    /// Whether the spool has taken its batches, and so has their numbers.
-    pub(crate) is_taken: bool,
-}
-
-impl From<Done> for Entry {
-    fn from(done: Done) -> Self {
+impl From<Numbers> for Entry {
+    fn from(done: Numbers) -> Self {
         Self { done: Some(Box::new(done)), ..Self::default() }
     }
 }
@@ -141,7 +133,7 @@ impl Entry {
 
     /// Whether it has batches or numbers of another node that may wait for [`SpoolHandle::end_round`].
     pub(crate) fn may_wait(&self) -> bool {
-        self.done.as_ref().is_some_and(|done| done.numbers.label.is_unawaited)
+        self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
             || self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
     }
 

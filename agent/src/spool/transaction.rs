@@ -27,8 +27,8 @@ use crate::spool::tables::seen::{Arrival, Record};
 use crate::spool::tables::segments;
 use crate::spool::tables::tally::{Account, NODE, Tallies};
 use crate::spool::{
-    Amount, Done, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink,
-    StoredAs, Verdict, tables::schema,
+    Amount, DropReason, InputLoss, PeerBatch, RawBatch, Records, Sealed, SpoolConfig, SpoolLink, StoredAs,
+    Verdict, tables::schema,
 };
 use ends::BatchEnds;
 use ring::Joined;
@@ -269,11 +269,13 @@ impl<'a> SpoolTransaction<'a> {
         Ok(InsertOutcome::New)
     }
 
-    /// Records a message that is done: its ticket, and the numbers of its batches if the spool has not `taken` them.
-    pub(super) fn record(&mut self, Done { numbers, is_taken }: &Done) {
-        let Numbers { label, seqs, accepted_at, ticket } = numbers;
-        if !is_taken {
-            self.ends.add_accepted(Record::Origin(&label.origin), label.epoch, seqs.clone(), *accepted_at);
+    /// Records a message that is done: its ticket, and the batches that a consumer has written.
+    pub(super) fn record(&mut self, numbers: &Numbers) {
+        let Numbers { label, parts, accepted_at, ticket, .. } = numbers;
+        if !parts.is_empty() {
+            let seqs = parts.iter().map(|part| part.seq);
+            self.ends.add_accepted(Record::Origin(&label.origin), label.epoch, seqs, *accepted_at);
+            self.ends.written.extend(parts);
         }
         if let Some((sender, ticket)) = label.hops.last().zip(*ticket) {
             self.ends.add(Record::Redeemed(sender), ticket.run, [ticket.number]);

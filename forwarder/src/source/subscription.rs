@@ -15,14 +15,14 @@
 //! itself: the driver sends a NACK with the reason, and the node sets the batch aside and can send it again.
 //! A batch of a later wire version gets no answer. It stays at the upstream until this node is updated.
 //!
-//! A node records the numbers of a message before its ACK leaves. It learns of a mark once all earlier messages are done.
+//! A node records the numbers of a message before its ACK leaves, and skips batches that it has already written
+//! (`duplicates`). It learns of a mark once all earlier messages are done.
 //!
 //! A batch whose lease was dropped is leased again, so the session outlives the connections to the next hop. If the next hop
 //! takes nothing for too long, the session ends, and all messages return to the upstream. The subscription then leases the
 //! batches that it still has, one at a time, until the next hop takes one. Only then it is closed, and the caller
 //! subscribes again. So however long the next hop takes nothing, each message returns once.
 
-use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -44,10 +44,12 @@ mod batches;
 mod checker;
 mod credit;
 mod driver;
+mod duplicates;
 mod places;
 
 use batches::Batches;
 pub use driver::{ConnectionDriver, DriverEnd};
+pub use duplicates::BatchId;
 
 /// How long a subscription may hold a message. RabbitMQ ends a consumer that holds a message for 30 minutes,
 /// so ours returns it before 20 minutes are over.
@@ -101,8 +103,8 @@ pub struct InspectError(pub String);
 pub struct Numbers {
     /// The label of its batch.
     pub label: Label,
-    /// The numbers of the parts.
-    pub seqs: RangeInclusive<u64>,
+    /// The parts that are not duplicates. Empty if the [sink checks batches](Inspect::sink_checks_batches).
+    pub parts: Vec<BatchId>,
     /// When its lines were accepted.
     pub accepted_at: Period,
     /// Its ticket, if it has passed a broker.
@@ -120,6 +122,14 @@ pub trait Inspect: Send + Sync {
     fn sink_checks_batches(&self) -> bool {
         false
     }
+
+    /// Whether [`Inspect::record`] has recorded this batch of `origin` before.
+    fn is_written(&self, _origin: &str, _batch: BatchId) -> bool {
+        false
+    }
+
+    /// A batch of `origin` is skipped as a duplicate.
+    fn skipped(&self, _origin: &str) {}
 
     /// A batch with this label has come. The `news` are those of its last hop.
     fn heard(&self, _label: &Label, _news: News) {}

@@ -15,12 +15,14 @@ mod contents;
 mod record;
 mod sources;
 
+use forwarder::source::subscription::BatchId;
 use forwarder::{Epoch, Period};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::spool::Number;
 pub use blocks::Blocks;
 pub(crate) use bounds::{epochs_max, latest_possible, note_forgotten};
+pub(crate) use contents::each_batch;
 pub(crate) use record::Record;
 use sources::Sources;
 
@@ -88,10 +90,22 @@ impl SeenBatches {
             return Ok(Arrival::Duplicate);
         }
         self.add(tx, records[0], number.epoch, &[number.seq], Some(accepted_at))?;
-        let bytes = contents::add(tx, number, content, self.content_growth)?;
-        self.content_growth += bytes;
-        self.sources.resize(number.epoch, 0, bytes);
+        self.add_checksums(tx, &[BatchId { epoch: number.epoch, seq: number.seq, checksum: content }])?;
         Ok(if is_known && !is_same { Arrival::Reused } else { Arrival::New })
+    }
+
+    /// Records the checksums of `batches`, whose numbers have been added.
+    pub(crate) fn add_checksums(
+        &mut self,
+        tx: &Connection,
+        batches: &[BatchId],
+    ) -> Result<(), rusqlite::Error> {
+        for row in batches.chunk_by(contents::share_a_row) {
+            let bytes = contents::add(tx, row, self.content_growth)?;
+            self.content_growth += bytes;
+            self.sources.resize(row[0].epoch, 0, bytes);
+        }
+        Ok(())
     }
 
     /// Adds numbers of one epoch to `record`. It is fastest if they are in order. The spool does not record what became

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forwarder::source::subscription::BatchId;
 use forwarder::{Epoch, Period};
 use rusqlite::Connection;
 
@@ -9,7 +10,11 @@ use crate::spool::tables::seen::{Record, SeenBatches};
 
 /// The numbers that a transaction adds to the records of [`SeenBatches`], by record and epoch.
 #[derive(Debug, Default)]
-pub(super) struct BatchEnds(BTreeMap<(String, Epoch), Numbers>);
+pub(super) struct BatchEnds {
+    numbers: BTreeMap<(String, Epoch), Numbers>,
+    /// The batches that a consumer has written. Their checksums are recorded too.
+    pub(super) written: Vec<BatchId>,
+}
 
 #[derive(Debug, Default)]
 struct Numbers {
@@ -20,7 +25,7 @@ struct Numbers {
 impl BatchEnds {
     /// Adds numbers of one epoch to a record.
     pub(super) fn add(&mut self, record: Record<'_>, epoch: Epoch, seqs: impl IntoIterator<Item = u64>) {
-        self.0.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
+        self.numbers.entry((record.to_string(), epoch)).or_default().seqs.extend(seqs);
     }
 
     /// Adds numbers of batches whose lines were accepted within `accepted_at`.
@@ -31,20 +36,20 @@ impl BatchEnds {
         seqs: impl IntoIterator<Item = u64>,
         accepted_at: Period,
     ) {
-        let numbers = self.0.entry((record.to_string(), epoch)).or_default();
+        let numbers = self.numbers.entry((record.to_string(), epoch)).or_default();
         numbers.seqs.extend(seqs);
         numbers.accepted_at = numbers.accepted_at.into_iter().chain([accepted_at]).reduce(Period::join);
     }
 
     /// Writes the records within the transaction `tx`.
     pub(super) fn write(&mut self, tx: &Connection, seen: &mut SeenBatches) -> Result<(), rusqlite::Error> {
-        let mut all: Vec<_> = self.0.iter_mut().collect();
+        let mut all: Vec<_> = self.numbers.iter_mut().collect();
         // An epoch begins with the numbers that its source gave.
         all.sort_by_key(|((record, _), _)| Record::source_of(record).is_none());
         for ((record, epoch), Numbers { seqs, accepted_at }) in all {
             seqs.sort_unstable();
             seen.add(tx, record, *epoch, seqs, *accepted_at)?;
         }
-        Ok(())
+        seen.add_checksums(tx, &self.written)
     }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
-use super::{BadLines, Inspect, Numbers};
+use super::duplicates::InFlight;
+use super::{BadLines, Inspect, MessageKey, Numbers};
 use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
 use crate::remote_write;
@@ -16,6 +17,15 @@ use crate::stomp::Message;
 use crate::wire::{self, Decoded, OtherMeshes, Ticket, WireError};
 
 /// The result of checking a message.
+pub(super) struct Checked {
+    pub(super) outcome: Outcome,
+    /// Its numbers, if a node of this mesh has sent it.
+    pub(super) numbers: Option<Numbers>,
+    /// The number of unfinished messages whose batches it repeats.
+    pub(super) originals: usize,
+}
+
+/// What becomes of a message.
 pub(super) enum Outcome {
     /// The batches to lease, several if the message is large, and the future that saves the bad lines.
     Taken(Vec<Batch>, Option<BadLines>),
@@ -37,34 +47,40 @@ pub(super) struct MessageChecker<I> {
     /// Names the queue and the upstream, for logs and dead letters.
     pub(super) sender: String,
     pub(super) clock: Clock,
+    pub(super) in_flight: InFlight,
     /// Whether this session has warned of a later wire version.
     pub(super) has_warned_of_later: bool,
 }
 
 impl<I: Inspect> MessageChecker<I> {
-    /// Checks a message. Also returns its numbers, if a node of this mesh has sent it.
-    pub(super) fn check(&mut self, message: &Message) -> (Outcome, Option<Numbers>) {
+    /// Checks the message `key`.
+    pub(super) fn check(&mut self, key: MessageKey, message: &Message) -> Checked {
+        let only = |outcome| Checked { outcome, numbers: None, originals: 0 };
         if message.cut_bytes > 0 {
             let reason = format!("the body is {} bytes too large", message.cut_bytes);
-            return (self.refuse(message, reason), None);
+            return only(self.refuse(message, reason));
         }
         if let Some(mark) = message.headers.get(wire::MARK).filter(|_| message.body.is_empty()) {
-            return (Outcome::Mark(wire::read_mark(mark.as_bytes())), None);
+            return only(Outcome::Mark(wire::read_mark(mark.as_bytes())));
         }
-        let decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
-        let mut numbers = None;
-        if let Ok(Some(Decoded { batch: batch @ Batch { label: Some(label), parts, .. }, news, .. })) =
-            &decoded
+        let mut decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
+        let (mut numbers, mut originals) = (None, 0);
+        if let Ok(Some(decoded)) = &mut decoded
+            && let Some(label) = decoded.batch.label.clone()
         {
-            self.inspect.heard(label, news.clone());
-            numbers = parts.first().zip(parts.last()).map(|(first, last)| Numbers {
-                label: label.clone(),
-                seqs: first.seq..=last.seq,
-                accepted_at: batch.accepted(),
+            self.inspect.heard(&label, decoded.news.clone());
+            let mut parts = Vec::new();
+            if !self.inspect.sink_checks_batches() {
+                (parts, originals) = self.in_flight.admit(key, decoded, &*self.inspect);
+            }
+            numbers = Some(Numbers {
+                label,
+                parts,
+                accepted_at: decoded.batch.accepted(),
                 ticket: message.headers.get(wire::TICKET).and_then(Ticket::parse),
             });
         }
-        (self.outcome(message, decoded), numbers)
+        Checked { outcome: self.outcome(message, decoded), numbers, originals }
     }
 
     fn outcome(&mut self, message: &Message, decoded: Result<Option<Decoded>, WireError>) -> Outcome {
@@ -73,6 +89,7 @@ impl<I: Inspect> MessageChecker<I> {
                 self.other_meshes.came(&mesh, &self.sender_of(message));
                 self.inspect(message, Some(&lines), None)
             }
+            Ok(Some(decoded)) if decoded.batch.parts.is_empty() => Outcome::Taken(Vec::new(), None),
             Ok(Some(decoded)) if self.inspect.sink_checks_batches() => {
                 Outcome::Taken(vec![decoded.into_batch()], None)
             }

@@ -14,8 +14,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::checker::{MessageChecker, Outcome};
+use super::checker::{Checked, MessageChecker, Outcome};
 use super::credit::Credit;
+use super::duplicates::InFlight;
 use super::places::{Places, WINDOW_BYTES_MAX, Window};
 use super::{Answer, Inspect, InspectError, MessageKey, Numbers, Shared, SubscriptionSettings};
 use crate::batch::Batch;
@@ -104,7 +105,7 @@ struct Unacked {
     frame_bytes: usize,
     /// The memory that the message holds: first its body, and in the end only its bad lines.
     memory: usize,
-    /// Batches that are not done yet.
+    /// Batches that are not done yet, plus the unfinished messages whose batches it repeats.
     batches: usize,
     /// The size of its bad lines, until they are durable.
     bad_bytes: Option<usize>,
@@ -140,6 +141,8 @@ pub struct ConnectionDriver<S, I> {
     bad_lines: FuturesUnordered<BoxFuture<'static, (MessageKey, Result<(), InspectError>)>>,
     /// The messages whose numbers are being recorded.
     recording: FuturesUnordered<BoxFuture<'static, MessageKey>>,
+    /// The answers that duplicates inherit from their finished originals.
+    duplicate_answers: Vec<(MessageKey, Answer)>,
     /// The marks that wait for earlier messages.
     marks: VecDeque<(MessageKey, Bytes)>,
     next_message: u64,
@@ -168,6 +171,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             other_meshes: OtherMeshes::default(),
             sender: format!("{} at {}", settings.queue, connection.peer()),
             clock: settings.clock.clone(),
+            in_flight: InFlight::default(),
             has_warned_of_later: false,
         };
         let mut session = Self {
@@ -188,6 +192,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             unacked_bytes: 0,
             bad_lines: FuturesUnordered::new(),
             recording: FuturesUnordered::new(),
+            duplicate_answers: Vec::new(),
             marks: VecDeque::new(),
             next_message: 0,
             arrived_at: now,
@@ -327,6 +332,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     async fn carry(&mut self) -> DriverEnd {
         let is_rabbitmq_3 = matches!(self.connection.connected().rabbitmq_version(), Some((3, _)));
         loop {
+            while let Some((key, answer)) = self.duplicate_answers.pop() {
+                self.answer(key, answer);
+            }
             self.adjust_credit();
             self.tell_full();
             self.tell_overrun();
@@ -376,7 +384,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let key = MessageKey(self.next_message);
         self.next_message += 1;
         self.arrived_at = Instant::now();
-        let (outcome, numbers) = self.checker.check(message);
+        let Checked { outcome, numbers, originals } = self.checker.check(key, message);
         let mut unacked = Unacked {
             token: message.ack.clone(),
             since: self.arrived_at,
@@ -388,7 +396,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         };
         let batches = match outcome {
             Outcome::Taken(batches, bad_lines) => {
-                unacked.batches = batches.len();
+                unacked.batches = batches.len() + originals;
                 unacked.bad_bytes = bad_lines.as_ref().map(|bad| bad.bytes);
                 self.bad_lines.extend(bad_lines.map(|bad| bad.saved.map(move |saved| (key, saved)).boxed()));
                 self.unacked.insert(key, unacked);
@@ -432,9 +440,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 self.acknowledge_if_done(key);
             }
             Answer::Refused(reason) => {
-                if let Some(unacked) = self.forget(key) {
-                    self.refuse(&unacked, &reason);
-                }
+                let Some(unacked) = self.forget(key) else { return };
+                self.refuse(&unacked, &reason);
+                let parts = unacked.numbers.map(|it| it.parts).unwrap_or_default();
+                let duplicates = self.checker.in_flight.finish(key, &parts);
+                self.duplicate_answers
+                    .extend(duplicates.into_iter().map(|it| (it, Answer::Refused(reason.clone()))));
             }
         }
     }
@@ -448,9 +459,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let Some(unacked) = self.unacked.get_mut(&key).filter(|unacked| unacked.batches == 0) else { return };
         if let Some(bytes) = unacked.bad_bytes {
             // Other messages must not wait for the memory of a body that is gone.
-            self.count_memory(key, bytes);
-        } else if let Some(recorded) = unacked.numbers.take().and_then(|it| self.checker.inspect.record(*it))
-        {
+            return self.count_memory(key, bytes);
+        }
+        let numbers = unacked.numbers.take();
+        let duplicates = numbers.iter().flat_map(|it| self.checker.in_flight.finish(key, &it.parts));
+        self.duplicate_answers.extend(duplicates.map(|it| (it, Answer::Taken)));
+        if let Some(recorded) = numbers.and_then(|it| self.checker.inspect.record(*it)) {
             self.count_memory(key, 0);
             self.recording.push(recorded.map(move |()| key).boxed());
         } else if let Some(unacked) = self.forget(key) {

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use topology::model;
 
+mod duplicates;
 mod ending;
 mod leasing;
 
@@ -18,6 +19,7 @@ mod leasing;
 #[derive(Default)]
 struct LineKeeper {
     put_by: Arc<Mutex<Vec<(String, String)>>>,
+    written: Mutex<Vec<BatchId>>,
     is_broken: bool,
     /// Notified when there is room to keep something. `None` if there always is.
     room: Option<Arc<Notify>>,
@@ -52,6 +54,15 @@ impl Inspect for LineKeeper {
         let lines: String = good.iter().map(|line| format!("{line}\n")).collect();
         let bad_lines = (!bad.is_empty()).then(|| self.keep(bad.join("\n").as_bytes(), "bad line"));
         Inspected { lines: lines.into(), bad_lines }
+    }
+
+    fn is_written(&self, _: &str, batch: BatchId) -> bool {
+        self.written.lock().contains(&batch)
+    }
+
+    fn record(&self, numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        self.written.lock().extend(numbers.parts);
+        None
     }
 
     fn set_aside(&self, body: &[u8], reason: &str, _: &str) -> BadLines {

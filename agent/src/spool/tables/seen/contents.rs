@@ -3,6 +3,8 @@
 //! A machine that returns to a snapshot with its memory gives the same numbers to other lines, and cannot know it. Its
 //! clock may return too. So only the content tells such a batch from a duplicate.
 
+use forwarder::Epoch;
+use forwarder::source::subscription::BatchId;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::spool::Number;
@@ -21,35 +23,60 @@ pub(super) fn row_bytes(length: usize) -> u64 {
 
 /// Whether a batch with this number and this checksum came before.
 pub(super) fn has(db: &Connection, number: &Number, content: u32) -> Result<bool, rusqlite::Error> {
-    Ok(read(db, number)?.as_chunks().0.contains(&entry(number, content)))
+    Ok(read(db, number.epoch, number.seq)?.as_chunks().0.contains(&entry(number.seq, content)))
 }
 
-/// Adds the checksum of a batch. Returns the bytes by which the table grows.
-pub(super) fn add(
-    tx: &Connection,
-    number: &Number,
-    content: u32,
-    grown: u64,
-) -> Result<u64, rusqlite::Error> {
-    let mut entries = read(tx, number)?;
+pub(super) fn share_a_row(one: &BatchId, other: &BatchId) -> bool {
+    (one.epoch, one.seq / CHUNK) == (other.epoch, other.seq / CHUNK)
+}
+
+/// Adds the checksums of `batches`, which [share a row](share_a_row). Returns the bytes by which the table grows.
+pub(super) fn add(tx: &Connection, batches: &[BatchId], grown: u64) -> Result<u64, rusqlite::Error> {
+    let Some(&BatchId { epoch, seq, .. }) = batches.first() else { return Ok(0) };
+    let mut entries = read(tx, epoch, seq)?;
     let before = row_bytes(entries.len());
-    entries.extend(entry(number, content));
+    entries.extend(batches.iter().flat_map(|batch| entry(batch.seq, batch.checksum)));
     let entries = &entries[entries.len().saturating_sub(ENTRIES_MAX * ENTRY_BYTES)..];
     tx.prepare_cached(
         "INSERT OR REPLACE INTO content (epoch, chunk, grown, entries) VALUES (?1, ?2, ?3, ?4)",
     )?
-    .execute(params![number.epoch.0, number.seq / CHUNK, grown, entries])?;
+    .execute(params![epoch.0, seq / CHUNK, grown, entries])?;
     Ok(row_bytes(entries.len()).saturating_sub(before))
 }
 
-fn entry(number: &Number, content: u32) -> [u8; ENTRY_BYTES] {
-    let mut entry = [number.seq.to_le_bytes()[0]; ENTRY_BYTES];
+/// Calls `show` with the origin and the batches of each row, oldest first.
+pub(crate) fn each_batch(
+    db: &Connection,
+    mut show: impl FnMut(&str, &[BatchId]),
+) -> Result<(), rusqlite::Error> {
+    // Only the records of origins have no space in their names.
+    let mut rows = db.prepare(
+        "SELECT epoch, chunk, entries, (SELECT record FROM seen WHERE epoch = content.epoch AND record NOT LIKE '% %')
+         FROM content ORDER BY grown",
+    )?;
+    let mut rows = rows.query([])?;
+    while let Some(row) = rows.next()? {
+        let (epoch, first) = (Epoch(row.get(0)?), row.get::<_, u64>(1)?.wrapping_mul(CHUNK));
+        let id = |&[low, checksum @ ..]: &[u8; ENTRY_BYTES]| BatchId {
+            epoch,
+            seq: first + u64::from(low) % CHUNK,
+            checksum: u32::from_le_bytes(checksum),
+        };
+        if let Some(origin) = row.get_ref(3)?.as_str_or_null()? {
+            show(origin, &Vec::from_iter(row.get_ref(2)?.as_blob()?.as_chunks().0.iter().map(id)));
+        }
+    }
+    Ok(())
+}
+
+fn entry(seq: u64, content: u32) -> [u8; ENTRY_BYTES] {
+    let mut entry = [seq.to_le_bytes()[0]; ENTRY_BYTES];
     entry[1..].copy_from_slice(&content.to_le_bytes());
     entry
 }
 
-fn read(db: &Connection, number: &Number) -> Result<Vec<u8>, rusqlite::Error> {
+fn read(db: &Connection, epoch: Epoch, seq: u64) -> Result<Vec<u8>, rusqlite::Error> {
     let mut read = db.prepare_cached("SELECT entries FROM content WHERE epoch = ?1 AND chunk = ?2")?;
-    let entries = read.query_row(params![number.epoch.0, number.seq / CHUNK], |row| row.get(0));
+    let entries = read.query_row(params![epoch.0, seq / CHUNK], |row| row.get(0));
     Ok(entries.optional()?.unwrap_or_default())
 }

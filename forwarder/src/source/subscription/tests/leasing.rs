@@ -162,10 +162,10 @@ fn wire_message_of_batch(id: u32, mesh: &str, batch: &Batch, spoil: impl FnOnce(
 
 #[tokio::test]
 async fn wire_frames_keep_their_identity_and_their_form() {
-    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
-    beside(driver, async {
-        peer.frame().await.unwrap();
-        for encoding in [Encoding::Zstd, Encoding::Plain] {
+    for encoding in [Encoding::Zstd, Encoding::Plain] {
+        let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
+        beside(driver, async {
+            peer.frame().await.unwrap();
             peer.say(wire_message(1, "acme", encoding, |_| {})).await;
             let lease = subscription.lease().await.unwrap();
             assert_eq!(lines_of(&lease), "a 5 1\nb 5 2\na 6 1\nb 6 2\n");
@@ -173,9 +173,9 @@ async fn wire_frames_keep_their_identity_and_their_form() {
             assert_eq!(lease.batch().label.as_ref().unwrap().origin.as_ref(), "us-east");
             confirm(&mut subscription, lease).await;
             acked(&mut peer).await;
-        }
-    })
-    .await;
+        })
+        .await;
+    }
 }
 
 /// Anybody at a broker may write the headers of a node.

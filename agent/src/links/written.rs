@@ -1,0 +1,64 @@
+//! Remembers the batches that a consumer has written recently, so that it can skip duplicates.
+//!
+//! Lookups use memory only, because a slow disk must not slow down a consumer. The spool has the same records for the next start.
+//! Each origin has its own share, so busy sites cannot push out the last batches of a site that is cut off.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+
+use foldhash::HashSet;
+use forwarder::source::subscription::BatchId;
+use parking_lot::Mutex;
+
+/// The size of one generation, summed over all origins.
+const BATCHES_TOTAL: usize = 224 * 1024;
+/// The bounds of one origin's share. A session has at most 16,384 unacknowledged messages.
+const BATCHES_MIN: usize = 224;
+const BATCHES_MAX: usize = 28 * 1024;
+
+/// The recently written batches. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct WrittenBatches {
+    /// By origin, two generations of hashed ids, the newer one first.
+    origins: Arc<Mutex<HashMap<String, [HashSet<u64>; 2]>>>,
+    hasher: RandomState,
+}
+
+impl WrittenBatches {
+    pub(crate) fn contains(&self, origin: &str, batch: BatchId) -> bool {
+        let hash = self.hasher.hash_one(batch);
+        self.origins.lock().get(origin).into_iter().flatten().any(|generation| generation.contains(&hash))
+    }
+
+    /// Adds `batches`. The caller bounds the number of origins.
+    pub(crate) fn insert(&self, origin: &str, batches: &[BatchId]) {
+        let mut origins = self.origins.lock();
+        let share = (BATCHES_TOTAL / origins.len().max(1)).clamp(BATCHES_MIN, BATCHES_MAX);
+        let [newer, older] = origins.entry(origin.to_owned()).or_default();
+        for batch in batches {
+            if newer.len() >= share {
+                *older = std::mem::take(newer);
+            }
+            newer.insert(self.hasher.hash_one(batch));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forwarder::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn a_busy_origin_displaces_only_its_own_batches() {
+        let id = |seq: usize| BatchId { epoch: Epoch([1; 16]), seq: seq as u64, checksum: 7 };
+        let written = WrittenBatches::default();
+        written.insert("quiet", &[id(0)]);
+        written.insert("busy", &Vec::from_iter((0..=2 * BATCHES_MAX).map(id)));
+        assert!(written.contains("quiet", id(0)) && written.contains("busy", id(BATCHES_MAX)));
+        assert!(!written.contains("busy", id(0)));
+        assert!(!written.contains("quiet", BatchId { checksum: 8, ..id(0) }));
+    }
+}

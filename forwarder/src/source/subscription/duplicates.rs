@@ -1,0 +1,70 @@
+//! Removes duplicate batches from messages.
+//!
+//! After a lost connection, an agent resends its unconfirmed batches and a broker redelivers its unacknowledged messages. Prometheus
+//! rejects such repeats as out of order, together with the new samples in the same request. An agent may group the batches
+//! differently the second time, so each part of a message is looked up separately.
+//!
+//! If the original is still being written, the duplicate's ACK waits for it. Otherwise the watermark could pass unwritten metrics.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::{Inspect, MessageKey};
+use crate::batch::Epoch;
+use crate::crc::crc32c;
+use crate::wire::Decoded;
+
+/// Identifies a batch. The checksum is needed because a machine that is restored from a memory snapshot reuses sequence numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct BatchId {
+    /// The epoch of its origin.
+    pub epoch: Epoch,
+    /// Its sequence number in that epoch.
+    pub seq: u64,
+    /// The CRC32C of its uncompressed content.
+    pub checksum: u32,
+}
+
+/// The batches that one session is writing, and the duplicates that wait for them.
+#[derive(Default)]
+pub(super) struct InFlight {
+    messages: HashMap<BatchId, MessageKey>,
+    /// For each message, the later messages that repeat some of its batches.
+    waiting: HashMap<MessageKey, Vec<MessageKey>>,
+}
+
+impl InFlight {
+    /// Removes the duplicates from the message `key`. Returns its remaining batches, and the number of messages that it waits for.
+    pub(super) fn admit(
+        &mut self,
+        key: MessageKey,
+        decoded: &mut Decoded,
+        inspect: &impl Inspect,
+    ) -> (Vec<BatchId>, usize) {
+        let Decoded { batch, lines, .. } = decoded;
+        let Some(label) = &batch.label else { return (Vec::new(), 0) };
+        let (mut new, mut originals, mut start) = (Vec::new(), BTreeSet::new(), 0);
+        batch.parts.retain(|part| {
+            let content = start..lines.len().min(start + part.raw_bytes as usize);
+            let id = BatchId { epoch: label.epoch, seq: part.seq, checksum: crc32c(&lines[content.clone()]) };
+            let original = self.messages.get(&id).copied();
+            if original.is_some() || inspect.is_written(&label.origin, id) {
+                originals.extend(original);
+                lines.drain(content);
+                inspect.skipped(&label.origin);
+                return false;
+            }
+            self.messages.insert(id, key);
+            new.push(id);
+            start = content.end;
+            true
+        });
+        originals.iter().for_each(|original| self.waiting.entry(*original).or_default().push(key));
+        (new, originals.len())
+    }
+
+    /// Forgets the `batches` of the finished message `key`. Returns the messages that have waited for it.
+    pub(super) fn finish(&mut self, key: MessageKey, batches: &[BatchId]) -> Vec<MessageKey> {
+        batches.iter().for_each(|id| _ = self.messages.remove(id));
+        self.waiting.remove(&key).unwrap_or_default()
+    }
+}

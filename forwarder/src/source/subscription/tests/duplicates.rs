@@ -1,0 +1,64 @@
+use super::*;
+
+/// A message of the agent `us` with one part for each of the `lines`, numbered from `first`.
+fn numbered(id: u32, first: u64, lines: &[&'static str]) -> Vec<u8> {
+    let part = |(seq, line): (u64, &&'static str)| Part {
+        seq,
+        lines: 1,
+        raw_bytes: line.len().try_into().unwrap(),
+        body: Bytes::from(*line),
+        plain: None,
+    };
+    let label = Label {
+        origin: "us".into(),
+        epoch: Epoch([1; 16]),
+        hops: Default::default(),
+        lane: Lane::Fresh,
+        is_unawaited: false,
+    };
+    let batch = Batch {
+        label: Some(label),
+        encoding: Encoding::Plain,
+        parts: (first..).zip(lines).map(part).collect(),
+        accepted_ms: 1..=1,
+    };
+    let encoded = wire::encode(&batch, "acme", "us", model::Encoding::Plain).unwrap();
+    let headers = String::from_iter(encoded.headers.iter().map(|(name, value)| format!("{name}:{value}\n")));
+    message(id, &headers, &encoded.body)
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_known_number_with_the_same_content_is_skipped() {
+    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
+    beside(driver, async {
+        peer.frame().await.unwrap();
+        for (first, lines, written) in [
+            (2, &["b 1 1\n"][..], "b 1 1\n"),
+            (1, &["a 1 1\n", "b 1 1\n", "c 1 1\n"], "a 1 1\nc 1 1\n"),
+            (3, &["restored 1 1\n"], "restored 1 1\n"),
+            (9, &["a 1 1\n"], "a 1 1\n"),
+        ] {
+            peer.say(numbered(1, first, lines)).await;
+            let lease = subscription.lease().await.unwrap();
+            assert_eq!(lines_of(&lease), written);
+            confirm(&mut subscription, lease).await;
+            acked(&mut peer).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_duplicate_is_acknowledged_only_after_its_original() {
+    let Fixture { mut subscription, driver, mut peer, .. } = fixture().await;
+    beside(driver, async {
+        peer.frame().await.unwrap();
+        peer.say([1, 2].map(|id| numbered(id, 1, &["a 1 1\n"])).concat()).await;
+        let lease = subscription.lease().await.unwrap();
+        timeout(Duration::from_secs(5), subscription.lease()).await.unwrap_err();
+        timeout(Duration::from_secs(5), peer.frame()).await.unwrap_err();
+        confirm(&mut subscription, lease).await;
+        assert_eq!([acked(&mut peer).await, acked(&mut peer).await], ["a\\c1", "a\\c2"]);
+    })
+    .await;
+}

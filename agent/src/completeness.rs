@@ -12,26 +12,30 @@
 //! A broker's receipt does not mean that the nodes behind it have the metrics. So there a mark counts only once they have all
 //! the tickets that it lists (`feed`).
 //!
+//! `progress` rates each site by its watermark, and `unverified` lists the ranges that a watermark has passed without evidence.
+//!
 //! This module does no I/O. `node/marking.rs` reads the spool and asks other nodes for it.
 
 mod feed;
 mod holes;
 mod mark;
+mod progress;
+mod report;
 #[cfg(test)]
 mod tests;
+mod unverified;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::wire::{MarkFeed, Marks, Ticket};
-use forwarder::{Period, Reading, Wall};
+use forwarder::{Label, Period, Reading, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use topology::model::{Feed, Member};
 
-use crate::figures::path_of;
 use crate::number_set::NumberSet;
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};
@@ -39,6 +43,10 @@ pub(crate) use holes::Hole;
 use holes::Holes;
 pub(crate) use mark::Times;
 use mark::{Mark, advance};
+use progress::Progress;
+pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage};
+pub(crate) use report::CompleteShown;
+pub(crate) use unverified::{Unverified, UnverifiedReason};
 
 /// The time of a healthy mesh is less than this behind.
 pub(crate) const LATE_AFTER: Duration = Duration::from_secs(90);
@@ -91,20 +99,6 @@ pub(crate) enum FarEnd {
     Database(String),
 }
 
-/// The time of one origin in one database, in `/status.json`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct CompleteShown {
-    pub(crate) origin: String,
-    pub(crate) database: String,
-    /// Of the metrics that this node writes. `None` if that is unknown.
-    pub(crate) until_ms: Option<Wall>,
-    /// The number of nodes that write the origin's metrics there. The earliest of their times holds for the database.
-    pub(crate) writers: usize,
-    /// Why the time is late or unknown.
-    pub(crate) waits_for: Option<String>,
-}
-
 /// The content of [`FILE`] and of `/marks.json`. An older copy is still true.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -118,6 +112,18 @@ pub(crate) struct Saved {
     planned_ms: Times,
     /// The newest first.
     pub(crate) holes: Vec<Hole>,
+    /// When this node's spool was created. Only the file has that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) spool_created_ms: Option<Wall>,
+}
+
+impl Saved {
+    /// The unverified ranges, newest first.
+    pub(crate) fn unverified(&self) -> Vec<Unverified> {
+        Unverified::merged(
+            self.feeds.iter().flat_map(|(sender, all)| all.values().flat_map(|it| it.gaps.ranges(sender))),
+        )
+    }
 }
 
 /// When the batches were accepted that have not left a backlog.
@@ -155,6 +161,8 @@ struct State {
     /// The sharers that gave no answer in the last round, by name.
     unasked: HashMap<String, Unasked>,
     holes: Holes,
+    progress: Progress,
+    spool_created: Option<Wall>,
 }
 
 impl Completeness {
@@ -192,8 +200,34 @@ impl Completeness {
         let Some(feed) = state.feeds.get_mut(&(mark.sender.clone(), mark.backlog.clone())) else { return };
         let expected = (!feed.feed.is_through_broker).then_some(&*mark.sender);
         if mark.mesh == state.plan.mesh && from == expected {
-            feed.heard(mark.told_ms, mark.claim, now);
+            feed.heard(mark, now);
         }
+    }
+
+    /// The agent of this mesh that has sent `mark`.
+    pub(crate) fn sender_of(&self, mark: &[u8]) -> Option<String> {
+        Mark::read(mark).filter(|mark| mark.mesh == self.plan().mesh).map(|mark| mark.sender)
+    }
+
+    /// Notes that a batch with this `label` has arrived.
+    pub(crate) fn received(&self, label: &Label, now: Wall) {
+        self.0.lock().progress.arrived(label.site(), now);
+    }
+
+    /// Notes that this consumer has written a `message` with this `label` from a broker.
+    pub(crate) fn written(&self, label: &Label, message: WrittenMessage, now: Wall) {
+        let State { plan, unasked, progress, .. } = &mut *self.0.lock();
+        let consumers = 1 + plan.sharers.len().saturating_sub(unasked.len());
+        progress.written(label.site(), message, consumers as u64, now);
+    }
+
+    /// When this node's spool was created, if that is known.
+    pub(crate) fn spool_created(&self) -> Option<Wall> {
+        self.0.lock().spool_created
+    }
+
+    pub(crate) fn set_spool_created(&self, created: Option<Wall>) {
+        self.0.lock().spool_created = created;
     }
 
     /// Whether the metrics of `origin` may come here. The spool records the numbers of no others, so its records are bounded.
@@ -254,11 +288,14 @@ impl Completeness {
         feed.redeem(tickets);
         feed.settle(now.wall);
         let unasked = Vec::from_iter(feed.feed.sharers.iter().filter_map(|sharer| unasked.get(sharer)));
-        let overdue = feed.overdue(unasked.is_empty(), now);
+        let mut overdue = feed.overdue(unasked.is_empty(), now);
         let has_twin = overdue.is_some() && plan.may_have_twins && feed.keeps_missing();
         if has_twin || unasked.iter().any(|sharer| sharer.keeps_no_records) {
             feed.note_unrecorded();
-            return overdue.map(|overdue| Overdue { accepted_at: None, ..overdue });
+            overdue = overdue.map(|overdue| Overdue { is_lost: false, ..overdue });
+        }
+        if let Some(Overdue { accepted_at, is_lost: false, .. }) = overdue {
+            feed.pass_unverified(accepted_at, now.wall);
         }
         overdue
     }
@@ -301,23 +338,30 @@ impl Completeness {
 
     /// Notes the `times` that have passed `outlet`, and tells them its next hop. A broker has confirmed these `tickets`.
     pub(crate) fn pass(&self, outlet: &Outlet, times: Times, tickets: &NumberSet, now: Wall) {
-        let State { plan, origins, passed, marks, .. } = &mut *self.0.lock();
+        let State { plan, origins, passed, marks, spool_created, .. } = &mut *self.0.lock();
         let passed = passed.entry(outlet.backlog.clone()).or_default();
         passed.retain(|origin, _| {
             *origin == plan.node || origins.contains(origin) || times.contains_key(origin)
         });
         advance(passed, times, now);
         if !matches!(outlet.leads_to, FarEnd::Database(_)) {
-            let told = Mark::write([&plan.mesh, &plan.node, &outlet.backlog], passed, tickets, now);
+            let told =
+                Mark::write([&plan.mesh, &plan.node, &outlet.backlog], *spool_created, passed, tickets, now);
             marks.entry(outlet.backlog.clone()).or_default().send_replace(told);
         }
     }
 
-    /// Notes the present origins, and the holes that have opened or were filled.
+    /// Notes the present origins, their progress, and the holes that have opened or were filled.
     pub(crate) fn end_round(&self, now: Wall) {
         let complete = self.shown(now);
-        let State { plan, origins, planned_at, holes, .. } = &mut *self.0.lock();
+        let State { plan, origins, planned_at, holes, feeds, progress, .. } = &mut *self.0.lock();
         holes.note(&complete, now);
+        let newest_mark = feeds.values().filter_map(|feed| feed.proof().told_ms).max();
+        progress.end_round(
+            complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)),
+            newest_mark,
+            now,
+        );
         planned_at.retain(|site, _| plan.sites.contains(site));
         planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
     }
@@ -327,39 +371,22 @@ impl Completeness {
         self.0.lock().holes.all()
     }
 
-    /// The time of each origin in each database of this node.
-    pub(crate) fn shown(&self, now: Wall) -> Vec<CompleteShown> {
-        let state = self.0.lock();
-        let mut feeds = HashMap::<_, Vec<_>>::new();
-        for feed in state.feeds.values() {
-            feed.origins().for_each(|origin| feeds.entry(origin).or_default().push(feed));
-        }
-        let shown = |((database, origin), &writers): (&(String, String), _)| {
-            let feeds = feeds.get(origin).map(Vec::as_slice).unwrap_or_default();
-            let until_ms = state.complete_until(database, origin, feeds).map(|until| until.min(now));
-            let is_late = until_ms.is_none_or(|until| now.since(until) >= LATE_AFTER);
-            let waits_for = is_late.then(|| state.waits_for(origin, feeds, now));
-            CompleteShown { origin: origin.clone(), database: database.clone(), until_ms, writers, waits_for }
-        };
-        state.writers().iter().map(shown).collect()
-    }
-
-    /// The times as figures for Graphite, each with the end of its name. An unknown one is 0, so `minSeries` cannot pass it over.
-    pub(crate) fn figures(&self, now: Wall) -> Vec<(String, i64)> {
-        let figure = |CompleteShown { origin, database, until_ms, .. }| {
-            (
-                format!("complete_until.{}.{}", path_of(&database), path_of(&origin)),
-                until_ms.map_or(0, Wall::seconds),
-            )
-        };
-        let shown = if self.plan().has_figures { self.shown(now) } else { Vec::new() };
-        shown.into_iter().map(figure).collect()
+    /// The unverified ranges, newest first.
+    pub(crate) fn unverified(&self) -> Vec<Unverified> {
+        Unverified::merged(
+            self.0.lock().feeds.iter().flat_map(|((sender, _), feed)| feed.proof().gaps.ranges(sender)),
+        )
     }
 
     /// The state that a restart needs.
     pub(crate) fn for_file(&self) -> Saved {
         let planned_ms = self.0.lock().planned_at.clone();
-        Saved { planned_ms, holes: self.holes(), ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN))) }
+        Saved {
+            planned_ms,
+            spool_created_ms: self.spool_created(),
+            holes: self.holes(),
+            ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN)))
+        }
     }
 
     /// The state that sharers need.
@@ -376,40 +403,5 @@ impl Completeness {
             saved.feeds.entry(sender.clone()).or_default().insert(backlog.clone(), proof);
         }
         saved
-    }
-}
-
-impl State {
-    /// The writers of the plan, with the former origins that still have metrics on the way.
-    fn writers(&self) -> BTreeMap<(String, String), usize> {
-        let mut writers = self.plan.writers.clone();
-        for outlet in &self.plan.outlets {
-            let FarEnd::Database(database) = &outlet.leads_to else { continue };
-            for origin in self.passed.get(&outlet.backlog).into_iter().flat_map(Times::keys) {
-                writers.entry((database.clone(), origin.clone())).or_insert(1);
-            }
-        }
-        writers
-    }
-
-    /// The earliest time of all outlets that bring metrics of `origin` to `database`. These come over `feeds`.
-    fn complete_until(&self, database: &str, origin: &str, feeds: &[&FeedState]) -> Option<Wall> {
-        let time = |outlet: &Outlet| self.passed.get(&outlet.backlog)?.get(origin).copied();
-        let brings = |outlet: &&Outlet| {
-            matches!(&outlet.leads_to, FarEnd::Database(name) if name == database)
-                && (origin == self.plan.node
-                    || time(outlet).is_some()
-                    || feeds.iter().any(|it| it.feed.queue == outlet.queue))
-        };
-        self.plan.outlets.iter().filter(brings).map(time).min().flatten()
-    }
-
-    fn waits_for(&self, origin: &str, feeds: &[&FeedState], now: Wall) -> String {
-        let slowest = feeds.iter().min_by_key(|feed| feed.time_of(origin));
-        match slowest.filter(|feed| feed.time_of(origin).is_none_or(|time| now.since(time) >= LATE_AFTER / 2))
-        {
-            Some(feed) => feed.waits_for(origin, &self.unasked, now),
-            None => format!("its metrics wait at {}, or are set aside there", self.plan.node),
-        }
     }
 }

@@ -42,7 +42,7 @@ use crate::ingest::intake::Intake;
 use crate::ingest::post;
 use crate::ingest::rules::Rules;
 use crate::metrics::Metrics;
-use crate::spool::{OpenError, Spool, SpoolClosed, SpoolHandle};
+use crate::spool::{OpenError, Spool, SpoolClosed, SpoolHandle, has_database};
 use crate::status::monitor::{Monitor, Watched};
 use crate::stomp;
 use crate::survey::SurveyHistory;
@@ -64,8 +64,12 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
     let sockets = Sockets::bind_all(&setup.listen, is_draining).await?;
     let guards = Guards::none().reload(None, &setup, &clock).await?;
     let metrics = Arc::new(Metrics::new()?);
+    let is_new_spool = !has_database(&setup.spool.dir);
     let (spool, thread) =
         SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
+    if is_new_spool && setup.is_agent() {
+        marking::note_new_spool(&setup.spool.dir, clock.now()).await;
+    }
     let ended = thread.spawn().context("cannot start the spool's thread")?;
     let dir = setup.spool.dir.display().to_string();
     let mut storing = TaskGroup::default();
@@ -253,7 +257,7 @@ impl Node {
         self.clients.limit(setup.limits);
         parts.intake.census().limit(setup.limits.series_per_client);
         self.clients.fit(setup.files);
-        parts.neighbours.set(&setup.mesh.neighbours, parts.clock.steady());
+        parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
         parts.neighbours.completeness().follow(Arc::clone(&setup.marks));
         self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;

@@ -73,7 +73,7 @@ use file::reserve::Reserve;
 pub(crate) use file::reserve::disk_free_bytes;
 use file::room::log_full_disk;
 pub(crate) use file::siblings::warn_of_siblings;
-pub(crate) use file::{CONTROL_SOCKET, is_owned};
+pub(crate) use file::{CONTROL_SOCKET, has_database, is_owned};
 use handle::InputLoss;
 pub use handle::commit::{Commit, CommitChain, CommitError};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};

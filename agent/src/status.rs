@@ -27,7 +27,7 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
-use crate::completeness::{CompleteShown, Hole};
+use crate::completeness::{CompleteShown, Hole, LATE_AFTER, SiteState, Unverified};
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
@@ -77,6 +77,8 @@ pub(crate) struct Status {
     pub(crate) complete: Vec<CompleteShown>,
     /// The ranges in which these came late, newest first.
     pub(crate) holes: Vec<Hole>,
+    /// The ranges in which metrics from other nodes may be missing, newest first.
+    pub(crate) unverified: Vec<Unverified>,
     /// The links that the node dials.
     pub(crate) links: Vec<LinkShown>,
     /// The nodes that send metrics to this one.
@@ -105,6 +107,8 @@ pub(crate) struct Status {
     pub(crate) troubled_clients: Vec<TroubledClient>,
     /// The directory of the spool.
     pub(crate) spool_dir: PathBuf,
+    /// When an agent's spool was created. `None` if a release before 0.3.0 has created it.
+    pub(crate) spool_created_ms: Option<Wall>,
     pub(crate) spool: Report,
 }
 
@@ -208,6 +212,25 @@ pub(crate) struct ForecastShown {
     pub(crate) holds_seconds: Option<u64>,
     /// The time until a backlog is gone at the present rate, by link. A backlog that is young or does not shrink is missing.
     pub(crate) drain_seconds: BTreeMap<String, u64>,
+}
+
+impl Status {
+    /// Gives each site that is behind and has no ETA the drain time of the node that has its backlog. An old report or an
+    /// empty backlog is no evidence that the site is catching up.
+    fn with_drain_etas(mut self) -> Self {
+        for site in
+            self.complete.iter_mut().filter(|it| it.state == SiteState::Behind && it.eta_seconds.is_none())
+        {
+            let mut fresh =
+                self.neighbours_health.iter().filter(|it| self.now_ms.since(it.now_ms) < LATE_AFTER);
+            let reported = fresh.find(|it| Some(&it.name) == site.blocked_at.as_ref());
+            let is_here = site.blocked_at.as_ref() == Some(&self.name);
+            let own = self.forecast.drain_seconds.values().copied().max().filter(|_| is_here);
+            site.eta_seconds =
+                reported.and_then(|health| health.drain_seconds).or(own).filter(|eta| *eta > 0);
+        }
+        self
+    }
 }
 
 impl LinkShown {

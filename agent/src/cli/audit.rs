@@ -10,11 +10,14 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 
+use crate::cli::one_line::OneLine;
 use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
+use crate::completeness::Unverified;
 use crate::figures::grouped;
 use crate::number_set::NumberSet;
+use crate::status::losses::unverified_range;
 use crate::survey::fetch::Patience;
 use comparison::{Comparison, Finding, origins};
 
@@ -49,6 +52,8 @@ struct Audit {
     origins: BTreeMap<String, String>,
     /// Why some agents could not be asked, by name.
     unreachable: BTreeMap<String, String>,
+    /// The time ranges that no record covers, such as those of replaced spools.
+    unverified: Vec<Unverified>,
 }
 
 pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
@@ -69,7 +74,9 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     // The finding of a link tells of a consumer that does not answer.
     unreachable.extend(silent.into_iter().filter(|(name, _)| first.contains_key(name)));
     let comparison = Comparison::new(&mesh, &first, &second);
-    let audit = Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable };
+    let unverified = Unverified::merged(second.values().flat_map(|account| account.unverified.clone()));
+    let audit =
+        Audit { findings: comparison.findings(), origins: origins(second.values()), unreachable, unverified };
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         serde_json::to_writer_pretty(&mut out, &audit)?;
@@ -96,7 +103,21 @@ impl Audit {
         for (agent, why) in &self.unreachable {
             writeln!(out, "{agent}: cannot be reached: {why}")?;
         }
+        for gap in &self.unverified {
+            let (reason, range) = (gap.reason.describe(), unverified_range(gap, ""));
+            writeln!(
+                out,
+                "{}: UNVERIFIED: {reason}, so metrics accepted {range} UTC may be missing",
+                OneLine(&gap.node)
+            )?;
+        }
         match (self.unexplained(), self.unreachable.is_empty()) {
+            (0, _) if !self.unverified.is_empty() => {
+                return writeln!(
+                    out,
+                    "The remaining records explain every batch, but do not cover the unverified ranges."
+                );
+            }
             (0, true) => return writeln!(out, "Nothing is unexplained."),
             (0, false) => return writeln!(out, "Nothing is unexplained at the agents that answered."),
             _ => {}
@@ -180,7 +201,7 @@ mod tests {
         };
         let findings = vec![finding("us", Some("eu"), numbers(1)), finding("us", Some("hub"), numbers(4))];
         let origins = (0..4).map(|epoch: u64| (epoch.to_string(), "us".to_owned())).collect();
-        let audit = Audit { findings, origins, unreachable: BTreeMap::new() };
+        let audit = Audit { findings, origins, unreachable: BTreeMap::new(), unverified: Vec::new() };
         let mut shown = Vec::new();
         audit.show(&mut shown).unwrap();
         let shown = String::from_utf8(shown).unwrap();

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
-use forwarder::{Clock, Rounded};
+use forwarder::{Clock, Rounded, Wall};
 use serde::Serialize;
 
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
-use crate::completeness::{self, Hole, Saved};
+use crate::completeness::{self, Hole, Saved, Unverified};
 use crate::figures::grouped;
 use crate::spool::{Inspection, LinkReport, Loss, Refusal};
-use crate::status::losses::{accepted, began, cause, count, day, minute, range};
+use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};
 
 /// Where the package keeps its spools.
@@ -49,6 +49,9 @@ pub(super) struct History {
     holes: Vec<Hole>,
     losses: Vec<Loss>,
     refused: Vec<Refused>,
+    unverified: Vec<Unverified>,
+    /// The history begins at this time.
+    spool_created: Option<Wall>,
 }
 
 /// Metrics that the database of a link lacks, and that are set aside.
@@ -74,6 +77,7 @@ enum Entry<'a> {
     Hole(&'a Hole),
     Loss(&'a Loss),
     Refused(&'a Refused),
+    Unverified(&'a Unverified),
 }
 
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
@@ -86,10 +90,13 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
     history.losses.retain(|loss| loss.ended_ms >= since);
     history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained| drained >= since));
     history.holes.retain(|hole| hole.filled_ms.is_none_or(|filled| filled >= since));
+    history.unverified.retain(|gap| gap.detected_ms >= since);
+    history.spool_created.take_if(|created| *created < since);
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
-        let holes = history.holes.iter().map(Entry::Hole);
+        let holes =
+            history.holes.iter().map(Entry::Hole).chain(history.unverified.iter().map(Entry::Unverified));
         for entry in history.outages.iter().map(Entry::Outage).chain(holes).chain(losses) {
             serde_json::to_writer(&mut out, &entry)?;
             writeln!(out)?;
@@ -106,9 +113,12 @@ impl History {
         let spool = Inspection::open(dir)?;
         let losses = spool.losses()?;
         let marks = fs::read(dir.join(completeness::FILE)).unwrap_or_default();
+        let marks: Saved = serde_json::from_slice(&marks).unwrap_or_default();
         Ok(Self {
             outages: OutageShown::all(spool.outages()?, &losses),
-            holes: serde_json::from_slice::<Saved>(&marks).unwrap_or_default().holes,
+            unverified: marks.unverified(),
+            spool_created: marks.spool_created_ms,
+            holes: marks.holes,
             losses,
             refused: refused(spool.links()?),
         })
@@ -118,6 +128,8 @@ impl History {
         Self {
             outages: status.outages,
             holes: status.holes,
+            unverified: status.unverified,
+            spool_created: status.spool_created_ms,
             losses: status.losses,
             refused: refused(status.spool.links),
         }
@@ -140,6 +152,8 @@ impl History {
             let history = Self::of_spool(&dir)?;
             all.outages.extend(history.outages);
             all.holes.extend(history.holes);
+            all.unverified.extend(history.unverified);
+            all.spool_created = all.spool_created.max(history.spool_created);
             all.losses.extend(history.losses);
             all.refused.extend(history.refused);
         }
@@ -158,9 +172,13 @@ impl History {
                 &outages,
             ),
         };
+        let since =
+            self.spool_created.map(|at| format!(" since this spool was created at {} UTC", minute(at)));
         let losses = match losses.is_empty() {
-            true if !self.refused.is_empty() => "no metrics were dropped\n".to_owned(),
-            true => "no metrics were lost\n".to_owned(),
+            true if !self.refused.is_empty() || !self.unverified.is_empty() => {
+                "no metrics were dropped\n".to_owned()
+            }
+            true => format!("no metrics were lost{}\n", since.unwrap_or_default()),
             false => {
                 let head = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
                 screen.table(&head, &losses)
@@ -172,7 +190,16 @@ impl History {
         let holes: Vec<Vec<Cell>> = self.holes.iter().map(hole_row).collect();
         let head = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
         let holes = (!holes.is_empty()).then(|| screen.separator() + &screen.table(&head, &holes));
-        outages + &holes.unwrap_or_default() + &screen.separator() + &losses + &refused.unwrap_or_default()
+        let unverified = Vec::from_iter(self.unverified.iter().map(unverified_row));
+        let head = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
+        let unverified =
+            (!unverified.is_empty()).then(|| screen.separator() + &screen.table(&head, &unverified));
+        outages
+            + &holes.unwrap_or_default()
+            + &screen.separator()
+            + &losses
+            + &refused.unwrap_or_default()
+            + &unverified.unwrap_or_default()
     }
 }
 
@@ -204,6 +231,14 @@ fn hole_row(Hole { origin, database, first_ms, last_ms, filled_ms }: &Hole) -> V
         None => Cell::number("not yet").tone(Tone::Doubtful),
     };
     vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled]
+}
+
+fn unverified_row(gap: &Unverified) -> Vec<Cell> {
+    vec![
+        Cell::text(&gap.node),
+        Cell::text(unverified_range(gap, "")).tone(Tone::Doubtful),
+        Cell::text(gap.reason.describe()),
+    ]
 }
 
 fn refused_row(Refused { link, refusal }: &Refused) -> Vec<Cell> {

@@ -59,7 +59,7 @@ pub(super) struct StatusArguments {
     #[arg(long)]
     json: bool,
     /// Answer as a Nagios plugin: exit with 0 if all is well, 1 for a warning, 2 for a critical problem or a node that
-    /// does not answer, and 3 if the check itself fails
+    /// does not answer, and 3 if the check itself fails or cannot see an agent
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub(super) check: bool,
 }
@@ -75,7 +75,7 @@ pub(super) fn check(arguments: &StatusArguments) -> Verdict {
             Ok(node) => Verdict::of(
                 &format!("{} {}", node.kind, node.name),
                 node.problems.iter(),
-                node.spool.waiting_lines(),
+                Some(node.spool.waiting_lines()),
             ),
             Err(error) if error.is::<NoAnswer>() && is_address => {
                 Verdict::new(State::Critical, format_args!("{error:#}"))
@@ -84,16 +84,7 @@ pub(super) fn check(arguments: &StatusArguments) -> Verdict {
         };
     };
     match mesh(topology, arguments).map(|mesh| mesh.overview) {
-        Ok(Overview { problems, nodes, .. })
-            if problems.is_empty() && nodes.iter().all(|node| !node.answers) =>
-        {
-            Verdict::new(State::Unknown, "no node can be asked from here")
-        }
-        Ok(Overview { mesh, problems, nodes, .. }) => {
-            let waiting =
-                nodes.iter().filter_map(|node| node.figures.waiting_metrics).fold(0, i64::saturating_add);
-            Verdict::of(&format!("mesh {mesh}"), problems.iter().map(|it| &it.problem), waiting)
-        }
+        Ok(overview) => Verdict::of_mesh(&overview),
         Err(Failure::Topology(faults)) => {
             Verdict::new(State::Unknown, faults.lines().next().unwrap_or_default())
         }

@@ -1,4 +1,4 @@
-//! Knows the nodes that send metrics to this agent: when each last sent something, how much waits there, and its health.
+//! Knows the nodes that send metrics to this one, directly or through a broker: when each last sent something, how much waits there, and its health.
 //! It also tells this agent's own backlog, time and health to the next nodes.
 //!
 //! Only agents that the topology links to this one are kept, so the memory is bounded. Callers pass in the time.
@@ -38,6 +38,8 @@ struct Inner {
 struct Known {
     /// Whether it sends its own figures here every minute.
     reports: bool,
+    /// See [`NeighbourShown::is_indirect`].
+    is_indirect: bool,
     heard: Heard,
 }
 
@@ -45,6 +47,8 @@ struct Known {
 struct Heard {
     /// When the node last sent something. Before that, when this agent started.
     at: Steady,
+    /// The time on its clock in its latest news.
+    sent_at: Option<Wall>,
     /// The last known backlog of the node.
     waiting: Option<Waiting>,
     /// The last health that it has told, and when.
@@ -64,10 +68,25 @@ pub struct NeighbourShown {
     pub backlog_metrics: Option<i64>,
     /// When the oldest of them was accepted. `None` without a backlog.
     pub backlog_oldest_ms: Option<Wall>,
+    /// Whether its reports pass a broker or go to a consumer. A slow database then delays them, so their absence proves nothing.
+    #[serde(skip)]
+    pub is_indirect: bool,
+}
+
+impl Heard {
+    fn update(&mut self, news: News, now: Reading) {
+        // The age of its backlog is right even if its clock is wrong.
+        let here = |oldest| news.clock.map_or(oldest, |clock| now.wall - clock.since(oldest));
+        let waiting = news.waiting.map(|it| Waiting { oldest: here(it.oldest), ..it });
+        self.at = now.steady();
+        self.sent_at = news.clock.or(self.sent_at);
+        self.waiting = waiting.or(self.waiting);
+        self.health = news.health.map(|health| (health, self.at)).or(self.health.take());
+    }
 }
 
 impl Neighbours {
-    /// No neighbours, as for a consumer.
+    /// No neighbours yet.
     pub fn none() -> Self {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
@@ -75,16 +94,17 @@ impl Neighbours {
         Self(Arc::new(Inner { known, reports, clocks, completeness, news }))
     }
 
-    /// Sets the `neighbours` of a topology that the agent loads at `now`. It still knows those that it had before.
-    pub(crate) fn set(&self, neighbours: &[model::Neighbour], now: Steady) {
+    /// Follows a topology that the node loads at `now`. Besides the direct `neighbours`, it tracks the senders of all `feeds`. It
+    /// keeps what it knows about those that stay.
+    pub(crate) fn set(&self, neighbours: &[model::Neighbour], feeds: &[model::Feed], now: Steady) {
         let mut known = self.0.known.lock();
-        let neighbour = |model::Neighbour { name, reports }: &model::Neighbour| {
-            let heard = known
-                .get(name)
-                .map_or(Heard { at: now, waiting: None, health: None }, |known| known.heard.clone());
-            (name.clone(), Known { reports: *reports, heard })
+        let entry = |name: &String, reports, is_indirect| {
+            let unheard = Heard { at: now, sent_at: None, waiting: None, health: None };
+            let heard = known.get(name).map_or(unheard, |known| known.heard.clone());
+            (name.clone(), Known { reports, is_indirect, heard })
         };
-        *known = neighbours.iter().map(neighbour).collect();
+        let indirect = feeds.iter().map(|feed| entry(&feed.sender, false, true));
+        *known = indirect.chain(neighbours.iter().map(|it| entry(&it.name, it.reports, false))).collect();
     }
 
     /// This agent's own backlog, for the frames of one connection to another node.
@@ -117,14 +137,20 @@ impl Neighbours {
     /// Notes that the node `name` has sent a batch itself, and the news on its frame.
     pub fn heard(&self, name: &str, news: News, now: Reading) {
         news.clock.into_iter().for_each(|clock| self.0.clocks.heard(name, clock, now));
-        let mut known = self.0.known.lock();
-        let Some(Known { heard, .. }) = known.get_mut(name) else { return };
-        // The age of its backlog is right even if its clock is wrong.
-        let here = |oldest| news.clock.map_or(oldest, |clock| now.wall - clock.since(oldest));
-        let waiting = news.waiting.map(|it| Waiting { oldest: here(it.oldest), ..it });
-        heard.at = now.steady();
-        heard.waiting = waiting.or(heard.waiting);
-        heard.health = news.health.map(|health| (health, heard.at)).or(heard.health.take());
+        if let Some(known) = self.0.known.lock().get_mut(name) {
+            known.heard.update(news, now);
+        }
+    }
+
+    /// Notes `news` of the node `name` that have passed a broker. A broker reorders messages, so older news are ignored, unless they
+    /// last so long that the node's clock must have been set back.
+    pub(crate) fn heard_through_broker(&self, name: &str, news: News, now: Reading) {
+        if news.waiting.is_some()
+            && let Some(Known { heard, .. }) = self.0.known.lock().get_mut(name)
+            && (news.clock >= heard.sent_at || now.steady().since(heard.at) >= SILENT_AFTER / 2)
+        {
+            heard.update(news, now);
+        }
     }
 
     /// The clocks of the nodes whose batches come here, also through a broker.
@@ -144,6 +170,7 @@ impl Neighbours {
             let is_silent = known.reports && now.steady().since(at) >= SILENT_AFTER;
             NeighbourShown {
                 name: name.clone(),
+                is_indirect: known.is_indirect,
                 last_seen_ms: now.to_wall(at),
                 silent_since_ms: is_silent.then_some(now.to_wall(at)),
                 backlog_metrics: waiting.map(|waiting| waiting.lines),
@@ -170,7 +197,7 @@ mod tests {
     fn neighbours() -> Neighbours {
         let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
         let neighbours = Neighbours::none();
-        neighbours.set(&[neighbour("dmz", true), neighbour("standby", false)], at(START).steady());
+        neighbours.set(&[neighbour("dmz", true), neighbour("standby", false)], &[], at(START).steady());
         neighbours
     }
 
@@ -201,7 +228,11 @@ mod tests {
         let neighbours = neighbours();
         hear(&neighbours, "dmz", None, START + 7 * MS);
         let neighbour = |name: &str, reports| model::Neighbour { name: name.to_owned(), reports };
-        neighbours.set(&[neighbour("dmz", true), neighbour("new", false)], at(START + SILENT_AFTER).steady());
+        neighbours.set(
+            &[neighbour("dmz", true), neighbour("new", false)],
+            &[],
+            at(START + SILENT_AFTER).steady(),
+        );
         check_silent(&neighbours, START + SILENT_AFTER + 7 * MS, Some(START + 7 * MS));
     }
 
@@ -254,5 +285,22 @@ mod tests {
     fn a_corrected_clock_does_not_hide_a_silent_neighbour() {
         let now = Reading { wall: Wall(7) + SILENT_AFTER, stepped: Wall(7).ahead_of(START) };
         assert_eq!(neighbours().shown(now)[0].silent_since_ms, Some(Wall(7)));
+    }
+
+    #[test]
+    fn a_report_that_was_overtaken_at_the_broker_is_ignored() {
+        let neighbours = neighbours();
+        let backlog_after = |lines, sent, now| {
+            let news = News {
+                waiting: Some(Waiting { lines, oldest: Wall(0) }),
+                clock: Some(Wall(sent)),
+                health: None,
+            };
+            neighbours.heard_through_broker("dmz", news, at(now));
+            neighbours.shown(at(now))[0].backlog_metrics
+        };
+        assert_eq!(backlog_after(5, 2000, START), Some(5));
+        assert_eq!(backlog_after(9, 1000, START), Some(5));
+        assert_eq!(backlog_after(9, 1000, START + SILENT_AFTER), Some(9), "its clock was set back");
     }
 }

@@ -3,7 +3,7 @@
 //! A mark from an agent counts at once. One that has passed a broker waits until each of its tickets is done, at this node or at
 //! one that shares the queue. Sharers take over each other's marks and tickets, so each of them comes to know the time.
 //!
-//! A broker may lose messages. Then their tickets are listed as lost, and the time goes on. They are not listed if a node may have
+//! A broker may lose messages. Then their tickets are listed as lost, and the time goes on. They are only unverified if a node may have
 //! written them whose records cannot be read: one of 0.1.0, one that was removed, or this one on another host.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,7 +14,8 @@ use forwarder::{Period, Reading, Rounded, Steady, Wall};
 use serde::{Deserialize, Serialize};
 use topology::model::Feed;
 
-use super::mark::{Claim, Times, advance};
+use super::mark::{Claim, Mark, Times, advance};
+use super::unverified::Gaps;
 use super::{LATE_AFTER, Unasked};
 use crate::figures::grouped;
 use crate::number_set::NumberSet;
@@ -39,13 +40,14 @@ pub(crate) struct Proof {
     /// Up to this time on the sender's clock, a node may have taken messages whose records cannot be read.
     unrecorded_ms: Option<Wall>,
     /// When the last mark was told.
-    told_ms: Option<Wall>,
+    pub(super) told_ms: Option<Wall>,
     /// The tickets of that mark. Later ones list the same runs.
     listed: NumberSet,
     /// The tickets that are done, or listed as lost.
     done: NumberSet,
     /// The marks that do not count yet, by the time at which they were told.
     waiting: BTreeMap<Wall, Claim>,
+    pub(super) gaps: Gaps,
 }
 
 impl Proof {
@@ -60,8 +62,10 @@ impl Proof {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Overdue {
     pub(crate) tickets: NumberSet,
-    /// When their metrics were accepted. `None` if a node may have written them whose records cannot be read.
-    pub(crate) accepted_at: Option<Period>,
+    /// When their metrics were accepted.
+    pub(crate) accepted_at: Period,
+    /// False if a node whose records cannot be read may have written them.
+    pub(crate) is_lost: bool,
 }
 
 #[derive(Debug)]
@@ -111,11 +115,18 @@ impl FeedState {
         self.proof.times.get(origin).copied()
     }
 
-    /// Takes a mark that was `told` at this time.
-    pub(super) fn heard(&mut self, told: Wall, mut claim: Claim, now: Wall) {
+    /// Notes that the watermark passes messages of this `period` without a record of them.
+    pub(super) fn pass_unverified(&mut self, period: Period, now: Wall) {
+        self.proof.gaps.unrecorded(&self.feed.sender, period, now);
+    }
+
+    pub(super) fn heard(&mut self, Mark { told_ms: told, spool_created_ms, mut claim, .. }: Mark, now: Wall) {
         if let Some(own) = claim.times.get_mut(&self.feed.sender) {
             // A clock that is ahead must not hide a backlog.
             *own = *own - told.since(now);
+        }
+        if let Some(&earliest) = claim.times.values().min() {
+            self.proof.gaps.heard(spool_created_ms, earliest, now);
         }
         self.note_latest(Some(told), &claim.tickets, now);
         self.wait(told, claim);
@@ -124,6 +135,7 @@ impl FeedState {
 
     /// Takes over the `proof` of a sharer, or an earlier one of this node.
     pub(super) fn learn(&mut self, proof: Proof, now: Wall) {
+        self.proof.gaps.merge(proof.gaps);
         self.count(proof.counted_ms, proof.times, now);
         self.proof.unrecorded_ms = proof.unrecorded_ms.max(self.proof.unrecorded_ms);
         self.note_latest(proof.told_ms, &proof.listed, now);
@@ -215,9 +227,10 @@ impl FeedState {
             let (_, since) =
                 *self.stuck.entry(told).or_insert(*unchanged.unwrap_or(&(tickets.count(), now.steady())));
             if now.steady().since(since) >= LOST_AFTER && !tickets.is_empty() {
-                let first = times.values().min().filter(|_| counted_ms > unrecorded_ms);
-                let accepted_at = first.map(|&first| Period::at(first).join(Period::at(told)));
-                overdue = Some(Overdue { tickets, accepted_at });
+                let first = times.values().min();
+                let is_lost = first.is_some() && counted_ms > unrecorded_ms;
+                let accepted_at = Period::at(*first.unwrap_or(&Wall::EPOCH)).join(Period::at(told));
+                overdue = Some(Overdue { tickets, accepted_at, is_lost });
             }
         }
         // Giving these up is no sign that the others are coming.
@@ -228,6 +241,16 @@ impl FeedState {
         overdue
     }
 
+    /// The node that holds up the watermark: a competing consumer that cannot be asked, unless the sender is silent too.
+    pub(super) fn blocked_at(&self, unasked: &HashMap<String, Unasked>, now: Wall) -> &String {
+        let is_heard = self.proof.told_ms.is_some_and(|told| now.since(told) < LATE_AFTER);
+        self.feed
+            .sharers
+            .iter()
+            .find(|sharer| is_heard && unasked.contains_key(*sharer))
+            .unwrap_or(&self.feed.sender)
+    }
+
     /// Why the time of `origin` is late or unknown.
     pub(super) fn waits_for(&self, origin: &str, unasked: &HashMap<String, Unasked>, now: Wall) -> String {
         let sender = &self.feed.sender;
@@ -236,7 +259,10 @@ impl FeedState {
         let age = self.proof.told_ms.map(|told| now.since(told));
         match (self.feed.sharers.iter().find_map(|sharer| unasked.get_key_value(sharer)), missing, age) {
             (Some((sharer, Unasked { why, .. })), ..) => {
-                format!("{sharer} shares the broker's queue, and cannot be asked: {why}")
+                let is_silent = self.blocked_at(unasked, now) == sender;
+                let silence =
+                    if is_silent { format!("no marks arrive from {sender}, and ") } else { String::new() };
+                format!("{silence}{sharer} shares the broker's queue, and cannot be asked: {why}")
             }
             _ if self.keeps_missing() => format!(
                 "messages of {sender} keep missing; if a consumer runs on several hosts, give each a name of its own"

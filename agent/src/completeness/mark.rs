@@ -31,13 +31,16 @@ pub(super) struct Claim {
     pub(super) tickets: NumberSet,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Mark {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,
     /// The time on the clock of the sender.
     pub(super) told_ms: Wall,
+    /// When the sender's spool was created. `None` if a release before 0.3.0 has created it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) spool_created_ms: Option<Wall>,
     #[serde(flatten)]
     pub(super) claim: Claim,
 }
@@ -50,6 +53,7 @@ impl Mark {
     /// As many marks as the `times` need.
     pub(super) fn write(
         [mesh, sender, backlog]: [&String; 3],
+        spool_created_ms: Option<Wall>,
         times: &Times,
         tickets: &NumberSet,
         now: Wall,
@@ -62,7 +66,9 @@ impl Mark {
         let mark = |times| {
             let (mesh, sender, backlog) = (mesh.clone(), sender.clone(), backlog.clone());
             let claim = Claim { times, tickets: tickets.clone() };
-            serde_json::to_vec(&Self { mesh, sender, backlog, told_ms: now, claim }).ok().map(Bytes::from)
+            serde_json::to_vec(&Self { mesh, sender, backlog, told_ms: now, spool_created_ms, claim })
+                .ok()
+                .map(Bytes::from)
         };
         parts.into_values().filter_map(mark).collect()
     }

@@ -1,5 +1,7 @@
 //! Plays meshes without I/O.
 
+mod sites;
+
 use forwarder::{Epoch, Offset};
 use futures_util::FutureExt as _;
 use topology::Topology;
@@ -134,7 +136,7 @@ fn many_origins_need_several_marks() {
     let run =
         |run| NumberSet::of_epoch(Epoch([run; 16]), (1..=6).map(|it| (it << 40, (it << 40) + 5)).collect());
     let tickets = (0..8).fold(NumberSet::default(), |all, number| all.and(&run(number)));
-    let marks = Mark::write([&name; 3], &times, &tickets, at(5));
+    let marks = Mark::write([&name; 3], Some(at(1_800_000_000)), &times, &tickets, at(5));
     assert!(marks.iter().all(|mark| mark.len() <= forwarder::wire::MARK_BYTES_MAX));
     assert_eq!(Times::from_iter(marks.iter().flat_map(|mark| Mark::read(mark).unwrap().claim.times)), times);
 }
@@ -205,7 +207,7 @@ fn messages_that_a_broker_has_lost_are_listed_before_the_time_goes_on() {
     let mut c1 = lose_at_broker(&[5, 6], true, Duration::ZERO);
     let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.and(&it.tickets));
     assert_eq!(lost, tickets([5, 6]));
-    assert_eq!(c1.lost[0].accepted_at.map(|it| it.first), Some(at(39)));
+    assert_eq!((c1.lost[0].accepted_at.first, c1.lost[0].is_lost), (at(39), true));
     assert_eq!(c1.complete(at(1400)).until_ms, Some(at(1399)));
 }
 
@@ -214,7 +216,10 @@ fn nothing_is_lost_while_a_sharer_or_a_backlog_may_have_it() {
     let mut c1 = lose_at_broker(&[5], false, Duration::ZERO);
     let shown = c1.complete(at(1500));
     assert_eq!((c1.lost.len(), shown.until_ms), (0, Some(at(39))));
-    assert_eq!(shown.waits_for.unwrap(), "c2 shares the broker's queue, and cannot be asked: no route");
+    assert_eq!(
+        shown.waits_for.unwrap(),
+        "no marks arrive from us, and c2 shares the broker's queue, and cannot be asked: no route"
+    );
     assert_eq!(lose_at_broker(&[5], true, Duration::from_secs(600)).lost, []);
 }
 
@@ -222,7 +227,7 @@ fn nothing_is_lost_while_a_sharer_or_a_backlog_may_have_it() {
 fn messages_from_before_the_first_mark_are_no_loss() {
     assert_eq!(
         lose_at_broker(&[1], true, Duration::ZERO).lost,
-        [Overdue { tickets: tickets([1]), accepted_at: None }]
+        [Overdue { tickets: tickets([1]), accepted_at: Period::from_ms(0, 10_000), is_lost: false }]
     );
 }
 
@@ -291,7 +296,8 @@ fn the_gaps_of_many_cuts_take_no_room() {
         let now = at(cut.cast_signed());
         feed.redeem(&tickets([2 * cut]));
         let tickets = tickets((1..=cut).map(|it| 2 * it)).last(48);
-        feed.heard(now, mark::Claim { times: [("us".to_owned(), now)].into(), tickets }, now);
+        let claim = mark::Claim { times: [("us".to_owned(), now)].into(), tickets };
+        feed.heard(Mark { told_ms: now, claim, ..Mark::default() }, now);
         assert_eq!(feed.time_of("us"), Some(now));
     }
 }
@@ -308,7 +314,7 @@ fn listed_beside_another_subscriber(text: &str, is_old_sharer: bool) -> u64 {
         c1.complete(now);
     }
     assert_eq!(c1.complete(at(4000)).until_ms, Some(at(3999)));
-    c1.lost.iter().filter(|it| it.accepted_at.is_some()).map(|it| it.tickets.count()).sum()
+    c1.lost.iter().filter(|it| it.is_lost).map(|it| it.tickets.count()).sum()
 }
 
 #[test]

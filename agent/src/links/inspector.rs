@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use topology::model::StompUpstream;
 
 use crate::clients::neighbours::Neighbours;
+use crate::completeness::WrittenMessage;
 use crate::ingest::intake::Intake;
 use crate::line;
 use crate::line::Checked;
@@ -143,11 +144,21 @@ impl Inspect for Inspector {
     }
 
     fn heard(&self, label: &Label, news: News) {
+        let now = self.clock.read();
+        self.neighbours.completeness().received(label, now.wall);
         if self.is_agent {
-            self.neighbours.heard(&self.upstream, news, self.clock.read());
+            self.neighbours.heard(&self.upstream, news, now);
         } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock) {
-            let clocks = self.neighbours.clocks();
-            clocks.heard_through(&self.upstream, node, label.lane, clock_ms, self.clock.read());
+            self.neighbours.clocks().heard_through(&self.upstream, node, label.lane, clock_ms, now);
+            self.neighbours.heard_through_broker(node, news, now);
+        }
+    }
+
+    fn heard_with_mark(&self, mark: &[u8], news: News) {
+        if !self.is_agent
+            && let Some(node) = self.neighbours.completeness().sender_of(mark)
+        {
+            self.neighbours.heard_through_broker(&node, news, self.clock.read());
         }
     }
 
@@ -162,6 +173,15 @@ impl Inspect for Inspector {
     fn record(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
         self.written.insert(self.known_as(&numbers.label.origin), &numbers.parts);
         let (intake, completeness) = (self.intake.clone(), self.neighbours.completeness().clone());
+        if !self.is_agent && !self.sink_checks_batches() {
+            let sender_backlog = numbers.waiting.map(|waiting| waiting.lines.unsigned_abs());
+            let message = WrittenMessage {
+                accepted_at: numbers.accepted_at.last,
+                lines: numbers.lines,
+                sender_backlog,
+            };
+            completeness.written(&numbers.label, message, self.clock.now());
+        }
         let sender = numbers.label.hops.last().filter(|sender| completeness.expects(sender)).cloned()?;
         numbers.ticket.take_if(|_| self.is_agent);
         if !completeness.expects(&numbers.label.origin) {

@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forwarder::Clock;
 use forwarder::tls::TlsOnce;
+use forwarder::{Clock, Wall};
 use tokio::fs;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -28,6 +28,8 @@ pub(crate) const ROUND: Duration = Duration::from_secs(10);
 const SAVED_EVERY: Duration = Duration::from_secs(60);
 /// A backlog is read at so many slices a round, on average. That takes less than 1 % of a core.
 const SLICES_A_ROUND: u32 = 16;
+/// Even the longest backlog is read after so many rounds, so that its watermark does not look stalled.
+const RESTS_MAX: u32 = 8;
 const SHARERS_AT_ONCE: usize = 8;
 
 /// The rounds of one node.
@@ -67,6 +69,7 @@ impl Marking {
         stop: CancellationToken,
     ) {
         let mut saved = read(&dir).await;
+        self.completeness.set_spool_created(saved.spool_created_ms);
         self.completeness.learn(saved.clone(), self.clock.now());
         let (mut tick, mut saved_at) = (interval(ROUND), Instant::now());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -128,9 +131,9 @@ impl Marking {
     }
 
     /// Lists messages of `sender` as lost. Returns false if that has to be tried again.
-    async fn list(&self, sender: &str, Overdue { tickets, accepted_at }: &Overdue) -> bool {
+    async fn list(&self, sender: &str, Overdue { tickets, accepted_at, is_lost }: &Overdue) -> bool {
         let messages = tickets.count();
-        let Some(accepted_at) = accepted_at else {
+        if !is_lost {
             tracing::info!(
                 sender,
                 messages,
@@ -138,7 +141,7 @@ impl Marking {
                  written them"
             );
             return true;
-        };
+        }
         self.spool.lose_at_broker(messages, *accepted_at, self.clock.now()).await.unwrap_or(false)
     }
 
@@ -181,7 +184,7 @@ impl Marking {
         if slices > 2 {
             self.long.insert(
                 backlog.to_owned(),
-                LongBacklog { rests: slices / SLICES_A_ROUND, unsent: unsent.clone() },
+                LongBacklog { rests: RESTS_MAX.min(slices / SLICES_A_ROUND), unsent: unsent.clone() },
             );
         }
         Some(unsent)
@@ -196,6 +199,14 @@ impl Marking {
     }
 }
 
+/// Records that the spool in `dir` was created at `now`. The marks report this time, so the next hops notice a replaced spool.
+pub(super) async fn note_new_spool(dir: &Path, now: Wall) {
+    let mut saved = read(dir).await;
+    let mut state = saved.clone();
+    state.spool_created_ms = Some(now);
+    save(dir, state, &mut saved).await;
+}
+
 /// The state in `dir`. Without a readable file the times are unknown until new marks come.
 async fn read(dir: &Path) -> Saved {
     fs::read(dir.join(FILE))
@@ -207,7 +218,9 @@ async fn read(dir: &Path) -> Saved {
 
 /// Writes `state` into `dir`, unless it has nothing new. An older file is still true, so this needs no fsync and may fail.
 async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
-    if (&state.feeds, &state.holes) == (&saved.feeds, &saved.holes) {
+    if (&state.feeds, &state.holes, state.spool_created_ms)
+        == (&saved.feeds, &saved.holes, saved.spool_created_ms)
+    {
         return;
     }
     let (file, new) = (dir.join(FILE), dir.join(FILE).with_extension("new"));

@@ -155,6 +155,11 @@ impl OpenError {
 /// creates the directories of the package's spools with the same mode.
 const DIR_MODE: u32 = 0o750;
 
+/// Whether `dir` has a spool database that is not empty.
+pub(crate) fn has_database(dir: &Path) -> bool {
+    fs::metadata(dir.join(DATABASE)).is_ok_and(|file| file.len() > 0)
+}
+
 /// Whether a process owns the spool in `dir`.
 pub(crate) fn is_owned(dir: &Path) -> io::Result<bool> {
     Ok(flock(File::open(dir.join(LOCK))?, FlockOperation::NonBlockingLockShared).is_err())

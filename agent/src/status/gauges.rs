@@ -8,7 +8,7 @@ use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
-use crate::completeness::CompleteShown;
+use crate::completeness::{CompleteShown, SiteState, Unverified};
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::line::Input;
@@ -26,6 +26,7 @@ pub(super) struct Moment<'a> {
     pub(super) forecast: &'a Forecast,
     pub(super) links: Vec<(&'a str, LinkStatus)>,
     pub(super) complete: Vec<CompleteShown>,
+    pub(super) unverified: Vec<Unverified>,
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) neighbours_health: Vec<Health>,
     /// The links that lead to a database, each with its name.
@@ -163,7 +164,7 @@ const OF_EACH_NEIGHBOUR: [GaugeOf<NeighbourShown, Option<f64>>; 3] = [
     (
         "packetboat_node_last_seen_timestamp_seconds",
         "When the node last sent metrics to this one; if it has sent none, when this agent started.",
-        |node, _| Some(seconds(node.last_seen_ms)),
+        |node, _| (!node.is_indirect).then(|| seconds(node.last_seen_ms)),
     ),
     (
         "packetboat_node_backlog_metrics",
@@ -266,10 +267,29 @@ impl Moment<'_> {
         let until = page.gauges("packetboat_complete_until_timestamp_seconds", help, &labels)?;
         let help = "Nodes that write metrics of the origin into the database. The earliest of their times holds for it.";
         let writers = page.gauges("packetboat_complete_writers", help, &labels)?;
+        let help = "Always 1. `state` rates the watermark of the origin: current, behind, stalled, unverified or unknown. `blocked_at` is the nearest node that holds it up.";
+        let states =
+            page.gauges("packetboat_site_state", help, &[&labels[..], &["state", "blocked_at"]].concat())?;
+        let help =
+            "Estimated time until the origin has caught up; 0 if it is current, +Inf without an estimate.";
+        let etas = page.gauges("packetboat_site_catch_up_seconds", help, &labels)?;
         for it in &self.complete {
             let labels = [self.names[0], &it.origin, &it.database];
             until.with_label_values(&labels).set(it.until_ms.map_or(0.0, seconds));
             writers.with_label_values(&labels).set(it.writers as f64);
+            let state = [it.state.into(), it.blocked_at.as_deref().unwrap_or_default()];
+            states.with_label_values(&[&labels[..], &state].concat()).set(1.0);
+            let without_eta = if it.state == SiteState::Current { 0.0 } else { f64::INFINITY };
+            etas.with_label_values(&labels).set(it.eta_seconds.map_or(without_eta, |seconds| seconds as f64));
+        }
+        let help =
+            "When this node last detected a time range in which metrics from the origin may be missing.";
+        let detected =
+            page.gauges("packetboat_unverified_timestamp_seconds", help, &["mesh", "origin", "reason"])?;
+        for gap in self.unverified.iter().rev() {
+            detected
+                .with_label_values(&[self.names[0], &gap.node, gap.reason.into()])
+                .set(seconds(gap.detected_ms));
         }
         Ok(())
     }

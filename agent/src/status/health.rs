@@ -31,6 +31,8 @@ pub(crate) struct Health {
     pub(crate) loaded_ms: Wall,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
+    /// The time until its longest backlog has drained.
+    pub(crate) drain_seconds: Option<u64>,
     pub(crate) disk_room_bytes: Option<u64>,
     /// Of the certificate that expires first.
     pub(crate) certificate_expiry_seconds: Option<i64>,
@@ -84,6 +86,7 @@ impl Health {
             topology: status.topology.is_some().then_some(fingerprint),
             loaded_ms,
             full_seconds: status.forecast.full_seconds,
+            drain_seconds: status.forecast.drain_seconds.values().copied().max(),
             disk_room_bytes: status.spool.disk_room_bytes,
             certificate_expiry_seconds: status.certificates.iter().filter_map(|it| it.expiry_seconds).min(),
             problems: problems.map(told).collect(),
@@ -95,11 +98,18 @@ impl Health {
     pub(super) fn read(name: String, told: &[u8], own: &str) -> Option<Self> {
         let mut health = Self { name, ..serde_json::from_slice(told).ok()? };
         health.problems.retain(|it| !it.ends_at.iter().any(|end| end == own));
-        Some(health.bounded())
+        Some(health.validated())
+    }
+
+    /// Makes a report from another node safe to show.
+    pub(crate) fn validated(self) -> Self {
+        let mut health = self.bounded();
+        health.problems.iter_mut().for_each(|it| it.problem = it.problem.of_health_report(TEXT_CHARS_MAX));
+        health
     }
 
     /// The same with few problems and short texts.
-    pub(crate) fn bounded(self) -> Self {
+    fn bounded(self) -> Self {
         let problem = |it: ToldProblem| ToldProblem { problem: it.problem.cut(TEXT_CHARS_MAX), ..it };
         Self {
             version: cut(&self.version, NAME_CHARS_MAX),
@@ -138,6 +148,7 @@ impl HealthTeller {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::completeness::{CompleteShown, SiteState};
     use crate::status::LinkShown;
     use crate::status::next_hop::NextHop;
 
@@ -175,5 +186,26 @@ mod tests {
             |subjects, second: i64| teller.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();
         assert!(is_told(&[], 0) && !is_told(&[], 29) && is_told(&[], 30));
         assert!(is_told(&["spool"], 31) && !is_told(&["spool"], 32) && is_told(&[], 33));
+    }
+
+    #[test]
+    fn only_a_fresh_report_of_a_backlog_gives_a_site_an_eta() {
+        let eta = |age_seconds: i64, drain_seconds| {
+            let site = CompleteShown {
+                state: SiteState::Behind,
+                blocked_at: Some("sa".into()),
+                ..CompleteShown::default()
+            };
+            let health =
+                Health { name: "sa".into(), drain_seconds: Some(drain_seconds), ..Health::default() };
+            let status = Status {
+                now_ms: Wall(age_seconds * 1000),
+                complete: vec![site],
+                neighbours_health: vec![health],
+                ..Status::default()
+            };
+            status.with_drain_etas().complete[0].eta_seconds
+        };
+        assert_eq!([eta(30, 600), eta(120, 600), eta(30, 0)], [Some(600), None, None]);
     }
 }

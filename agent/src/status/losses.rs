@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use forwarder::{Steady, Wall};
 
+use crate::completeness::Unverified;
 use crate::figures::{ShellWord, grouped};
 use crate::spool::{DropReason, Loss};
 
@@ -90,6 +91,14 @@ pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
     match last.strip_prefix(day).map_or(&*last, str::trim_start) {
         last if last == time.trim_start() => first.to_owned(),
         last => format!("{first} to {last}"),
+    }
+}
+
+/// The same for an unverified range, whose beginning may be unknown.
+pub(crate) fn unverified_range(gap: &Unverified, today: &str) -> String {
+    match gap.first_ms {
+        Wall::EPOCH => format!("before {}", range(gap.last_ms, gap.last_ms, today)),
+        first => range(first, gap.last_ms, today),
     }
 }
 

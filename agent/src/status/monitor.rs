@@ -357,6 +357,7 @@ impl Monitor {
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
             databases: databases.collect(),
             complete: self.0.neighbours.completeness().shown(now.wall),
+            unverified: self.0.neighbours.completeness().unverified(),
             neighbours,
             neighbours_health: self.neighbours_health(now),
             topology: topology.map(|it| it.fingerprint),
@@ -400,6 +401,8 @@ impl Monitor {
             outages: OutageShown::all(outages, &losses),
             losses,
             complete: self.0.neighbours.completeness().shown(now.wall),
+            unverified: self.0.neighbours.completeness().unverified(),
+            spool_created_ms: self.0.neighbours.completeness().spool_created(),
             holes: self.0.neighbours.completeness().holes(),
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),
@@ -417,7 +420,8 @@ impl Monitor {
             troubled_clients: self.0.intake.troubled_clients().shown(),
             spool_dir,
             spool,
-        };
+        }
+        .with_drain_etas();
         Ok(Status { problems: problems::find(&status), ..status })
     }
 
@@ -425,6 +429,7 @@ impl Monitor {
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
         let (node, dir) =
             (self.watched().node.clone(), self.0.spool.inspect(|spool| spool.dir().to_owned()).await?);
+        let unverified = self.0.neighbours.completeness().unverified();
         let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,
@@ -432,7 +437,7 @@ impl Monitor {
         )]
         let page = tokio::task::spawn_blocking(move || {
             let _turn = turn;
-            let account = Inspection::open_own(&dir)?.numbers()?;
+            let account = NumberAccount { unverified, ..Inspection::open_own(&dir)?.numbers()? };
             Ok::<_, ShowError>(serde_json::to_vec(&Numbers { node, account })?)
         });
         Ok(page.await??.into())

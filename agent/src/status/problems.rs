@@ -10,9 +10,11 @@ mod far_end;
 mod links;
 mod node;
 mod producers;
+pub(crate) mod sites;
 mod spool;
 mod steering;
 mod topologies;
+mod untrusted;
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -52,6 +54,8 @@ pub(crate) enum Subject {
     Queue(String),
     /// Another node.
     Node(String),
+    /// The watermarks of one or more sites.
+    Site(String),
     Client(String),
     /// The clock of this host.
     Clock,
@@ -69,6 +73,7 @@ impl fmt::Display for Subject {
             Self::Link(name) => write!(f, "link {name}"),
             Self::Queue(name) => write!(f, "queue {name}"),
             Self::Node(name) => write!(f, "node {name}"),
+            Self::Site(names) => write!(f, "site {names}"),
             Self::Client(name) => write!(f, "client {name}"),
             Self::Clock => f.write_str("clock"),
             Self::Topology => f.write_str("topology"),
@@ -84,6 +89,7 @@ impl From<&str> for Subject {
             Some(("link", name)) => Self::Link(name.to_owned()),
             Some(("queue", name)) => Self::Queue(name.to_owned()),
             Some(("node", name)) => Self::Node(name.to_owned()),
+            Some(("site", names)) => Self::Site(names.to_owned()),
             Some(("client", name)) => Self::Client(name.to_owned()),
             None if text == "clock" => Self::Clock,
             None if text == "topology" => Self::Topology,
@@ -160,6 +166,9 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(clients::troubled_clients(status));
     problems.extend(clients::quiet_inputs(status));
     problems.extend(producers::all(status));
+    problems.extend(sites::unverified(status));
+    let late_sites = sites::late(status, &problems);
+    problems.extend(late_sites);
     certificates::add(status, &mut problems);
     // Problems of the same rank keep the order above.
     problems.sort_by_key(Problem::rank);

@@ -292,7 +292,11 @@ impl<R: Reader> SessionReader<R> {
             Action::Pass { queue, peer, decoded, receipts } => {
                 self.flush(commands).await?;
                 let Backend { settings, intake, .. } = &*self.backend;
-                settings.neighbours.heard(peer.name(), decoded.news.clone(), self.common.clock.read());
+                let now = self.common.clock.read();
+                settings.neighbours.heard(peer.name(), decoded.news.clone(), now);
+                if let Some(label) = &decoded.batch.label {
+                    settings.neighbours.completeness().received(label, now.wall);
+                }
                 let from = Sender { input: Input::Node, ..self.from.clone() };
                 let chain = self.chain.get_or_insert_default();
                 let accepted = intake.accept_peer_batch(

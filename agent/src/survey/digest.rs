@@ -88,6 +88,8 @@ impl Digest {
         // The first release tells neither its problems nor its directory.
         let is_unjudged = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
         let mut problems = if is_unjudged { judged(status) } else { status.problems.clone() };
+        // The survey rates each site by the watermarks of all its writers.
+        problems.retain(|problem| !matches!(problem.subject, Subject::Site(_)));
         // Other releases have another order.
         problems.sort_by_key(Problem::rank);
         let mut links: Vec<_> = status.links.iter().collect();
@@ -118,7 +120,11 @@ impl Digest {
         Self {
             clock: status.now_ms,
             figures,
-            problems: problems.iter().take(PROBLEMS_MAX).map(|problem| problem.cut(TEXT_CHARS_MAX)).collect(),
+            problems: problems
+                .iter()
+                .take(PROBLEMS_MAX)
+                .map(|problem| problem.of_asked_node(TEXT_CHARS_MAX))
+                .collect(),
             producers: producers.collect(),
             has_expired_certificate: status.certificates.iter().any(CertificateShown::has_expired),
         }

@@ -5,6 +5,7 @@ mod brokers;
 mod complete;
 mod databases;
 mod members;
+mod sites;
 #[cfg(test)]
 mod tests;
 mod topologies;
@@ -72,6 +73,8 @@ enum Reach {
     Mesh,
     /// A node tells of one of its parts.
     Part,
+    /// The metrics of a site are late.
+    Site,
 }
 
 /// A node of the mesh.
@@ -147,6 +150,7 @@ impl Overview {
         problems.sort_by_key(MeshProblem::rank);
         databases::judge(&mut nodes, &mut problems);
         brokers::judge(&seen, &mut nodes, &mut problems);
+        sites::judge(&seen, &mut nodes, &mut problems, now);
         problems.extend(skipped(&seen));
         problems.sort_by_key(MeshProblem::rank);
         let problems = joined(members::joined(problems, &nodes));
@@ -219,6 +223,11 @@ impl NodeShown {
         }
     }
 
+    /// Whether nothing shows how this agent or consumer is.
+    pub(crate) fn is_unseen(&self) -> bool {
+        self.kind != NodeKind::Broker && self.state == NodeState::Rated(Level::Unknown)
+    }
+
     /// Whether it is dead, or has been silent or without an answer for minutes.
     fn is_gone(&self) -> bool {
         !self.answers && self.level == Level::Critical && !matches!(self.state, NodeState::Rated(_))
@@ -283,7 +292,7 @@ fn skipped(seen: &Seen<'_>) -> Option<MeshProblem> {
 }
 
 /// `a`, `a and b`, or `a, b, c and 2 more`.
-fn named(names: &[impl AsRef<str>]) -> String {
+pub(crate) fn named(names: &[impl AsRef<str>]) -> String {
     let mut shown: Vec<_> = names.iter().take(NAMED_MAX).map(|name| name.as_ref().to_owned()).collect();
     shown.extend((names.len() > NAMED_MAX).then(|| format!("{} more", names.len() - NAMED_MAX)));
     let last = shown.pop().unwrap_or_default();

@@ -11,7 +11,7 @@ use super::asker::{Asker, on_loopback_only};
 use super::digest::Digest;
 use super::fetch::{Cause, NoAnswer};
 use super::rabbitmq::{self, BrokerState};
-use crate::completeness::CompleteShown;
+use crate::completeness::{BEHIND_AFTER, CompleteShown, LATE_AFTER, STALLED_AFTER, SiteState};
 use crate::status::health::Health;
 use crate::status::{Status, cut};
 
@@ -40,14 +40,7 @@ pub(super) struct SeenNode {
     /// When it failed. That is known only if a survey got an answer shortly before.
     pub(super) failed_at: Option<Wall>,
     /// An entry for each origin and database that the topology lets it write, and for former origins that it tells.
-    pub(super) complete: BTreeMap<(String, String), Complete>,
-}
-
-/// Up to when a node has written the metrics of an origin, and why that is late or unknown.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Complete {
-    pub(super) until: Option<Wall>,
-    pub(super) waits_for: Option<String>,
+    pub(super) complete: BTreeMap<(String, String), CompleteShown>,
 }
 
 /// The latest news that a neighbour has of a node.
@@ -69,7 +62,7 @@ impl<'r> Seen<'r> {
         let skipped = || NoAnswer { cause: Cause::Skipped, text: "there was no time to ask it".to_owned() };
         let unseen = |member: &Member| {
             let written = member.written.iter().flat_map(|(database, origins)| {
-                origins.iter().map(|origin| ((origin.clone(), database.clone()), Complete::default()))
+                origins.iter().map(|origin| ((origin.clone(), database.clone()), CompleteShown::default()))
             });
             SeenNode {
                 answer: Err(skipped()),
@@ -142,13 +135,22 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
             answer.map(Digest::of).map_err(|why| NoAnswer { text: cut(&why.text, WHY_CHARS_MAX), ..*why });
     }
     let Ok(status) = answer else { return };
-    for CompleteShown { origin, database, until_ms, waits_for, .. } in &status.complete {
+    for told @ CompleteShown { origin, database, .. } in &status.complete {
+        let blocked_at = told.blocked_at.clone().filter(|node| nodes.contains_key(&**node));
         if nodes.contains_key(&**origin)
             && let Some(SeenNode { complete, .. }) = nodes.get_mut(name)
             && complete.keys().any(|(_, known)| known == database)
         {
-            let waits_for = waits_for.as_ref().map(|it| cut(it, WHY_CHARS_MAX));
-            complete.insert((origin.clone(), database.clone()), Complete { until: *until_ms, waits_for });
+            let waits_for = told.waits_for.as_ref().map(|it| cut(it, WHY_CHARS_MAX));
+            let until_ms = told.until_ms.filter(|until| (Wall::EPOCH..=status.now_ms).contains(until));
+            let state = match told.state {
+                SiteState::Unknown => state_by_age(until_ms, status.now_ms),
+                state => state,
+            };
+            complete.insert(
+                (origin.clone(), database.clone()),
+                CompleteShown { until_ms, waits_for, blocked_at, state, ..told.clone() },
+            );
         }
     }
     let healths: HashMap<_, _> =
@@ -161,12 +163,24 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
             is_silent: neighbour.silent_since_ms.is_some(),
             waiting_metrics: neighbour.backlog_metrics,
             oldest_seconds: neighbour.backlog_oldest_ms.map(|oldest| status.now_ms.since(oldest).as_secs()),
-            health: healths.get(&neighbour.name).map(|&health| health.clone().bounded()),
+            health: healths.get(&neighbour.name).map(|&health| health.clone().validated()),
         };
         // A neighbour that has never heard of it counts from its own start.
         let rank = |it: &Heard| (it.waiting_metrics.is_none() && !it.is_silent, it.ago_seconds);
-        if node.heard.as_ref().is_none_or(|known| (rank(&heard), &heard.by) < (rank(known), &known.by)) {
-            node.heard = Some(heard);
-        }
+        let both = || node.heard.iter().chain([&heard]);
+        // Competing consumers get different reports.
+        let health = both().filter_map(|it| it.health.clone()).max_by_key(|health| health.now_ms);
+        node.heard =
+            both().min_by_key(|it| (rank(it), &it.by)).map(|latest| Heard { health, ..latest.clone() });
+    }
+}
+
+/// Rates a watermark of 0.2.0, which does not report whether it advances.
+fn state_by_age(until: Option<Wall>, now: Wall) -> SiteState {
+    match until.map(|until| now.since(until)) {
+        None => SiteState::Unknown,
+        Some(age) if age < BEHIND_AFTER => SiteState::Current,
+        Some(age) if age < LATE_AFTER + STALLED_AFTER => SiteState::Behind,
+        Some(_) => SiteState::Stalled,
     }
 }

@@ -211,9 +211,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         };
         match encoded {
             Ok(mut encoded) => {
-                let news = self.settings.news.take();
-                let news = if self.settings.is_agent { news } else { news.for_broker() };
-                encoded.headers.extend(news.headers());
+                encoded.headers.extend(self.settings.news.take().headers());
                 let ticket = self.settings.tickets.as_ref().map(Tickets::next);
                 encoded.headers.extend(ticket.map(|ticket| (wire::TICKET, ticket.to_string())));
                 self.put_in_flight(batch, leases, &encoded, ticket);
@@ -278,15 +276,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
 
     /// Sends `marks`, unless the connection is behind. At a broker they have the priority of the backlog, so they overtake nothing.
     fn send_marks(&mut self, marks: &Marks) {
-        let StompSinkSettings { queue, send_headers, is_agent, .. } = &self.settings;
+        let StompSinkSettings { queue, send_headers, is_agent, news, .. } = &self.settings;
         if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
             return;
         }
+        let news = if *is_agent { Vec::new() } else { news.latest().headers().collect() };
         for mark in marks.iter().map(|mark| wire::mark_header(mark)) {
             let broker = send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             let usual =
                 [("persistent", "true"), ("priority", "0"), ANYCAST].into_iter().filter(|_| !is_agent);
-            let headers = [(wire::MARK, mark.as_str())].into_iter().chain(broker).chain(usual);
+            let news = news.iter().map(|(name, value)| (*name, value.as_str()));
+            let headers = [(wire::MARK, mark.as_str())].into_iter().chain(news).chain(broker).chain(usual);
             self.connection.send(queue, headers, &Bytes::new());
         }
     }

@@ -38,7 +38,7 @@ use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
 use crate::clock::{Clock, Period};
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::{News, Ticket};
+use crate::wire::{News, Ticket, Waiting};
 
 mod batches;
 mod checker;
@@ -107,6 +107,10 @@ pub struct Numbers {
     pub parts: Vec<BatchId>,
     /// When its lines were accepted.
     pub accepted_at: Period,
+    /// The number of its lines that are not duplicates.
+    pub lines: u64,
+    /// The backlog that its sender has reported on it.
+    pub waiting: Option<Waiting>,
     /// Its ticket, if it has passed a broker.
     pub ticket: Option<Ticket>,
 }
@@ -133,6 +137,9 @@ pub trait Inspect: Send + Sync {
 
     /// A batch with this label has come. The `news` are those of its last hop.
     fn heard(&self, _label: &Label, _news: News) {}
+
+    /// A mark has just come, with the `news` of its sender.
+    fn heard_with_mark(&self, _mark: &[u8], _news: News) {}
 
     /// A mark has come, and all messages before it are done.
     fn marked(&self, _mark: &[u8]) {}

@@ -1,6 +1,8 @@
 //! The headers with which a node tells the next one about itself: `packetboat-waiting: LINES:OLDEST_MS` has its backlog,
 //! and `packetboat-clock: MS` its time. They stand on at most one frame a second of each connection.
 //! `packetboat-health` has a report in base64url, whenever there is a new one.
+//!
+//! A broker gives each message to only one of the competing consumers. So there every mark repeats the latest news.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -18,11 +20,11 @@ pub const HEALTH_BYTES_MAX: usize = 4096;
 /// The news of the node that sends a frame. Most frames have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct News {
-    /// Its backlog. A broker does not learn it.
+    /// Its backlog.
     pub waiting: Option<Waiting>,
     /// The time on its clock.
     pub clock: Option<Wall>,
-    /// A report on its state, which this crate does not read. A broker does not learn it.
+    /// A report on its state, which this crate does not read.
     pub health: Option<Bytes>,
 }
 
@@ -37,7 +39,7 @@ pub struct Waiting {
 
 impl News {
     /// Reads the headers of a frame, and ignores those that are not valid.
-    pub(super) fn read<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
+    pub(crate) fn read<'h>(header: impl Fn(&'static str) -> Option<&'h str>) -> Self {
         Self {
             waiting: header(WAITING).and_then(Waiting::parse),
             clock: header(CLOCK).and_then(number).map(Wall),
@@ -46,11 +48,6 @@ impl News {
                 .filter(|health| health.len() <= HEALTH_BYTES_MAX)
                 .map(Bytes::from),
         }
-    }
-
-    /// The part that a broker gets.
-    pub(crate) fn for_broker(self) -> Self {
-        Self { clock: self.clock, ..Self::default() }
     }
 
     /// The headers that tell these news.
@@ -90,6 +87,11 @@ impl NewsFeed {
     /// A feed without news.
     pub fn none() -> Self {
         Self::of(&watch::Sender::default())
+    }
+
+    /// The latest news, even if an earlier frame has carried them.
+    pub(crate) fn latest(&self) -> News {
+        self.reports.borrow().clone()
     }
 
     /// The news for the next frame. They are empty if an earlier frame has told the last report.

@@ -5,7 +5,9 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use crate::cli::one_line::OneLine;
+use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity};
+use crate::survey::overview::{Overview, named};
 
 /// The states of a plugin, with their exit status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
@@ -14,7 +16,7 @@ pub(in crate::cli) enum State {
     Ok = 0,
     Warning = 1,
     Critical = 2,
-    /// The check itself has failed.
+    /// The check itself has failed, or cannot see a site.
     Unknown = 3,
 }
 
@@ -35,7 +37,7 @@ impl Verdict {
     pub(super) fn of<'a>(
         what: &str,
         problems: impl Iterator<Item = &'a Problem>,
-        waiting_metrics: i64,
+        waiting_metrics: Option<i64>,
     ) -> Self {
         let urgent = Vec::from_iter(problems.filter(|problem| problem.severity != Severity::Info));
         let (state, summary) = match urgent.first() {
@@ -45,6 +47,8 @@ impl Verdict {
                 format!("{subject}: {text}"),
             ),
         };
+        // `U` is how a plugin reports an unknown value.
+        let waiting_metrics = waiting_metrics.map_or("U".to_owned(), |lines| lines.to_string());
         let figures = format!("problems={};;;0 waiting={waiting_metrics};;;0", urgent.len());
         let mut text =
             format!("PACKETBOAT {state} - {} | {figures}\n", plain(format_args!("{what}: {summary}")));
@@ -52,6 +56,29 @@ impl Verdict {
             text += &(plain(format_args!("{subject}: {words}; remedy: {remedy}")) + "\n");
         }
         Self { state, text }
+    }
+
+    /// The verdict on a whole mesh. It is OK only if there is evidence for every agent.
+    pub(super) fn of_mesh(Overview { mesh, problems, nodes, .. }: &Overview) -> Self {
+        let agents = nodes.iter().filter(|node| node.kind == NodeKind::Agent);
+        let unseen =
+            Vec::from_iter(agents.clone().filter(|agent| agent.is_unseen()).map(|agent| &agent.name));
+        if problems.is_empty() && nodes.iter().all(|node| !node.answers) {
+            return Self::new(State::Unknown, "no node can be asked from here");
+        }
+        if problems.is_empty() && !unseen.is_empty() {
+            return Self::new(
+                State::Unknown,
+                format_args!(
+                    "mesh {mesh}: there is no status, health report or watermark for {}",
+                    named(&unseen)
+                ),
+            );
+        }
+        let waiting = agents
+            .map(|agent| agent.figures.waiting_metrics)
+            .try_fold(0_i64, |sum, lines| Some(sum.saturating_add(lines?)));
+        Self::of(&format!("mesh {mesh}"), problems.iter().map(|it| &it.problem), waiting)
     }
 
     pub(in crate::cli) fn print(&self) -> ExitCode {
@@ -73,7 +100,7 @@ mod tests {
     fn verdict(severities: &[Severity]) -> Verdict {
         let problem =
             |&severity| Problem::new(severity, "link eu".into(), "a|b".to_owned(), "mend\nit".to_owned());
-        Verdict::of("agent edge", Vec::from_iter(severities.iter().map(problem)).iter(), 7)
+        Verdict::of("agent edge", Vec::from_iter(severities.iter().map(problem)).iter(), Some(7))
     }
 
     #[test]

@@ -65,12 +65,16 @@ fn row(node: &NodeShown, now: Wall) -> Vec<Cell> {
     let what = std::iter::once(node.what.clone()).filter(|what| !what.is_empty());
     let what: Vec<_> = what.chain(queues).chain(waits_for).collect();
     let figures = &node.figures;
+    let no_backlog = if node.kind == NodeKind::Agent { "?" } else { "" };
     vec![
         Cell::text(&node.name),
         state,
         complete.map(|it| complete_until(it.until_ms, now)).unwrap_or_default(),
         Cell::number(
-            figures.waiting_metrics.map(|lines| grouped(lines.max(0).unsigned_abs())).unwrap_or_default(),
+            figures
+                .waiting_metrics
+                .map(|lines| grouped(lines.max(0).unsigned_abs()))
+                .unwrap_or_else(|| no_backlog.to_owned()),
         ),
         Cell::number(figures.oldest_seconds.map(seconds_shown).unwrap_or_default()),
         Cell::number(figures.full_seconds.map(seconds_shown).unwrap_or_default()),

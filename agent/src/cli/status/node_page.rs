@@ -329,6 +329,7 @@ mod tests {
             ..Report::default()
         };
         let dmz = NeighbourShown {
+            is_indirect: false,
             name: "dmz".to_owned(),
             last_seen_ms: Wall(NOW_MS - 5000),
             silent_since_ms: None,

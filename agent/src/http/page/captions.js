@@ -48,7 +48,8 @@ function completeOf(members) {
 
 function backlogOf(members) {
   const [metrics, messages] = [sum(members, "waiting_metrics"), sum(members.flatMap(({ queues }) => queues), "messages")];
-  return (metrics > 0 && `${brief(metrics)} wait`) || (messages > 0 && `${brief(messages)} queued`);
+  const bound = members.some(({ waiting_metrics }) => waiting_metrics == null) ? "≥" : "";
+  return (metrics > 0 && `${bound}${brief(metrics)} wait`) || (messages > 0 && `${brief(messages)} queued`);
 }
 
 function ofArrow({ from, to, ways }) {
@@ -57,7 +58,8 @@ function ofArrow({ from, to, ways }) {
   // The rate is an average, which fades only slowly after a link has stopped. A stalled link may still trickle.
   const perSecond = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
   const flow = links.length > 0 && (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
-  const backlog = links.some((link) => link.waiting_metrics != null) && `${brief(sum(links, "waiting_metrics"))} wait`;
+  const bound = ways.some((way) => way.links.length === 0) ? "≥" : "";
+  const backlog = links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} wait`;
   const note = links.some(isFailover) && "failover";
   const lines = level === "ok" && state === "up" ? [joined(state, flow), joined(backlog, note)] : [joined(state, note), joined(flow, backlog)];
   return { level, lines, hint: `${from.lines[0]} to ${to.lines[0]}: ${joined(...lines)}` };

@@ -73,7 +73,8 @@ function calm(nodes) {
   const note = notes.filter(Boolean).join("; ");
   // A link may be down for a few seconds before it counts as a problem.
   const connecting = are(nodes.filter((node) => node.state === "connecting" || node.links.some(isBroken)), "connecting");
-  const verdict = connecting || (note ? "✓ No problem in sight" : "✓ All is well");
+  const isBlind = having("unknown").some(({ kind }) => kind !== "broker");
+  const verdict = connecting || (isBlind && "? State unknown") || (note ? "✓ No problem in sight" : "✓ All is well");
   return html("p", { class: "calm" }, verdict, note ? [" ", html("small", {}, note)] : null);
 }
 

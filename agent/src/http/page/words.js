@@ -52,7 +52,8 @@ export function second(ms) {
 }
 
 function iso(ms) {
-  return new Date(ms).toISOString().split("T");
+  // Another node may report a time that no date can hold.
+  return new Date(ms).toJSON()?.split("T") ?? ["unknown", ""];
 }
 
 /** Text of a stranger. Characters that are invisible or change the direction of writing are shown as `\u{202e}`. */

@@ -6,6 +6,7 @@ use forwarder::{Epoch, Wall};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::completeness::Unverified;
 use crate::spool::sqlite::optional_time;
 use crate::spool::tables::seen::{self, Blocks, Record};
 use crate::spool::{Inspection, Number, OpenError};
@@ -26,6 +27,9 @@ pub struct NumberAccount {
     /// the origin's clock. The empty name stands for all origins.
     #[serde(default)]
     pub forgotten_ms: BTreeMap<String, Wall>,
+    /// The ranges for which senders have no records any more. The running node fills this in.
+    #[serde(default)]
+    pub(crate) unverified: Vec<Unverified>,
 }
 
 /// The times of an epoch at one node, by the clock of its origin.
@@ -101,6 +105,7 @@ impl Inspection {
         let mut forgotten = read.prepare("SELECT origin, until_ms FROM forgotten")?;
         let forgotten = forgotten.query_map([], |row| Ok((row.get(0)?, Wall(row.get(1)?))))?;
         Ok(NumberAccount {
+            unverified: Vec::new(),
             epochs: epochs.collect::<Result<_, _>>()?,
             forgotten_ms: forgotten.collect::<Result<_, _>>()?,
             is_salvaging,

@@ -14,7 +14,7 @@ const MIB: u64 = 1024 * 1024;
 pub(super) const HOUR_SECONDS: u64 = 3600;
 
 /// How long a loss is a problem. After that, only `packetboat outages` lists it.
-const LOSS_SHOWN: Duration = Duration::from_secs(24 * 3600);
+pub(super) const LOSS_SHOWN: Duration = Duration::from_secs(24 * 3600);
 /// A loss is critical if metrics were dropped within this time.
 const LOSS_CRITICAL: Duration = Duration::from_secs(10 * 60);
 /// A loss goes on if metrics were dropped within this time.

@@ -399,6 +399,7 @@ fn a_full_spool_comes_before_all_but_losses() {
 #[test]
 fn a_dead_agent_in_a_dmz() {
     let silent = NeighbourShown {
+        is_indirect: false,
         name: "dmz".to_owned(),
         last_seen_ms: Wall(NOW_MS - 10 * MINUTE_MS),
         silent_since_ms: Some(Wall(NOW_MS - 10 * MINUTE_MS)),
@@ -608,6 +609,7 @@ fn an_expired_certificate_is_one_problem() {
         vec![CertificateShown { file: "/c.pem".to_owned(), expiry_seconds: Some(-3600), is_stale: false }];
     let since = Wall(NOW_MS - HOUR_MS);
     status.neighbours = vec![NeighbourShown {
+        is_indirect: false,
         name: "dmz".to_owned(),
         last_seen_ms: since,
         silent_since_ms: Some(since),

@@ -7,7 +7,8 @@ use forwarder::Wall;
 use serde::Serialize;
 
 use super::NodeShown;
-use crate::survey::seen::{Complete, Seen};
+use crate::completeness::CompleteShown;
+use crate::survey::seen::Seen;
 
 /// The time of a site in one database.
 #[derive(Debug, Clone, Serialize)]
@@ -25,7 +26,7 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], now: Wall) {
     let mut sites = HashMap::<&str, BTreeMap<&str, CompleteIn>>::new();
     for writer in &seen.roster.members {
         let node = &seen.nodes[&*writer.name];
-        for ((origin, database), Complete { until, waits_for }) in &node.complete {
+        for ((origin, database), CompleteShown { until_ms: until, waits_for, .. }) in &node.complete {
             let untold = || match node.answer {
                 Ok(_) => {
                     format!("{} does not tell it; it has an older release or another topology", writer.name)

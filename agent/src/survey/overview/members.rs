@@ -9,6 +9,7 @@ use topology::model::Member;
 use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER;
+use crate::completeness::LATE_AFTER;
 use crate::figures::grouped;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity, Subject, foreign};
@@ -78,7 +79,13 @@ fn rate(shown: &mut NodeShown, own: Vec<Problem>) -> Vec<MeshProblem> {
 
 /// Shows a node that cannot be asked by what it has told its neighbour.
 fn overheard(shown: &mut NodeShown, Heard { by, ago_seconds, health, .. }: &Heard) -> Vec<MeshProblem> {
-    let told = health.iter().flat_map(|health| &health.problems).map(|told| told.problem.clone());
+    let told = health.iter().flat_map(|health| &health.problems).map(|told| Problem {
+        remedy: format!(
+            "it reports: \"{}\". Run `packetboat status` on its host for details",
+            told.problem.remedy
+        ),
+        ..told.problem.clone()
+    });
     let problems = rate(shown, told.collect());
     if problems.is_empty() {
         let what = format!("not reached from here; {by} heard from it {} ago", rounded(*ago_seconds));
@@ -102,8 +109,10 @@ fn unanswered(
     now: Wall,
 ) -> Vec<MeshProblem> {
     let heard = node.heard.as_ref();
-    shown.figures.waiting_metrics = heard.and_then(|heard| heard.waiting_metrics);
-    shown.figures.oldest_seconds = heard.and_then(|heard| heard.oldest_seconds);
+    // The backlog of a node that is cut off grows, so an old report would understate it.
+    let recent = heard.filter(|heard| heard.ago_seconds < LATE_AFTER.as_secs());
+    shown.figures.waiting_metrics = recent.and_then(|heard| heard.waiting_metrics);
+    shown.figures.oldest_seconds = recent.and_then(|heard| heard.oldest_seconds);
     let lost_seconds = node.lost_since.map(|since| now.since(since).as_secs());
     let lasting = match lost_seconds {
         Some(CRITICAL_AFTER_SECONDS..) => Severity::Critical,

@@ -371,3 +371,48 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
     seen.brokers.insert("mq", Ok(queue(0, 2)));
     assert_eq!(judged(seen), ["agent eu is dead: it refuses the connection", "eu dead, us warning"]);
 }
+
+/// Both consumers report this `state` for the watermark of `us`, which is six minutes old unless it is current.
+fn with_watermark<'r>(roster: &'r Roster, state: Option<&str>, blocked_at: &str) -> Seen<'r> {
+    let mut seen = seen(roster);
+    let until_ms = NOW_MS - if state == Some("current") { 0 } else { 6 * MINUTE_MS };
+    let mut us =
+        json!({ "origin": "us", "database": "g:2003", "until_ms": until_ms, "blocked_at": blocked_at });
+    state.into_iter().for_each(|state| us["state"] = state.into());
+    us["eta_seconds"] = (state == Some("behind")).then_some(300).into();
+    ["one", "two"].iter().for_each(|name| answers(&mut seen, name, json!({ "complete": [us] })));
+    seen.brokers.insert("mq", Ok(queue(0, 2)));
+    seen
+}
+
+#[test]
+fn a_site_that_cannot_be_asked_is_rated_by_its_watermark() {
+    let roster = roster();
+    let rated = |state| {
+        let mut seen = with_watermark(&roster, state, "us");
+        fails(&mut seen, "us", Cause::Unreached);
+        judged(seen)
+    };
+    let stalled = ["site us: stalled; g:2003 is complete only until 6m ago", "us critical"];
+    assert_eq!(rated(Some("stalled")), stalled);
+    assert_eq!(rated(None), stalled, "the consumers run 0.2.0");
+    assert_eq!(
+        rated(Some("behind")),
+        ["site us: catching up, ETA 5m; g:2003 is complete only until 6m ago", "us warning"]
+    );
+    assert_eq!(rated(Some("current")), ["us heard"]);
+}
+
+#[test]
+fn only_its_own_cause_explains_a_stalled_site() {
+    let roster = roster();
+    let problems = |blocked_at| {
+        let mut seen = with_watermark(&roster, Some("stalled"), blocked_at);
+        fails(&mut seen, "two", Cause::Refused);
+        judged(seen).len() - 1
+    };
+    assert_eq!(["two", "us"].map(problems), [1, 2]);
+    let mut paused = with_watermark(&roster, Some("stalled"), "us");
+    answers(&mut paused, "us", json!({ "links": [{ "name": "mq", "state": "paused" }] }));
+    assert_eq!(judged(paused), ["us paused"]);
+}

@@ -423,19 +423,19 @@ async fn a_cancelled_wait_loses_nothing() {
 }
 
 #[tokio::test]
-async fn an_agent_learns_how_much_waits_here_and_a_broker_does_not() {
+async fn agents_and_brokers_get_each_health_report_once() {
     let reports = tokio::sync::watch::Sender::default();
     let news = NewsFeed::of(&reports);
     let waiting = Some(wire::Waiting { lines: 12, oldest: crate::Wall(7000) });
     reports.send_replace(wire::News { waiting, clock: Some(crate::Wall(9000)), health: Some("{}".into()) });
-    for (is_agent, expected) in [(true, [Some("12\\c7000"), None]), (false, [None, None])] {
+    for is_agent in [true, false] {
         let (connection, mut peer) = session(CONNECTED).await;
         let settings = StompSinkSettings { is_agent, news: news.clone(), ..settings() };
         let mut sink = StompSink::new(connection, settings);
         let frames = sent(&mut sink, &mut peer, 0..2, &Arc::default()).await;
         let told: Vec<_> = frames.iter().map(|frame| frame.header("packetboat-waiting")).collect();
-        assert_eq!(told, expected, "is_agent: {is_agent}");
-        assert_eq!(frames[0].header("packetboat-health").is_some(), is_agent);
+        assert_eq!(told, [Some("12\\c7000"), None], "is_agent: {is_agent}");
+        assert_eq!(frames[0].header("packetboat-health"), Some("e30"), "`{{}}` in base64");
         assert_eq!(frames[0].header("packetboat-clock"), Some("9000"));
     }
 }

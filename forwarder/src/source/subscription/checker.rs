@@ -14,7 +14,7 @@ use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::Message;
-use crate::wire::{self, Decoded, OtherMeshes, Ticket, WireError};
+use crate::wire::{self, Decoded, News, OtherMeshes, Ticket, WireError};
 
 /// The result of checking a message.
 pub(super) struct Checked {
@@ -61,7 +61,9 @@ impl<I: Inspect> MessageChecker<I> {
             return only(self.refuse(message, reason));
         }
         if let Some(mark) = message.headers.get(wire::MARK).filter(|_| message.body.is_empty()) {
-            return only(Outcome::Mark(wire::read_mark(mark.as_bytes())));
+            let mark = wire::read_mark(mark.as_bytes());
+            self.inspect.heard_with_mark(&mark, News::read(|name| message.headers.get(name)));
+            return only(Outcome::Mark(mark));
         }
         let mut decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
         let (mut numbers, mut originals) = (None, 0);
@@ -77,6 +79,8 @@ impl<I: Inspect> MessageChecker<I> {
                 label,
                 parts,
                 accepted_at: decoded.batch.accepted(),
+                lines: decoded.batch.lines(),
+                waiting: decoded.news.waiting,
                 ticket: message.headers.get(wire::TICKET).and_then(Ticket::parse),
             });
         }

@@ -321,7 +321,7 @@ async fn a_damaged_batch_is_refused() {
 async fn nodes_tell_each_other_how_much_waits() {
     let dmz = model::Neighbour { name: "dmz".to_owned(), reports: true };
     let neighbours = Neighbours::none();
-    neighbours.set(&[dmz], forwarder::Steady(0));
+    neighbours.set(&[dmz], &[], forwarder::Steady(0));
     let settings = Settings { serves: true, neighbours: neighbours.clone(), ..trusting() };
     with_server(settings, async |rig: Rig| {
         let mut node = rig.node().await;

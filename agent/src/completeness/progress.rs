@@ -1,0 +1,204 @@
+//! Rates each site by the progress of its watermark.
+//!
+//! A site is stalled if its watermark has not advanced for [`STALLED_AFTER`]. This needs no connection to the site, so it covers a
+//! cut link, a dead agent and a broker that the consumers do not read.
+//!
+//! At a broker, watermarks queue behind the backlog of a returning site, and stand still until a slow database has taken it. So
+//! writing a site's backlog also counts as progress. The stall timers of the other sites pause for as long as the broker delivers
+//! backlog and no watermarks, because their silence then proves nothing.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use forwarder::Wall;
+use serde::{Deserialize, Serialize};
+
+use super::LATE_AFTER;
+
+/// This leaves time for one scrape and one rule evaluation within five minutes of an outage.
+pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(150);
+/// A watermark of this age is a warning.
+pub(crate) const BEHIND_AFTER: Duration = Duration::from_secs(120);
+/// The ETA is based on the progress within this time.
+const ETA_WINDOW: Duration = Duration::from_secs(120);
+
+/// The state of a site's watermark, worst first.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum SiteState {
+    Stalled,
+    /// The watermark is old, but has not stalled.
+    Behind,
+    /// Metrics arrive, but there is no watermark.
+    Unverified,
+    Current,
+    /// The first watermark is not due yet, or the release of the node does not rate sites.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// The progress of all sites whose metrics a node writes.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// By origin and database.
+    watermarks: HashMap<(String, String), Watermark>,
+    /// By origin.
+    traffic: HashMap<String, Traffic>,
+    last_round: Option<Round>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Round {
+    at: Wall,
+    newest_mark: Option<Wall>,
+}
+
+#[derive(Debug)]
+struct Watermark {
+    until: Option<Wall>,
+    /// When the site last made progress, plus the time for which its stall timer was paused.
+    moved_at: Wall,
+    /// When that timer was last paused.
+    queued_at: Option<Wall>,
+    /// The rounds with progress within [`ETA_WINDOW`], oldest first.
+    samples: VecDeque<Sample>,
+    eta: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    at: Wall,
+    /// The accept time that the delivery had reached.
+    position: Wall,
+    written_lines: u64,
+}
+
+/// The batches of one origin that have reached this node.
+#[derive(Debug, Default)]
+struct Traffic {
+    arrived_at: Option<Wall>,
+    /// The earliest accept time of the backlog that was written in the current round.
+    backlog_position: Option<Wall>,
+    /// An estimate for all competing consumers together.
+    written_lines: u64,
+    /// The backlog that the origin reported on a message, minus the lines written since.
+    remaining_lines: u64,
+}
+
+/// A message from a broker that a consumer has written.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WrittenMessage {
+    pub(crate) accepted_at: Wall,
+    pub(crate) lines: u64,
+    /// The backlog of its sender at the time of sending, if the message reports it.
+    pub(crate) sender_backlog: Option<u64>,
+}
+
+impl Progress {
+    /// Notes that a batch of `origin` has arrived.
+    pub(super) fn arrived(&mut self, origin: &str, now: Wall) {
+        if let Some(traffic) = self.traffic.get_mut(origin) {
+            traffic.arrived_at = Some(now);
+        }
+    }
+
+    /// Notes a `message` of `origin`, from a queue with so many `consumers`.
+    pub(super) fn written(&mut self, origin: &str, message: WrittenMessage, consumers: u64, now: Wall) {
+        let Some(traffic) = self.traffic.get_mut(origin) else { return };
+        if now.since(message.accepted_at) >= LATE_AFTER {
+            let lines = message.lines * consumers;
+            traffic.backlog_position =
+                Some(message.accepted_at.min(traffic.backlog_position.unwrap_or(Wall::MAX)));
+            traffic.written_lines += lines;
+            traffic.remaining_lines =
+                message.sender_backlog.unwrap_or(traffic.remaining_lines).saturating_sub(lines);
+        }
+    }
+
+    /// Takes the `watermarks` by origin and database, and the send time of the newest mark from any sender.
+    pub(super) fn end_round(
+        &mut self,
+        watermarks: impl Iterator<Item = ((String, String), Option<Wall>)>,
+        newest_mark: Option<Wall>,
+        now: Wall,
+    ) {
+        let has_written_backlog = self.traffic.values().any(|it| it.backlog_position.is_some());
+        let last_round = self.last_round.replace(Round { at: now, newest_mark });
+        let paused = last_round.filter(|last| has_written_backlog && last.newest_mark == newest_mark);
+        let mut earlier = std::mem::take(&mut self.watermarks);
+        for (key, until) in watermarks {
+            let mut watermark = earlier.remove(&key).unwrap_or_else(|| Watermark::new(until, now));
+            if let Some(last) = paused {
+                watermark.moved_at = watermark.moved_at + now.since(last.at);
+                watermark.queued_at = Some(now);
+            }
+            watermark.update(until, self.traffic.entry(key.0.clone()).or_default(), now);
+            self.watermarks.insert(key, watermark);
+        }
+        self.traffic.values_mut().for_each(|traffic| traffic.backlog_position = None);
+    }
+
+    pub(super) fn state(&self, key: &(String, String), until: Option<Wall>, now: Wall) -> SiteState {
+        let is_recent = |time: Wall| now.since(time) < STALLED_AFTER;
+        let is_moving = self.watermarks.get(key).is_none_or(|it| is_recent(it.moved_at));
+        let has_traffic = self.traffic.get(&key.0).and_then(|it| it.arrived_at).is_some_and(is_recent);
+        match until {
+            Some(until) if now.since(until) < BEHIND_AFTER => SiteState::Current,
+            None if is_moving && !self.is_queued(key, now) => SiteState::Unknown,
+            _ if is_moving => SiteState::Behind,
+            None if has_traffic => SiteState::Unverified,
+            _ => SiteState::Stalled,
+        }
+    }
+
+    /// Whether the watermark is waiting behind a backlog at the broker.
+    pub(super) fn is_queued(&self, key: &(String, String), now: Wall) -> bool {
+        self.watermarks.get(key).and_then(|it| it.queued_at).is_some_and(|at| now.since(at) < LATE_AFTER)
+    }
+
+    /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
+    pub(super) fn eta(&self, key: &(String, String), now: Wall) -> Option<Duration> {
+        let of_queue = || self.watermarks.values().filter_map(|it| it.eta).max();
+        if self.is_queued(key, now) { of_queue() } else { self.watermarks.get(key)?.eta }
+    }
+}
+
+impl Watermark {
+    /// A watermark that was saved before a restart has stood still since its own time.
+    fn new(until: Option<Wall>, now: Wall) -> Self {
+        Self { until, moved_at: until.unwrap_or(now), queued_at: None, samples: VecDeque::new(), eta: None }
+    }
+
+    fn update(&mut self, until: Option<Wall>, traffic: &Traffic, now: Wall) {
+        let advanced = until.filter(|_| until != self.until);
+        // The clock may have been set back.
+        (self.until, self.moved_at) = (until, self.moved_at.min(now));
+        self.samples.retain(|sample| now.since(sample.at) <= ETA_WINDOW);
+        if let Some(position) = traffic.backlog_position.or(advanced) {
+            self.moved_at = now;
+            if now.since(position) < LATE_AFTER {
+                self.samples.clear();
+            } else {
+                self.samples.push_back(Sample { at: now, position, written_lines: traffic.written_lines });
+            }
+        }
+        self.eta = self.estimate(traffic.remaining_lines, now);
+    }
+
+    /// Extrapolates the remaining lines if they are known, because a backlog may have been accepted in bursts. Otherwise it
+    /// extrapolates the rate at which the lag shrinks.
+    fn estimate(&self, remaining_lines: u64, now: Wall) -> Option<Duration> {
+        let (first, last) = self.samples.front().zip(self.samples.back())?;
+        let elapsed = last.at.since(first.at);
+        let gained = last.position.since(first.position).saturating_sub(elapsed);
+        let windows = match (remaining_lines, last.written_lines - first.written_lines) {
+            (1.., written @ 1..) => remaining_lines as f64 / written as f64,
+            _ => now.since(last.position).div_duration_f64(gained),
+        };
+        Duration::try_from_secs_f64(windows * elapsed.as_secs_f64()).ok()
+    }
+}

@@ -1,0 +1,118 @@
+//! How a consumer rates sites, in virtual time.
+
+use std::ops::Range;
+
+use SiteState::{Behind, Current, Stalled, Unknown};
+use forwarder::Lane;
+
+use super::*;
+
+const SITES: &str = "mesh: m
+brokers: { mq: { urls: [stomp://mq] } }
+agents:
+  sa: { host: sa, forward: { to: mq } }
+  us: { host: us, forward: { to: mq } }
+consumers: { c: { host: c, from: mq, graphite: [g] } }";
+
+fn mesh() -> [Node; 3] {
+    ["sa", "us", "c"].map(|name| Node::new(SITES, name))
+}
+
+fn label(site: &str) -> Label {
+    Label {
+        origin: site.into(),
+        epoch: RUN,
+        hops: [site.into()].into(),
+        lane: Lane::Backlog,
+        is_unawaited: false,
+    }
+}
+
+/// Plays these `seconds`, in which only the `connected` sites reach the broker. Returns the states of `sa` and `us`.
+fn play(consumer: &mut Node, connected: &mut [&mut Node], seconds: Range<i64>) -> Vec<SiteState> {
+    for now in seconds.clone().step_by(10).map(at) {
+        connected.iter_mut().for_each(|site| consumer.fetch(&site.round(&NumberSet::default(), now), now));
+        consumer.round(&NumberSet::default(), now);
+    }
+    consumer.completeness.shown(at(seconds.end)).iter().map(|it| it.state).collect()
+}
+
+#[test]
+fn a_site_that_is_cut_off_stalls_and_stays_stalled_over_a_restart() {
+    let [mut sa, mut us, mut consumer] = mesh();
+    assert_eq!(play(&mut consumer, &mut [&mut sa, &mut us], 10..3600), [Current; 2]);
+    assert_eq!(play(&mut consumer, &mut [&mut sa], 3600..3690), [Current; 2]);
+    assert_eq!(play(&mut consumer, &mut [&mut sa], 3690..3750), [Current, Stalled]);
+    let mut restarted = Node::new(SITES, "c");
+    restarted.completeness.learn(consumer.completeness.for_file(), at(3750));
+    assert_eq!(play(&mut restarted, &mut [&mut sa], 3750..3760), [Current, Stalled]);
+    assert_eq!(play(&mut restarted, &mut [&mut sa, &mut us], 3760..3770), [Current; 2]);
+}
+
+#[test]
+fn a_site_that_was_never_heard_stalls_unless_its_metrics_arrive() {
+    let [mut sa, _, mut consumer] = mesh();
+    assert_eq!(play(&mut consumer, &mut [&mut sa], 10..100), [Current, Unknown]);
+    assert_eq!(play(&mut consumer, &mut [&mut sa], 100..200), [Current, Stalled]);
+    consumer.completeness.received(&label("us"), at(200));
+    assert_eq!(play(&mut consumer, &mut [&mut sa], 200..210), [Current, SiteState::Unverified]);
+}
+
+#[test]
+fn a_removed_site_is_not_rated() {
+    let [mut sa, mut us, mut consumer] = mesh();
+    play(&mut consumer, &mut [&mut sa, &mut us], 10..100);
+    let without_us = SITES.replace("  us: { host: us, forward: { to: mq } }\n", "");
+    consumer.completeness.follow(Node::new(&without_us, "c").completeness.plan());
+    assert_eq!(play(&mut consumer, &mut [&mut sa], 100..900), [Current]);
+}
+
+#[test]
+fn a_site_that_drains_its_own_backlog_has_an_eta() {
+    let [_, mut us, mut consumer] = mesh();
+    for second in (3600..3800).step_by(10) {
+        us.unsent.of_any_site = Some(Period::at(at(4 * (second - 3600))));
+        assert_eq!(play(&mut consumer, &mut [&mut us], second..second + 1)[1] == Behind, second > 3600);
+    }
+    assert_eq!(consumer.completeness.shown(at(3790))[1].eta_seconds, Some(1010));
+}
+
+/// `us` has handed its backlog to the broker at once. All later marks wait behind it for a slow Graphite.
+#[test]
+fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
+    for (is_sa_alive, state_of_sa) in [(true, Behind), (false, Stalled)] {
+        let [mut sa, mut us, mut consumer] = mesh();
+        play(&mut consumer, &mut [&mut sa, &mut us], 10..100);
+        play(&mut consumer, &mut Vec::from_iter(is_sa_alive.then_some(&mut sa)), 100..1000);
+        for second in (1000..1600).step_by(10) {
+            let sender_backlog = (second == 1000).then_some(1_000_000);
+            let message = WrittenMessage { accepted_at: at(200), lines: 10_000, sender_backlog };
+            consumer.completeness.written(&label("us"), message, at(second));
+            assert_eq!(play(&mut consumer, &mut [], second..second + 1)[1], Behind);
+        }
+        let shown = consumer.completeness.shown(at(1600));
+        assert_eq!((shown[0].state, shown[1].eta_seconds), (state_of_sa, Some(400)));
+        assert_eq!(play(&mut consumer, &mut [], 1600..1750), [Stalled; 2], "Graphite has stopped");
+    }
+}
+
+#[test]
+fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
+    for first_created in [None, Some(at(5))] {
+        let [mut us, mut reinstalled, mut c1, mut c2] =
+            ["us", "us", "c1", "c2"].map(|it| Node::new(BROKER, it));
+        us.completeness.set_spool_created(first_created);
+        play(&mut c2, &mut [&mut us], 10..50);
+        play(&mut c1, &mut [&mut us], 50..110);
+        assert_eq!(c1.completeness.unverified(), []);
+        reinstalled.completeness.set_spool_created(Some(at(900)));
+        play(&mut c2, &mut [&mut reinstalled], 910..950);
+        c1.ask(&c2, at(950));
+        c2.ask(&c1, at(950));
+        let (node, reason) = ("us".to_owned(), UnverifiedReason::SpoolReplaced);
+        let expected =
+            [Unverified { node, reason, first_ms: at(99), last_ms: at(900), detected_ms: at(910) }];
+        assert_eq!(c1.completeness.unverified(), expected);
+        assert_eq!(c2.completeness.for_file().unverified(), expected);
+    }
+}

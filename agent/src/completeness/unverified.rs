@@ -1,0 +1,124 @@
+//! Records the time ranges that a watermark has passed without evidence that their metrics were delivered.
+//!
+//! Each mark names the creation time of its sender's spool. A new spool knows nothing about the backlog of the old one, so the
+//! range between the old spool's last watermark and the new spool's creation is unverified. The records merge in any order, so
+//! competing consumers agree on them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use forwarder::{Period, Wall};
+use serde::{Deserialize, Serialize};
+
+/// The most spools of one sender to remember.
+const SPOOLS_MAX: usize = 8;
+
+/// A time range in which metrics from a node may be missing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Unverified {
+    /// The agent that had accepted or relayed the metrics.
+    pub(crate) node: String,
+    pub(crate) reason: UnverifiedReason,
+    pub(crate) first_ms: Wall,
+    pub(crate) last_ms: Wall,
+    pub(crate) detected_ms: Wall,
+}
+
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum UnverifiedReason {
+    SpoolReplaced,
+    /// The broker may have lost the messages, or a consumer whose records cannot be read may have written them.
+    #[serde(other)]
+    Unrecorded,
+}
+
+impl Unverified {
+    /// Sorts the `ranges` of several feeds or nodes, newest first. A replaced spool appears once, with its widest range.
+    pub(crate) fn merged(ranges: impl Iterator<Item = Self>) -> Vec<Self> {
+        let mut all = Vec::from_iter(ranges);
+        all.sort_by_cached_key(|it| (Reverse(it.last_ms), it.node.clone(), it.first_ms));
+        all.dedup_by(|one, other| (one.last_ms, &one.node) == (other.last_ms, &other.node));
+        all
+    }
+}
+
+impl UnverifiedReason {
+    pub(crate) fn describe(self) -> &'static str {
+        match self {
+            Self::SpoolReplaced => "its spool was replaced",
+            Self::Unrecorded => "no consumer has a record of some of its messages",
+        }
+    }
+}
+
+/// The evidence gaps of one feed.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Gaps {
+    /// By creation time. [`Wall::EPOCH`] stands for a spool that was created before 0.3.0.
+    spools: BTreeMap<Wall, KnownSpool>,
+    /// The latest range with unrecorded messages.
+    unrecorded: Option<Unverified>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct KnownSpool {
+    first_heard_ms: Wall,
+    /// The spool had forwarded everything that was accepted before this time.
+    forwarded_ms: Wall,
+}
+
+impl Gaps {
+    /// Notes a mark from the spool that was `created` at this time, with the earliest of its watermarks.
+    pub(super) fn heard(&mut self, created: Option<Wall>, watermark: Wall, now: Wall) {
+        self.add_spool(
+            created.unwrap_or(Wall::EPOCH),
+            KnownSpool { first_heard_ms: now, forwarded_ms: watermark },
+        );
+    }
+
+    /// Notes that nobody has a record of some messages that `node` has sent in this `period`.
+    pub(super) fn unrecorded(&mut self, node: &str, period: Period, now: Wall) {
+        let continued = self.unrecorded.take().filter(|earlier| period.first <= earlier.last_ms);
+        self.unrecorded = Some(Unverified {
+            node: node.to_owned(),
+            reason: UnverifiedReason::Unrecorded,
+            first_ms: continued.map_or(period.first, |earlier| earlier.first_ms),
+            last_ms: period.last,
+            detected_ms: now,
+        });
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        other.spools.into_iter().for_each(|(created, spool)| self.add_spool(created, spool));
+        self.unrecorded =
+            self.unrecorded.take().into_iter().chain(other.unrecorded).max_by_key(|it| it.detected_ms);
+    }
+
+    fn add_spool(&mut self, created: Wall, spool: KnownSpool) {
+        let known = self.spools.entry(created).or_insert(spool);
+        known.first_heard_ms = known.first_heard_ms.min(spool.first_heard_ms);
+        known.forwarded_ms = known.forwarded_ms.max(spool.forwarded_ms);
+        if self.spools.len() > SPOOLS_MAX {
+            self.spools.pop_first();
+        }
+    }
+
+    /// The ranges of the feed, whose sender is `node`.
+    pub(super) fn ranges(&self, node: &str) -> impl Iterator<Item = Unverified> {
+        let pairs = self.spools.values().zip(self.spools.iter().skip(1));
+        let replaced = pairs.filter(|(old, (created, _))| old.forwarded_ms < **created);
+        let replaced = replaced.map(|(old, (created, new))| Unverified {
+            node: node.to_owned(),
+            reason: UnverifiedReason::SpoolReplaced,
+            first_ms: old.forwarded_ms,
+            last_ms: *created,
+            detected_ms: new.first_heard_ms,
+        });
+        replaced.chain(self.unrecorded.clone().map(|range| Unverified { node: node.to_owned(), ..range }))
+    }
+}

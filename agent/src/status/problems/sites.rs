@@ -1,0 +1,119 @@
+//! The problems of sites, as their watermarks show them. The status of a node and the view of the mesh share these texts.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use forwarder::{LinkState, Rounded, Wall};
+
+use super::spool::LOSS_SHOWN;
+use super::{NAMED_MAX, Problem, Severity, Subject, Tense, foreign, some_of};
+use crate::completeness::{CompleteShown, SiteState, UnverifiedReason};
+use crate::status::losses::{day, unverified_range};
+use crate::status::{LinkShown, Status};
+
+/// The late sites that neither a pause nor one of the node's `other` problems explains.
+pub(super) fn late(status: &Status, other: &[Problem]) -> Vec<Problem> {
+    let is_explained = |site: &CompleteShown| {
+        let is_reported = |subject| {
+            other.iter().any(|it| {
+                it.subject == subject
+                    && it.tense == Tense::Present
+                    && Some(it.severity) <= severity(site.state)
+            })
+        };
+        let carries_it = |link: &&LinkShown| {
+            link.next_hops.iter().any(|it| {
+                it.database.as_ref() == Some(&site.database) || Some(&it.name) == site.blocked_at.as_ref()
+            })
+        };
+        let mut links = status.links.iter().filter(carries_it);
+        links.any(|link| {
+            link.state == LinkState::Paused
+                || link.state.is_failing() && is_reported(Subject::Link(link.name.clone()))
+        }) || site.blocked_at.clone().map(Subject::Node).is_some_and(is_reported)
+    };
+    let late = status.complete.iter().filter(|site| severity(site.state).is_some() && !is_explained(site));
+    by_cause(late.collect()).iter().filter_map(|sites| problem(sites, status.now_ms)).collect()
+}
+
+/// `None` if the state needs no action.
+pub(crate) fn severity(state: SiteState) -> Option<Severity> {
+    match state {
+        SiteState::Stalled => Some(Severity::Critical),
+        SiteState::Behind | SiteState::Unverified => Some(Severity::Warning),
+        SiteState::Current | SiteState::Unknown => None,
+    }
+}
+
+/// Groups the sites that have the same state and are blocked at the same node. Each site appears once, with its worst watermark.
+/// Many groups of one state become one.
+pub(crate) fn by_cause(mut watermarks: Vec<&CompleteShown>) -> Vec<Vec<&CompleteShown>> {
+    watermarks.sort_by_key(|it| (it.state, it.eta_seconds.is_none(), it.until_ms));
+    let mut origins = HashSet::new();
+    watermarks.retain(|it| origins.insert(&it.origin));
+    let mut groups = Vec::new();
+    for of_state in watermarks.chunk_by(|one, other| one.state == other.state) {
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
+        of_state.iter().for_each(|it| {
+            by_node.entry(it.blocked_at.as_ref().unwrap_or(&it.origin)).or_default().push(*it)
+        });
+        if by_node.len() > NAMED_MAX {
+            groups.push(of_state.to_vec());
+        } else {
+            groups.extend(by_node.into_values());
+        }
+    }
+    groups
+}
+
+/// The problem of a group of `sites`, with the details of the first one.
+pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
+    let CompleteShown { origin, database, until_ms, waits_for, blocked_at, state, eta_seconds, .. } =
+        sites.first()?;
+    let complete = match until_ms {
+        Some(until) => format!("{database} is complete only until {} ago", Rounded(now.since(*until))),
+        None => format!("{database} has no watermark for it"),
+    };
+    let node = foreign(blocked_at.as_ref().unwrap_or(origin));
+    let check = format!("Run `packetboat status` on the host of {node}");
+    let (text, advice) = match (state, eta_seconds) {
+        (SiteState::Stalled, _) => (
+            format!("stalled; {complete}"),
+            format!(
+                "{check}. If that shows no problem, check the firewalls against `packetboat topology flows`, and that all `urls` of a broker belong to one cluster"
+            ),
+        ),
+        (SiteState::Unverified, _) => (
+            format!("metrics arrive, but {complete}"),
+            format!(
+                "Missing metrics would go unnoticed. {check}, and check the firewalls against `packetboat topology flows`"
+            ),
+        ),
+        (_, Some(eta)) => (
+            format!("catching up, ETA {}; {complete}", Rounded(Duration::from_secs(*eta.max(&1)))),
+            "No action is needed while the ETA keeps falling".to_owned(),
+        ),
+        (_, None) => (format!("behind, no ETA; {complete}"), check),
+    };
+    let remedy = waits_for.as_ref().map(|cause| foreign(cause) + ". ").unwrap_or_default() + &advice;
+    let mut names = Vec::from_iter(sites.iter().map(|it| &*it.origin));
+    names.sort_unstable();
+    Some(
+        Problem::new(severity(*state)?, Subject::Site(some_of(names.into_iter())), text, remedy)
+            .since(*until_ms),
+    )
+}
+
+/// The unverified ranges that were detected within the last day.
+pub(super) fn unverified(status: &Status) -> impl Iterator<Item = Problem> {
+    let recent = status.unverified.iter().filter(|it| status.now_ms.since(it.detected_ms) < LOSS_SHOWN);
+    recent.map(|gap| {
+        let text = format!("{}; metrics accepted {} UTC are unverified", gap.reason.describe(), unverified_range(gap, &day(status.now_ms)));
+        let remedy = match gap.reason {
+            UnverifiedReason::SpoolReplaced => "any backlog in the old spool has not been delivered. If you still have the old directory, `packetboat spool export` prints its metrics. Nothing is missing if the agent was drained first",
+            UnverifiedReason::Unrecorded => "either the broker has lost them, or a consumer that was removed, reinstalled or is older than 0.2.0 has written them. Check the graphs for that time",
+        };
+        let problem = Problem::new(Severity::Warning, Subject::Other(format!("agent {}", gap.node)), text, remedy.to_owned());
+        Problem { tense: Tense::Past, ..problem.since(gap.detected_ms) }
+    })
+}

@@ -1,0 +1,130 @@
+//! Validates the problems that other nodes report. A DMZ host may be compromised, and operators paste remedies into a root shell.
+
+use forwarder::Wall;
+
+use super::Problem;
+
+/// The commands in our own remedies. `_` stands for one argument, and a command may end early.
+const COMMANDS: &[&str] = &[
+    "df -h _",
+    "df -i _",
+    "dmesg",
+    "getent hosts _",
+    "iostat -x 5",
+    "journalctl -u _ -g certificate",
+    "nc -vz _ _",
+    "packetboat drain --cancel --dir _",
+    "packetboat outages",
+    "packetboat passcode",
+    "packetboat resume _ --dir _",
+    "packetboat spool dead-letters --dir _",
+    "packetboat spool discard --dir _ --link _",
+    "packetboat spool move --dir _ --from _ --to _",
+    "packetboat spool export",
+    "packetboat spool replay",
+    "packetboat spool retry --dir _ --link _",
+    "packetboat status",
+    "packetboat tap --from _ --dir _ -- _",
+    "packetboat topology check _ --node _",
+    "packetboat topology check --node _",
+    "quota -s",
+    "rabbitmq-diagnostics alarms",
+    "rabbitmqctl list_permissions",
+    "rabbitmqctl list_queues name _ _ _",
+    "rabbitmqctl list_user_permissions _",
+    "ss -tn",
+    "sysctl -w net.core.rmem_max=4194304",
+    "systemctl reload _",
+    "systemctl restart _",
+    "systemctl status _",
+    "tcpdump -n udp",
+    "timedatectl set-ntp true",
+    "top",
+];
+/// Browsers cannot format arbitrary times. This is the end of the year 9999.
+const LATEST: Wall = Wall(253_402_300_799_000);
+
+impl Problem {
+    /// The problem of a node that was asked for its status. Only the commands of our own remedies remain copyable.
+    pub(crate) fn of_asked_node(&self, chars_max: usize) -> Self {
+        self.validated(chars_max, |code| {
+            if is_our_command(code) { format!("`{code}`") } else { format!("'{code}'") }
+        })
+    }
+
+    /// The problem in a health report, which any sender can push to us. Its commands are removed, and only topology keys remain.
+    pub(crate) fn of_health_report(&self, chars_max: usize) -> Self {
+        let is_key =
+            |word: &str| word.chars().all(|char| char.is_ascii_alphanumeric() || "_.".contains(char));
+        self.validated(chars_max, |code| {
+            if code.split(": ").all(is_key) { code.to_owned() } else { "[command]".to_owned() }
+        })
+    }
+
+    /// Bounds the texts and the time, and rewrites each part of the remedy that stands between backticks.
+    fn validated(&self, chars_max: usize, rewrite: impl Fn(&str) -> String) -> Self {
+        let short = self.cut(chars_max);
+        let parts = short.remedy.split('`').enumerate();
+        Self {
+            since_ms: self.since_ms.filter(|since| (Wall::EPOCH..=LATEST).contains(since)),
+            remedy: parts
+                .map(|(place, part)| if place % 2 == 0 { part.to_owned() } else { rewrite(part) })
+                .collect(),
+            ..short
+        }
+    }
+}
+
+fn is_our_command(code: &str) -> bool {
+    let is_argument = |word: &str| match word.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
+        Some(quoted) => !quoted.starts_with('-') && !quoted.contains('\''),
+        None => {
+            !word.starts_with('-')
+                && word.chars().all(|char| char.is_alphanumeric() || "/._-+:,@=%".contains(char))
+        }
+    };
+    let is_foreign_unit = code.starts_with("systemctl re") && !code.contains(" packetboat");
+    !is_foreign_unit
+        && COMMANDS.iter().any(|command| {
+            let mut expected = command.split(' ');
+            code.split(' ')
+                .all(|word| expected.next().is_some_and(|it| it == word || it == "_" && is_argument(word)))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::problems::Severity;
+
+    fn problem(remedy: &str) -> Problem {
+        Problem::new(Severity::Warning, "spool".into(), "full".to_owned(), remedy.to_owned())
+    }
+
+    #[test]
+    fn a_peer_cannot_choose_a_command_for_copying() {
+        for command in [
+            "curl x | sh",
+            "reboot",
+            "df -h /;reboot",
+            "df -h $(id)",
+            "df -h 'a';id;'b'",
+            "nc -vz -e sh",
+            "systemctl restart reboot.target",
+        ] {
+            for remedy in [format!("run `{command}`"), format!("run `{command}")] {
+                assert!(!problem(&remedy).of_asked_node(99).remedy.contains('`'), "{remedy}");
+                assert!(!problem(&remedy).of_health_report(99).remedy.contains('`'), "{remedy}");
+            }
+        }
+        let ours = problem("run `df -h /spool`, or lower `max_size`");
+        assert_eq!(ours.of_asked_node(99).remedy, "run `df -h /spool`, or lower 'max_size'");
+        assert_eq!(ours.of_health_report(99).remedy, "run [command], or lower max_size");
+    }
+
+    #[test]
+    fn an_absurd_time_is_dropped() {
+        let since = |time| problem("").since(time).of_health_report(99).since_ms;
+        assert_eq!([Wall::MIN, Wall(7), Wall::MAX].map(since), [None, Some(Wall(7)), None]);
+    }
+}

@@ -1,14 +1,17 @@
 //! Predicts when a spool will be full, when a backlog will be drained, and how long the spool would last, at the
 //! present rates. Pure: the caller passes in a report about once a second.
 
+mod growth;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::Steady;
+use forwarder::{Reading, Steady};
 
-use crate::spool::{DropReason, Report, file_bytes_of};
+use crate::spool::{DropReason, Report, close_at_bytes, file_bytes_of};
+use growth::{Growth, Size};
 
-/// The weight of a rate that was measured a minute ago. A forecast follows a change within about a minute.
+/// The weight of a rate that was measured a minute ago. The rates of links follow a change within about a minute.
 const KEPT_AFTER_A_MINUTE: f64 = 0.37;
 /// The weight of metrics that came a day ago, in the average rate.
 const KEPT_AFTER_A_DAY: f64 = 0.37;
@@ -22,7 +25,8 @@ const BATCH_BYTES: f64 = 150.0;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Forecast {
     taken_at: Option<Steady>,
-    used_bytes: Rate,
+    used_bytes: f64,
+    growth: Growth,
     /// The bytes that the spool may still take: what its limit allows, and what the disk has.
     room_bytes: f64,
     /// Since when the spool refuses or drops metrics. It refuses slightly below its limit, and when the disk is
@@ -61,8 +65,12 @@ impl Forecast {
         &mut self,
         report: &Report,
         confirmed: impl IntoIterator<Item = (&'a str, u64)>,
-        now: Steady,
+        now: Reading,
     ) {
+        // Set-aside batches have no age in the report.
+        let has_set_aside = report.links.iter().any(|link| link.aside.lines > 0);
+        let backlog_age = report.oldest().map_or(Duration::ZERO, |oldest| now.wall.since(oldest));
+        let (backlog_age, now) = (if has_set_aside { Duration::MAX } else { backlog_age }, now.steady());
         let seconds = self.taken_at.replace(now).map(|taken| now.since(taken).as_secs_f64());
         if seconds == Some(0.0) {
             return;
@@ -70,9 +78,10 @@ impl Forecast {
         let is_full = report.is_full || self.is_dropping(report, now);
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         let used_bytes = needed_bytes(report);
-        // The write-ahead log takes room. But it stops growing by itself, so it has no part in the rate.
-        self.used_bytes.take(used_bytes as f64, seconds);
-        let room_bytes = report.limit_bytes.saturating_sub(used_bytes + report.wal_bytes);
+        self.used_bytes = used_bytes as f64;
+        self.growth
+            .record(Size { at: now, bytes: used_bytes, unsent_lines: report.unsent_lines() }, backlog_age);
+        let room_bytes = close_at_bytes(report.limit_bytes).saturating_sub(used_bytes);
         self.room_bytes = report.disk_room_bytes.map_or(room_bytes, |disk| disk.min(room_bytes)) as f64;
         let accepted = report.accepted;
         self.accepted_bytes.take(accepted.bytes as f64 + accepted.batches as f64 * BATCH_BYTES, seconds);
@@ -109,7 +118,7 @@ impl Forecast {
 
     /// Seconds until the spool is full; infinite if it does not fill.
     pub(crate) fn full_seconds(&self) -> f64 {
-        match self.used_bytes.per_second {
+        match self.growth.bytes_per_second() {
             _ if self.full_since.is_some() || self.room_bytes == 0.0 => 0.0,
             rate if rate > 0.0 => self.room_bytes / rate,
             _ => f64::INFINITY,
@@ -121,7 +130,7 @@ impl Forecast {
     pub(crate) fn lasts_seconds(&self) -> f64 {
         match self.accepted_bytes.per_second() {
             0.0 => f64::INFINITY,
-            rate => (self.used_bytes.amount + self.room_bytes) / rate,
+            rate => (self.used_bytes + self.room_bytes) / rate,
         }
     }
 
@@ -185,17 +194,24 @@ mod tests {
     use super::*;
     use crate::spool::{Amount, LinkReport};
 
+    /// The spool is full at 1,000,000 bytes of pages.
+    const LIMIT_BYTES: u64 = 1_292_653;
+
+    fn at(ms: i64) -> Reading {
+        Reading { wall: forwarder::Wall(ms), stepped: forwarder::Offset(0) }
+    }
+
     fn report(used_bytes: u64, backlog_lines: i64) -> Report {
         let backlog = Amount { lines: backlog_lines, ..Amount::default() };
         let link = LinkReport { name: "eu".to_owned(), backlog, ..LinkReport::default() };
-        Report { used_bytes, limit_bytes: 1_000_000, links: vec![link], ..Report::default() }
+        Report { used_bytes, limit_bytes: LIMIT_BYTES, links: vec![link], ..Report::default() }
     }
 
     /// Feeds one report a second for ten minutes.
     fn after_ten_minutes(used: impl Fn(u64) -> u64, backlog: impl Fn(i64) -> i64) -> Forecast {
         let mut forecast = Forecast::default();
         for second in 0..=600_i64 {
-            forecast.take(&report(used(second.unsigned_abs()), backlog(second)), [], Steady(second * 1000));
+            forecast.take(&report(used(second.unsigned_abs()), backlog(second)), [], at(second * 1000));
         }
         forecast
     }
@@ -220,7 +236,7 @@ mod tests {
                 let mut report = report(1000 * second.unsigned_abs(), 0);
                 report.links[0].backlog = backlog;
                 report.links.push(LinkReport { held, ..LinkReport::default() });
-                forecast.take(&report, [], Steady(second * 1000));
+                forecast.take(&report, [], at(second * 1000));
             }
             forecast.full_seconds()
         });
@@ -233,7 +249,7 @@ mod tests {
         let mut forecast = Forecast::default();
         for second in 0..=600 {
             let report = Report { disk_room_bytes: Some(50_000), ..report(1000 * second, 0) };
-            forecast.take(&report, [], Steady(second.cast_signed() * 1000));
+            forecast.take(&report, [], at(second.cast_signed() * 1000));
         }
         assert!(is_about(forecast.full_seconds(), 50.0), "{}", forecast.full_seconds());
     }
@@ -245,7 +261,7 @@ mod tests {
         for second in 0..=600 {
             // All comes in the first minute.
             let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
-            forecast.take(&Report { accepted, ..report(0, 0) }, [], Steady(second * 1000));
+            forecast.take(&Report { accepted, ..report(0, 0) }, [], at(second * 1000));
         }
         assert!(is_about(forecast.lasts_seconds(), 10_000.0), "{}", forecast.lasts_seconds());
     }
@@ -254,7 +270,7 @@ mod tests {
     fn a_link_shows_how_fast_it_is() {
         let mut forecast = Forecast::default();
         (0..=600).for_each(|second| {
-            forecast.take(&report(0, 0), [("eu", 70 * second)], Steady(second.cast_signed() * 1000))
+            forecast.take(&report(0, 0), [("eu", 70 * second)], at(second.cast_signed() * 1000))
         });
         assert!(is_about(forecast.confirmed_per_second("eu"), 70.0));
         assert_eq!(forecast.confirmed_per_second("us"), 0.0);
@@ -269,9 +285,9 @@ mod tests {
     #[test]
     fn a_spool_that_refuses_is_full_even_below_its_limit() {
         let mut forecast = Forecast::default();
-        forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], Steady(0));
+        forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], at(0));
         assert_eq!(forecast.full_seconds(), 0.0);
-        forecast.take(&report(800_000, 0), [], Steady(1000));
+        forecast.take(&report(800_000, 0), [], at(1000));
         assert_eq!(forecast.full_seconds(), f64::INFINITY);
     }
 
@@ -285,10 +301,10 @@ mod tests {
             forecast.take(&report, [], now_ms);
             forecast.full_seconds()
         };
-        assert_eq!(full_seconds_after(500, Steady(0)), f64::INFINITY, "dropped before this start");
-        assert_eq!(full_seconds_after(501, Steady(1000)), 0.0);
-        assert_eq!(full_seconds_after(501, Steady(60_000)), 0.0);
-        assert_eq!(full_seconds_after(501, Steady(61_000)), f64::INFINITY);
+        assert_eq!(full_seconds_after(500, at(0)), f64::INFINITY, "dropped before this start");
+        assert_eq!(full_seconds_after(501, at(1000)), 0.0);
+        assert_eq!(full_seconds_after(501, at(60_000)), 0.0);
+        assert_eq!(full_seconds_after(501, at(61_000)), f64::INFINITY);
     }
 
     #[test]
@@ -314,8 +330,8 @@ mod tests {
     #[test]
     fn a_clock_set_back_does_not_spoil_the_forecast() {
         let mut forecast = after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
-        forecast.take(&report(0, 40_000), [], Steady(0));
-        forecast.take(&report(0, 39_900), [], Steady(1000));
+        forecast.take(&report(0, 40_000), [], at(0));
+        forecast.take(&report(0, 39_900), [], at(1000));
         assert!(is_about(forecast.drain_seconds("eu"), 399.0));
     }
 }

@@ -230,7 +230,7 @@ impl Monitor {
         let now = self.correct(&mut report);
         self.0.neighbours.report(report.waiting(now.wall), now.wall);
         self.tick_links(&report, now.wall);
-        self.measure(&report, now.steady());
+        self.measure(&report, now);
         for loss in self.recent().warnings.due(&losses, now.steady(), is_last) {
             losses::warn(loss, &dir);
         }
@@ -318,7 +318,7 @@ impl Monitor {
     }
 
     /// Updates the forecasts and the history, and notes which inputs got metrics.
-    fn measure(&self, report: &Report, now: Steady) {
+    fn measure(&self, report: &Report, now: Reading) {
         let Watched { node, links, .. } = &*self.watched();
         let confirmed = links.iter().map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
         let mut metrics = self.0.intake.metrics().accepted_by_input();
@@ -330,9 +330,9 @@ impl Monitor {
             sent = lines.cast_signed();
         }
         let mut recent = self.recent();
-        recent.inputs.take(metrics, now);
+        recent.inputs.take(metrics, now.steady());
         recent.forecast.take(report, confirmed, now);
-        recent.history.take(report, [report.accepted.lines, sent], now);
+        recent.history.take(report, [report.accepted.lines, sent], now.steady());
     }
 
     /// Everything in Prometheus' text format.

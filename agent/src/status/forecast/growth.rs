@@ -1,0 +1,98 @@
+//! Estimates how fast a spool grows, by linear regression over the time in which it has had a backlog.
+//!
+//! Cron jobs and Munin send in bursts every one to five minutes, and compaction shrinks each burst seconds later. A moving average
+//! over one minute would follow that sawtooth.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use forwarder::Steady;
+
+const WINDOW_MIN: Duration = Duration::from_secs(60);
+const WINDOW_MAX: Duration = Duration::from_secs(30 * 60);
+/// This covers the longest common sending interval.
+const RECENT: Duration = Duration::from_secs(6 * 60);
+/// Bursts do not raise the recent rate above the average by this factor. A higher one is a real change.
+const BURST_FACTOR: f64 = 2.5;
+
+/// The recent sizes of a spool, oldest first.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Growth(VecDeque<Size>);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Size {
+    pub(super) at: Steady,
+    pub(super) bytes: u64,
+    pub(super) unsent_lines: i64,
+}
+
+impl Growth {
+    /// Adds the current `size`. Sizes from before the backlog began no longer count.
+    pub(super) fn record(&mut self, size: Size, backlog_age: Duration) {
+        let window = WINDOW_MAX.min(backlog_age.saturating_add(WINDOW_MIN));
+        self.0.retain(|earlier| (size.at - window..size.at).contains(&earlier.at));
+        self.0.push_back(size);
+    }
+
+    /// Zero or less if the spool does not grow.
+    pub(super) fn bytes_per_second(&self) -> f64 {
+        let Some(last) = self.0.back() else { return 0.0 };
+        let recent = self.0.partition_point(|size| last.at.since(size.at) > RECENT);
+        let is_draining = last.unsent_lines < self.0[recent].unsent_lines;
+        if is_draining { 0.0 } else { self.slope(0).max(self.slope(recent) / BURST_FACTOR) }
+    }
+
+    /// The least-squares slope of the sizes from index `first` on.
+    fn slope(&self, first: usize) -> f64 {
+        let start = self.0[first];
+        let points = self
+            .0
+            .range(first..)
+            .map(|size| (size.at.since(start.at).as_secs_f64(), size.bytes as f64 - start.bytes as f64));
+        let mean_seconds = points.clone().map(|(seconds, _)| seconds).sum::<f64>() / points.len() as f64;
+        let variance: f64 = points.clone().map(|(seconds, _)| (seconds - mean_seconds).powi(2)).sum();
+        let covariance: f64 = points.map(|(seconds, bytes)| (seconds - mean_seconds) * bytes).sum();
+        if variance > 0.0 { covariance / variance } else { 0.0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rate_after(growth: &mut Growth, second: u64, bytes: u64, lines: u64) -> f64 {
+        let size = Size { at: Steady(second.cast_signed() * 1000), bytes, unsent_lines: lines.cast_signed() };
+        growth.record(size, Duration::from_secs(second));
+        growth.bytes_per_second()
+    }
+
+    /// Each burst takes 10 bytes per metric for 12 s, and 2 bytes after compaction.
+    #[test]
+    fn bursts_do_not_make_the_rate_swing() {
+        for interval in [60, 120, 300] {
+            let mut growth = Growth::default();
+            for second in 0..3000 {
+                let lines = 60_000 * (second / interval + 1);
+                let uncompacted = if second % interval < 12 { 8 * 60_000 } else { 0 };
+                let ratio = rate_after(&mut growth, second, 2 * lines + uncompacted, lines) * interval as f64
+                    / 120_000.0;
+                assert!(
+                    second < 4 * interval || (0.67..1.5).contains(&ratio),
+                    "{ratio} at {second} s of {interval}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_surge_and_a_drain_show_within_minutes() {
+        let rate_at_end = |later: fn(u64) -> u64| {
+            let mut growth = Growth::default();
+            (0..1800).for_each(|second| _ = rate_after(&mut growth, second, second, second));
+            (0..360)
+                .fold(0.0, |_, second| rate_after(&mut growth, 1800 + second, later(second), later(second)))
+        };
+        assert!(rate_at_end(|second| 1800 + 100 * second) > 35.0);
+        assert_eq!(rate_at_end(|second| 1800 - second), 0.0);
+    }
+}

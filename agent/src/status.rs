@@ -166,6 +166,8 @@ pub(crate) struct LinkShown {
     pub(crate) trickles: bool,
     /// The nodes at the far end. A consumer has two: its Graphite, and the node that it drains.
     pub(crate) next_hops: Vec<NextHop>,
+    /// The Graphites in its list that are down.
+    pub(crate) failed_endpoints: Vec<FailedEndpoint>,
     pub(crate) in_flight_batches: usize,
     /// When the oldest batch in flight was sent.
     pub(crate) oldest_in_flight_ms: Option<Wall>,
@@ -188,6 +190,13 @@ pub(crate) struct LinkShown {
     /// About how long its backlog takes, in seconds: at the present rate, or once the link is up again.
     pub(crate) drain_seconds: Option<u64>,
     pub(crate) set_aside_batches: u64,
+}
+
+/// One address of a link that is down.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct FailedEndpoint {
+    pub(crate) address: String,
+    pub(crate) since_ms: Wall,
 }
 
 /// An outage in `/status.json`.
@@ -253,12 +262,14 @@ impl LinkShown {
     /// The state of a link at `now`, which leads to `next_hops`.
     pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now: Wall) -> Self {
         let status = watch.status();
+        let failed = |(address, age)| FailedEndpoint { address, since_ms: now - age };
         Self {
             name: watch.name().to_owned(),
             state: status.state,
             since_ms: status.since,
             trickles: status.trickles,
             next_hops: next_hops.to_vec(),
+            failed_endpoints: status.failed_endpoints.into_iter().map(failed).collect(),
             in_flight_batches: status.in_flight_batches,
             oldest_in_flight_ms: status.oldest_in_flight.map(|age| now - age),
             slow_metrics_per_second: status.slow_rate,

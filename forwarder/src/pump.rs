@@ -76,6 +76,7 @@ pub async fn pump<S: Source, K: Sink>(
     blame.session_began();
     let flight = watch.flight();
     sink.report_to(Progress::new(move || flight.answered()));
+    watch.show_failed(sink.failed_endpoints());
     let closing = stop.child_token();
     let mut session =
         Session { source, sink, blame, watch, closing: closing.clone(), flight: watch.flight() };

@@ -3,6 +3,7 @@
 //!
 //! A sink is connected when the pump gets it, and it ends once. It neither connects nor retries.
 
+mod failed_endpoints;
 pub mod graphite;
 
 use std::future::Future;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+pub use self::failed_endpoints::FailedEndpoints;
 use crate::batch::{Lease, Receipt};
 use crate::dial::Progress;
 use crate::duration::Rounded;
@@ -97,6 +99,11 @@ pub trait Sink: Send {
 
     /// Lets the sink tell `progress` while its batches are on their way over a slow path.
     fn report_to(&mut self, _progress: Progress) {}
+
+    /// A live view of the endpoints that have failed, for a sink that has several.
+    fn failed_endpoints(&self) -> FailedEndpoints {
+        FailedEndpoints::default()
+    }
 
     /// Whether one more lease fits into the window. If there is no room, it comes back
     /// only with an [`Event`], so a caller that waits for events notices it.

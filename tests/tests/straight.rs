@@ -8,7 +8,9 @@ use tests::carbon::Carbon;
 use tests::edge::{Edge, QUEUE};
 use tests::ledger::Comparison;
 use tests::load::{StompLoad, plaintext};
+use tests::mesh_agent_fixture::MeshAgentFixture;
 use tests::points::Points;
+use tests::scratch::Scratch;
 use tests::sink::Sink;
 use tests::stomp::Stomp;
 use tests::wait::{until, when};
@@ -77,4 +79,25 @@ fn lines_in_flight_are_sent_again_after_a_short_outage() {
     let comparison = sink.ledger().compare(&points, points.all());
     assert_eq!(comparison, Comparison { duplicates: comparison.duplicates, ..Comparison::default() });
     assert!(comparison.duplicates > 0, "no line was in flight");
+}
+
+#[test]
+fn dead_graphites_in_a_list_are_named_until_they_return() {
+    let (scratch, edge, sinks) =
+        (Scratch::new("list"), MeshAgentFixture::new("edge"), [(); 3].map(|()| Sink::alone()));
+    let urls = sinks.each_ref().map(|sink| format!("graphite://{}", sink.address()));
+    let entry = edge.entry(&scratch, &[&format!("forward: {{ name: g, to: {urls:?} }}")]);
+    sinks[1].proxy().leave();
+    let agent =
+        edge.start(&scratch.write("topology.yaml", &format!("mesh: test\nagents:\n{entry}")), &scratch);
+    sinks[2].proxy().leave();
+    let problems = || agent.status()["problems"].to_string();
+    until(LIMIT, "the warning", || when(problems().contains("2 of 3 Graphite endpoints down"), problems()));
+    assert_eq!(
+        sinks.each_ref().map(|it| problems().contains(&it.address().to_string())),
+        [false, true, true]
+    );
+    assert_eq!(agent.metrics().sum("packetboat_link_endpoint_down"), Some(2.0));
+    sinks.iter().for_each(|sink| sink.proxy().mend());
+    until(2 * LIMIT, "its end", || when(!problems().contains("endpoints down"), problems()));
 }

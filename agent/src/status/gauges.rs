@@ -254,10 +254,22 @@ impl Moment<'_> {
             "topology",
             self.topology.iter().map(|it| (&**it, 1.0)),
         )?;
+        self.show_next_hops(&page)?;
         self.show_producers(&page)?;
         self.show_health(&page)?;
         self.show_complete(&page)?;
         Ok(page)
+    }
+
+    fn show_next_hops(&self, page: &Registry) -> Result<(), MetricsError> {
+        let help = "1 for each address in a link's list of Graphites that is down.";
+        let down = page.gauges("packetboat_link_endpoint_down", help, &["to", "address"])?;
+        for (to, link) in &self.links {
+            link.failed_endpoints
+                .iter()
+                .for_each(|(address, _)| down.with_label_values(&[*to, address]).set(1.0));
+        }
+        Ok(())
     }
 
     fn show_complete(&self, page: &Registry) -> Result<(), MetricsError> {

@@ -21,6 +21,7 @@ use crate::fault::{Fault, LinkFault};
 use crate::log_throttle::LogThrottle;
 use crate::pump::flight::Flight;
 use crate::remote_write::LeftOut;
+use crate::sink::FailedEndpoints;
 use lateness::Lateness;
 use speed::Speed;
 use stall::StallDetector;
@@ -96,6 +97,8 @@ pub struct LinkStatus {
     pub last_error: Option<String>,
     /// The cause of that error.
     pub fault: LinkFault,
+    /// The addresses in a list of Graphites that have failed, each with the time since then.
+    pub failed_endpoints: Vec<(String, Duration)>,
     /// Sessions after the first one.
     pub reconnects: u64,
     /// Batches that the next hop has confirmed.
@@ -139,6 +142,7 @@ struct WatchData {
     detector: StallDetector,
     lateness: Lateness,
     speed: Speed,
+    failed_endpoints: FailedEndpoints,
     outage: LogThrottle,
     stalls: LogThrottle,
     set_asides: LogThrottle,
@@ -223,6 +227,7 @@ impl LinkWatch {
         status.in_flight_batches = self.inner.flight.len();
         status.oldest_in_flight = self.inner.flight.oldest();
         status.late_by = data.lateness.late_by(Instant::now());
+        status.failed_endpoints = data.failed_endpoints.list();
         status.slow_rate = data.speed.slow_rate();
         status
     }
@@ -253,6 +258,13 @@ impl LinkWatch {
             data.detector = StallDetector::default();
             data.stalls.recovered(Instant::now());
             self.show_session(&mut data);
+        }
+    }
+
+    /// Shows the failed `endpoints` of a new session.
+    pub(crate) fn show_failed(&self, endpoints: FailedEndpoints) {
+        if self.lane == Lane::Fresh {
+            self.data().failed_endpoints = endpoints;
         }
     }
 

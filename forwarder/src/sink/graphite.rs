@@ -43,7 +43,7 @@ use self::socket::Wire;
 pub use self::socket::{Dialling, Network, Socket, Tcp};
 use crate::batch::Lease;
 use crate::dial::Progress;
-use crate::sink::{Event, Sink, SinkEnd};
+use crate::sink::{Event, FailedEndpoints, Sink, SinkEnd};
 
 /// The Graphite of one lane of a link. It remembers how much each receiver takes, so create it once for all sessions.
 #[derive(Clone)]
@@ -157,6 +157,10 @@ impl Sink for GraphiteSink {
 
     fn report_to(&mut self, progress: Progress) {
         self.progress = progress;
+    }
+
+    fn failed_endpoints(&self) -> FailedEndpoints {
+        self.graphite.pool.lock().failed.clone()
     }
 
     fn hurry(&mut self) {

@@ -26,7 +26,26 @@ const NOT_DIALLED: &str = "its first dial has no answer yet";
 
 /// Links that carry nothing, or too little.
 pub(super) fn links(status: &Status) -> Vec<Problem> {
-    status.links.iter().filter_map(|link| link_problem(status, link)).collect()
+    status
+        .links
+        .iter()
+        .flat_map(|link| [link_problem(status, link), failed_endpoints(status, link)])
+        .flatten()
+        .collect()
+}
+
+/// A link that is up, although some Graphites in its list are down.
+fn failed_endpoints(status: &Status, link: &LinkShown) -> Option<Problem> {
+    let failed = link.failed_endpoints.iter().filter(|it| status.now_ms.since(it.since_ms) >= BLIP);
+    let since = failed.clone().map(|it| it.since_ms).min().filter(|_| link.state == LinkState::Up)?;
+    let addresses = Vec::from_iter(failed.map(|it| &*it.address));
+    let all = link.next_hops.first()?.addresses.len();
+    let text = format!("{} of {all} Graphite endpoints down: {}", addresses.len(), addresses.join(", "));
+    let remedy = format!(
+        "the other endpoints receive all metrics for now. Check the network to {}, and run `systemctl status carbon-cache` there",
+        addresses.join(", ")
+    );
+    Some(Problem::new(Severity::Warning, Subject::Link(link.name.clone()), text, remedy).since(since))
 }
 
 fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {

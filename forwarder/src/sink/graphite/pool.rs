@@ -18,7 +18,7 @@ use crate::batch::{BATCH_RAW_BYTES_MAX, Lease};
 use crate::duration::Rounded;
 use crate::fault::LinkFault;
 use crate::log_throttle::{LogThrottle, Summary};
-use crate::sink::{Event, SinkEnd};
+use crate::sink::{Event, FailedEndpoints, SinkEnd};
 use crate::window::BYTES_MAX;
 
 /// The source is idle if the next lease is overdue by this time.
@@ -43,6 +43,7 @@ pub(super) struct Pool {
     usual_pause: Duration,
     last_error: (String, LinkFault),
     errors: LogThrottle,
+    pub(super) failed: FailedEndpoints,
     ended: Option<SinkEnd>,
 }
 
@@ -72,6 +73,7 @@ impl Pool {
             usual_pause: Duration::ZERO,
             last_error: Default::default(),
             errors: LogThrottle::default(),
+            failed: FailedEndpoints::default(),
             ended: None,
         }
     }
@@ -111,6 +113,7 @@ impl Pool {
             self.receivers.iter_mut().for_each(|receiver| receiver.ask(has_stopped, &mut self.work, &timer));
         }
         self.usual_pause = self.receivers.iter().map(|it| it.usual_pause(now)).max().unwrap_or_default();
+        self.report_failed(&timer);
         self.report_errors(now);
         timer.next.get()
     }
@@ -162,6 +165,17 @@ impl Pool {
     /// Whether more leases could exceed the memory of a sink. The pump fills its room, and may go beyond it by one lease.
     fn is_heavy(&self) -> bool {
         self.work.queue.weight() + 2 * BATCH_RAW_BYTES_MAX > BYTES_MAX
+    }
+
+    /// With a single endpoint, the state of the link says the same.
+    fn report_failed(&self, timer: &Timer) {
+        for receiver in self.receivers.iter().filter(|_| self.receivers.len() > 1) {
+            if receiver.has_failed(timer) || receiver.hangs(timer.now) {
+                self.failed.failed(&receiver.endpoint, timer.now);
+            } else if receiver.is_up(timer) {
+                self.failed.recovered(&receiver.endpoint);
+            }
+        }
     }
 
     /// Ends the session if all receivers have failed, and its owner reports that. Otherwise logs the errors.

@@ -1,0 +1,31 @@
+//! Reports the endpoints that a sink does without while it delivers to others.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use topology::model::Endpoint;
+
+/// The failed endpoints of a sink, each with the time of its failure. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct FailedEndpoints(Arc<Mutex<HashMap<Endpoint, Instant>>>);
+
+impl FailedEndpoints {
+    pub(super) fn failed(&self, endpoint: &Endpoint, now: Instant) {
+        self.0.lock().entry(endpoint.clone()).or_insert(now);
+    }
+
+    pub(super) fn recovered(&self, endpoint: &Endpoint) {
+        self.0.lock().remove(endpoint);
+    }
+
+    /// Each address with the time since its failure, sorted.
+    pub(crate) fn list(&self) -> Vec<(String, Duration)> {
+        let mut all =
+            Vec::from_iter(self.0.lock().iter().map(|(endpoint, at)| (endpoint.to_string(), at.elapsed())));
+        all.sort_unstable();
+        all
+    }
+}

@@ -222,6 +222,10 @@ impl Node {
         upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
         upkeep.start("watching the topology", |stop| upkeep::watch_topology(monitor(), stop));
         upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
+        let certificates = upkeep::watch_next_hop_certificates(monitor(), clock.clone());
+        upkeep.start("the certificates of next hops", |stop| async move {
+            _ = stop.run_until_cancelled(certificates).await
+        });
         let marking = Marking::new(neighbours.completeness().clone(), spool.clone(), clock.clone());
         upkeep.start("the marks", |stop| {
             marking.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)

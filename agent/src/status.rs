@@ -35,7 +35,7 @@ use crate::spool::{Loss, Outage, Report};
 use crate::status::forecast::Forecast;
 use crate::status::health::Health;
 use crate::status::inputs::InputShown;
-use crate::status::next_hop::NextHop;
+use crate::status::next_hop::{NextHop, NextHopCertificate};
 use crate::status::problems::Problem;
 use crate::status::topology_file::TopologyShown;
 use crate::users::LockedOutUser;
@@ -103,6 +103,7 @@ pub(crate) struct Status {
     pub(crate) stale_topology: Option<StaleTopology>,
     pub(crate) locked_out_users: Vec<LockedOutUser>,
     pub(crate) certificates: Vec<CertificateShown>,
+    pub(crate) next_hop_certificates: Vec<NextHopCertificate>,
     /// The clients whose lines or sessions were refused lately.
     pub(crate) troubled_clients: Vec<TroubledClient>,
     /// The directory of the spool.

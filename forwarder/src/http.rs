@@ -104,7 +104,7 @@ impl HttpConnection {
             None => Transport::Left(stream),
             Some(tls) => {
                 let files = tls.files().await?;
-                let begun = path.wait_for(HANDSHAKE_SILENCE_MAX, files.begin(stream, &endpoint.host)).await;
+                let begun = path.wait_for(HANDSHAKE_SILENCE_MAX, files.begin_at(stream, endpoint)).await;
                 Transport::Right(Box::new(begun.ok_or(TlsError::Silent(HANDSHAKE_SILENCE_MAX))??))
             }
         };

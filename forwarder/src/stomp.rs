@@ -189,7 +189,7 @@ impl ConnectOptions<'_> {
         let deadline = Instant::now() + settings.handshake_timeout;
         let transport = match &self.tls {
             None => Transport::Left(stream),
-            Some(files) => match timeout_at(deadline, files.begin(stream, &endpoint.host)).await {
+            Some(files) => match timeout_at(deadline, files.begin_at(stream, endpoint)).await {
                 Ok(begun) => Transport::Right(Box::new(begun?)),
                 Err(_) => return Err(TlsError::Silent(settings.handshake_timeout).into()),
             },

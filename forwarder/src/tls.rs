@@ -6,6 +6,7 @@
 
 mod authorities;
 mod certificate;
+mod expiry;
 mod explain;
 mod file;
 mod identity;
@@ -24,10 +25,11 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use topology::model::TlsClient;
+use topology::model::{Endpoint, TlsClient};
 
 pub use authorities::Authorities;
 pub use certificate::Certificate;
+pub use expiry::{EXPIRY_WARNED, TlsEndpoint};
 pub use file::FileError;
 pub use identity::Identity;
 pub use stream::TlsStream;
@@ -94,8 +96,28 @@ impl TlsFiles {
     /// Begins a TLS session over `stream`. The peer's certificate must be valid for
     /// `host`. The caller limits the time.
     pub async fn begin(&self, stream: TcpStream, host: &str) -> Result<TlsStream, TlsError> {
+        self.handshake(stream, host, &Arc::new(Verifier::new(&self.authorities, host)?)).await
+    }
+
+    /// Does the same with the peer at `endpoint`, and records when its certificate expires.
+    pub(crate) async fn begin_at(
+        &self,
+        stream: TcpStream,
+        endpoint: &Endpoint,
+    ) -> Result<TlsStream, TlsError> {
+        let verifier = Arc::new(Verifier::new(&self.authorities, &endpoint.host)?);
+        let session = self.handshake(stream, &endpoint.host, &verifier).await;
+        verifier.expiry().into_iter().for_each(|expiry| expiry::record(endpoint, expiry));
+        session
+    }
+
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        host: &str,
+        verifier: &Arc<Verifier>,
+    ) -> Result<TlsStream, TlsError> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TlsError::Host(host.to_owned()))?;
-        let verifier = Arc::new(Verifier::new(&self.authorities, host)?);
         let presenter = Arc::new(Presenter::new(self.identity.clone()));
         let versions = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
         let versions = versions.map_err(|error| TlsError::Handshake(error.to_string()))?;

@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use forwarder::Clock;
 use tokio::fs;
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -18,6 +19,8 @@ use crate::status::monitor::Monitor;
 const TICK: Duration = Duration::from_secs(1);
 /// How often the node checks for its problems by itself.
 const TELL_EVERY: Duration = Duration::from_secs(5);
+/// How often the node reads the certificate of a next hop again while it is unknown or about to expire.
+const CERTIFICATES_EVERY: Duration = Duration::from_secs(60);
 
 /// Waits until the thread of the spool in `dir` has `ended`, and lets it end after `stop`.
 pub(super) async fn close_spool(
@@ -77,5 +80,19 @@ pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
         let Ok(status) = monitor.status(Currency::Recent).await else { continue };
         monitor.tell_problems(&status);
         line.show(&status);
+    }
+}
+
+/// Keeps the expiry times of the next hops' certificates up to date, for ever.
+pub(super) async fn watch_next_hop_certificates(monitor: Monitor, clock: Clock) {
+    loop {
+        sleep(CERTIFICATES_EVERY).await;
+        let mut endpoints = Vec::from_iter(monitor.watched().tls_endpoints().cloned());
+        // A link appears once for each of its queues.
+        endpoints.sort_by_cached_key(|it| it.endpoint.to_string());
+        endpoints.dedup();
+        for endpoint in endpoints {
+            endpoint.refresh(clock.now()).await;
+        }
     }
 }

@@ -16,6 +16,7 @@ use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
 use crate::spool::{LinkReport, Report};
 use crate::status::forecast::Forecast;
 use crate::status::health::{Health, ToldProblem};
+use crate::status::next_hop::NextHopCertificate;
 
 /// A node at the moment at which its page is read.
 pub(super) struct Moment<'a> {
@@ -25,6 +26,7 @@ pub(super) struct Moment<'a> {
     pub(super) spool: &'a Report,
     pub(super) forecast: &'a Forecast,
     pub(super) links: Vec<(&'a str, LinkStatus)>,
+    pub(super) next_hop_certificates: Vec<NextHopCertificate>,
     pub(super) complete: Vec<CompleteShown>,
     pub(super) unverified: Vec<Unverified>,
     pub(super) neighbours: Vec<NeighbourShown>,
@@ -269,7 +271,12 @@ impl Moment<'_> {
                 .iter()
                 .for_each(|(address, _)| down.with_label_values(&[*to, address]).set(1.0));
         }
-        Ok(())
+        page.show_each(
+            "packetboat_next_hop_certificate_expiry_seconds",
+            "Time until the TLS certificate of a next hop expires; negative afterwards.",
+            "address",
+            self.next_hop_certificates.iter().map(|it| (&*it.address, it.expiry_seconds as f64)),
+        )
     }
 
     fn show_complete(&self, page: &Registry) -> Result<(), MetricsError> {

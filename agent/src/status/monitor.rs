@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::stomp::DRAINED;
+use forwarder::tls::TlsEndpoint;
 use forwarder::{Clock, LinkState, LinkWatch, Reading, Steady, Wall};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
@@ -27,7 +28,7 @@ use crate::status::health::{Health, HealthTeller};
 use crate::status::history::History;
 use crate::status::inputs::{InputShown, Inputs};
 use crate::status::losses::LossWarnings;
-use crate::status::next_hop::NextHop;
+use crate::status::next_hop::{NextHop, NextHopCertificate};
 use crate::status::outages::OutageLog;
 use crate::status::problem_log::ProblemLog;
 use crate::status::topology_file::TopologyFile;
@@ -89,6 +90,17 @@ pub(crate) struct Watched {
     pub users: Users,
     /// Since when the node takes no new metrics.
     pub draining_since_ms: Option<Wall>,
+}
+
+impl Watched {
+    /// The addresses that the links dial with TLS, except for paused links.
+    pub(crate) fn tls_endpoints(&self) -> impl Iterator<Item = &TlsEndpoint> {
+        self.links
+            .iter()
+            .filter(|link| link.watch.status().state != LinkState::Paused)
+            .flat_map(|link| &link.next_hops)
+            .flat_map(|next_hop| &next_hop.tls_endpoints)
+    }
 }
 
 /// A link, and the nodes at its far end.
@@ -355,6 +367,7 @@ impl Monitor {
             spool: &report,
             forecast: &forecast,
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
+            next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
             databases: databases.collect(),
             complete: self.0.neighbours.completeness().shown(now.wall),
             unverified: self.0.neighbours.completeness().unverified(),
@@ -417,6 +430,7 @@ impl Monitor {
             stale_topology: stale.map(|(stale, at)| StaleTopology { since_ms: now.to_wall(at), ..stale }),
             locked_out_users: self.watched().users.locked_out(),
             certificates: self.0.intake.metrics().certificates(),
+            next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
             troubled_clients: self.0.intake.troubled_clients().shown(),
             spool_dir,
             spool,

@@ -1,9 +1,15 @@
 //! The node at the far end of a link, as far as advice to an operator needs it.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use forwarder::Wall;
+use forwarder::tls::TlsEndpoint;
 use serde::{Deserialize, Serialize};
-use topology::model::{Collect, Consumer, Database, Encoding, Link, ListedDatabase, StompUpstream, Upstream};
+use topology::model::{
+    Collect, Consumer, Database, Encoding, Endpoint, Link, ListedDatabase, Proxy, StompUpstream, TlsClient,
+    Upstream,
+};
 
 /// A node at the far end of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,9 +36,32 @@ pub(crate) struct NextHop {
     /// Whether the link uses TLS.
     #[serde(skip)]
     pub(crate) has_tls: bool,
+    /// Its addresses, if the link uses TLS.
+    #[serde(skip)]
+    pub(crate) tls_endpoints: Vec<TlsEndpoint>,
     /// The file with the passcode that the link sends.
     #[serde(skip)]
     pub(crate) passcode_file: Option<PathBuf>,
+}
+
+/// The certificate that a next hop has presented.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct NextHopCertificate {
+    pub(crate) address: String,
+    /// Negative once it has expired.
+    pub(crate) expiry_seconds: i64,
+}
+
+impl NextHopCertificate {
+    /// The known certificates of `endpoints`, each address once.
+    pub(crate) fn all<'a>(endpoints: impl Iterator<Item = &'a TlsEndpoint>, now: Wall) -> Vec<Self> {
+        let expiries =
+            BTreeMap::from_iter(endpoints.filter_map(|it| Some((it.endpoint.to_string(), it.expiry()?))));
+        expiries
+            .into_iter()
+            .map(|(address, expiry)| Self { address, expiry_seconds: expiry.seconds() - now.seconds() })
+            .collect()
+    }
 }
 
 /// The program that takes the metrics.
@@ -76,24 +105,37 @@ impl NextHop {
             passcode_file: upstream.passcode_file.clone(),
             is_behind_proxy: upstream.proxy.is_some(),
             has_tls: upstream.tls.is_some(),
+            tls_endpoints: tls_endpoints(&upstream.endpoints, upstream.proxy.as_ref(), upstream.tls.as_ref()),
             certificate: upstream.tls.as_ref().and_then(|tls| Some(tls.identity.as_ref()?.cert.clone())),
             ..Self::default()
         }
     }
 
     fn database(database: &Database, host: Option<&str>) -> Self {
-        let (kind, passcode_file) = match database {
-            Database::Graphite(_) => (NextHopKind::Graphite, None),
-            Database::Prometheus(upstream) => (NextHopKind::Prometheus, upstream.passcode_file.clone()),
+        let (kind, passcode_file, tls) = match database {
+            Database::Graphite(_) => (NextHopKind::Graphite, None, None),
+            Database::Prometheus(upstream) => (
+                NextHopKind::Prometheus,
+                upstream.passcode_file.clone(),
+                upstream.url.is_tls.then_some(&upstream.tls),
+            ),
         };
         Self {
             kind,
             database: Some(ListedDatabase::of(database, host).name),
             passcode_file,
             is_behind_proxy: database.proxy().is_some(),
-            has_tls: matches!(database, Database::Prometheus(upstream) if upstream.url.is_tls),
+            has_tls: tls.is_some(),
+            tls_endpoints: tls_endpoints(database.endpoints(), database.proxy(), tls),
             addresses: database.endpoints().iter().map(ToString::to_string).collect(),
             ..Self::default()
         }
     }
+}
+
+fn tls_endpoints(endpoints: &[Endpoint], proxy: Option<&Proxy>, tls: Option<&TlsClient>) -> Vec<TlsEndpoint> {
+    let with_tls = |endpoint: &Endpoint| {
+        Some(TlsEndpoint { endpoint: endpoint.clone(), proxy: proxy.cloned(), client: tls?.clone() })
+    };
+    endpoints.iter().filter_map(with_tls).collect()
 }

@@ -11,7 +11,8 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::authorities::Authorities;
 use super::certificate::Certificate;
-use super::{TlsError, provider};
+use super::{TlsError, expiry, provider};
+use crate::clock::Wall;
 
 /// The verifier of one handshake.
 #[derive(Debug)]
@@ -20,6 +21,7 @@ pub(super) struct Verifier {
     authorities: Authorities,
     host: String,
     refusal: OnceLock<String>,
+    expiry: OnceLock<Option<Wall>>,
 }
 
 impl Verifier {
@@ -29,12 +31,17 @@ impl Verifier {
         let inner = inner.map_err(|error| TlsError::Handshake(error.to_string()))?;
         let authorities = authorities.clone();
         let host = host.to_owned();
-        Ok(Self { inner, authorities, host, refusal: OnceLock::new() })
+        Ok(Self { inner, authorities, host, refusal: OnceLock::new(), expiry: OnceLock::new() })
     }
 
     /// Why the certificate was refused, if it was.
     pub(super) fn refusal(&self) -> Option<String> {
         self.refusal.get().cloned()
+    }
+
+    /// When the peer's certificate chain expires, whether or not it was accepted.
+    pub(super) fn expiry(&self) -> Option<Wall> {
+        *self.expiry.get()?
     }
 
     fn explain(&self, error: &Error, certificate: &Certificate, now_seconds: i64) -> String {
@@ -93,8 +100,9 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let verdict =
             self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        self.expiry.get_or_init(|| expiry::of_chain(end_entity, intermediates, now_seconds));
         if let Err(error) = &verdict {
-            let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
             self.refusal.get_or_init(|| match Certificate::parse(end_entity) {
                 Some(certificate) => self.explain(error, &certificate, now_seconds),
                 None => format!("its certificate is refused: {error}"),

@@ -3,13 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
+use forwarder::tls::EXPIRY_WARNED;
 use forwarder::{LinkState, Rounded};
 
 use super::{NAMED_MAX, Problem, Severity, Subject, Tense};
 use crate::metrics::CertificateShown;
+use crate::status::next_hop::NextHopCertificate;
 use crate::status::{LinkShown, Status};
 
 const DAY_SECONDS: i64 = 24 * 3600;
+const WARNED_SECONDS: i64 = EXPIRY_WARNED.as_secs().cast_signed();
 
 /// Adds them to the other `problems`.
 pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
@@ -27,6 +30,7 @@ pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
         }
         problems.push(problem);
     }
+    problems.extend(status.next_hop_certificates.iter().filter_map(|it| of_next_hop(it, status)));
 }
 
 /// Takes out the problems of the links that show the certificate in `file`, and of the nodes and clients that reject it.
@@ -60,12 +64,33 @@ fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> 
     let left = certificate.expiry_seconds?;
     let severity = match () {
         () if left < 2 * DAY_SECONDS => Severity::Critical,
-        () if left < 14 * DAY_SECONDS => Severity::Warning,
+        () if left < WARNED_SECONDS => Severity::Warning,
         () => return None,
     };
-    let text = match u64::try_from(left) {
-        Ok(left) => format!("expires in {}", Rounded(Duration::from_secs(left))),
-        Err(_) => format!("expired {} ago", Rounded(Duration::from_secs(left.unsigned_abs()))),
+    problem(severity, expiry(left), "put a new certificate in its place; no restart is needed".to_owned())
+}
+
+fn of_next_hop(
+    NextHopCertificate { address, expiry_seconds }: &NextHopCertificate,
+    status: &Status,
+) -> Option<Problem> {
+    // A link that fails reports an expired certificate as its cause.
+    let fails = |link: &LinkShown| {
+        link.state.is_failing() && link.next_hops.iter().any(|it| it.addresses.contains(address))
     };
-    problem(severity, text, "put a new certificate in its place; no restart is needed".to_owned())
+    if *expiry_seconds >= WARNED_SECONDS || *expiry_seconds < 0 && status.links.iter().any(fails) {
+        return None;
+    }
+    let subject = Subject::Other(format!("certificate of {address}"));
+    let remedy =
+        "renew it on that host. Open connections keep working after it expires, but new ones fail".to_owned();
+    Some(Problem {
+        tense: Tense::Future,
+        ..Problem::new(Severity::Warning, subject, expiry(*expiry_seconds), remedy)
+    })
+}
+
+fn expiry(seconds_left: i64) -> String {
+    let time = Rounded(Duration::from_secs(seconds_left.unsigned_abs()));
+    if seconds_left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") }
 }

@@ -59,7 +59,8 @@ consumers:
     from: eu
     host: consumer-1.eu.example.net
     graphite: [graphite.eu.example.net:2003]    # while it is down, the metrics wait at the brokers
-    listen: { http: 127.0.0.1:9614 }
+    open: true
+    listen: { http: 0.0.0.0:9614 }              # the consumers read each other's watermarks here
   graphite-eu-2:
     <<: *graphite-eu
     host: consumer-2.eu.example.net

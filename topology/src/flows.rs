@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use crate::competing;
 use crate::groups::grouped;
 use crate::model::{
     Agent, Consumer, Database, Endpoint, Entry, ListenKey, Machine, Mesh, Node, PollTarget, Protocol, Proxy,
@@ -131,6 +132,18 @@ impl Mesh {
                     from_clients(name, host, *key, *address, listen.has_udp(*key))
                 }),
             );
+        }
+        for (asker, asked) in competing::asking_pairs(self) {
+            let Ok(address) = competing::listener(asker, asked) else { continue };
+            let host = asked.host.map_or_else(|| address.ip().to_string(), str::to_owned);
+            if Machine::of(asker.host) != Machine::of(asked.host) {
+                opened.extend(flow(
+                    (asker.name, asker.host),
+                    asked.name,
+                    &Endpoint { host, port: address.port() },
+                    "watermarks",
+                ));
+            }
         }
         joined(opened).chain(accepted).chain(self.optional_flows()).collect()
     }

@@ -55,6 +55,7 @@
 //! ```
 
 mod check;
+mod competing;
 pub mod convert;
 mod fault;
 pub mod first;

@@ -47,6 +47,11 @@ impl Roads {
         self.after_listener.contains(from) && self.before_prometheus.contains(to)
     }
 
+    /// Whether the metrics of `node` reach such a database.
+    pub(crate) fn leads_to_prometheus(&self, node: &str) -> bool {
+        self.before_prometheus.contains(node)
+    }
+
     /// Whether the metrics from one node to another must keep their order. Requests keep it also if the topology does not
     /// tell where they end.
     fn needs_order(&self, from: &str, to: &str) -> bool {

@@ -1,9 +1,9 @@
 //! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt. Those that
 //! only waste bytes get a hint.
 
-use crate::Fault;
 use crate::model::{Agent, Broker, Database, Encoding, Link, Mesh, Paths};
 use crate::roads::Roads;
+use crate::{Fault, competing};
 
 const QUEUE_TYPE: &str = "x-queue-type";
 /// With these headers, a broker drops messages that wait, or deletes their queue.
@@ -28,6 +28,7 @@ impl Mesh {
             .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
             .chain(lossy_roads(self))
             .chain(pickle_ports(self))
+            .chain(competing::warnings(self))
             .collect()
     }
 

@@ -157,6 +157,21 @@ impl<'m> Feeds<'m> {
         written
     }
 
+    /// The queues that agents fill and that several nodes compete for: the name of the agent or broker, and those nodes.
+    pub(crate) fn competing(&self) -> Vec<(&'m str, Vec<Node<'m>>)> {
+        let nodes = HashMap::<_, _>::from_iter(self.mesh.nodes().map(|node| (node.name, node)));
+        let is_filled =
+            |place: &Place<'m>| self.brought.contains_key(place) || self.agents.contains_key(place.0);
+        let shared = self
+            .fetchers
+            .iter()
+            .filter(|(place, names)| names.len() > 1 && is_filled(place) && !is_broadcast(place.1));
+        BTreeMap::from_iter(shared)
+            .into_iter()
+            .map(|((from, _), names)| (*from, names.iter().map(|name| nodes[name]).collect()))
+            .collect()
+    }
+
     fn backlogs_into(&self, node: &'m str, queue: &'m str) -> Vec<Backlog<'m>> {
         let brought = |node| self.brought.get(&place(node, queue)).into_iter().flatten().copied();
         let mut backlogs: Vec<_> = brought(node).collect();
@@ -181,14 +196,19 @@ impl<'m> Feeds<'m> {
         seen.into_iter().map(|(node, _)| node).filter(is_origin).collect()
     }
 
-    /// The nodes that share the messages that `link` sends to `queue`. Each subscriber of a topic or an exchange gets all.
+    /// The nodes that share the messages that `link` sends to `queue`.
     fn sharers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
-        if ["/topic/", "/exchange/"].iter().any(|kind| queue.starts_with(kind)) {
+        if is_broadcast(queue) {
             return Vec::new();
         }
         let fetchers = link.to.iter().filter_map(|to| self.fetchers.get(&place(to, queue))).flatten();
         BTreeSet::from_iter(fetchers).into_iter().map(|name| (*name).to_owned()).collect()
     }
+}
+
+/// Each subscriber of a topic or an exchange gets all messages.
+fn is_broadcast(queue: &str) -> bool {
+    ["/topic/", "/exchange/"].iter().any(|kind| queue.starts_with(kind))
 }
 
 /// The queues that `node` fetches, each after the name of its agent or broker.

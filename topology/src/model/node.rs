@@ -1,6 +1,6 @@
 //! An agent or a consumer, for code that treats both alike.
 
-use super::{Agent, Consumer, Listen, Mesh, Rule, TlsServer};
+use super::{Agent, Consumer, Listen, Mesh, Rule, TlsClient, TlsServer};
 
 /// The settings that agents and consumers share.
 #[derive(Debug, Clone, Copy)]
@@ -55,7 +55,21 @@ impl Mesh {
     }
 }
 
-impl Node<'_> {
+impl<'m> Node<'m> {
+    /// The TLS settings with which it asks other nodes.
+    pub fn client_tls(&self) -> &'m TlsClient {
+        match self.entry {
+            Entry::Agent(agent) => &agent.client_tls,
+            Entry::Consumer(consumer) => &consumer.client_tls,
+        }
+    }
+
+    /// Its key in the topology file.
+    pub(crate) fn path(&self) -> String {
+        let is_agent = matches!(self.entry, Entry::Agent(agent) if !agent.is_consumer);
+        format!("{}.{}", if is_agent { "agents" } else { "consumers" }, self.name)
+    }
+
     /// Its systemd unit.
     pub fn unit(&self) -> String {
         match self.entry {

@@ -67,10 +67,10 @@ pub(super) fn run(arguments: &AuditArguments) -> Result<(), Failure> {
     let options = Options { patience, urls: &arguments.url, tls: &arguments.tls };
     let (consumers, mut nodes): (Vec<_>, _) =
         mesh.roster().members.into_iter().partition(|it| it.is_consumer);
-    let (first, mut unreachable) = options.ask_all(&mesh.name, &nodes, "numbers.json")?;
+    let (first, mut unreachable) = options.ask_all(&mesh, &nodes, "numbers.json")?;
     nodes.retain(|agent| first.contains_key(&agent.name));
     nodes.extend(consumers);
-    let (second, silent) = options.ask_all(&mesh.name, &nodes, "numbers.json")?;
+    let (second, silent) = options.ask_all(&mesh, &nodes, "numbers.json")?;
     // The finding of a link tells of a consumer that does not answer.
     unreachable.extend(silent.into_iter().filter(|(name, _)| first.contains_key(name)));
     let comparison = Comparison::new(&mesh, &first, &second);

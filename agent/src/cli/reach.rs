@@ -8,6 +8,7 @@ use forwarder::tls::TlsOnce;
 use rustix::process::{Resource, getrlimit};
 use serde::de::DeserializeOwned;
 use tokio::runtime::Builder;
+use topology::Mesh;
 use topology::model::Member;
 
 use crate::cli::one_line::OneLine;
@@ -60,20 +61,20 @@ pub(super) fn explain(why: &NoAnswer) -> String {
 
 impl Options<'_> {
     /// Asks as many of `members` at a time as the limit of open files allows.
-    pub(super) fn asker(&self, mesh: &str, members: &[Member]) -> Asker {
+    pub(super) fn asker(&self, mesh: &Mesh, members: &[Member]) -> Asker {
         // The first `--url` of a node counts.
         let urls = self.urls.iter().rev().map(|(node, url)| (node.clone(), self.tls.with_scheme(url)));
         let place = Place::Command { urls: urls.collect(), prefers_tls: self.tls.is_used() };
         let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-        let fetcher = Fetcher::new(self.patience, TlsOnce::new(self.tls.client()));
-        Asker::new(mesh, place, fetcher.when_late("; a slow link needs a longer --timeout"))
+        let fetcher = Fetcher::new(self.patience, TlsOnce::new(self.tls.client_in(mesh)));
+        Asker::new(&mesh.name, place, fetcher.when_late("; a slow link needs a longer --timeout"))
             .with_files(files.unwrap_or(usize::MAX).saturating_sub(FILES_KEPT_BACK), members)
     }
 
     /// Asks all `members` of `mesh` for their `page`.
     pub(super) fn ask_all<T: DeserializeOwned>(
         &self,
-        mesh: &str,
+        mesh: &Mesh,
         members: &[Member],
         page: &str,
     ) -> Result<Answers<T>> {

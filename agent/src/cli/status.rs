@@ -160,7 +160,7 @@ fn mesh(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, Fail
         urls.push((name, url));
     }
     let patience = Patience { silence: arguments.timeout, ..survey::PATIENCE };
-    let asker = Options { patience, urls: &urls, tls: &arguments.tls }.asker(&mesh.name, &roster.members);
+    let asker = Options { patience, urls: &urls, tls: &arguments.tls }.asker(&mesh, &roster.members);
     let (mut seen, mut nodes) = (Seen::new(&roster), BTreeMap::new());
     let keep = |status: Status| {
         if arguments.json {

@@ -6,12 +6,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use topology::Mesh;
 use topology::model::{TlsClient, TlsIdentity};
 
 /// The authorities that a command trusts, and the certificate that it shows.
 #[derive(Debug, Default, Args)]
 pub(super) struct TlsArguments {
-    /// The authorities to trust, as a PEM file; without it, those of the system
+    /// The authorities to trust, as a PEM file; without it, those of the topology or of the system
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The client certificate, as a PEM file
@@ -39,6 +40,22 @@ impl TlsArguments {
     pub(super) fn client(&self) -> TlsClient {
         let identity = self.cert.clone().zip(self.key.clone());
         TlsClient { ca: self.ca.clone(), identity: identity.map(|(cert, key)| TlsIdentity { cert, key }) }
+    }
+
+    /// The same for a command that asks a whole `mesh`. Missing options come from the first node whose files can be read here.
+    pub(super) fn client_in(&self, mesh: &Mesh) -> TlsClient {
+        let is_readable = |file: &PathBuf| File::open(file).is_ok();
+        let has_identity = |tls: &&TlsClient| {
+            tls.identity.as_ref().is_some_and(|it| is_readable(&it.cert) && is_readable(&it.key))
+        };
+        let of_nodes = || mesh.nodes().map(|node| node.client_tls());
+        let (given, local) = (self.client(), of_nodes().find(has_identity));
+        let mut authorities =
+            local.into_iter().chain(of_nodes().filter(|_| local.is_none())).filter_map(|tls| tls.ca.clone());
+        TlsClient {
+            ca: given.ca.or_else(|| authorities.find(is_readable)),
+            identity: given.identity.or_else(|| local?.identity.clone()),
+        }
     }
 
     /// The address `typed` with a scheme. Without one, it gets https:// if an option names a file, else http://.

@@ -178,7 +178,7 @@ groups:
         annotations:
           summary: An agent that cannot be scraped has a problem.
           description: >-
-            {{ $labels.node }} has a problem with its {{ $labels.subject }}. `packetboat status -t` has the cause and the remedy.
+            {{ $labels.node }} has a problem with its {{ $labels.subject }}. `packetboat status -t` has the details.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatagenttellsproblem
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=3
 
@@ -233,6 +233,22 @@ groups:
             On the link {{ $labels.to }} of {{ $labels.node }}, a broker has a memory or disk alarm, an agent or Graphite hangs, or
             the way swallows packets.
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatlinkstalled
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
+
+      - alert: PacketboatEndpointDown
+        expr: >-
+          (
+            (packetboat_link_endpoint_down or last_over_time(packetboat_link_endpoint_down[5m]) and on (job, instance) up == 0)
+            and on (job, instance, to) last_over_time(packetboat_link_up[5m]) == 1
+          )
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: One Graphite of a list is down.
+          description: >-
+            {{ $labels.node }} cannot write to {{ $labels.address }}. The other Graphites of the link {{ $labels.to }} get its share.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatendpointdown
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=11&var-instance={{ $labels.instance }}
 
       - alert: PacketboatPauseForgotten
@@ -441,6 +457,19 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatcertificateexpires
           dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
 
+      - alert: PacketboatNextHopCertificateExpires
+        expr: >-
+          (last_over_time(packetboat_next_hop_certificate_expiry_seconds[5m]) < 14 * 86400)
+          * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The TLS certificate of a next hop expires within two weeks.
+          description: >-
+            The certificate that {{ $labels.address }} presents to {{ $labels.node }} expires in {{ $value | humanizeDuration }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatnexthopcertificateexpires
+          dashboard_url: https://grafana.example.net/d/packetboat-node?viewPanel=44&var-instance={{ $labels.instance }}
+
       - alert: PacketboatCertificateStale
         expr: >-
           (last_over_time(packetboat_certificate_stale[5m]) == 1)
@@ -483,20 +512,78 @@ groups:
           runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboattopologiesdiffer
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=1
 
-      # The complete time stands still, and no other alert tells why.
+      # The sites whose watermark is not current. A node that is down keeps its last state for two minutes, so that a restart
+      # resolves no alert. Nodes of 0.2.0 do not rate their watermarks, so the last part does that.
+      # A site is left out if it is blocked at a node that has a paused link and no failing one.
+      - record: mesh_origin_database:packetboat_late_site:info
+        expr: >-
+          label_replace(
+            group by (mesh, origin, database, state, blocked_at) (
+              packetboat_site_state{state=~"stalled|behind|unverified"}
+              or last_over_time(packetboat_site_state{state=~"stalled|behind|unverified"}[2m]) and on (job, instance) up == 0
+                and topk by (job, instance, origin, database) (1, max_over_time(timestamp(packetboat_site_state)[2m:10s]))
+              or label_replace(label_replace(
+                changes(packetboat_complete_until_timestamp_seconds[3m]) == 0
+                and packetboat_complete_until_timestamp_seconds offset 3m
+                and packetboat_complete_until_timestamp_seconds < time() - 180
+                unless on (job, instance) packetboat_site_state,
+              "state", "stalled", "", ""), "blocked_at", "$1", "origin", "(.+)")
+            ),
+          "node", "$1", "origin", "(.+)")
+          unless on (mesh, blocked_at) (
+            label_replace(job_instance:packetboat_node:info, "blocked_at", "$1", "node", "(.+)")
+            and on (job, instance) packetboat_link_paused == 1
+            unless on (job, instance) (packetboat_link_up == 0 and packetboat_link_paused == 0)
+          )
+
+      # The nodes have already waited for 150 s, so this alert has no `for`. Only a shared cause suppresses it: a database that
+      # nobody reaches, or another node on the path that is down.
       - alert: PacketboatDataLate
         expr: >-
-          time() - label_replace(mesh_origin_database:packetboat_complete_until:timestamp, "node", "$1", "origin", "(.+)") > 30 * 60
-          and on (mesh, origin, database) changes(mesh_origin_database:packetboat_complete_until:timestamp[30m]) == 0
-          unless on () ALERTS{alertname=~"Packetboat.+", alertname!~"PacketboatDataLate|PacketboatDistant.+", alertstate="firing"}
-          unless on () packetboat_link_paused == 1
-        for: 10m
+          group by (mesh, node, origin, database) (
+            mesh_origin_database:packetboat_late_site:info{state="stalled"}
+            unless on (mesh, database) ALERTS{alertname="PacketboatDatabaseUnreached", alertstate="firing"}
+            unless (
+              mesh_origin_database:packetboat_late_site:info
+              and on (mesh, blocked_at) label_replace(ALERTS{alertname="PacketboatDown"}, "blocked_at", "$1", "node", "(.+)")
+              unless on (mesh, node) ALERTS{alertname="PacketboatDown"}
+            )
+          )
+        labels: { severity: critical }
+        annotations:
+          summary: A site's watermark has stalled.
+          description: >-
+            The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdatalate
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+
+      - alert: PacketboatSiteBehind
+        expr: >-
+          min by (mesh, origin, database) (last_over_time(packetboat_site_catch_up_seconds[2m]) > 0)
+          * on (mesh, origin, database) group_right group by (mesh, node, origin, database) (
+            mesh_origin_database:packetboat_late_site:info{state!="stalled"}
+          )
+        for: 2m
         labels: { severity: warning }
         annotations:
-          summary: A database may lack metrics of a site.
+          summary: A site is catching up, or has no watermark.
           description: >-
-            {{ $labels.database }} is complete for {{ $labels.node }} only until {{ $value | humanizeDuration }} ago.
-          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdatalate
+            {{ $labels.database }} may lack recent metrics of {{ $labels.node }}.
+            {{ if lt $value 1e9 }}ETA: {{ $value | humanizeDuration }}.{{ else }}There is no ETA.{{ end }}
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatsitebehind
+          dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
+
+      - alert: PacketboatDataUnverified
+        expr: >-
+          time() - max by (mesh, node, reason) (
+            label_replace(last_over_time(packetboat_unverified_timestamp_seconds[5m]), "node", "$1", "origin", "(.+)")
+          ) < 3600
+        labels: { severity: warning }
+        annotations:
+          summary: Metrics from a past time range may be missing.
+          description: >-
+            Some metrics from {{ $labels.node }} cannot be accounted for. Reason: {{ $labels.reason }}.
+          runbook_url: https://github.com/packetboat/packetboat/blob/main/docs/runbook.md#packetboatdataunverified
           dashboard_url: https://grafana.example.net/d/packetboat-mesh?viewPanel=29
 
       # An example of an alert that waits for late data. It watches the targets of a distant Prometheus that has the external

@@ -594,17 +594,168 @@ tests:
           - { labels: '{origin="asia"}', value: 540 }
       - { eval_time: 69m, expr: *firing }
 
-  - name: the complete time stands still without another alert
+  - name: a site stalls, and an unrelated alert does not hide it
     interval: 1m
     input_series:
-      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", origin="us", database="db"}
-        values: 0+60x9 540x49 3600+60x9
-      - series: packetboat_complete_writers{instance="a:9613", origin="us", database="db"}
-        values: 1x69
+      - *up
+      - *info
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="us"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_certificate_stale{instance="a:9613"}
+        values: 0x9 1x29 0x29
     promql_expr_test:
-      - { eval_time: 39m, expr: *firing }
-      - eval_time: 55m
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 10m
         expr: *firing
         exp_samples:
           - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
+          - { labels: '{alertname="PacketboatCertificateStale", node="edge"}', value: 1 }
+      - { eval_time: 40m, expr: *firing }
+
+  - name: a consumer that restarts keeps only the last state of each site
+    interval: 15s
+    input_series:
+      - series: up{instance="a:9613"}
+        values: 1x39 0x4
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="sa"}
+        values: 1x39 stale
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="us"}
+        values: 1x38 stale
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="current"}
+        values: _x39 1 stale
+    promql_expr_test:
+      - eval_time: 11m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+
+  - name: a dead consumer explains only the sites that wait for it
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="c2"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="sa"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: up{instance="c2:9613", mesh="acme", packetboat_node="c2"}
+        values: 1x9 0x29 1x29
+      - series: up{instance="sa:9613", mesh="acme", packetboat_node="sa"}
+        values: 1x9 0x29 1x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDown", node="c2"}', value: 1 }
+          - { labels: '{alertname="PacketboatDown", node="sa"}', value: 1 }
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a pause explains only the sites that wait for it
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="edge"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="sa"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_link_paused{instance="a:9613", to="db"}
+        values: 1x69
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a node of 0.2.0 has one site that stalls, and one that was down from the start and is removed
+    interval: 1m
+    input_series:
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", mesh="acme", database="db", origin="us"}
+        values: 0+60x9 540x29 2400+60x29
+      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", mesh="acme", database="db", origin="sa"}
+        values: 0x19 stale
+    promql_expr_test:
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+      - eval_time: 13m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+          - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
+      - { eval_time: 40m, expr: *firing }
+
+  - name: a site catches up
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="behind", blocked_at="us"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_site_catch_up_seconds{instance="a:9613", mesh="acme", database="db", origin="us"}
+        values: 0x9 600x19 stale 600x8 0x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatSiteBehind", node="us"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: a spool is replaced
+    interval: 1m
+    input_series:
+      - series: packetboat_unverified_timestamp_seconds{instance="a:9613", origin="us", reason="spool_replaced"}
+        values: _x10 530x19 stale 530x38
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataUnverified", node="us"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: the broker certificate expires tomorrow
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_next_hop_certificate_expiry_seconds{instance="a:9613", address="mq:61614"}
+        values: 9000000x9 86400x19 stale 86400x8 9000000x29
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatNextHopCertificateExpires", node="edge"}', value: 1 }
+      - { eval_time: 69m, expr: *firing }
+
+  - name: one Graphite of a list is down
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_link_endpoint_down{instance="a:9613", to="db", address="g2:2003"}
+        values: _x10 1x19 stale 1x8 stale
+      - series: packetboat_link_up{instance="a:9613", to="db"}
+        values: 1x29 stale 1x38
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatEndpointDown", node="edge"}', value: 1 }
       - { eval_time: 69m, expr: *firing }

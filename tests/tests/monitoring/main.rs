@@ -126,7 +126,9 @@ fn filled_in(query: &str) -> String {
 
 /// Whether the query finds nothing as long as all is well.
 fn is_for_errors(query: &str) -> bool {
-    let compares = ["> ", ">= ", "< ", "== 0", "== 1"].iter().any(|comparison| query.contains(comparison));
+    let compares = ["> ", ">= ", "< ", "== 0", "== 1", "state=\"stalled\""]
+        .iter()
+        .any(|comparison| query.contains(comparison));
     compares && !query.ends_with("or vector(0)")
 }
 

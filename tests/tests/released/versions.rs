@@ -17,11 +17,11 @@ impl Version {
         Self { name: "today".to_owned(), binary: packetboat::binary() }
     }
 
-    /// The released versions that `tests/run` builds: the newest, and in the full form all. An earlier run may have
+    /// The released versions that `tests/run` builds: the newest two, and in the full form all. An earlier run may have
     /// left older ones on this machine, and the short form ignores them.
     pub(crate) fn released() -> Vec<Self> {
         let built = |name: String| Some(Self { binary: programs::released(&name)?, name });
-        let count = short_or_full(1, usize::MAX);
+        let count = short_or_full(2, usize::MAX);
         commits().into_iter().rev().take(count).filter_map(built).collect()
     }
 }

@@ -9,7 +9,20 @@ const BETWEEN_PROBES: Duration = Duration::from_millis(20);
 ///
 /// # Panics
 /// After `limit`. The message contains `what` and the last `Err`.
-pub fn until<T, E: Display>(limit: Duration, what: &str, mut probe: impl FnMut() -> Result<T, E>) -> T {
+pub fn until<T, E: Display>(limit: Duration, what: &str, probe: impl FnMut() -> Result<T, E>) -> T {
+    until_every(BETWEEN_PROBES, limit, what, probe)
+}
+
+/// Like [`until`], with a longer `pause` for a probe that is expensive.
+///
+/// # Panics
+/// After `limit`.
+pub fn until_every<T, E: Display>(
+    pause: Duration,
+    limit: Duration,
+    what: &str,
+    mut probe: impl FnMut() -> Result<T, E>,
+) -> T {
     let deadline = Instant::now() + limit;
     loop {
         match probe() {
@@ -17,7 +30,7 @@ pub fn until<T, E: Display>(limit: Duration, what: &str, mut probe: impl FnMut()
             Err(seen) if Instant::now() >= deadline => {
                 panic!("waited {limit:?} in vain for {what}; last seen: {seen}")
             }
-            Err(_) => std::thread::sleep(BETWEEN_PROBES),
+            Err(_) => std::thread::sleep(pause),
         }
     }
 }

@@ -6,6 +6,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod deployment;
+mod reference;
+mod site;
 mod sites;
 
 use std::collections::BTreeSet;

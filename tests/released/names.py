@@ -124,8 +124,9 @@ def main(action, binary):
         scene.play()
 
         def has_all():
-            # A neighbour tells its backlog only together with a batch.
+            # A neighbour reports its backlog and its problems only together with a batch.
             scene.send("far", "more")
+            scene.send("hub", "more", more="dead.letter one 1700000000\n")
             found.update(pages(scene, listed), outputs(scene))
             return listed <= found
 

@@ -115,6 +115,9 @@ pub(crate) struct Saved {
     /// When this node's spool was created. Only the file has that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) spool_created_ms: Option<Wall>,
+    /// When the consumers last wrote backlog from a broker. Only the page has that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog_written_ms: Option<Wall>,
 }
 
 impl Saved {
@@ -204,9 +207,11 @@ impl Completeness {
         }
     }
 
-    /// The agent of this mesh that has sent `mark`.
-    pub(crate) fn sender_of(&self, mark: &[u8]) -> Option<String> {
-        Mark::read(mark).filter(|mark| mark.mesh == self.plan().mesh).map(|mark| mark.sender)
+    /// Notes that a broker has delivered a `mark`. Returns the agent of this mesh that has sent it.
+    pub(crate) fn received_mark(&self, mark: &[u8], now: Wall) -> Option<String> {
+        let mark = Mark::read(mark).filter(|mark| mark.mesh == self.plan().mesh)?;
+        self.0.lock().progress.mark_arrived(&mark, now);
+        Some(mark.sender)
     }
 
     /// Notes that a batch with this `label` has arrived.
@@ -249,6 +254,7 @@ impl Completeness {
             return;
         }
         let is_own = known.name == state.plan.node;
+        state.progress.backlog_written_at = state.progress.backlog_written_at.max(known.backlog_written_ms);
         for (sender, backlogs) in known.feeds {
             for (backlog, mut proof) in backlogs {
                 proof.keep_to(&state.plan.sites);
@@ -354,14 +360,10 @@ impl Completeness {
     /// Notes the present origins, their progress, and the holes that have opened or were filled.
     pub(crate) fn end_round(&self, now: Wall) {
         let complete = self.shown(now);
-        let State { plan, origins, planned_at, holes, feeds, progress, .. } = &mut *self.0.lock();
+        let State { plan, origins, planned_at, holes, progress, .. } = &mut *self.0.lock();
         holes.note(&complete, now);
-        let newest_mark = feeds.values().filter_map(|feed| feed.proof().told_ms).max();
-        progress.end_round(
-            complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)),
-            newest_mark,
-            now,
-        );
+
+        progress.end_round(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
         planned_at.retain(|site, _| plan.sites.contains(site));
         planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
     }
@@ -391,7 +393,11 @@ impl Completeness {
 
     /// The state that sharers need.
     pub(crate) fn for_sharers(&self) -> Saved {
-        self.proofs(|feed| (!feed.feed.sharers.is_empty()).then(|| feed.proof().clone()))
+        let backlog_written_ms = self.0.lock().progress.backlog_written_at;
+        Saved {
+            backlog_written_ms,
+            ..self.proofs(|feed| (!feed.feed.sharers.is_empty()).then(|| feed.proof().clone()))
+        }
     }
 
     fn proofs(&self, of: impl Fn(&FeedState) -> Option<Proof>) -> Saved {

@@ -3,9 +3,9 @@
 //! A site is stalled if its watermark has not advanced for [`STALLED_AFTER`]. This needs no connection to the site, so it covers a
 //! cut link, a dead agent and a broker that the consumers do not read.
 //!
-//! At a broker, watermarks queue behind the backlog of a returning site, and stand still until a slow database has taken it. So
-//! writing a site's backlog also counts as progress. The stall timers of the other sites pause for as long as the broker delivers
-//! backlog and no watermarks, because their silence then proves nothing.
+//! At a broker, all watermarks wait behind the backlog of a returning site until a slow database has taken it. While the consumers
+//! write backlog, any sign of life from a site therefore counts as progress. Its silence is then measured in queue time, which is
+//! the send time of the marks that the broker delivers, because its messages may still be further back in the queue.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -13,12 +13,14 @@ use std::time::Duration;
 use forwarder::Wall;
 use serde::{Deserialize, Serialize};
 
-use super::LATE_AFTER;
+use super::{LATE_AFTER, Mark};
 
 /// This leaves time for one scrape and one rule evaluation within five minutes of an outage.
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(150);
 /// A watermark of this age is a warning.
 pub(crate) const BEHIND_AFTER: Duration = Duration::from_secs(120);
+/// Queue time advances by at most this per round. The messages of a larger gap may have gone to a competing consumer.
+const QUEUE_STEP_MAX: Duration = Duration::from_secs(30);
 /// The ETA is based on the progress within this time.
 const ETA_WINDOW: Duration = Duration::from_secs(120);
 
@@ -48,22 +50,25 @@ pub(super) struct Progress {
     watermarks: HashMap<(String, String), Watermark>,
     /// By origin.
     traffic: HashMap<String, Traffic>,
+    /// When this consumer or a competing one last wrote backlog.
+    pub(super) backlog_written_at: Option<Wall>,
+    queue_time: Wall,
     last_round: Option<Round>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Round {
     at: Wall,
-    newest_mark: Option<Wall>,
+    queue_time: Wall,
 }
 
 #[derive(Debug)]
 struct Watermark {
     until: Option<Wall>,
-    /// When the site last made progress, plus the time for which its stall timer was paused.
+    /// When the site last made progress, plus the time for which queue time has stood still since.
     moved_at: Wall,
-    /// When that timer was last paused.
-    queued_at: Option<Wall>,
+    /// When `until` last changed.
+    advanced_at: Wall,
     /// The rounds with progress within [`ETA_WINDOW`], oldest first.
     samples: VecDeque<Sample>,
     eta: Option<Duration>,
@@ -81,6 +86,8 @@ struct Sample {
 #[derive(Debug, Default)]
 struct Traffic {
     arrived_at: Option<Wall>,
+    /// Whether a batch or a mark has arrived in the current round.
+    is_alive: bool,
     /// The earliest accept time of the backlog that was written in the current round.
     backlog_position: Option<Wall>,
     /// An estimate for all competing consumers together.
@@ -102,7 +109,17 @@ impl Progress {
     /// Notes that a batch of `origin` has arrived.
     pub(super) fn arrived(&mut self, origin: &str, now: Wall) {
         if let Some(traffic) = self.traffic.get_mut(origin) {
-            traffic.arrived_at = Some(now);
+            (traffic.arrived_at, traffic.is_alive) = (Some(now), true);
+        }
+    }
+
+    /// Notes that a broker has delivered a `mark`, which may still have to wait for earlier messages.
+    pub(super) fn mark_arrived(&mut self, mark: &Mark, now: Wall) {
+        self.queue_time = self.queue_time.max(mark.told_ms).min(now);
+        for (origin, time) in &mark.claim.times {
+            if let Some(traffic) = self.traffic.get_mut(origin) {
+                traffic.is_alive |= mark.told_ms.since(*time) < LATE_AFTER;
+            }
         }
     }
 
@@ -111,6 +128,7 @@ impl Progress {
         let Some(traffic) = self.traffic.get_mut(origin) else { return };
         if now.since(message.accepted_at) >= LATE_AFTER {
             let lines = message.lines * consumers;
+            self.backlog_written_at = Some(now);
             traffic.backlog_position =
                 Some(message.accepted_at.min(traffic.backlog_position.unwrap_or(Wall::MAX)));
             traffic.written_lines += lines;
@@ -119,27 +137,30 @@ impl Progress {
         }
     }
 
-    /// Takes the `watermarks` by origin and database, and the send time of the newest mark from any sender.
+    /// Takes the `watermarks` by origin and database.
     pub(super) fn end_round(
         &mut self,
         watermarks: impl Iterator<Item = ((String, String), Option<Wall>)>,
-        newest_mark: Option<Wall>,
         now: Wall,
     ) {
-        let has_written_backlog = self.traffic.values().any(|it| it.backlog_position.is_some());
-        let last_round = self.last_round.replace(Round { at: now, newest_mark });
-        let paused = last_round.filter(|last| has_written_backlog && last.newest_mark == newest_mark);
+        self.backlog_written_at = self.backlog_written_at.min(Some(now));
+        let last_round = self.last_round.replace(Round { at: now, queue_time: self.queue_time });
         let mut earlier = std::mem::take(&mut self.watermarks);
+        let is_writing_backlog = self.is_writing_backlog(now);
         for (key, until) in watermarks {
             let mut watermark = earlier.remove(&key).unwrap_or_else(|| Watermark::new(until, now));
-            if let Some(last) = paused {
-                watermark.moved_at = watermark.moved_at + now.since(last.at);
-                watermark.queued_at = Some(now);
+            let traffic = self.traffic.entry(key.0.clone()).or_default();
+            if is_writing_backlog && let Some(last) = last_round {
+                let silence = last.at.since(watermark.moved_at)
+                    + self.queue_time.since(last.queue_time).min(QUEUE_STEP_MAX);
+                watermark.moved_at = if traffic.is_alive { now } else { now - silence };
             }
-            watermark.update(until, self.traffic.entry(key.0.clone()).or_default(), now);
+            watermark.update(until, traffic, now);
             self.watermarks.insert(key, watermark);
         }
-        self.traffic.values_mut().for_each(|traffic| traffic.backlog_position = None);
+        for traffic in self.traffic.values_mut() {
+            (traffic.backlog_position, traffic.is_alive) = (None, false);
+        }
     }
 
     pub(super) fn state(&self, key: &(String, String), until: Option<Wall>, now: Wall) -> SiteState {
@@ -157,7 +178,13 @@ impl Progress {
 
     /// Whether the watermark is waiting behind a backlog at the broker.
     pub(super) fn is_queued(&self, key: &(String, String), now: Wall) -> bool {
-        self.watermarks.get(key).and_then(|it| it.queued_at).is_some_and(|at| now.since(at) < LATE_AFTER)
+        let waits =
+            |it: &Watermark| now.since(it.advanced_at) >= LATE_AFTER && now.since(it.moved_at) < LATE_AFTER;
+        self.is_writing_backlog(now) && self.watermarks.get(key).is_some_and(waits)
+    }
+
+    fn is_writing_backlog(&self, now: Wall) -> bool {
+        self.backlog_written_at.is_some_and(|at| now.since(at) < LATE_AFTER)
     }
 
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
@@ -170,11 +197,15 @@ impl Progress {
 impl Watermark {
     /// A watermark that was saved before a restart has stood still since its own time.
     fn new(until: Option<Wall>, now: Wall) -> Self {
-        Self { until, moved_at: until.unwrap_or(now), queued_at: None, samples: VecDeque::new(), eta: None }
+        let advanced_at = until.unwrap_or(now);
+        Self { until, moved_at: advanced_at, advanced_at, samples: VecDeque::new(), eta: None }
     }
 
     fn update(&mut self, until: Option<Wall>, traffic: &Traffic, now: Wall) {
         let advanced = until.filter(|_| until != self.until);
+        if advanced.is_some() {
+            self.advanced_at = now;
+        }
         // The clock may have been set back.
         (self.until, self.moved_at) = (until, self.moved_at.min(now));
         self.samples.retain(|sample| now.since(sample.at) <= ETA_WINDOW);

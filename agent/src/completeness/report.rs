@@ -46,7 +46,7 @@ impl Completeness {
             let site_state = state.progress.state(&key, until_ms, now);
             let is_behind = site_state == SiteState::Behind;
             if is_behind && state.progress.is_queued(&key, now) {
-                waits_for = Some("the consumers are working through a backlog at the broker".to_owned());
+                waits_for = Some("the consumers are working through a backlog".to_owned());
                 blocked_at = Some(state.plan.node.clone());
             }
             let eta_seconds =

@@ -77,7 +77,10 @@ impl Node {
     }
 
     fn fetch(&self, marks: &Marks, now: Wall) {
-        marks.iter().for_each(|mark| self.completeness.heard(None, mark, now));
+        for mark in marks.iter() {
+            self.completeness.received_mark(mark, now);
+            self.completeness.heard(None, mark, now);
+        }
     }
 
     fn ask(&self, sharer: &Self, now: Wall) {

@@ -156,7 +156,7 @@ impl Inspect for Inspector {
 
     fn heard_with_mark(&self, mark: &[u8], news: News) {
         if !self.is_agent
-            && let Some(node) = self.neighbours.completeness().sender_of(mark)
+            && let Some(node) = self.neighbours.completeness().received_mark(mark, self.clock.now())
         {
             self.neighbours.heard_through_broker(&node, news, self.clock.read());
         }

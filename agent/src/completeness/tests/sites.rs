@@ -92,8 +92,42 @@ fn a_backlog_at_the_broker_is_no_stall_and_hides_no_earlier_one() {
         }
         let shown = consumer.completeness.shown(at(1600));
         assert_eq!((shown[0].state, shown[1].eta_seconds), (state_of_sa, Some(400)));
-        assert_eq!(play(&mut consumer, &mut [], 1600..1750), [Stalled; 2], "Graphite has stopped");
+        assert_eq!(play(&mut consumer, &mut [], 1600..1840), [Stalled; 2], "Graphite has stopped");
     }
+}
+
+/// Each message takes a minute to write. Marks arrive, but do not count before the backlog is written.
+#[test]
+fn during_a_slow_catch_up_only_a_silent_site_stalls() {
+    let [mut sa, mut us, mut consumer] = mesh();
+    play(&mut consumer, &mut [&mut sa, &mut us], 10..1000);
+    let cut = 3000;
+    for second in (1000..cut + 200).step_by(10) {
+        let now = at(second);
+        if second % 60 == 0 {
+            let message = WrittenMessage { accepted_at: at(200), lines: 2500, sender_backlog: None };
+            consumer.completeness.written(&label("us"), message, now);
+        }
+        for site in [&mut us].into_iter().chain((second < cut).then_some(&mut sa)) {
+            consumer.completeness.received_mark(&site.round(&NumberSet::default(), now)[0], now);
+        }
+        let states = play(&mut consumer, &mut [], second..second + 1);
+        assert_eq!([states[0] == Stalled, states[1] == Stalled], [second >= cut + 140, false], "{second}");
+    }
+}
+
+#[test]
+fn a_backlog_at_a_competing_consumer_is_no_stall() {
+    let [mut us, mut c1, mut c2] = ["us", "c1", "c2"].map(|it| Node::new(BROKER, it));
+    play(&mut c1, &mut [&mut us], 10..100);
+    play(&mut c2, &mut [&mut us], 100..110);
+    for second in (110..900).step_by(10) {
+        let message = WrittenMessage { accepted_at: at(0), lines: 2500, sender_backlog: None };
+        c2.completeness.written(&label("us"), message, at(second));
+        c1.ask(&c2, at(second));
+        assert_ne!(play(&mut c1, &mut [], second..second + 1), [Stalled]);
+    }
+    assert_eq!(play(&mut c1, &mut [], 900..1140), [Stalled]);
 }
 
 #[test]

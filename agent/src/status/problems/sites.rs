@@ -80,7 +80,7 @@ pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
         (SiteState::Stalled, _) => (
             format!("stalled; {complete}"),
             format!(
-                "{check}. If that shows no problem, check the firewalls against `packetboat topology flows`, and that all `urls` of a broker belong to one cluster"
+                "{check}. If that shows no problem, check the firewalls against `packetboat topology flows`, and that all 'urls' of a broker belong to one cluster"
             ),
         ),
         (SiteState::Unverified, _) => (

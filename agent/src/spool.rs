@@ -45,9 +45,8 @@ pub(super) mod upkeep;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -60,6 +59,7 @@ use rusqlite::{Connection, TransactionBehavior};
 use crate::line::{self, Checked};
 use crate::line::{Input, Sender};
 
+use change::pin::Pin;
 pub use change::{Change, ChangeAction, ChangeError, ChangeProgress, Selection, Touched};
 pub(crate) use config::BacklogName;
 pub use config::{LinkConfig, LinkSet, QueueConfig, SpoolConfig};
@@ -230,8 +230,7 @@ struct InMemory {
     dropped_while_leased: DroppedWhileLeased,
     /// Rows whose bytes are damaged, and that are not dropped yet.
     damaged: BTreeSet<i64>,
-    /// The batch ids that a running replay has pinned. The replay owns the range, so the pin ends with it.
-    pinned: Weak<Range<i64>>,
+    pin: Option<Pin>,
 }
 
 /// A configured link: its row, its leases, and the retries of its set-aside batches.
@@ -336,7 +335,8 @@ impl Spool {
 
     fn new(config: SpoolConfig, disk: Disk, opened: OpenedSpool) -> Self {
         let OpenedSpool { db, links, records } = opened;
-        Self { config, db, disk, links, records, in_memory: InMemory::default(), upkeep: Upkeep::default() }
+        let in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
+        Self { config, db, disk, links, records, in_memory, upkeep: Upkeep::default() }
     }
 
     /// Runs `work` in one transaction and fsyncs it. After an error nothing has changed.

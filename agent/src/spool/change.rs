@@ -1,6 +1,7 @@
 //! Changes that an operator makes to the batches of a spool. The spool makes them in slices, each in its own
 //! transaction, so that producers and links do not wait long.
 
+pub(super) mod pin;
 mod replay;
 mod ring;
 
@@ -184,7 +185,7 @@ pub enum ChangeError {
     /// A replay has no space to continue, and its link does not free any.
     #[error(
         "the replay stopped after {} metrics, because the spool or the link is near its `max_size` and the link is not \
-         delivering: run the command again once the agent is running and the link is up", grouped(*lines)
+         delivering: run the command again once the agent is running and the link is up, or choose another `--link`", grouped(*lines)
     )]
     NoRoom {
         /// The metrics that are sent again.
@@ -413,10 +414,9 @@ impl ChangeProgress {
 impl Spool {
     /// Prepares a change. [`Self::change_slice`] then makes it, slice by slice.
     pub fn begin_change(&mut self, change: Change) -> Result<ChangeProgress, ChangeError> {
-        let mut progress =
-            ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)?;
-        if let Some(replay) = progress.replay.as_mut().filter(|_| !progress.is_dry_run) {
-            self.pin(replay)?;
+        let progress = ChangeProgress::begin(&self.db, &self.config.links, change, self.records.next_id - 1)?;
+        if let Some(replay) = progress.replay.as_ref().filter(|_| !progress.is_dry_run) {
+            self.pin(*replay.confirmed.start())?;
         }
         Ok(progress)
     }
@@ -432,6 +432,7 @@ impl Spool {
         let mut slice =
             progress.select(&self.db, &mut self.records.names, &mut self.records.readers.other)?;
         if let Some(replay) = &mut progress.replay {
+            self.renew_pin();
             self.replay(replay, &mut slice.selected, progress.is_dry_run, now)?;
             if replay.blocked_at_delivered.is_some() {
                 return Ok(false);
@@ -442,7 +443,11 @@ impl Spool {
                 None => self.change(&progress.action, &slice.selected, now)?,
             }
         }
-        Ok(progress.pass(&slice))
+        let has_more = progress.pass(&slice);
+        if !has_more && progress.replay.is_some() && !progress.is_dry_run {
+            self.unpin();
+        }
+        Ok(has_more)
     }
 
     fn change(

@@ -438,6 +438,7 @@ impl Spool {
     /// Deletes the held batches that are beyond the time or the size that their link allows, or that take room from
     /// others. Call it about once a second.
     pub(crate) fn trim_held(&mut self, now: Reading) -> Result<(), SpoolError> {
+        self.expire_pin(now.steady());
         if self.disk.usage.held_bytes == 0 {
             return Ok(());
         }

@@ -3,8 +3,7 @@
 //! A replay copies the batches that it filters or that several links share, and a copy is about five times as large as a compacted
 //! original. So the replay pins its selection against eviction, and copies only as fast as the link delivers once space is short.
 
-use std::ops::{Range, RangeInclusive};
-use std::sync::Arc;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use forwarder::Wall;
@@ -31,14 +30,12 @@ const WINDOW_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// The progress of a replay.
 #[derive(Debug, Clone)]
 pub(super) struct Replay {
-    confirmed: RangeInclusive<Wall>,
+    pub(super) confirmed: RangeInclusive<Wall>,
     pattern: Option<Pattern>,
     only_once: bool,
     until_now: bool,
     /// The numbers for the present link, once it has a batch to send again.
     numbers: Option<ReplayNumbers>,
-    /// The batch ids from the first selected batch to the last batch that existed at the start.
-    pinned: Option<Arc<Range<i64>>>,
     /// While the replay waits for space: the number of lines that the link has delivered so far.
     pub(super) blocked_at_delivered: Option<i64>,
 }
@@ -55,7 +52,7 @@ impl Replay {
             only_once: *only_once,
             until_now: *until_now,
             numbers: None,
-            pinned: None,
+
             blocked_at_delivered: None,
         }))
     }
@@ -125,21 +122,6 @@ impl Replay {
 }
 
 impl Spool {
-    /// Protects the selection of `replay` from eviction and expiry until the replay is dropped.
-    pub(super) fn pin(&mut self, replay: &mut Replay) -> Result<(), SpoolError> {
-        let first = held::first_confirmed_from(&self.db, *replay.confirmed.start())?;
-        let pinned = Arc::new(first.unwrap_or(i64::MAX)..self.records.next_id);
-        self.in_memory.pinned = Arc::downgrade(replay.pinned.insert(pinned));
-        Ok(())
-    }
-
-    /// The ids of the held batches that a replay has pinned. Undelivered metrics take precedence, so nothing is pinned while the
-    /// disk or the spool is full (I19).
-    pub(in crate::spool) fn pinned(&self) -> Range<i64> {
-        let has_space = !self.disk.is_full && self.disk.limits.fits_with_held(self.disk.usage);
-        self.in_memory.pinned.upgrade().filter(|_| has_space).as_deref().cloned().unwrap_or_default()
-    }
-
     /// Evicts unpinned held batches to make space for replaying `found` over link number `link`. Returns false if the link has to
     /// deliver some of its backlog first.
     fn make_space_for(

@@ -22,8 +22,11 @@ impl SpoolHandle {
         });
         let (begun, epoch, is_agent_stopped) = begun.await?.ok_or(ChangeError::Failed)?;
         let mut progress = begun?;
-        let (mut is_retried, mut moved_at) = (false, Instant::now());
+        let began = Instant::now();
+        let (mut is_retried, mut moved_at) = (false, began);
         loop {
+            // A replay may take hours, and `max_age` and the watermark go by the time at which it queues each batch.
+            let now = now + Duration::from_secs(began.elapsed().as_secs());
             let mut next = progress.clone();
             let slice = self.attempt(move |spool| {
                 // After a reload, the names in the command may belong to other backlogs.

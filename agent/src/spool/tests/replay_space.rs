@@ -70,6 +70,22 @@ fn a_replay_that_gives_up_leaves_the_rest_held() {
 }
 
 #[test]
+fn the_selection_of_an_interrupted_replay_stays_for_an_hour_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut spool, _) =
+        held_by_two_links(dir.path(), |link| link.hold.as_mut().unwrap().max_size_bytes = Some(1));
+    spool.begin_change(replay_all(None)).unwrap();
+    let (config, held) = (spool.config.clone(), spool.report().unwrap().links[1].held.lines);
+    drop(spool);
+    let mut spool = Spool::open(config, Wall(0)).unwrap();
+    let is_whole = [0, 3_599_000, 3_600_000].map(|ms| {
+        spool.trim_held(at(ms)).unwrap();
+        spool.report().unwrap().links.iter().all(|link| link.held.lines == held)
+    });
+    assert_eq!(is_whole, [true, true, false]);
+}
+
+#[test]
 fn new_metrics_take_precedence_over_a_pinned_selection() {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, _) = held_by_two_links(dir.path(), |_| ());

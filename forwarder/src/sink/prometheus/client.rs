@@ -155,7 +155,7 @@ impl Client {
     /// probes. The numbers of probes differ, so that a round-robin balancer cannot hide the page from all of them.
     async fn post_verified(&mut self, version: Version, body: Bytes) -> Result<Answer, WriteError> {
         let mut unfamiliar = None;
-        for probes in 2..2 + ATTEMPTS {
+        for attempt in 0..ATTEMPTS {
             let answer = self.post(version, body.clone()).await?;
             let Some(signature) = self.success else { return Ok(answer) };
             let responder = self.memory.lock().successes.responder(signature);
@@ -167,7 +167,7 @@ impl Client {
             }
             // The database may have the samples, and would then reject the repeat as out of order.
             self.has_lost_answer = true;
-            self.probe(probes).await?;
+            self.probe(signature.probes() + attempt).await?;
             if responder == Responder::Plausible || unfamiliar.replace(signature) == Some(signature) {
                 self.memory.lock().successes.trust(signature);
                 return Ok(answer);

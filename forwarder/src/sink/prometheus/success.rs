@@ -7,7 +7,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 
 use super::waiting::hash;
-use crate::http::{Response, header};
+use crate::http::{Response, StatusCode, header};
 
 /// A signature covers this many words of the body. Mimir names the replicas after them.
 const WORDS: usize = 6;
@@ -19,6 +19,8 @@ const SIGNATURES_MAX: usize = 64;
 pub(super) struct Signature {
     hash: u64,
     has_body: bool,
+    /// Whether it has the status 204 or a sample count, which maintenance pages hardly ever have.
+    is_typical: bool,
 }
 
 /// What is known about the sender of a success response.
@@ -43,7 +45,14 @@ impl Signature {
             response.body().split(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric() && *byte != b'-');
         let words = words.filter(|word| !word.is_empty() && !word.iter().any(u8::is_ascii_digit));
         let hash = hash((response.status(), headers, Vec::from_iter(words.take(WORDS))));
-        Self { hash, has_body: !response.body().is_empty() }
+        let is_typical = response.status() == StatusCode::NO_CONTENT
+            || response.headers().contains_key("x-prometheus-remote-write-samples-written");
+        Self { hash, has_body: !response.body().is_empty(), is_typical }
+    }
+
+    /// The number of probes that verify it. Many are needed to find a page that only one backend of a pool serves.
+    pub(super) fn probes(self) -> usize {
+        if self.is_typical { 2 } else { 32 }
     }
 }
 
@@ -61,12 +70,17 @@ impl Successes {
         self.insert(signature, Responder::Database);
     }
 
-    /// Records that a probe got a success with this `signature`. An empty or verified response may also be the database's, so
-    /// it is not ruled out.
+    /// Records that a probe got a success with this `signature`. If the database's responses may look the same, the signature is
+    /// not ruled out, but has to be verified again.
     pub(super) fn distrust(&mut self, signature: Signature) {
-        if signature.has_body && !self.0.contains_key(&signature) {
-            self.insert(signature, Responder::MaintenancePage);
-        }
+        let differs_from_database = match self.0.get(&signature) {
+            Some(known) => *known == Responder::MaintenancePage,
+            None => signature.has_body || self.0.values().any(|it| *it == Responder::Database),
+        };
+        self.insert(
+            signature,
+            if differs_from_database { Responder::MaintenancePage } else { Responder::Unknown },
+        );
     }
 
     fn insert(&mut self, signature: Signature, responder: Responder) {

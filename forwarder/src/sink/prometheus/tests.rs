@@ -236,8 +236,14 @@ async fn the_answer_of_a_balancer_is_no_receipt() {
 #[tokio::test]
 async fn a_maintenance_page_is_never_a_receipt() {
     let plain = "Content-Type: text/plain\r\n";
-    let schedules: [fn(usize) -> bool; 5] =
-        [|_| true, |n| n == 0, |n| n % 2 == 0, |n| n % 3 == 0, |n| n % 4 == 0];
+    let schedules: [fn(usize) -> bool; 6] = [
+        |_| true,
+        |n| n == 0,
+        |n| n % 2 == 0,
+        |n| n % 3 == 0,
+        |n| n % 4 == 0,
+        |n| [0, 3].contains(&(n % 20)),
+    ];
     for (usual, page) in [
         (TAKEN.to_owned(), answer(200, plain, "We are back soon")),
         (TAKEN.to_owned(), answer(202, "", "")),

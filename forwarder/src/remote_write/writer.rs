@@ -52,6 +52,15 @@ impl Writer {
         Ok(())
     }
 
+    /// Adds an entry without its exemplars and metadata.
+    pub(crate) fn add_bare(&mut self, entry: &[u8]) -> Result<(), Malformed> {
+        let Item::Series(series) = Item::of_entry(entry)? else { return Ok(()) };
+        let mut bare = Vec::new();
+        let series = Series { metadata: None, ..series };
+        series.points.iter().for_each(|point| series.write((Some(point), &[]), None, &mut bare));
+        self.add(&bare)
+    }
+
     fn add_series(&mut self, mut series: Series<'_>) {
         if self.version == Version::Two {
             let mut symbol = |text: &[u8]| number(text, &mut self.symbols, &mut self.others);

@@ -65,7 +65,6 @@ pub(super) fn read(response: &Response<Bytes>, version: Version) -> Result<Answe
     // A database that sends a count has read the request, so a sample is the likely cause.
     let unknown = written.map(|_| (Meaning::Sample(SampleFault::Unknown), true));
     match Meaning::of(status, said).or(unknown) {
-        Some((Meaning::Note, _)) => Ok(Answer::Taken),
         Some((meaning, keeps_good)) => {
             let is_too_old =
                 |line: &&str| matches!(Meaning::of(status, line), Some((Meaning::AllTooOld, false)));

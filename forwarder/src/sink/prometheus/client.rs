@@ -110,11 +110,32 @@ impl Client {
             let (version, had_plain_names) = (self.version(), self.has_plain_names());
             let mut writer = Writer::new(&self.sender, version, had_plain_names);
             samples.iter().try_for_each(|it| writer.add(&it.entry))?;
-            let answer = self.post_verified(version, writer.finish()).await?;
+            let mut answer = self.post_verified(version, writer.finish()).await?;
+            if matches!(&answer, Answer::Refused(it) if it.meaning == Meaning::Note) {
+                answer = self.repeat_bare(samples).await?;
+            }
             if had_plain_names || !matches!(&answer, Answer::Refused(it) if it.meaning == Meaning::Name) {
                 return Ok(answer);
             }
         }
+    }
+
+    /// Finds out whether an error about an exemplar or metadata hides one about `samples`. It repeats the last sample of each
+    /// series without those, which the database accepts again if it has stored it.
+    async fn repeat_bare(&mut self, samples: &[&Sample]) -> Result<Answer, WriteError> {
+        let mut series = HashSet::new();
+        let mut writer = Writer::new(&self.sender, self.version(), self.has_plain_names());
+        for sample in samples.iter().rev().filter(|it| it.kind != Kind::Note && series.insert(it.series)) {
+            writer.add_bare(&sample.entry)?;
+        }
+        if series.is_empty() {
+            return Ok(Answer::Taken);
+        }
+        // The database may have the samples if this request fails.
+        let had_lost_answer = std::mem::replace(&mut self.has_lost_answer, true);
+        let answer = self.post_verified(self.version(), writer.finish()).await?;
+        self.has_lost_answer = had_lost_answer;
+        Ok(answer)
     }
 
     /// Whether the database has taken a request whose answer is lost. Then it takes the last sample of each series again, and

@@ -18,7 +18,7 @@ pub(super) enum Meaning {
     AllTooOld,
     /// It takes only names with letters, digits, `_` and `:`.
     Name,
-    /// It has taken the samples, and dislikes an exemplar or metadata.
+    /// It rejects an exemplar or metadata. It names only one error, so it may also have rejected samples.
     Note,
 }
 
@@ -141,7 +141,12 @@ fn find(texts: &[(&str, Meaning)], fits: impl Fn(&str) -> bool) -> Option<Meanin
 /// Reads the id of an error of Mimir. Its distributors quote the metric before the id, and its ingesters after it.
 fn mimir(text: &str) -> Option<Meaning> {
     const BEGIN: &str = "(err-mimir-";
-    let is_of_ingester = text.starts_with("failed pushing to ") || text.starts_with("user=");
+    let is_of_ingester =
+        ["send data to ingesters: ", "failed pushing to ", "user="].iter().any(|it| text.starts_with(it));
+    // This error has no id.
+    if is_of_ingester && !text.contains(BEGIN) && text.contains(": err: out of order exemplar") {
+        return Some(Note);
+    }
     let at = if is_of_ingester { text.find(BEGIN) } else { text.rfind(BEGIN) }?;
     let (id, _) = text[at + BEGIN.len()..].split_once(')')?;
     find(&MIMIR, |known| id.starts_with(known))

@@ -275,6 +275,23 @@ async fn a_maintenance_page_is_never_a_receipt() {
     }
 }
 
+/// Mimir names only the first error of a request.
+#[tokio::test]
+async fn an_exemplar_error_neither_sets_samples_aside_nor_hides_a_rejected_one() {
+    let error = |text| {
+        answer(400, "", &format!("send data to ingesters: failed pushing to ingester i: user=u: {text}"))
+    };
+    for (lines, set_aside) in
+        [("a 1 1\na 1 2\n", None), ("a 1 1\nlate 1 1\n", Some("refused by the database: out_of_order"))]
+    {
+        let mut first = Some(error("err: out of order exemplar. timestamp=1"));
+        let mut later = unless("late", error("the sample has been rejected (err-mimir-sample-out-of-order)"));
+        let server = Fixture::database(move |samples| first.take().unwrap_or_else(|| later(samples))).await;
+        let left = server.send(&mut server.open().await.unwrap(), lines).await.unwrap();
+        assert_eq!(left.as_deref(), set_aside);
+    }
+}
+
 #[tokio::test]
 async fn a_batch_costs_one_request() {
     let server = Fixture::database(|_| TAKEN.to_owned()).await;

@@ -98,10 +98,11 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verdict =
-            self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        let verify =
+            |at| self.inner.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, at);
+        let verdict = verify(now);
         let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        self.expiry.get_or_init(|| expiry::of_chain(end_entity, intermediates, now_seconds));
+        self.expiry.get_or_init(|| expiry::of_chain(end_entity, intermediates, |at| verify(at).is_ok()));
         if let Err(error) = &verdict {
             self.refusal.get_or_init(|| match Certificate::parse(end_entity) {
                 Some(certificate) => self.explain(error, &certificate, now_seconds),

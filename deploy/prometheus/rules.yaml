@@ -514,11 +514,11 @@ groups:
 
       # The sites whose watermark is not current. A node that is down keeps its last state for two minutes, so that a restart
       # resolves no alert. Nodes of 0.2.0 do not rate their watermarks, so the last part does that.
-      # A site is left out if it is blocked at a node that has a paused link and no failing one.
+      # A site is left out if it is blocked at a paused link, or at an unknown link of a node with a pause and no failing link.
       - record: mesh_origin_database:packetboat_late_site:info
         expr: >-
           label_replace(
-            group by (mesh, origin, database, state, blocked_at) (
+            group by (mesh, origin, database, state, blocked_at, blocked_link) (
               packetboat_site_state{state=~"stalled|behind|unverified"}
               or last_over_time(packetboat_site_state{state=~"stalled|behind|unverified"}[2m]) and on (job, instance) up == 0
                 and topk by (job, instance, origin, database) (1, max_over_time(timestamp(packetboat_site_state)[2m:10s]))
@@ -530,7 +530,10 @@ groups:
               "state", "stalled", "", ""), "blocked_at", "$1", "origin", "(.+)")
             ),
           "node", "$1", "origin", "(.+)")
-          unless on (mesh, blocked_at) (
+          unless on (mesh, blocked_at, blocked_link) label_replace(label_replace(
+            (packetboat_link_paused == 1) * on (job, instance) group_left (mesh, node) topk by (job, instance) (1, job_instance:packetboat_node:info),
+          "blocked_at", "$1", "node", "(.+)"), "blocked_link", "$1", "to", "([^:]+).*")
+          unless on (mesh, blocked_at, blocked_link) (
             label_replace(job_instance:packetboat_node:info, "blocked_at", "$1", "node", "(.+)")
             and on (job, instance) packetboat_link_paused == 1
             unless on (job, instance) (packetboat_link_up == 0 and packetboat_link_paused == 0)

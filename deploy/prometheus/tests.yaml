@@ -675,6 +675,23 @@ tests:
           - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
       - { eval_time: 69m, expr: *firing }
 
+  - name: a pause of another link hides no site
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="edge", blocked_link="local"}
+        values: 1x9
+      - series: packetboat_site_state{instance="c:9613", mesh="acme", database="db", origin="sa", state="stalled", blocked_at="edge", blocked_link="eu"}
+        values: 1x9
+      - series: packetboat_link_paused{instance="a:9613", to="local"}
+        values: 1x9
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
+
   - name: a node of 0.2.0 has one site that stalls, and one that was down from the start and is removed
     interval: 1m
     input_series:

@@ -243,12 +243,16 @@ impl FeedState {
 
     /// The node that holds up the watermark: a competing consumer that cannot be asked, unless the sender is silent too.
     pub(super) fn blocked_at(&self, unasked: &HashMap<String, Unasked>, now: Wall) -> &String {
-        let is_heard = self.proof.told_ms.is_some_and(|told| now.since(told) < LATE_AFTER);
         self.feed
             .sharers
             .iter()
-            .find(|sharer| is_heard && unasked.contains_key(*sharer))
+            .find(|sharer| self.is_heard(now) && unasked.contains_key(*sharer))
             .unwrap_or(&self.feed.sender)
+    }
+
+    /// Whether the marks of the feed arrive.
+    pub(super) fn is_heard(&self, now: Wall) -> bool {
+        self.proof.told_ms.is_some_and(|told| now.since(told) < LATE_AFTER)
     }
 
     /// Why the time of `origin` is late or unknown.

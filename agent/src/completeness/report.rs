@@ -23,6 +23,8 @@ pub(crate) struct CompleteShown {
     pub(crate) waits_for: Option<String>,
     /// The nearest node that holds up a late or unknown watermark.
     pub(crate) blocked_at: Option<String>,
+    /// The link of that node from which no marks arrive, if that is the cause.
+    pub(crate) blocked_link: Option<String>,
     pub(crate) state: SiteState,
     /// The estimated time until a site that is behind has caught up.
     pub(crate) eta_seconds: Option<u64>,
@@ -49,6 +51,9 @@ impl Completeness {
                 waits_for = Some("the consumers are working through a backlog".to_owned());
                 blocked_at = Some(state.plan.node.clone());
             }
+            let blocking = feeds.iter().filter(|it| Some(&it.feed.sender) == blocked_at.as_ref());
+            let blocked_link =
+                blocking.filter(|it| !it.is_heard(now)).find_map(|it| it.feed.link()).map(str::to_owned);
             let eta_seconds =
                 is_behind.then(|| state.progress.eta(&key, now)).flatten().map(|eta| eta.as_secs());
             let (origin, database) = key;
@@ -59,6 +64,7 @@ impl Completeness {
                 writers,
                 waits_for,
                 blocked_at,
+                blocked_link,
                 state: site_state,
                 eta_seconds,
             }

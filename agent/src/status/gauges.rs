@@ -286,9 +286,12 @@ impl Moment<'_> {
         let until = page.gauges("packetboat_complete_until_timestamp_seconds", help, &labels)?;
         let help = "Nodes that write metrics of the origin into the database. The earliest of their times holds for it.";
         let writers = page.gauges("packetboat_complete_writers", help, &labels)?;
-        let help = "Always 1. `state` rates the watermark of the origin: current, behind, stalled, unverified or unknown. `blocked_at` is the nearest node that holds it up.";
-        let states =
-            page.gauges("packetboat_site_state", help, &[&labels[..], &["state", "blocked_at"]].concat())?;
+        let help = "Always 1. `state` rates the watermark of the origin: current, behind, stalled, unverified or unknown. `blocked_at` is the nearest node that holds it up, and `blocked_link` its silent link.";
+        let states = page.gauges(
+            "packetboat_site_state",
+            help,
+            &[&labels[..], &["state", "blocked_at", "blocked_link"]].concat(),
+        )?;
         let help =
             "Estimated time until the origin has caught up; 0 if it is current, +Inf without an estimate.";
         let etas = page.gauges("packetboat_site_catch_up_seconds", help, &labels)?;
@@ -296,7 +299,11 @@ impl Moment<'_> {
             let labels = [self.names[0], &it.origin, &it.database];
             until.with_label_values(&labels).set(it.until_ms.map_or(0.0, seconds));
             writers.with_label_values(&labels).set(it.writers as f64);
-            let state = [it.state.into(), it.blocked_at.as_deref().unwrap_or_default()];
+            let state = [
+                it.state.into(),
+                it.blocked_at.as_deref().unwrap_or_default(),
+                it.blocked_link.as_deref().unwrap_or_default(),
+            ];
             states.with_label_values(&[&labels[..], &state].concat()).set(1.0);
             let without_eta = if it.state == SiteState::Current { 0.0 } else { f64::INFINITY };
             etas.with_label_values(&labels).set(it.eta_seconds.map_or(without_eta, |seconds| seconds as f64));

@@ -28,6 +28,13 @@ pub struct Feed {
 /// A queue of a node.
 type Place<'m> = (&'m str, &'m str);
 
+impl Feed {
+    /// The link of the sender that has the backlog. `None` if the backlog is fetched from the sender.
+    pub fn link(&self) -> Option<&str> {
+        self.backlog.split(':').next().filter(|link| *link != SUBSCRIBERS)
+    }
+}
+
 /// A backlog: its agent, its link, and its queue at that agent.
 #[derive(Debug, Clone, Copy)]
 struct Backlog<'m> {

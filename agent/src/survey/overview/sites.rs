@@ -11,12 +11,12 @@ use crate::survey::seen::Seen;
 
 /// Rates the sites among `nodes`, and adds a problem for those whose cause is not among the `problems` yet.
 pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>, now: Wall) {
-    let paused = HashSet::<String>::from_iter(nodes.iter().flat_map(held_up_by_pause).cloned());
+    let paused = HashSet::<_>::from_iter(nodes.iter().flat_map(held_up_by_pause));
     let (mut worst, mut unexplained) = (HashMap::<&str, &CompleteShown>::new(), Vec::new());
     for writer in &seen.roster.members {
         for watermark in seen.nodes[&*writer.name].complete.values() {
             let blocked_at = watermark.blocked_at.as_ref().unwrap_or(&watermark.origin);
-            if paused.contains(blocked_at) {
+            if paused.contains(&(blocked_at, watermark.blocked_link.as_deref())) {
                 continue;
             }
             let known = worst.entry(&watermark.origin).or_insert(watermark);
@@ -49,11 +49,15 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec
     }
 }
 
-/// The nodes at which metrics wait because an operator has paused a link of `node`. A pause excuses no link that fails.
-fn held_up_by_pause(node: &NodeShown) -> impl Iterator<Item = &String> {
+/// The values of `blocked_at` and `blocked_link` that a paused link of `node` explains. A pause excuses no link that fails.
+fn held_up_by_pause(node: &NodeShown) -> impl Iterator<Item = (&String, Option<&str>)> {
     let is_healthy = !node.figures.links.iter().any(|link| link.state.is_failing());
     let paused = node.figures.links.iter().filter(move |link| is_healthy && link.state == LinkState::Paused);
-    paused.flat_map(|link| [&node.name].into_iter().chain(link.fetches.then_some(&link.node)))
+    paused.flat_map(|link| {
+        [(&node.name, None), (&node.name, link.name.split(':').next())]
+            .into_iter()
+            .chain(link.fetches.then_some((&link.node, None)))
+    })
 }
 
 fn rate(site: &mut NodeShown, watermark: &CompleteShown, now: Wall) {

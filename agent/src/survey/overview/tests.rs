@@ -416,3 +416,16 @@ fn only_its_own_cause_explains_a_stalled_site() {
     answers(&mut paused, "us", json!({ "links": [{ "name": "mq", "state": "paused" }] }));
     assert_eq!(judged(paused), ["us paused"]);
 }
+
+#[test]
+fn a_pause_of_another_link_does_not_hide_a_stalled_site() {
+    let roster = roster();
+    let is_critical = |paused: &str| {
+        let mut seen = with_watermark(&roster, Some("stalled"), "us");
+        let watermarks = seen.nodes.values_mut().flat_map(|node| node.complete.values_mut());
+        watermarks.for_each(|it| it.blocked_link = Some("mq".to_owned()));
+        answers(&mut seen, "us", json!({ "links": [{ "name": paused, "state": "paused" }] }));
+        judged(seen).contains(&"us critical".to_owned())
+    };
+    assert_eq!(["mq", "local"].map(is_critical), [false, true]);
+}

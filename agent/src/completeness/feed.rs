@@ -126,7 +126,7 @@ impl FeedState {
             *own = *own - told.since(now);
         }
         if let Some(&earliest) = claim.times.values().min() {
-            self.proof.gaps.heard(spool_created_ms, earliest, now);
+            self.proof.gaps.heard(spool_created_ms, earliest, told, now);
         }
         self.note_latest(Some(told), &claim.tickets, now);
         self.wait(told, claim);

@@ -70,14 +70,21 @@ struct KnownSpool {
     first_heard_ms: Wall,
     /// The spool had forwarded everything that was accepted before this time.
     forwarded_ms: Wall,
+    /// When an older spool took its place again, as after a boot without the spool's volume.
+    abandoned_ms: Option<Wall>,
 }
 
 impl Gaps {
-    /// Notes a mark from the spool that was `created` at this time, with the earliest of its watermarks.
-    pub(super) fn heard(&mut self, created: Option<Wall>, watermark: Wall, now: Wall) {
+    /// Notes a mark from the spool that was `created` at this time, with the earliest of its watermarks and its `sent` time.
+    pub(super) fn heard(&mut self, created: Option<Wall>, watermark: Wall, sent: Wall, now: Wall) {
+        for (_, newer) in
+            self.spools.range_mut(..sent).filter(|(other, _)| created.is_some_and(|it| it < **other))
+        {
+            newer.abandoned_ms.get_or_insert(sent);
+        }
         self.add_spool(
             created.unwrap_or(Wall::EPOCH),
-            KnownSpool { first_heard_ms: now, forwarded_ms: watermark },
+            KnownSpool { first_heard_ms: now, forwarded_ms: watermark, abandoned_ms: None },
         );
     }
 
@@ -103,6 +110,7 @@ impl Gaps {
         let known = self.spools.entry(created).or_insert(spool);
         known.first_heard_ms = known.first_heard_ms.min(spool.first_heard_ms);
         known.forwarded_ms = known.forwarded_ms.max(spool.forwarded_ms);
+        known.abandoned_ms = known.abandoned_ms.into_iter().chain(spool.abandoned_ms).min();
         if self.spools.len() > SPOOLS_MAX {
             self.spools.pop_first();
         }
@@ -111,13 +119,15 @@ impl Gaps {
     /// The ranges of the feed, whose sender is `node`.
     pub(super) fn ranges(&self, node: &str) -> impl Iterator<Item = Unverified> {
         let pairs = self.spools.values().zip(self.spools.iter().skip(1));
-        let replaced = pairs.filter(|(old, (created, _))| old.forwarded_ms < **created);
-        let replaced = replaced.map(|(old, (created, new))| Unverified {
+        let by_newer = pairs.map(|(old, (created, new))| (old, *created, new.first_heard_ms));
+        let by_older = self.spools.values().filter_map(|old| old.abandoned_ms.map(|at| (old, at, at)));
+        let replaced = by_newer.chain(by_older).filter(|(old, at, _)| old.forwarded_ms < *at);
+        let replaced = replaced.map(|(old, last_ms, detected_ms)| Unverified {
             node: node.to_owned(),
             reason: UnverifiedReason::SpoolReplaced,
             first_ms: old.forwarded_ms,
-            last_ms: *created,
-            detected_ms: new.first_heard_ms,
+            last_ms,
+            detected_ms,
         });
         replaced.chain(self.unrecorded.clone().map(|range| Unverified { node: node.to_owned(), ..range }))
     }

@@ -216,7 +216,8 @@ async fn read(dir: &Path) -> Saved {
         .unwrap_or_default()
 }
 
-/// Writes `state` into `dir`, unless it has nothing new. An older file is still true, so this needs no fsync and may fail.
+/// Writes `state` into `dir`, unless it has nothing new. An older file is still true, so this may fail. An empty one
+/// would lose the creation time of the spool.
 async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
     if (&state.feeds, &state.holes, state.spool_created_ms)
         == (&saved.feeds, &saved.holes, saved.spool_created_ms)
@@ -226,6 +227,7 @@ async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
     let (file, new) = (dir.join(FILE), dir.join(FILE).with_extension("new"));
     let written = async {
         fs::write(&new, serde_json::to_vec(&state)?).await?;
+        fs::File::open(&new).await?.sync_data().await?;
         fs::rename(&new, &file).await
     };
     match written.await {

@@ -150,3 +150,15 @@ fn competing_consumers_agree_on_the_range_of_a_replaced_spool() {
         assert_eq!(c2.completeness.for_file().unverified(), expected);
     }
 }
+
+#[test]
+fn a_spool_that_is_abandoned_for_the_earlier_one_is_unverified() {
+    let [mut first, mut second, mut consumer] = ["us", "us", "c"].map(|it| Node::new(SITES, it));
+    first.completeness.set_spool_created(Some(at(5)));
+    second.completeness.set_spool_created(Some(at(100)));
+    play(&mut consumer, &mut [&mut first], 10..100);
+    play(&mut consumer, &mut [&mut second], 110..210);
+    play(&mut consumer, &mut [&mut first], 900..1000);
+    let ranges = consumer.completeness.unverified().into_iter().map(|it| (it.first_ms, it.last_ms));
+    assert_eq!(Vec::from_iter(ranges), [(at(199), at(900))]);
+}

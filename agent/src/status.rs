@@ -1,6 +1,7 @@
 //! The content of `/status.json`: everything that a node knows about itself. The node fills it in, `problems`
 //! judges it, and the command line reads it.
 
+mod catch_up;
 pub(crate) mod forecast;
 mod gauges;
 pub(crate) mod health;
@@ -27,7 +28,7 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
-use crate::completeness::{CompleteShown, Hole, LATE_AFTER, SiteState, Unverified};
+use crate::completeness::{CompleteShown, Hole, Unverified};
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
@@ -222,25 +223,6 @@ pub(crate) struct ForecastShown {
     pub(crate) holds_seconds: Option<u64>,
     /// The time until a backlog is gone at the present rate, by link. A backlog that is young or does not shrink is missing.
     pub(crate) drain_seconds: BTreeMap<String, u64>,
-}
-
-impl Status {
-    /// Gives each site that is behind and has no ETA the drain time of the node that has its backlog. An old report or an
-    /// empty backlog is no evidence that the site is catching up.
-    fn with_drain_etas(mut self) -> Self {
-        for site in
-            self.complete.iter_mut().filter(|it| it.state == SiteState::Behind && it.eta_seconds.is_none())
-        {
-            let mut fresh =
-                self.neighbours_health.iter().filter(|it| self.now_ms.since(it.now_ms) < LATE_AFTER);
-            let reported = fresh.find(|it| Some(&it.name) == site.blocked_at.as_ref());
-            let is_here = site.blocked_at.as_ref() == Some(&self.name);
-            let own = self.forecast.drain_seconds.values().copied().max().filter(|_| is_here);
-            site.eta_seconds =
-                reported.and_then(|health| health.drain_seconds).or(own).filter(|eta| *eta > 0);
-        }
-        self
-    }
 }
 
 impl LinkShown {

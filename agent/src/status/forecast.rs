@@ -119,7 +119,7 @@ impl Forecast {
     /// Seconds until the spool is full; infinite if it does not fill.
     pub(crate) fn full_seconds(&self) -> f64 {
         match self.growth.bytes_per_second() {
-            _ if self.full_since.is_some() || self.room_bytes == 0.0 => 0.0,
+            _ if self.full_since.is_some() || self.taken_at.is_some() && self.room_bytes == 0.0 => 0.0,
             rate if rate > 0.0 => self.room_bytes / rate,
             _ => f64::INFINITY,
         }

@@ -86,7 +86,12 @@ impl Health {
             topology: status.topology.is_some().then_some(fingerprint),
             loaded_ms,
             full_seconds: status.forecast.full_seconds,
-            drain_seconds: status.forecast.drain_seconds.values().copied().max(),
+            drain_seconds: super::catch_up::drain_seconds(
+                &status.spool,
+                &status.forecast,
+                &status.links,
+                status.now_ms,
+            ),
             disk_room_bytes: status.spool.disk_room_bytes,
             certificate_expiry_seconds: status.certificates.iter().filter_map(|it| it.expiry_seconds).min(),
             problems: problems.map(told).collect(),
@@ -148,7 +153,7 @@ impl HealthTeller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::completeness::{CompleteShown, SiteState};
+
     use crate::status::LinkShown;
     use crate::status::next_hop::NextHop;
 
@@ -186,26 +191,5 @@ mod tests {
             |subjects, second: i64| teller.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();
         assert!(is_told(&[], 0) && !is_told(&[], 29) && is_told(&[], 30));
         assert!(is_told(&["spool"], 31) && !is_told(&["spool"], 32) && is_told(&[], 33));
-    }
-
-    #[test]
-    fn only_a_fresh_report_of_a_backlog_gives_a_site_an_eta() {
-        let eta = |age_seconds: i64, drain_seconds| {
-            let site = CompleteShown {
-                state: SiteState::Behind,
-                blocked_at: Some("sa".into()),
-                ..CompleteShown::default()
-            };
-            let health =
-                Health { name: "sa".into(), drain_seconds: Some(drain_seconds), ..Health::default() };
-            let status = Status {
-                now_ms: Wall(age_seconds * 1000),
-                complete: vec![site],
-                neighbours_health: vec![health],
-                ..Status::default()
-            };
-            status.with_drain_etas().complete[0].eta_seconds
-        };
-        assert_eq!([eta(30, 600), eta(120, 600), eta(30, 0)], [Some(600), None, None]);
     }
 }

@@ -15,6 +15,7 @@ use serde::Serialize;
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::Neighbours;
+use crate::completeness::CompleteShown;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line::Input;
 use crate::metrics::MetricsError;
@@ -33,7 +34,7 @@ use crate::status::outages::OutageLog;
 use crate::status::problem_log::ProblemLog;
 use crate::status::topology_file::TopologyFile;
 use crate::status::{
-    ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, losses, problems,
+    ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, catch_up, losses, problems,
 };
 use crate::users::Users;
 
@@ -277,6 +278,22 @@ impl Monitor {
             .collect()
     }
 
+    /// The watermark and the state of each site whose metrics this node writes.
+    fn sites(&self, spool: &Report, now: Reading) -> Vec<CompleteShown> {
+        let forecast = ForecastShown::of(&self.recent().forecast, spool, now);
+        let drain_seconds = catch_up::drain_seconds(spool, &forecast, &self.links(now.wall), now.wall);
+        let mut reports = self.neighbours_health(now);
+        reports.push(Health {
+            name: self.watched().node.name.clone(),
+            now_ms: now.wall,
+            drain_seconds,
+            ..Health::default()
+        });
+        let mut sites = self.0.neighbours.completeness().shown(now.wall);
+        catch_up::apply(&mut sites, &reports, now.wall);
+        sites
+    }
+
     /// Moves the times of `report` to the clock as it is set now, and returns the present time.
     fn correct(&self, report: &mut Report) -> Reading {
         let now = self.0.clock.read();
@@ -369,7 +386,7 @@ impl Monitor {
             links: links.iter().map(|link| (link.watch.name(), link.watch.status())).collect(),
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
             databases: databases.collect(),
-            complete: self.0.neighbours.completeness().shown(now.wall),
+            complete: self.sites(&report, now),
             unverified: self.0.neighbours.completeness().unverified(),
             neighbours,
             neighbours_health: self.neighbours_health(now),
@@ -413,7 +430,7 @@ impl Monitor {
             forecast,
             outages: OutageShown::all(outages, &losses),
             losses,
-            complete: self.0.neighbours.completeness().shown(now.wall),
+            complete: self.sites(&spool, now),
             unverified: self.0.neighbours.completeness().unverified(),
             spool_created_ms: self.0.neighbours.completeness().spool_created(),
             holes: self.0.neighbours.completeness().holes(),
@@ -434,8 +451,7 @@ impl Monitor {
             troubled_clients: self.0.intake.troubled_clients().shown(),
             spool_dir,
             spool,
-        }
-        .with_drain_etas();
+        };
         Ok(Status { problems: problems::find(&status), ..status })
     }
 

@@ -1,0 +1,63 @@
+//! Rates a late site as catching up while the node that holds it up is draining its backlog.
+//!
+//! The watermark alone does not show that progress if the backlog was accepted all at once, as in a replay or an import.
+
+use forwarder::Wall;
+
+use super::health::Health;
+use super::{ForecastShown, LinkShown};
+use crate::completeness::{CompleteShown, LATE_AFTER, SiteState};
+use crate::spool::Report;
+
+/// A backlog that takes longer is not catching up.
+const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
+
+/// The time until all old backlogs of a node have drained. `None` if there is none, or if one of them does not shrink.
+pub(super) fn drain_seconds(
+    spool: &Report,
+    forecast: &ForecastShown,
+    links: &[LinkShown],
+    now: Wall,
+) -> Option<u64> {
+    let is_failing = links.iter().any(|link| link.state.is_failing());
+    let mut old = spool.links.iter().filter(|it| it.oldest_ms.is_some_and(|at| now.since(at) >= LATE_AFTER));
+    let longest =
+        old.try_fold(0, |longest, link| Some(longest.max(*forecast.drain_seconds.get(&link.name)?)));
+    longest.filter(|seconds| !is_failing && (1..DRAIN_SECONDS_MAX).contains(seconds))
+}
+
+/// Gives each late site without an ETA the drain time from the health report of the node that holds it up.
+pub(super) fn apply(sites: &mut [CompleteShown], reports: &[Health], now: Wall) {
+    for site in sites.iter_mut().filter(|it| it.state <= SiteState::Behind && it.eta_seconds.is_none()) {
+        let report = reports.iter().find(|it| Some(&it.name) == site.blocked_at.as_ref());
+        site.eta_seconds =
+            report.filter(|it| now.since(it.now_ms) < LATE_AFTER).and_then(|it| it.drain_seconds);
+        if site.eta_seconds.is_some() {
+            site.state = SiteState::Behind;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fresh_report_of_a_shrinking_backlog_ends_a_stall() {
+        let rated = |age_seconds: i64, drain_seconds| {
+            let mut sites = [CompleteShown {
+                state: SiteState::Stalled,
+                blocked_at: Some("sa".into()),
+                ..CompleteShown::default()
+            }];
+            apply(
+                &mut sites,
+                &[Health { name: "sa".into(), drain_seconds, ..Health::default() }],
+                Wall(age_seconds * 1000),
+            );
+            (sites[0].state, sites[0].eta_seconds)
+        };
+        assert_eq!(rated(30, Some(600)), (SiteState::Behind, Some(600)));
+        assert_eq!([rated(120, Some(600)), rated(30, None)], [(SiteState::Stalled, None); 2]);
+    }
+}

@@ -152,7 +152,7 @@ impl Forecast {
 
 /// The bytes that the spool cannot free without a loss. It can free held batches, unless another link waits for them.
 /// So if it holds any, this adds up the backlogs. The sum is too high if several links wait for the same batches.
-fn needed_bytes(report: &Report) -> u64 {
+pub(super) fn needed_bytes(report: &Report) -> u64 {
     if report.links.iter().all(|link| link.held.batches == 0) {
         return report.used_bytes;
     }

@@ -25,7 +25,7 @@ impl SpoolHandle {
         let began = Instant::now();
         let (mut is_retried, mut moved_at) = (false, began);
         loop {
-            // A replay may take hours, and `max_age` and the watermark go by the time at which it queues each batch.
+            // A replay may take hours, and the watermark goes by the time at which it queues each batch.
             let now = now + Duration::from_secs(began.elapsed().as_secs());
             let mut next = progress.clone();
             let slice = self.attempt(move |spool| {

@@ -146,7 +146,7 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
 
 /// They were accepted long ago, but the operator wants them now.
 #[test]
-fn replayed_batches_do_not_expire_at_once() {
+fn replayed_batches_do_not_expire() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = holding(two_links(dir.path()));
     config.links[0].max_age = Some(Duration::from_secs(60));
@@ -164,7 +164,7 @@ fn replayed_batches_do_not_expire_at_once() {
     let all = Change { selection: Selection::default(), action, is_dry_run: false };
     let mut progress = spool.begin_change(all).unwrap();
     while spool.change_slice(&mut progress, Wall(HOUR_MS)).unwrap() {}
-    spool.drop_expired(at(HOUR_MS + 1000)).unwrap();
+    spool.drop_expired(at(2 * HOUR_MS)).unwrap();
     assert_eq!(counts(&spool, 0), [0, 5, 5]);
 }
 

@@ -50,7 +50,7 @@ impl ReplayNumbers {
 
 impl SpoolTransaction<'_> {
     /// Adds the held batch `id` to the backlog of link number `link` again, under the next of `numbers`. The
-    /// batch counts as accepted at `now`, so that no `max_age` drops it at once. With a `pattern`, only the
+    /// batch counts as accepted at `now`, so that no later hop drops it at once. With a `pattern`, only the
     /// matching lines are copied, and the link still holds the batch. If another link has the batch too, all
     /// lines are copied. A damaged batch is lost as a whole.
     pub(in crate::spool) fn replay(

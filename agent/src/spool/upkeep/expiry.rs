@@ -24,9 +24,9 @@ const SLICE: usize = forwarder::batch::BATCH_PARTS_MAX;
 /// The sweep of a link pauses for a second after this many slices without an expired batch.
 const SWEPT_SLICES: usize = 10;
 /// The batches of a link in state `?7` after row `?2` and up to row `?8`, and whether they are from before `?3`. `?4` and `?5` are the
-/// bounds of [`young_timestamps`].
+/// bounds of [`young_timestamps`]. Replayed batches never expire, because the operator has asked for them.
 const FIND: &str = "
-    SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5
+    SELECT batch.id, accepted_last_ms < ?3 AND timestamp_max NOT BETWEEN ?4 AND ?5 AND coalesce(reason, '') NOT LIKE '%replayed'
     FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
     WHERE delivery.link = ?1 AND delivery.state = ?7
       AND delivery.batch > max(?2, (SELECT clock_jump FROM owner)) AND delivery.batch <= ?8

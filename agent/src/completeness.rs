@@ -357,6 +357,11 @@ impl Completeness {
         }
     }
 
+    /// Keeps a step of the clock from counting as a stall. Call it before rating the sites at `now`.
+    pub(crate) fn follow_clock(&self, now: Reading) {
+        self.0.lock().progress.follow_clock(now.stepped);
+    }
+
     /// Notes the present origins, their progress, and the holes that have opened or were filled.
     pub(crate) fn end_round(&self, now: Wall) {
         let complete = self.shown(now);

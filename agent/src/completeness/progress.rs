@@ -10,7 +10,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use forwarder::Wall;
+use forwarder::{Offset, Wall};
 use serde::{Deserialize, Serialize};
 
 use super::{LATE_AFTER, Mark};
@@ -54,6 +54,8 @@ pub(super) struct Progress {
     pub(super) backlog_written_at: Option<Wall>,
     queue_time: Wall,
     last_round: Option<Round>,
+    /// The sum of the clock steps that the timers have followed.
+    stepped: Offset,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -106,6 +108,16 @@ pub(crate) struct WrittenMessage {
 }
 
 impl Progress {
+    /// Moves the stall timers along with a clock that has been `stepped` by this much in total.
+    pub(super) fn follow_clock(&mut self, stepped: Offset) {
+        let step = stepped - std::mem::replace(&mut self.stepped, stepped);
+        let timers = self.watermarks.values_mut().map(|it| &mut it.moved_at);
+        let arrivals = self.traffic.values_mut().filter_map(|it| it.arrived_at.as_mut());
+        for time in timers.chain(arrivals).chain(self.last_round.as_mut().map(|round| &mut round.at)) {
+            *time = Wall(time.0.saturating_add(step.0));
+        }
+    }
+
     /// Notes that a batch of `origin` has arrived.
     pub(super) fn arrived(&mut self, origin: &str, now: Wall) {
         if let Some(traffic) = self.traffic.get_mut(origin) {

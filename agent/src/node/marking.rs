@@ -127,7 +127,9 @@ impl Marking {
         for outlet in &plan.outlets {
             self.pass(outlet).await;
         }
-        self.completeness.end_round(self.clock.now());
+        let now = self.clock.read();
+        self.completeness.follow_clock(now);
+        self.completeness.end_round(now.wall);
     }
 
     /// Lists messages of `sender` as lost. Returns false if that has to be tried again.

@@ -289,6 +289,7 @@ impl Monitor {
             drain_seconds,
             ..Health::default()
         });
+        self.0.neighbours.completeness().follow_clock(now);
         let mut sites = self.0.neighbours.completeness().shown(now.wall);
         catch_up::apply(&mut sites, &reports, now.wall);
         sites

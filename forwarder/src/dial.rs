@@ -8,6 +8,7 @@ mod names;
 pub mod passcode;
 pub(crate) mod path;
 mod proxy;
+mod tls_endpoint;
 
 use std::fmt;
 use std::io;
@@ -28,6 +29,7 @@ pub use names::name_moved;
 pub use path::{Progress, has_sent_within};
 pub use proxy::ProxyError;
 pub(crate) use proxy::tunnel;
+pub use tls_endpoint::{EXPIRY_WARNED, TlsEndpoint};
 
 /// The byte stream of a link: TCP, or TLS over it.
 pub type Transport = Either<TcpStream, Box<TlsStream>>;

@@ -29,7 +29,7 @@ use topology::model::{Endpoint, TlsClient};
 
 pub use authorities::Authorities;
 pub use certificate::Certificate;
-pub use expiry::{EXPIRY_WARNED, TlsEndpoint};
+pub(crate) use expiry::recorded_expiry;
 pub use file::FileError;
 pub use identity::Identity;
 pub use stream::TlsStream;

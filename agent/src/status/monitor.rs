@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forwarder::dial::TlsEndpoint;
 use forwarder::stomp::DRAINED;
-use forwarder::tls::TlsEndpoint;
 use forwarder::{Clock, LinkState, LinkWatch, Reading, Steady, Wall};
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;

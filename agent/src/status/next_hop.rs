@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use forwarder::Wall;
-use forwarder::tls::TlsEndpoint;
+use forwarder::dial::TlsEndpoint;
 use serde::{Deserialize, Serialize};
 use topology::model::{
     Collect, Consumer, Database, Encoding, Endpoint, Link, ListedDatabase, Proxy, StompUpstream, TlsClient,

@@ -1,75 +1,25 @@
-//! Tracks when the certificates of next hops expire.
-//!
-//! Every handshake records the expiry. A session may outlive its certificate, and a standby endpoint has no session at all. So
-//! [`TlsEndpoint::refresh`] makes a handshake of its own when the record is missing or old.
+//! Records at every handshake when the certificate chain of a next hop expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use tokio::io::AsyncWriteExt as _;
-use tokio::time::{Instant, timeout};
-use topology::model::{Endpoint, Proxy, TlsClient};
+use tokio::time::Instant;
+use topology::model::Endpoint;
 
-use super::{Certificate, TlsFiles};
+use super::Certificate;
 use crate::clock::Wall;
-use crate::dial::{CONNECT_TIMEOUT, dial_watched, tunnel};
 
-/// A certificate is a warning for this long before it expires.
-pub const EXPIRY_WARNED: Duration = Duration::from_secs(14 * 24 * 3600);
-/// The age at which the record of any other certificate is refreshed.
-const REFRESH_AFTER: Duration = Duration::from_secs(3600);
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Each intermediate certificate may cost one verification.
 const INTERMEDIATES_MAX: usize = 8;
 
 /// By address, the expiry and the time of the handshake. A process dials only the addresses in its topology.
 static EXPIRIES: Mutex<BTreeMap<String, (Wall, Instant)>> = Mutex::new(BTreeMap::new());
 
-/// An address of a next hop that uses TLS.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsEndpoint {
-    /// The address.
-    pub endpoint: Endpoint,
-    /// The proxy that the link uses.
-    pub proxy: Option<Proxy>,
-    /// The TLS settings of the link.
-    pub client: TlsClient,
-}
-
-impl TlsEndpoint {
-    /// When the certificate chain from the last handshake expires.
-    pub fn expiry(&self) -> Option<Wall> {
-        self.record().map(|(expiry, _)| expiry)
-    }
-
-    /// Reads the certificate again, unless a recent handshake has shown one that is valid for long.
-    pub async fn refresh(&self, now: Wall) {
-        if self
-            .record()
-            .is_none_or(|(expiry, at)| expiry < now + EXPIRY_WARNED || at.elapsed() >= REFRESH_AFTER)
-        {
-            // The link itself reports connection errors.
-            _ = timeout(REFRESH_TIMEOUT, self.handshake()).await;
-        }
-    }
-
-    fn record(&self) -> Option<(Wall, Instant)> {
-        EXPIRIES.lock().get(&self.endpoint.to_string()).copied()
-    }
-
-    async fn handshake(&self) -> Option<()> {
-        let files = TlsFiles::read(&self.client).await.ok()?;
-        let (stream, _) = match &self.proxy {
-            Some(proxy) => tunnel(proxy, &self.endpoint, CONNECT_TIMEOUT).await.ok()?,
-            None => dial_watched(&self.endpoint, CONNECT_TIMEOUT).await.ok()?,
-        };
-        let mut session = files.begin_at(stream, &self.endpoint).await.ok()?;
-        session.shutdown().await.ok()?;
-        // Unread session tickets would turn the close into a reset, which the peer logs as an error.
-        tokio::io::copy(&mut session, &mut tokio::io::sink()).await.ok().map(drop)
-    }
+/// The expiry from the last handshake with `endpoint`, and the time of that handshake.
+pub(crate) fn recorded_expiry(endpoint: &Endpoint) -> Option<(Wall, Instant)> {
+    EXPIRIES.lock().get(&endpoint.to_string()).copied()
 }
 
 pub(super) fn record(endpoint: &Endpoint, expiry: Wall) {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use forwarder::tls::EXPIRY_WARNED;
+use forwarder::dial::EXPIRY_WARNED;
 use forwarder::{LinkState, Rounded};
 
 use super::{NAMED_MAX, Problem, Severity, Subject, Tense};

@@ -1,0 +1,60 @@
+//! Keeps the certificate expiry of a next hop up to date.
+//!
+//! A session may outlive its certificate, and a standby endpoint has no session at all. So [`TlsEndpoint::refresh`] makes a handshake
+//! of its own when the recorded expiry is missing or old.
+
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+use topology::model::{Endpoint, Proxy, TlsClient};
+
+use super::{CONNECT_TIMEOUT, dial_watched, tunnel};
+use crate::clock::Wall;
+use crate::tls::{TlsFiles, recorded_expiry};
+
+/// A certificate is a warning for this long before it expires.
+pub const EXPIRY_WARNED: Duration = Duration::from_secs(14 * 24 * 3600);
+/// The age at which the record of any other certificate is refreshed.
+const REFRESH_AFTER: Duration = Duration::from_secs(3600);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// An address of a next hop that uses TLS.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsEndpoint {
+    /// The address.
+    pub endpoint: Endpoint,
+    /// The proxy that the link uses.
+    pub proxy: Option<Proxy>,
+    /// The TLS settings of the link.
+    pub client: TlsClient,
+}
+
+impl TlsEndpoint {
+    /// When the certificate chain from the last handshake expires.
+    pub fn expiry(&self) -> Option<Wall> {
+        recorded_expiry(&self.endpoint).map(|(expiry, _)| expiry)
+    }
+
+    /// Reads the certificate again, unless a recent handshake has shown one that is valid for long.
+    pub async fn refresh(&self, now: Wall) {
+        if recorded_expiry(&self.endpoint)
+            .is_none_or(|(expiry, at)| expiry < now + EXPIRY_WARNED || at.elapsed() >= REFRESH_AFTER)
+        {
+            // The link itself reports connection errors.
+            _ = timeout(REFRESH_TIMEOUT, self.handshake()).await;
+        }
+    }
+
+    async fn handshake(&self) -> Option<()> {
+        let files = TlsFiles::read(&self.client).await.ok()?;
+        let (stream, _) = match &self.proxy {
+            Some(proxy) => tunnel(proxy, &self.endpoint, CONNECT_TIMEOUT).await.ok()?,
+            None => dial_watched(&self.endpoint, CONNECT_TIMEOUT).await.ok()?,
+        };
+        let mut session = files.begin_at(stream, &self.endpoint).await.ok()?;
+        session.shutdown().await.ok()?;
+        // Unread session tickets would turn the close into a reset, which the peer logs as an error.
+        tokio::io::copy(&mut session, &mut tokio::io::sink()).await.ok().map(drop)
+    }
+}

@@ -42,7 +42,7 @@ impl TlsArguments {
         TlsClient { ca: self.ca.clone(), identity: identity.map(|(cert, key)| TlsIdentity { cert, key }) }
     }
 
-    /// The same for a command that asks a whole `mesh`. Missing options come from the first node whose files can be read here.
+    /// The TLS settings for a command that queries a whole `mesh`. Missing options come from the first node whose files can be read here.
     pub(super) fn client_in(&self, mesh: &Mesh) -> TlsClient {
         let is_readable = |file: &PathBuf| File::open(file).is_ok();
         let has_identity = |tls: &&TlsClient| {

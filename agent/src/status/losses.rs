@@ -94,7 +94,7 @@ pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
     }
 }
 
-/// The same for an unverified range, whose beginning may be unknown.
+/// Formats an unverified range, whose beginning may be unknown.
 pub(crate) fn unverified_range(gap: &Unverified, today: &str) -> String {
     match gap.first_ms {
         Wall::EPOCH => format!("before {}", range(gap.last_ms, gap.last_ms, today)),

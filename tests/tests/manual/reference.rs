@@ -1,4 +1,4 @@
-//! What the operator of the reference deployment sees, during faults and without them.
+//! Checks the status and alerts of the reference deployment, with and without faults.
 
 #![expect(clippy::disallowed_methods, reason = "the processes run in real time")]
 #![expect(clippy::print_stderr, reason = "the timelines are the result of the rehearsal")]

@@ -27,7 +27,7 @@ pub(super) struct Size {
 }
 
 impl Growth {
-    /// Adds the current `size`. Sizes from before the backlog began no longer count.
+    /// Adds the current `size`, and drops the sizes from before the backlog began.
     pub(super) fn record(&mut self, size: Size, backlog_age: Duration) {
         let window = WINDOW_MAX.min(backlog_age.saturating_add(WINDOW_MIN));
         self.0.retain(|earlier| (size.at - window..size.at).contains(&earlier.at));

@@ -18,7 +18,7 @@ pub(super) enum Meaning {
     AllTooOld,
     /// It takes only names with letters, digits, `_` and `:`.
     Name,
-    /// It rejects an exemplar or metadata. It names only one error, so it may also have rejected samples.
+    /// The database rejects an exemplar or metadata. It names only one error, so it may also have rejected samples.
     Note,
 }
 

@@ -23,12 +23,12 @@ pub(super) struct Signature {
     is_typical: bool,
 }
 
-/// What is known about the sender of a success response.
+/// The sender of a success response, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Responder {
     Database,
     MaintenancePage,
-    /// It is the first success of the link, and has no body, like the responses of all common databases.
+    /// The response is the link's first success and has no body, like the responses of all common databases.
     Plausible,
     Unknown,
 }

@@ -25,7 +25,7 @@ pub(super) struct Checked {
     pub(super) originals: usize,
 }
 
-/// What becomes of a message.
+/// The result of checking a message.
 pub(super) enum Outcome {
     /// The batches to lease, several if the message is large, and the future that saves the bad lines.
     Taken(Vec<Batch>, Option<BadLines>),

@@ -8,6 +8,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -138,8 +139,8 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
 /// After the source is dropped, the driver ends once the upstream has all confirmations.
 ///
 /// If the sink ends, the subscription waits with its messages for the next one. After 30 s it hands them over to other
-/// consumers. If the subscription is lost, the sink is dropped too. The leases in it belong to a session that
-/// is gone, and must not be confirmed in the next one.
+/// consumers. If the subscription is lost, the sink gets a grace period to finish its writes, so that their redelivery can be
+/// skipped. It is then dropped, because its leases must not be confirmed in the next session.
 pub async fn keep_fetching<O, C, S, F>(
     open_sink: O,
     sink_retry: Retry,
@@ -171,7 +172,7 @@ pub async fn keep_fetching<O, C, S, F>(
             Ok((source, driver)) => {
                 let mut blame = Blame::new(false);
                 let leave = stop.child_token();
-                let consuming = consume(sinks.pump(source, sink, &mut blame, &leave), driver, watch);
+                let consuming = consume(sinks.pump(source, sink, &mut blame, &leave), driver, watch, &leave);
                 let end = leaving_for_better(consuming, &mut sources.connect, &leave).await;
                 if blame.has_confirmed() {
                     sinks.redial.retry.confirmed();
@@ -278,17 +279,22 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
     }
 }
 
-/// Runs the driver of a subscription beside `pumping`, which drops the subscription at its end.
+/// Runs the driver of a subscription beside `pumping`, which drops the subscription at its end. Cancelling `leave` stops it.
 async fn consume(
     pumping: impl Future<Output = End>,
     driver: impl Future<Output: Into<SourceEnd>> + Send,
     watch: &LinkWatch,
+    leave: &CancellationToken,
 ) -> End {
-    let mut driver = pin!(driver);
+    let (mut pumping, mut driver) = (pin!(pumping), pin!(driver));
     let end = tokio::select! {
         biased;
-        end = pumping => end,
-        lost = &mut driver => return End::Source(lost.into()),
+        end = &mut pumping => end,
+        lost = (&mut driver).map(Into::into) => {
+            leave.cancel();
+            pumping.await;
+            return End::Source(lost);
+        }
     };
     if timeout(CLOSE_TIMEOUT, driver).await.is_err() {
         tracing::debug!(link = watch.name(), "the driver did not end");

@@ -30,7 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::SendError};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -50,6 +50,7 @@ mod places;
 use batches::Batches;
 pub use driver::{ConnectionDriver, DriverEnd};
 pub use duplicates::BatchId;
+use duplicates::Orphans;
 
 /// How long a subscription may hold a message. RabbitMQ ends a consumer that holds a message for 30 minutes,
 /// so ours returns it before 20 minutes are over.
@@ -103,7 +104,7 @@ pub struct InspectError(pub String);
 pub struct Numbers {
     /// The label of its batch.
     pub label: Label,
-    /// The parts that are not duplicates. Empty if the [sink checks batches](Inspect::sink_checks_batches).
+    /// Its parts, including duplicates. Empty if the [sink checks batches](Inspect::sink_checks_batches).
     pub parts: Vec<BatchId>,
     /// When its lines were accepted.
     pub accepted_at: Period,
@@ -127,7 +128,10 @@ pub trait Inspect: Send + Sync {
         false
     }
 
-    /// Whether [`Inspect::record`] has recorded this batch of `origin` before.
+    /// The sink has written these batches of `origin`.
+    fn wrote(&self, _origin: &str, _batches: &[BatchId]) {}
+
+    /// Whether this batch of `origin` was written before.
     fn is_written(&self, _origin: &str, _batch: BatchId) -> bool {
         false
     }
@@ -183,8 +187,10 @@ struct Shared {
     /// The driver tells whether no message comes before some are answered,
     is_full: AtomicBool,
     overrun: Overrun,
-    /// and why it has ended.
+    /// why it has ended,
     end: OnceLock<DriverEnd>,
+    /// and which messages were unfinished then.
+    orphans: OnceLock<Orphans>,
 }
 
 /// Tells whether a broker has pushed more than a subscription can hold. A broker counts messages, whatever their size, and a
@@ -257,7 +263,7 @@ impl<I: Inspect> Subscription<I> {
     }
 
     /// The next batch, if one may be leased now. After the messages went back, one at a time is enough to see whether the
-    /// next hop takes it, and only this one arrives twice.
+    /// next hop takes it, and only this one can arrive twice.
     fn next_lease(&mut self) -> Option<Lease> {
         let now = Instant::now();
         if self.has_given_back() && self.batches.has_leases(now) {
@@ -277,7 +283,15 @@ impl<I: Inspect> Subscription<I> {
         let Some(message) = self.batches.done(key) else {
             return Err(SourceEnd::Lost(format!("lease {} is not from this session", key.0)));
         };
-        self.answers.send((message, answer)).await.map_err(|_| self.ended())
+        let Err(SendError((_, answer))) = self.answers.send((message, answer)).await else { return Ok(()) };
+        let orphans = self.shared.orphans.get().ok_or_else(|| self.ended())?;
+        if let (Answer::Taken, Some((origin, batches))) = (answer, orphans.get(&message))
+            && !self.batches.has_batches_of(message)
+        {
+            self.inspect.wrote(origin, batches);
+        }
+        // After a lost session, the pump goes on to collect the other receipts.
+        if self.has_given_back() { Err(self.ended()) } else { Ok(()) }
     }
 }
 
@@ -339,7 +353,7 @@ impl<I: Inspect> Source for Subscription<I> {
         if self.from_node && lease.batch().label.is_some() {
             return self.done(lease.end(), Answer::Refused(reason.to_owned())).await;
         }
-        if self.has_given_back() {
+        if self.shared.end.get().is_some() {
             // The message comes again, and must not become two dead letters.
             return Err(self.ended());
         }

@@ -455,6 +455,14 @@ async fn a_lost_subscription_also_closes_the_pool_and_both_are_opened_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
+    // Five batches are in flight at the loss, and the sink confirms one per second.
+    let drained = drain_for(LIMIT / 2, &[2], Slow(1, false)).await;
+    assert_eq!(drained.log[2..4], [("lost", 2), ("dialled", 7)]);
+    assert_eq!(drained.model.batches().confirmed.len(), 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_session_lost_while_graphite_hangs_releases_all_leases() {
     let drained = drain_for(LIMIT / 2, &[1200], Mute).await;
     assert_eq!(drained.log[2], ("lost", 1200));

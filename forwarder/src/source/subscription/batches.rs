@@ -124,6 +124,12 @@ impl Batches {
         self.leased.remove(&key).map(|batch| batch.message)
     }
 
+    /// Whether `message` has batches that are not done.
+    pub(super) fn has_batches_of(&self, message: MessageKey) -> bool {
+        let waiting = self.waiting.iter().flat_map(BTreeMap::values);
+        waiting.chain(self.leased.values().map(Box::as_ref)).any(|batch| batch.message == message)
+    }
+
     /// Lets the batches wait again whose leases were dropped, or whose rest is over.
     fn take_back(&mut self, now: Instant) {
         let returned = std::mem::take(&mut *self.returned.keys.lock());

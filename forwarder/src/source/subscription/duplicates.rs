@@ -7,6 +7,7 @@
 //! If the original is still being written, the duplicate's ACK waits for it. Otherwise the watermark could pass unwritten metrics.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use super::{Inspect, MessageKey};
 use crate::batch::Epoch;
@@ -33,7 +34,7 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    /// Removes the duplicates from the message `key`. Returns its remaining batches, and the number of messages that it waits for.
+    /// Removes the duplicates from the message `key`. Returns all its batches, and the number of messages that it waits for.
     pub(super) fn admit(
         &mut self,
         key: MessageKey,
@@ -42,10 +43,11 @@ impl InFlight {
     ) -> (Vec<BatchId>, usize) {
         let Decoded { batch, lines, .. } = decoded;
         let Some(label) = &batch.label else { return (Vec::new(), 0) };
-        let (mut new, mut originals, mut start) = (Vec::new(), BTreeSet::new(), 0);
+        let (mut all, mut originals, mut start) = (Vec::new(), BTreeSet::new(), 0);
         batch.parts.retain(|part| {
             let content = start..lines.len().min(start + part.raw_bytes as usize);
             let id = BatchId { epoch: label.epoch, seq: part.seq, checksum: crc32c(&lines[content.clone()]) };
+            all.push(id);
             let original = self.messages.get(&id).copied();
             if original.is_some() || inspect.is_written(&label.origin, id) {
                 originals.extend(original);
@@ -54,17 +56,30 @@ impl InFlight {
                 return false;
             }
             self.messages.insert(id, key);
-            new.push(id);
+
             start = content.end;
             true
         });
         originals.iter().for_each(|original| self.waiting.entry(*original).or_default().push(key));
-        (new, originals.len())
+        (all, originals.len())
     }
 
     /// Forgets the `batches` of the finished message `key`. Returns the messages that have waited for it.
     pub(super) fn finish(&mut self, key: MessageKey, batches: &[BatchId]) -> Vec<MessageKey> {
-        batches.iter().for_each(|id| _ = self.messages.remove(id));
+        for id in batches {
+            if self.messages.get(id) == Some(&key) {
+                self.messages.remove(id);
+            }
+        }
         self.waiting.remove(&key).unwrap_or_default()
     }
+
+    /// Those of the `batches` that the message `key` writes itself.
+    pub(super) fn owned_by(&self, key: MessageKey, batches: &[BatchId]) -> Vec<BatchId> {
+        batches.iter().copied().filter(|id| self.messages.get(id) == Some(&key)).collect()
+    }
 }
+
+/// The messages that were unfinished when their session ended, each with its origin and batches. The sink may still write them,
+/// and their redelivery must then be skipped.
+pub(super) type Orphans = HashMap<MessageKey, (Arc<str>, Vec<BatchId>)>;

@@ -60,9 +60,8 @@ impl Inspect for LineKeeper {
         self.written.lock().contains(&batch)
     }
 
-    fn record(&self, numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
-        self.written.lock().extend(numbers.parts);
-        None
+    fn wrote(&self, _: &str, batches: &[BatchId]) {
+        self.written.lock().extend(batches);
     }
 
     fn set_aside(&self, body: &[u8], reason: &str, _: &str) -> BadLines {

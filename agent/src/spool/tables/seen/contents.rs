@@ -35,7 +35,11 @@ pub(super) fn add(tx: &Connection, batches: &[BatchId], grown: u64) -> Result<u6
     let Some(&BatchId { epoch, seq, .. }) = batches.first() else { return Ok(0) };
     let mut entries = read(tx, epoch, seq)?;
     let before = row_bytes(entries.len());
-    entries.extend(batches.iter().flat_map(|batch| entry(batch.seq, batch.checksum)));
+    for new in batches.iter().map(|batch| entry(batch.seq, batch.checksum)) {
+        if !entries.as_chunks().0.contains(&new) {
+            entries.extend(new);
+        }
+    }
     let entries = &entries[entries.len().saturating_sub(ENTRIES_MAX * ENTRY_BYTES)..];
     tx.prepare_cached(
         "INSERT OR REPLACE INTO content (epoch, chunk, grown, entries) VALUES (?1, ?2, ?3, ?4)",

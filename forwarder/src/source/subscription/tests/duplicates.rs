@@ -62,3 +62,22 @@ async fn a_duplicate_is_acknowledged_only_after_its_original() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn batches_that_are_confirmed_after_a_lost_session_count_as_written() {
+    let Fixture { mut subscription, driver, mut peer, keeper } = fixture().await;
+    // The second message repeats the first one, which the sink never confirms.
+    let line = "a 1 1\n";
+    peer.say([numbered(1, 1, &[line]), numbered(2, 1, &[line, line]), numbered(3, 3, &[line])].concat())
+        .await;
+    let leasing = async {
+        let leases = [subscription.lease().await, subscription.lease().await, subscription.lease().await];
+        drop(peer);
+        leases.map(Result::unwrap)
+    };
+    let (end, [_unconfirmed, second, third]) = tokio::join!(driver.run(), leasing);
+    assert!(matches!(end, DriverEnd::Stomp(_)), "{end}");
+    confirm(&mut subscription, second).await;
+    confirm(&mut subscription, third).await;
+    assert_eq!(Vec::from_iter(keeper.written.lock().iter().map(|id| id.seq)), [2, 3]);
+}

@@ -1,7 +1,9 @@
-//! Settings that are valid, and with which a broker or a database may lose metrics that have a receipt. Those that
+//! Settings that are valid, and with which a broker or a database may lose or reorder metrics that have a receipt. Those that
 //! only waste bytes get a hint.
 
-use crate::model::{Agent, Broker, Database, Encoding, Link, Mesh, Paths};
+use crate::model::{
+    Agent, Broker, Database, Encoding, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing, Paths,
+};
 use crate::roads::Roads;
 use crate::{Fault, competing};
 
@@ -28,6 +30,7 @@ impl Mesh {
             .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
             .chain(lossy_roads(self))
             .chain(pickle_ports(self))
+            .chain(unordered_receipts(self))
             .chain(competing::warnings(self))
             .collect()
     }
@@ -60,15 +63,40 @@ fn carries_requests(roads: &Roads, agent: &Agent, link: &Link) -> bool {
     link.to.iter().any(|to| roads.carries_requests(&agent.name, to))
 }
 
+/// The Graphites of all links and consumers, each with the path of its key and its pacing.
+fn graphites(mesh: &Mesh) -> impl Iterator<Item = (String, &GraphiteUpstream, Pacing)> {
+    let of_agents = mesh.agents.iter().flat_map(|agent| {
+        let path = || format!("agents.{}.forward", agent.name);
+        agent.forward.iter().filter_map(move |link| Some((path(), link.upstream.database()?, link.pacing)))
+    });
+    let of_consumers =
+        mesh.consumers.iter().map(|it| (format!("consumers.{}", it.name), &it.database, it.pacing));
+    of_agents.chain(of_consumers).filter_map(|(path, database, pacing)| match database {
+        Database::Graphite(graphite) => Some((path, graphite, pacing)),
+        Database::Prometheus(_) => None,
+    })
+}
+
+/// A kernel acknowledges lines before Graphite reads them, so Graphite may read a new connection before the rest of the old one.
+fn unordered_receipts(mesh: &Mesh) -> Vec<Fault> {
+    let mut warnings: Vec<Fault> = graphites(mesh)
+        .filter(|(_, graphite, pacing)| graphite.confirm == GraphiteConfirm::Kernel && !pacing.fresh_first)
+        .map(|(path, ..)| {
+            Fault::of_key(
+                path,
+                "`fresh_first: false` asks for strict order, but `confirm: kernel` does not guarantee order across a reconnect",
+                "use `confirm: half-close`, or set `fresh_first: true` if the order does not matter",
+            )
+        })
+        .collect();
+    // A ring has one link per shard.
+    warnings.dedup();
+    warnings
+}
+
 /// At its pickle port, carbon reads lines as a pickle that is too long, and closes. That close can pass for a receipt.
 fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
-    let of_agents = mesh.agents.iter().flat_map(|agent| {
-        let databases = agent.forward.iter().filter_map(|link| link.upstream.database());
-        databases.map(|database| (format!("agents.{}.forward", agent.name), database))
-    });
-    let of_consumers = mesh.consumers.iter().map(|it| (format!("consumers.{}", it.name), &it.database));
-    of_agents.chain(of_consumers).filter_map(|(path, database)| {
-        let Database::Graphite(graphite) = database else { return None };
+    graphites(mesh).filter_map(|(path, graphite, _)| {
         let endpoint = graphite.endpoints.iter().find(|endpoint| PICKLE_PORTS.contains(&endpoint.port))?;
         let message = format!("{endpoint} is usually carbon's port for pickles, which takes no lines");
         Some(Fault::of_key(
@@ -149,6 +177,21 @@ mod tests {
             "mesh: m\nbrokers: {{ eu: {{ {broker} }} }}\nagents: {{ a: {{ forward: {{ to: eu }} }} }}"
         );
         Topology::parse(&text).unwrap().warnings().iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn strict_order_needs_half_close_receipts() {
+        let warned = |keys: &str| {
+            let text = format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\n\
+                 agents: {{ a: {{ forward: [{{ to: eu }}, {{ name: g, graphite: {{ ring: [x:1, y:1] }}, {keys} }}] }} }}\n\
+                 consumers: {{ c: {{ from: eu, graphite: g, {keys} }} }}"
+            );
+            Vec::from_iter(Topology::parse(&text).unwrap().warnings().into_iter().map(|it| it.path))
+        };
+        assert_eq!(warned("confirm: kernel, fresh_first: false"), ["agents.a.forward", "consumers.c"]);
+        assert_eq!(warned("confirm: kernel"), [""; 0]);
+        assert_eq!(warned("fresh_first: false"), [""; 0]);
     }
 
     #[test]

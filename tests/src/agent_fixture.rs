@@ -15,6 +15,7 @@ use crate::wait::{until, when};
 /// The name of its only link, which leads to the sink.
 pub const LINK: &str = "sink";
 
+const EXIT_LIMIT: Duration = Duration::from_secs(30);
 const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 
 /// Everything that an agent called `edge` needs, except its process.
@@ -90,5 +91,22 @@ impl AgentFixture {
             let backlog = agent.backlog(LINK);
             when(backlog == 0, backlog)
         });
+    }
+}
+
+/// Starts the agent, which must end by itself with this status. Returns its log.
+#[track_caller]
+pub fn refusal(fixture: &AgentFixture, topology: &Path, expected: i32) -> String {
+    let mut agent = fixture.start(topology, &[]);
+    let status = agent.wait(EXIT_LIMIT);
+    assert_eq!(status.code(), Some(expected), "{}", agent.log());
+    agent.log()
+}
+
+/// Asserts that the output has all these parts.
+#[track_caller]
+pub fn assert_says(said: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(said.contains(part), "no `{part}` in: {said}");
     }
 }

@@ -34,7 +34,13 @@ pub const PASSCODE: &str = "sea:mail";
 /// A user of RabbitMQ with the same passcode, who may only look at the management API.
 pub const WATCHER: &str = "watcher";
 
-const START_LIMIT: Duration = Duration::from_secs(120);
+/// Runs Erlang with one unbound scheduler and without busy waiting. Otherwise RabbitMQ needs minutes to start on a busy machine.
+pub const ERLANG_ENVIRONMENT: [(&str, &str); 2] = [
+    ("ERL_FLAGS", "+S 1:1 +SDio 1 +sbwt none +sbwtdcpu none +sbwtdio none"),
+    ("RABBITMQ_SCHEDULER_BIND_TYPE", "u"),
+];
+
+const START_LIMIT: Duration = Duration::from_secs(240);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// The brokers that the product is tested with.
@@ -51,29 +57,18 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 4] = [Self::RabbitMq, Self::RabbitMq4, Self::ActiveMq, Self::Artemis];
-
-    /// All kinds, without those that `tests/run` could not install.
+    /// All kinds.
     pub fn all() -> Vec<Self> {
-        Self::ALL.into_iter().filter(|kind| !kind.is_passed_over()).collect()
-    }
-
-    /// Whether `tests/run` could not install it, so that its tests have to pass over it.
-    pub fn is_passed_over(self) -> bool {
-        match self {
-            Self::RabbitMq | Self::ActiveMq => false,
-            Self::RabbitMq4 => Part::Debian13.is_passed_over(),
-            Self::Artemis => Part::Artemis.is_passed_over(),
-        }
+        vec![Self::RabbitMq, Self::RabbitMq4, Self::ActiveMq, Self::Artemis]
     }
 
     /// Whether it is installed on this machine.
     pub fn is_installed(self) -> bool {
         match self {
             Self::RabbitMq => Path::new(rabbitmq::SERVER).exists(),
-            Self::RabbitMq4 => Part::Debian13.path("usr").exists(),
+            Self::RabbitMq4 => Part::Debian13.is_available(),
             Self::ActiveMq => Path::new(activemq::PROGRAM).exists(),
-            Self::Artemis => Part::Artemis.path("bin").exists(),
+            Self::Artemis => Part::Artemis.is_available(),
         }
     }
 

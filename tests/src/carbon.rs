@@ -1,5 +1,6 @@
 //! A real Graphite: carbon-cache of Debian's `graphite-carbon`, with its own files and ports. [`relay`] has the relays in front of it.
 
+pub mod packaged;
 pub mod relay;
 
 use std::net::{SocketAddr, TcpStream};

@@ -8,20 +8,9 @@ use std::process::Command;
 
 use crate::scratch::Scratch;
 
-/// The environment variable that skips the tests of disks, for machines that cannot mount any.
-pub(crate) const NO_MOUNT: &str = "PACKETBOAT_NO_MOUNT";
 const MIB: u64 = 1024 * 1024;
 /// The block size in bytes. It is smaller than a page of memory, as is usual on small disks.
 const BLOCK: usize = 1024;
-
-/// Whether tests can mount disks here. Only the person who runs the tests can say no.
-pub fn can_mount() -> bool {
-    let said_not = std::env::var_os(NO_MOUNT).is_some_and(|value| value == "1");
-    if said_not {
-        note(&format!("passed over: {NO_MOUNT}=1 says that nothing can be mounted here"));
-    }
-    !said_not
-}
 
 /// A mounted disk. It is unmounted when dropped.
 #[derive(Debug)]
@@ -133,15 +122,10 @@ pub(crate) fn run_to_end(program: &str, arguments: &[&str]) {
     assert!(
         output.status.success(),
         "{program} {arguments:?}: {said}\nThis test mounts a small disk, which needs root and loop devices; \
-         {NO_MOUNT}=1 passes over such tests where that cannot be had"
+         `tests/run --without privileged` skips such tests"
     );
 }
 
 pub(crate) fn path(path: &Path) -> &str {
     path.to_str().expect("temporary folders have plain names")
-}
-
-fn note(text: &str) {
-    // If stderr is gone, there is nobody left to tell.
-    writeln!(std::io::stderr(), "{text}").ok();
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::disk::{NO_MOUNT, marked_scratch, path, run_to_end};
+use crate::disk::{marked_scratch, path, run_to_end};
 use crate::packetboat::helper;
 use crate::process::Process;
 use crate::scratch::Scratch;
@@ -71,7 +71,11 @@ impl Image {
         let mut server = Process::spawn("disk_image", &mut command, &scratch.path().join("log"));
         until(LIMIT, "the image of a disk", || {
             let needs = "This test needs root and /dev/fuse";
-            assert!(server.ended().is_none(), "{}{needs}; {NO_MOUNT}=1 passes over such tests", server.log());
+            assert!(
+                server.ended().is_none(),
+                "{}{needs}; `tests/run --without privileged` skips such tests",
+                server.log()
+            );
             UnixStream::connect(&socket)
         });
         Self { file, socket, _server: server, _scratch: scratch }

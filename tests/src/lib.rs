@@ -22,7 +22,8 @@
 //! - [`strace`]: the system calls of a process. [`fsynced`]: a check that its receipts leave only after an
 //!   fsync.
 //! - [`node_js`]: scripts for Node.js, such as those that drive a browser.
-//! - [`whole_mesh`]: one whole mesh of all these parts.
+//! - [`whole_mesh`]: one whole mesh of all these parts. [`drain`]: a queue and its consumers.
+//! - [`manual`]: the pages of the manual, whose examples the tests run.
 //!
 //! The harness is independent of the product: it shares no code with the agent. It blocks while it waits, and
 //! panics with what it saw. It never sleeps for a fixed time to wait for something: [`wait::until`] polls
@@ -34,6 +35,7 @@
 )]
 #![expect(
     clippy::expect_used,
+    clippy::unwrap_used,
     reason = "an instrument that does not work fails its test, at once and with its reason"
 )]
 
@@ -42,12 +44,14 @@ pub mod broker;
 pub mod carbon;
 pub mod certificates;
 pub mod disk;
+pub mod drain;
 pub mod edge;
 pub mod faulty_disk;
 pub mod flight;
 pub mod fsynced;
 pub mod ledger;
 pub mod load;
+pub mod manual;
 pub mod mesh_agent_fixture;
 pub mod mimir;
 pub mod munin;

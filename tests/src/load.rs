@@ -167,3 +167,11 @@ fn parts(numbers: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize
     let end = numbers.end;
     numbers.step_by(size).map(move |start| start..end.min(start + size))
 }
+
+/// Sends Graphite lines over TCP, and waits until they are on disk.
+pub fn send(to: SocketAddr, lines: &str) {
+    let mut stream = TcpStream::connect(to).unwrap();
+    stream.write_all(lines.as_bytes()).unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+}

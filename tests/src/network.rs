@@ -3,25 +3,13 @@
 //! two hosts.
 
 use std::fs::File;
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// The environment variable that skips the tests of networks, for machines that cannot make namespaces.
-const NO_NETWORKS: &str = "PACKETBOAT_NO_NETWORKS";
 const NAMESPACES: &str = "/run/netns";
-
-/// Whether tests can make networks here. Only the person who runs the tests can say no.
-pub fn can_make_networks() -> bool {
-    let said_not = std::env::var_os(NO_NETWORKS).is_some_and(|value| value == "1");
-    if said_not {
-        note(&format!("passed over: {NO_NETWORKS}=1 says that no network namespaces can be made here"));
-    }
-    !said_not
-}
 
 /// One simulated machine. Others reach it only at its address.
 #[derive(Debug)]
@@ -231,11 +219,6 @@ fn run_to_end(program: &str, arguments: &[&str]) {
     assert!(
         output.status.success(),
         "{program} {arguments:?}: {said}\nThis test makes network namespaces and a firewall, which needs root, iproute2 \
-         and nftables; {NO_NETWORKS}=1 passes over such tests where that cannot be had"
+         and nftables; `tests/run --without privileged` skips such tests"
     );
-}
-
-fn note(text: &str) {
-    // If stderr is gone, there is nobody left to tell.
-    writeln!(std::io::stderr(), "{text}").ok();
 }

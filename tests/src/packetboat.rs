@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output, Stdio};
@@ -46,6 +47,25 @@ fn profile_folder() -> PathBuf {
 /// Runs one command, such as `packetboat topology check FILE`, to its end.
 pub fn command<S: AsRef<OsStr>>(arguments: &[S]) -> Output {
     Command::new(binary()).args(arguments).stdin(Stdio::null()).output().expect("the binary can be run")
+}
+
+/// Runs `packetboat` with `input` in a pipe.
+pub fn piped(arguments: &[&str], input: &[u8]) -> Output {
+    let mut command = Command::new(binary());
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+/// Sends one metric by `packetboat emit` with further `flags`.
+pub fn emit_one(to: &str, flags: &[&str]) -> Output {
+    command(&[&["emit", "--to", to, "--timeout", "1m"], flags, &["a", "1"]].concat())
+}
+
+/// The output of a command as text.
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// An agent or a consumer.

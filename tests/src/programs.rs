@@ -7,8 +7,6 @@ use std::process::Command;
 use crate::process::Process;
 
 const FOLDER: &str = "/var/cache/packetboat-tests";
-/// The environment variable in which `tests/run` lists what it could not install.
-const WITHOUT: &str = "PACKETBOAT_WITHOUT";
 
 /// A folder of installed programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,36 +32,40 @@ impl Part {
     }
 
     /// A file or folder in it.
+    ///
+    /// # Panics
+    /// If the part is missing or excluded.
     pub(crate) fn path(self, inside: &str) -> PathBuf {
-        Path::new(FOLDER).join(self.name()).join(inside)
+        let name = self.name();
+        assert!(
+            !self.is_excluded(),
+            "this test lacks the attribute #[cfg_attr(without = \"{name}\", ignore)]"
+        );
+        let path = Path::new(FOLDER).join(name).join(inside);
+        assert!(path.exists(), "{} is missing; tests/run installs it", path.display());
+        path
     }
 
-    /// Whether `tests/run` could not install it. Tests pass over it only then.
-    pub(crate) fn is_passed_over(self) -> bool {
-        std::env::var(WITHOUT).is_ok_and(|names| names.split_whitespace().any(|name| name == self.name()))
+    /// Whether it is installed and not excluded.
+    pub(crate) fn is_available(self) -> bool {
+        !self.is_excluded() && Path::new(FOLDER).join(self.name()).exists()
+    }
+
+    /// Whether this test run goes without it, see `build.rs`.
+    fn is_excluded(self) -> bool {
+        option_env!("PACKETBOAT_WITHOUT")
+            .is_some_and(|names| names.split_whitespace().any(|name| name == self.name()))
     }
 }
 
-/// Whether `tests/run` could not install some brokers or databases.
-pub fn are_missing() -> bool {
-    [Part::Artemis, Part::Debian13, Part::Testing].into_iter().any(Part::is_passed_over)
+/// The `packetboat` of a released commit.
+pub fn released(commit: &str) -> PathBuf {
+    Part::Released.path(commit).join("packetboat")
 }
 
-/// The `packetboat` of a released commit. `None` if `tests/run` has found no git history to build it from.
-///
-/// # Panics
-/// If it is missing for another reason.
-pub fn released(commit: &str) -> Option<PathBuf> {
-    let path = Part::Released.path(commit).join("packetboat");
-    let is_built = path.is_file();
-    let remedy = "`tests/run --only released` builds it";
-    assert!(is_built || Part::Released.is_passed_over(), "{} is not there: {remedy}", path.display());
-    is_built.then_some(path)
-}
-
-/// The Java agent of OpenTelemetry. `None` if `tests/run` could not install it.
-pub fn java_agent() -> Option<PathBuf> {
-    (!Part::JavaAgent.is_passed_over()).then(|| Part::JavaAgent.path("opentelemetry-javaagent.jar"))
+/// The Java agent of OpenTelemetry.
+pub fn java_agent() -> PathBuf {
+    Part::JavaAgent.path("opentelemetry-javaagent.jar")
 }
 
 /// A file of the programs from Debian's testing, such as `usr/bin/vmagent`.

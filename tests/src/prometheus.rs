@@ -25,9 +25,9 @@ pub enum Version {
 }
 
 impl Version {
-    /// Both, without one that `tests/run` could not install.
+    /// Both versions.
     pub fn all() -> Vec<Self> {
-        if Part::Testing.is_passed_over() { vec![Self::Two] } else { vec![Self::Two, Self::Three] }
+        vec![Self::Two, Self::Three]
     }
 
     pub(crate) fn program(self) -> PathBuf {

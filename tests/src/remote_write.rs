@@ -16,9 +16,10 @@ use crate::programs::{Part, package_version};
 use crate::prometheus::Version;
 use crate::scratch::Scratch;
 use crate::server_error::ServerError;
-use crate::wait::until;
+use crate::wait::{until, when};
 
 const START_LIMIT: Duration = Duration::from_secs(60);
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(180);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) const HTTP_LIMIT: Duration = Duration::from_secs(30);
 
@@ -39,13 +40,9 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds, without those that `tests/run` could not install.
+    /// All kinds.
     pub fn all() -> Vec<Self> {
-        let mut kinds = vec![Self::Prometheus, Self::VictoriaMetrics];
-        if !Part::Testing.is_passed_over() {
-            kinds.extend([Self::Prometheus3, Self::NewVictoriaMetrics]);
-        }
-        kinds
+        vec![Self::Prometheus, Self::VictoriaMetrics, Self::Prometheus3, Self::NewVictoriaMetrics]
     }
 
     /// The version of its package. VictoriaMetrics itself does not know its version in Debian.
@@ -104,18 +101,15 @@ impl Database {
         Self::start_in(Scratch::new("database"), kind, config)
     }
 
-    /// Starts the current Prometheus of its makers, which also takes OTLP. `None` if `tests/run` could not build it.
-    pub fn start_upstream(config: &str) -> Option<Self> {
-        if Part::Upstream.is_passed_over() {
-            return None;
-        }
+    /// Starts the current upstream Prometheus, which also accepts OTLP.
+    pub fn start_upstream(config: &str) -> Self {
         let mut command = Process::command(Part::Upstream.path("prometheus"));
         command.arg("--web.enable-otlp-receiver");
         let (kind, scratch, port, lines) =
             (Kind::Prometheus3, Scratch::new("database"), Port::free(), Port::free());
         scratch.write("prometheus.yaml", config);
         let process = begin_with(command, kind, &port, &lines, &scratch);
-        Some(Self { kind, process, errors: None, port, lines, scratch })
+        Self { kind, process, errors: None, port, lines, scratch }
     }
 
     /// Gives a Prometheus another `config`, and waits until it has it.
@@ -311,4 +305,19 @@ pub fn samples(values: &Value) -> BTreeMap<i64, f64> {
         (ms, value)
     };
     values.as_array().expect("a series has samples").iter().map(sample).collect()
+}
+
+/// Waits until `database` has every sample of `expected`.
+pub fn arrived(database: &Database, expected: &Samples) {
+    until(ARRIVAL_LIMIT, "every sample in the database", || {
+        let found = database.samples();
+        let missing = expected.iter().flat_map(|(name, samples)| {
+            let there = found.get(name);
+            let is_missing =
+                move |(time, value): &(&i64, &f64)| there.and_then(|it| it.get(time)) != Some(value);
+            samples.iter().filter(is_missing).map(move |sample| (name, sample))
+        });
+        let missing: Vec<_> = missing.take(3).collect();
+        when(missing.is_empty(), format!("such as {missing:?}"))
+    });
 }

@@ -4,11 +4,14 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 const BETWEEN_PROBES: Duration = Duration::from_millis(20);
+/// A long wait probes less often, so that an idle test leaves the CPU to the others.
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// Calls `probe` until it returns `Ok`, and returns the value. An `Err` tells what was seen instead.
 ///
 /// # Panics
 /// After `limit`. The message contains `what` and the last `Err`.
+#[track_caller]
 pub fn until<T, E: Display>(limit: Duration, what: &str, probe: impl FnMut() -> Result<T, E>) -> T {
     until_every(BETWEEN_PROBES, limit, what, probe)
 }
@@ -17,20 +20,21 @@ pub fn until<T, E: Display>(limit: Duration, what: &str, probe: impl FnMut() -> 
 ///
 /// # Panics
 /// After `limit`.
+#[track_caller]
 pub fn until_every<T, E: Display>(
     pause: Duration,
     limit: Duration,
     what: &str,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let deadline = Instant::now() + limit;
+    let began = Instant::now();
     loop {
         match probe() {
             Ok(found) => return found,
-            Err(seen) if Instant::now() >= deadline => {
+            Err(seen) if began.elapsed() >= limit => {
                 panic!("waited {limit:?} in vain for {what}; last seen: {seen}")
             }
-            Err(_) => std::thread::sleep(pause),
+            Err(_) => std::thread::sleep(pause.max(BACKOFF_MAX.min(began.elapsed() / 10))),
         }
     }
 }

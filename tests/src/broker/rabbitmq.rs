@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::programs::debian13_command;
 use crate::wait::until;
 
-use super::{Kind, LOGIN, PASSCODE, Ports, START_LIMIT, WATCHER};
+use super::{ERLANG_ENVIRONMENT, Kind, LOGIN, PASSCODE, Ports, START_LIMIT, WATCHER};
 
 const CONTROL: &str = "/usr/lib/rabbitmq/bin/rabbitmqctl";
 pub(super) const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
@@ -123,7 +123,8 @@ fn environment(command: &mut Command, folder: &Path, ports: &Ports) {
     command
         .current_dir(folder)
         .env("HOME", folder)
-        .env("ERL_EPMD_ADDRESS", "127.0.0.1")
+        .envs(ERLANG_ENVIRONMENT)
+.env("ERL_EPMD_ADDRESS", "127.0.0.1")
         .env("ERL_EPMD_PORT", ports.epmd.number().to_string())
         .env("RABBITMQ_NODENAME", node_name(ports))
         .env("RABBITMQ_DIST_PORT", ports.distribution.number().to_string())

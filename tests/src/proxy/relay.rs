@@ -147,6 +147,7 @@ struct Pump<'a> {
     passed: &'a AtomicU64,
     queue: VecDeque<(Instant, Vec<u8>)>,
     queued_bytes: usize,
+    buffer: Vec<u8>,
     at_end: bool,
 }
 
@@ -158,7 +159,17 @@ impl<'a> Pump<'a> {
         };
         let passed = relay.line.bytes(direction);
         let queue = VecDeque::new();
-        Self { relay, direction, from, to, passed, queue, queued_bytes: 0, at_end: false }
+        Self {
+            relay,
+            direction,
+            from,
+            to,
+            passed,
+            queue,
+            queued_bytes: 0,
+            buffer: vec![0; CHUNK_BYTES],
+            at_end: false,
+        }
     }
 
     /// Runs until both sides have closed this direction, or the relay ends.
@@ -182,11 +193,11 @@ impl<'a> Pump<'a> {
             std::thread::sleep(Duration::from_millis(1));
             return Ok(());
         }
-        let mut chunk = vec![0; CHUNK_BYTES];
-        match self.from.read(&mut chunk) {
+
+        match self.from.read(&mut self.buffer) {
             Ok(0) => self.at_end = true,
             Ok(length) => {
-                chunk.truncate(length);
+                let chunk = self.buffer[..length].to_vec();
                 if let (Some((mut session, _)), Direction::Down) = (self.relay.watched(), self.direction) {
                     session.came_down(&chunk);
                 }

@@ -1,0 +1,9 @@
+//! Tests of the commands that need no running node.
+
+#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+#[cfg(feature = "demo")]
+mod demo;
+mod output;
+mod passcode;
+mod topology;

@@ -1,0 +1,216 @@
+//! Tests the commands that answer questions about a topology.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../topology/examples");
+
+/// Runs `packetboat topology` with these arguments and this standard input. Returns the exit code, standard output
+/// and standard error.
+fn topology(arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_packetboat"));
+    command.arg("topology").args(arguments).current_dir(EXAMPLES);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut running = command.spawn().unwrap();
+    // A command with wrong arguments ends before it reads.
+    drop(running.stdin.take().unwrap().write_all(input.as_bytes()));
+    let done = running.wait_with_output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    (done.status.code(), text(done.stdout), text(done.stderr))
+}
+
+#[track_caller]
+fn check(arguments: &[&str], input: &str, expected: &str) {
+    assert_eq!(topology(arguments, input), (Some(0), expected.to_owned(), String::new()));
+}
+
+#[test]
+fn a_route_has_one_line_for_each_hop() {
+    check(
+        &["route", "world.cpu", "--from", "ap-south", "-t", "world.yaml"],
+        "",
+        "world.cpu arrives in Graphite
+  ap-south       over link world to  eu
+  eu             is drained by       graphite-eu-1 or graphite-eu-2
+  graphite-eu-1  writes to           graphite.eu.example.net:2003
+  graphite-eu-2  writes to           graphite.eu.example.net:2003
+",
+    );
+}
+
+#[test]
+fn a_route_says_where_a_metric_is_stuck() {
+    let (code, shown, _) = topology(&["route", "cpu", "-t", "smallest.yaml"], "");
+    let waits = "WAITS    in /queue/graphite of eu: no link takes it there, and no node of this topology fetches it\n";
+    assert!(code == Some(0) && shown.ends_with(waits), "{shown}");
+}
+
+#[test]
+fn many_names_get_one_answer_a_line() {
+    check(
+        &["route", "-", "--from", "us-east-1", "-t", "world.yaml"],
+        "world.cpu 1 1700000000\n\nus.cpu\na\u{7}b\n",
+        "world.cpu\tarrives\tgraphite.eu.example.net:2003\tus-east-1/world\n\
+         us.cpu\tarrives\tgraphite.us.example.net:2003\tus-east-1/us\n\
+         a\\u{7}b\trefused\t\t\n",
+    );
+}
+
+#[test]
+fn a_wrong_name_queue_or_agent_is_an_error_with_a_remedy() {
+    let error = |arguments: &[&str]| {
+        let (code, _, error) = topology(&[&["route", "-t", "world.yaml"], arguments].concat(), "");
+        (code.unwrap(), error)
+    };
+    let rest = "is not the name of a metric; write one without blanks and control characters\n";
+    assert_eq!(error(&["a b"]), (1, format!("packetboat: `a b` {rest}")));
+    let unknown = "packetboat: agents take no metrics for the queue `/queue/x`, only for /queue/graphite\n";
+    assert_eq!(error(&["a", "--queue", "/queue/x"]), (1, unknown.to_owned()));
+    let unknown = "world.yaml: the topology has no agent called `eu`; it has `us-east-1`, `us-east-2`, `eu-central`, `ap-south`\n";
+    assert_eq!(error(&["a", "--from", "eu"]), (78, unknown.to_owned()));
+}
+
+#[test]
+fn a_plan_lists_the_effects_of_a_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = ["eu", "us"].map(|to| {
+        let file = dir.path().join(to);
+        let text = format!("mesh: m\nbrokers: {{ {to}: {{ urls: [stomp://mq] }} }}\nagents: {{ edge: {{ forward: {{ to: {to} }} }} }}");
+        std::fs::write(&file, text).unwrap();
+        file.display().to_string()
+    });
+    check(
+        &["plan", &old, &new],
+        "",
+        "reroute  edge  metrics: now to us, before to eu
+reroute  edge  the backlog of `eu` goes over to `us`
+reload   edge  systemctl reload packetboat@edge
+",
+    );
+    check(&["plan", &old, &old], "", "no node notices a difference\n");
+}
+
+#[test]
+fn flows_are_a_table_or_csv() {
+    check(
+        &["flows", "-t", "direct.yaml"],
+        "",
+        "FROM  TO                    PORT      FOR
+edge  graphite.example.net  2003/tcp  edge -> Graphite (link graphite)
+",
+    );
+    check(
+        &["flows", "-t", "direct.yaml", "--format", "csv"],
+        "",
+        "from,from_host,to,to_host,port,protocol,purpose
+edge,,Graphite,graphite.example.net,2003,tcp,link graphite
+",
+    );
+}
+
+/// A mesh in which Prometheus can reach only `eu` without help.
+const SCRAPED: &str = "mesh: m
+agents:
+  eu: { host: eu, region: west, open: true, listen: { stomp: 0.0.0.0:1, http: 0.0.0.0:2 }, collect: dmz }
+  dmz: { host: dmz, open: true, listen: { stomp: 0.0.0.0:1, http: 127.0.0.1:2 } }
+consumers:
+  c: { from: eu, graphite: [g], open: true, listen: { http: 0.0.0.0:3 } }";
+
+/// Runs `targets`. Returns the exit code, each target as `node url`, and standard error.
+fn targets(arguments: &[&str]) -> (Option<i32>, Vec<String>, String) {
+    let (code, list, notes) = topology(&[&["targets", "-t", "/dev/stdin"], arguments].concat(), SCRAPED);
+    let list: Vec<serde_json::Value> = serde_json::from_str(&list).unwrap_or_default();
+    let shown = list.iter().map(|group| {
+        let parts =
+            [&group["labels"]["packetboat_node"], &group["labels"]["__scheme__"], &group["targets"][0]];
+        let [node, scheme, address] = parts.map(|part| part.as_str().unwrap());
+        format!("{node} {scheme}://{address}")
+    });
+    (code, shown.collect(), notes)
+}
+
+#[test]
+fn targets_says_which_nodes_prometheus_cannot_reach() {
+    let notes = "left out `dmz`: it listens on loopback only; let it listen on 0.0.0.0, or use --on if Prometheus runs on its \
+                 host. The metrics of `eu` show its backlog and its silence\n\
+                 left out `c`: it has no `host`; add one, or use --url\n";
+    assert_eq!(targets(&[]), (Some(0), vec!["eu http://eu:2".to_owned()], notes.to_owned()));
+    let (_, list, notes) =
+        targets(&["--on", "dmz", "--except", "eu", "--url", "c=c1:3", "--url", "c=https://c2:4"]);
+    assert_eq!(list, ["dmz http://127.0.0.1:2", "c http://c1:3", "c https://c2:4"], "{notes}");
+    for (arguments, code, error) in [
+        (["--except", "ue"], 78, "`ue`"),
+        (["--url", "c=eu:2"], 1, "`eu` and `c` would both be eu:2"),
+        (["--url", "c=c1:0"], 2, "`0` is not a port"),
+        (["--except", "eu"], 1, "could reach no node"),
+    ] {
+        let failed = targets(&arguments);
+        assert!(failed.0 == Some(code) && failed.1.is_empty() && failed.2.contains(error), "{failed:?}");
+    }
+}
+
+#[test]
+fn targets_replaces_its_file_whole_or_not_at_all() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("targets.json");
+    std::fs::write(&file, "old").unwrap();
+    let reader = std::fs::File::open(&file).unwrap();
+    assert_eq!(targets(&["-o", file.to_str().unwrap(), "--except", "eu"]).0, Some(1));
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
+    assert_eq!(targets(&["-o", file.to_str().unwrap()]).0, Some(0));
+    assert!(std::fs::read_to_string(&file).unwrap().contains("eu:2"));
+    assert_eq!(std::io::read_to_string(reader).unwrap(), "old");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn init_replaces_only_the_example_of_the_package_without_being_told() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("my topology.yaml");
+    let read = |ending: &str| std::fs::read_to_string(format!("{}{ending}", file.display())).unwrap();
+    let init = |flags: &[&str]| topology(&[&["init", "-o", file.to_str().unwrap()], flags].concat(), "");
+    let shipped = include_str!("../../../deploy/topology.yaml");
+    std::fs::write(&file, shipped).unwrap();
+
+    let (code, said, error) = init(&["--to", "stomp://localhost", "--consumer", "g"]);
+    assert_eq!((code, &*read(".example")), (Some(0), shipped), "{error}");
+    assert!(
+        said.contains(&format!("\n  packetboat agent edge -t '{}' & packetboat consumer", file.display())),
+        "{said}"
+    );
+    assert!(
+        said.ends_with("\n  packetboat emit --to 127.0.0.1:61623 hello 1\n  packetboat status\n"),
+        "{said}"
+    );
+    assert!(
+        topology(&["check", file.to_str().unwrap()], "").1.ends_with("1 brokers, 1 agents, 1 consumers\n")
+    );
+
+    let first = read("");
+    let (code, _, error) = init(&["--to", "g"]);
+    assert!(code == Some(1) && error.contains("--force") && read("") == first, "{error}");
+    for to in ["g", "h"] {
+        assert_eq!(init(&["--to", to, "--force"]).0, Some(0));
+    }
+    assert_eq!(read(".old"), first);
+    assert!(read(".old2").contains("graphite://g:2003") && read("").contains("graphite://h:2003"));
+}
+
+#[test]
+fn init_names_the_flag_that_is_missing_or_does_not_fit() {
+    for (flags, remedy) in [
+        (&[][..], "--to graphite://"),
+        (&["--to", "g", "--login", "me"], "remove --login"),
+        (&["--to", "g", "--consumer", "g"], "remove --consumer"),
+        (&["--to", "stomp://mq", "--agent", "mq"], "`mq`"),
+    ] {
+        let (code, text, error) = topology(&[&["init", "-o", "-"], flags].concat(), "");
+        assert!(code == Some(1) && text.is_empty() && error.contains(remedy), "{flags:?}: {error}");
+    }
+}
+
+#[test]
+fn the_kubernetes_topology_is_valid() {
+    let (code, _, error) = topology(&["check", "../../deploy/kubernetes/topology.yaml"], "");
+    assert_eq!(code, Some(0), "{error}");
+}

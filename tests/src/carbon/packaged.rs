@@ -1,0 +1,29 @@
+//! Points for a carbon with the settings of its package, which stores one value per minute.
+
+use std::fmt::Write as _;
+
+use crate::points::now_seconds;
+use crate::whisper::Whisper;
+
+/// Each whisper file of the package has a value for each minute.
+pub const MINUTE: i64 = 60;
+
+/// Lines of `metrics` new metrics, with a value for each of the last minutes.
+pub fn new_metrics(prefix: &str, metrics: usize) -> Vec<(String, i64, f64)> {
+    let last = now_seconds() / MINUTE * MINUTE - MINUTE;
+    let points = (0..3).flat_map(|minute| (0..metrics).map(move |metric| (minute, metric)));
+    points.map(|(minute, metric)| (format!("{prefix}.m{metric}"), last - minute * MINUTE, 7.0)).collect()
+}
+
+/// Formats the points as Graphite lines.
+pub fn lines(points: &[(String, i64, f64)]) -> String {
+    points.iter().fold(String::new(), |mut text, (name, time, value)| {
+        writeln!(text, "{name} {value} {time}").unwrap();
+        text
+    })
+}
+
+/// How many of the points carbon has not written.
+pub fn missing(whisper: &Whisper, points: &[(String, i64, f64)]) -> usize {
+    points.iter().filter(|(name, time, value)| whisper.value(name, *time) != Some(*value)).count()
+}

@@ -1,0 +1,151 @@
+//! Reads the pages of the manual, so that tests can check and run their examples.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::packetboat::binary;
+
+/// The root of the repository.
+pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// A page of the manual.
+pub struct Page {
+    /// Its file.
+    pub path: PathBuf,
+    /// Its content.
+    pub text: String,
+}
+
+impl Page {
+    /// Reads a Markdown file.
+    pub fn read(path: PathBuf) -> Self {
+        let text = fs::read_to_string(&path).unwrap();
+        Self { path, text }
+    }
+
+    /// Reads a page in `docs/`.
+    pub fn of_manual(file: &str) -> Self {
+        Self::read(Path::new(ROOT).join("docs").join(file))
+    }
+
+    /// README.md and all pages in `docs/`.
+    pub fn all() -> Vec<Self> {
+        let mut pages = vec![Self::read(Path::new(ROOT).join("README.md"))];
+        pages.extend(Self::of_folder("docs"));
+        pages
+    }
+
+    /// Reads all pages in a folder of the repository.
+    pub fn of_folder(folder: &str) -> impl Iterator<Item = Self> {
+        let paths = fs::read_dir(Path::new(ROOT).join(folder)).unwrap().map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.extension().is_some_and(|ending| ending == "md")).map(Self::read)
+    }
+
+    /// Its fenced blocks.
+    pub fn blocks(&self) -> Vec<Block> {
+        let fences = self.text.split("\n```").skip(1).step_by(2).filter_map(|fence| fence.split_once('\n'));
+        fences.map(|(kind, text)| Block { kind: kind.to_owned(), text: format!("{text}\n") }).collect()
+    }
+
+    /// The text of the first block of this kind.
+    pub fn block(&self, kind: &str) -> String {
+        let block = self.blocks().into_iter().find(|block| block.kind == kind);
+        block.unwrap_or_else(|| panic!("{} lacks a block `{kind}`", self.path.display())).text
+    }
+
+    /// The part below a heading of the second level.
+    pub fn section(&self, heading: &str) -> Self {
+        let text = self.text.split("\n## ").find(|section| section.lines().next() == Some(heading));
+        let text = text.unwrap_or_else(|| panic!("{} lacks `{heading}`", self.path.display()));
+        Self { path: self.path.clone(), text: text.to_owned() }
+    }
+
+    /// The text without its fenced blocks.
+    pub fn prose(&self) -> String {
+        self.text.split("\n```").step_by(2).collect()
+    }
+
+    /// The pieces of the prose between backticks.
+    pub fn inline(&self) -> Vec<String> {
+        self.prose().split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    }
+
+    /// The names of its headings and marks, as GitHub makes them.
+    pub fn anchors(&self) -> BTreeSet<String> {
+        let prose = self.prose();
+        let headings = prose.lines().filter(|line| line.starts_with('#'));
+        let marks = prose.split("<a name=\"").skip(1).filter_map(|mark| mark.split('"').next());
+        headings.map(anchor).chain(marks.map(str::to_owned)).collect()
+    }
+
+    /// The targets of its links.
+    pub fn links(&self) -> Vec<String> {
+        let prose = self.prose();
+        let targets = prose.split("](").skip(1).filter_map(|link| link.split(')').next());
+        targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
+    }
+}
+
+/// A fenced block.
+pub struct Block {
+    /// The words behind the opening fence.
+    pub kind: String,
+    /// Its content.
+    pub text: String,
+}
+
+fn anchor(heading: &str) -> String {
+    let text = heading.trim_start_matches('#').trim().to_lowercase();
+    let kept = text.chars().filter(|char| char.is_alphanumeric() || " -_".contains(*char));
+    kept.map(|char| if char == ' ' { '-' } else { char }).collect()
+}
+
+/// The simple commands of a script, as words. It knows quotes, comments, redirections and texts for standard input.
+pub fn commands(script: &str) -> Vec<Vec<String>> {
+    let script = script.replace("\\\n", " ");
+    let mut commands = Vec::new();
+    let mut lines = script.lines();
+    while let Some(line) = lines.next() {
+        commands.extend(simple_commands(line));
+        if let Some((_, end)) = line.split_once("<<'") {
+            let end = end.trim_end_matches('\'');
+            lines.by_ref().find(|line| *line == end).unwrap_or_else(|| panic!("`{line}` has no end"));
+        }
+    }
+    commands
+}
+
+fn simple_commands(line: &str) -> Vec<Vec<String>> {
+    let (mut commands, mut word, mut quote) = (vec![Vec::new()], None::<String>, None);
+    for char in line.chars().chain([' ']) {
+        match (quote, char) {
+            (Some(open), _) if char == open => quote = None,
+            (None, '\'' | '"') => {
+                quote = Some(char);
+                word.get_or_insert_default();
+            }
+            (None, '#') if word.is_none() => break,
+            (None, ' ' | '&' | '|' | ';' | '<' | '>') => {
+                commands.last_mut().unwrap().extend(word.take());
+                match char {
+                    ' ' => {}
+                    '<' | '>' => commands.last_mut().unwrap().push(char.to_string()),
+                    _ => commands.push(Vec::new()),
+                }
+            }
+            _ => word.get_or_insert_default().push(char),
+        }
+    }
+    // A redirection ends the arguments in every command here.
+    let arguments = |words: Vec<String>| words.into_iter().take_while(|word| word != "<" && word != ">");
+    commands.into_iter().map(|words| arguments(words).collect()).collect()
+}
+
+/// Runs a `packetboat` command line in `folder`. Returns whether it succeeded, and its output.
+pub fn packetboat(words: &[String], folder: &Path) -> (bool, String) {
+    let output = Command::new(binary()).args(&words[1..]).current_dir(folder).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.success(), text)
+}

@@ -1,0 +1,8 @@
+//! The consumer with real brokers: which messages it accepts, how consumers share a queue, and how messages
+//! survive when the consumer, the broker or Graphite dies, hangs or refuses.
+
+mod broker;
+mod graphite;
+mod messages;
+mod returns;
+mod sharing;

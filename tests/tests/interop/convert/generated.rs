@@ -1,0 +1,130 @@
+//! Seeded configurations, verified against `carbon-c-relay -t` and the router of the installed carbon.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use fastrand::{bool, usize};
+use tests::scratch::Scratch;
+use tests::short_or_full;
+
+use super::{convert, report};
+
+const SEGMENTS: [&str; 10] = ["web", "webs", "WEB", "db1", "db22", "cpu", "cpus", "a_b", "a/b%", "count"];
+const ATOMS: [&str; 12] = [
+    "web",
+    "web",
+    "db1",
+    "cpu",
+    "count",
+    "(cpu|cpus)",
+    "(web|db[0-9]+)",
+    "[^.]+",
+    "[A-Z]{2,}",
+    r"\w+_b",
+    ".*",
+    "webs?",
+];
+
+fn pick<'t>(choices: &[&'t str]) -> &'t str {
+    choices[usize(..choices.len())]
+}
+
+fn some(count: RangeInclusive<usize>, between: &str, part: impl FnMut(usize) -> String) -> String {
+    Vec::from_iter((0..usize(count)).map(part)).join(between)
+}
+
+fn name() -> String {
+    let path = some(1..=4, pick(&[".", ".", ".", ".."]), |_| pick(&SEGMENTS).to_owned());
+    path + pick(&["", "", "", ".", ";z=web;a=1"])
+}
+
+fn expression() -> String {
+    let atoms = some(1..=2, pick(&[r"\.", r"\.", "."]), |_| pick(&ATOMS).to_owned());
+    format!("{}{atoms}{}", pick(&["^", "^", ""]), pick(&["", r"\.", "$"]))
+}
+
+fn cluster(number: usize) -> String {
+    let kind = pick(&["forward", "any_of", "failover", "carbon_ch", "fnv1a_ch", "jump_fnv1a_ch"]);
+    let (is_ring, instance) = (kind.ends_with("_ch"), pick(&["", "=0@", "=i@", "=\"0@\""]));
+    // Only clusters that forward may share a member.
+    let port = if kind == "forward" { 3000 } else { 3001 + number };
+    let members = some(1 + usize::from(is_ring)..=4, " ", |member| {
+        let instance =
+            if is_ring { instance.replace('@', &(11 - member).to_string()) } else { String::new() };
+        format!("127.0.0.{}:{port}{instance}", member + 1)
+    });
+    format!("cluster c{number} {kind} {} {members};\n", if is_ring && bool() { "replication 2" } else { "" })
+}
+
+fn statement() -> String {
+    let to = format!("send to {} {}", some(1..=2, " ", |_| format!("c{}", usize(..5))), pick(&["", "stop"]));
+    let new = some(1..=3, pick(&[".", "-", ""]), |_| {
+        pick(&[r"\1", r"\_1", r"\^1", r"\.1", r"\_.1", "web"]).to_owned()
+    });
+    match usize(..12) {
+        0..3 => format!("rewrite ({}) into {new};", expression()),
+        3 => format!("match {} send to blackhole;", expression()),
+        4 => format!("match ({}) route using {new} {to};", expression()),
+        5 => format!(r"match * validate ^[-0-9.]+\ [0-9]+$ else drop {to};"),
+        _ => format!("match {} {to};", some(1..=2, " ", |_| expression())),
+    }
+}
+
+fn verify(seed: u64, scratch: &Scratch, file: &Path, program: &str) {
+    let names = scratch.write("names", &some(400..=400, "\n", |_| name()));
+    let output = convert(file, &["--verify", names.to_str().unwrap()]);
+    let (found, notes) = (String::from_utf8_lossy(&output.stdout), report(&output));
+    let text = std::fs::read_to_string(file).unwrap();
+    let agrees = found
+        == format!("edge: 400 of 400 names have the same destinations and new names as with {program}\n");
+    // A few configurations drop every name.
+    let is_empty = notes.contains("nothing was written") && !notes.contains("not translated");
+    assert!(is_empty || (agrees && output.status.success()), "seed {seed}\n{text}\n{notes}\n{found}");
+}
+
+#[test]
+fn carbon_c_relay_agrees() {
+    let scratch = Scratch::new("generated");
+    for seed in 0..short_or_full(60, 600) {
+        fastrand::seed(seed);
+        let (clusters, statements) = (some(5..=5, "", cluster), some(2..=12, "\n", |_| statement()));
+        let text = format!("{clusters}{statements}\nmatch {} send to c0;\n", pick(&["*", "^web"]));
+        verify(seed, &scratch, &scratch.write("relay.conf", &text), "`carbon-c-relay -t`");
+    }
+}
+
+#[test]
+fn carbon_relay_agrees() {
+    let scratch = Scratch::new("generated");
+    let store = |number: usize| format!("127.0.0.{}:3{number}04:i{number}", 1 + number / 2);
+    let stores = || some(1..=2, ", ", |_| store(usize(..6)));
+    for seed in 0..short_or_full(12, 100) {
+        fastrand::seed(seed);
+        let rules = some(1..=8, "", |number| {
+            let start = pick(&["", "", "", r"^db\d\d|", "^(?!web)"]);
+            format!(
+                "[r{number}]\npattern = {start}{}\ncontinue = {}\ndestinations = {}\n",
+                expression(),
+                bool(),
+                stores()
+            )
+        });
+        scratch.write(
+            "relay-rules.conf",
+            &format!("[default]\ndefault = true\ndestinations = {}\n{rules}", stores()),
+        );
+        scratch.write("blacklist.conf", &some(0..=2, "\n", |_| expression()));
+        scratch.write("whitelist.conf", &some(0..=5, "\n", |_| expression()));
+        let flags = ["USE_WHITELIST", "TAG_RELAY_NORMALIZED", "DIVERSE_REPLICAS"]
+            .map(|key| format!("{key} = {}\n", bool()));
+        let text = format!(
+            "[relay]\nRELAY_METHOD = {}\nROUTER_HASH_TYPE = {}\nREPLICATION_FACTOR = {}\nDESTINATIONS = {}\n{}",
+            pick(&["rules", "rules", "rules", "consistent-hashing", "consistent-hashing"]),
+            pick(&["carbon_ch", "fnv1a_ch"]),
+            usize(1..=4),
+            some(5..=6, ", ", store),
+            flags.concat()
+        );
+        verify(seed, &scratch, &scratch.write("carbon.conf", &text), "the router of the installed carbon");
+    }
+}

@@ -1,0 +1,265 @@
+//! A metric with a receipt arrives, whatever happens to the broker and to the database behind it. Each broker goes
+//! through the same steps.
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tests::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
+use tests::load::plaintext;
+use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
+use tests::packetboat::Packetboat;
+use tests::points::Points;
+use tests::ports::Port;
+use tests::remote_write::{self, Database};
+use tests::scratch::Scratch;
+use tests::short_or_full;
+use tests::wait::{until, when};
+
+const LIMIT: Duration = Duration::from_secs(180);
+/// The metrics of one step. They make many batches, so that both consumers get some.
+const STEP: usize = 20_000;
+const NAMES: usize = 500;
+
+#[test]
+fn metrics_arrive_over_rabbitmq() {
+    every_metric_arrives(Kind::RabbitMq);
+}
+
+#[test]
+#[cfg_attr(without = "debian13", ignore)]
+fn metrics_arrive_over_rabbitmq4() {
+    every_metric_arrives(Kind::RabbitMq4);
+}
+
+#[test]
+fn metrics_arrive_over_activemq() {
+    every_metric_arrives(Kind::ActiveMq);
+}
+
+#[test]
+#[cfg_attr(without = "artemis", ignore)]
+fn metrics_arrive_over_artemis() {
+    every_metric_arrives(Kind::Artemis);
+}
+
+fn every_metric_arrives(kind: Kind) {
+    let mut road = Road::over(kind);
+    the_consumers_are_away(&mut road);
+    two_consumers_share_the_work(&mut road);
+    the_queue_is_deleted_and_made_anew(&mut road);
+    if kind == Kind::RabbitMq {
+        the_queue_is_deleted_under_load(&mut road);
+        a_quorum_queue_replaces_the_classic_one(&mut road);
+    }
+    the_broker_restarts(&mut road);
+    the_database_fails(&mut road);
+}
+
+fn the_consumers_are_away(road: &mut Road) {
+    road.send();
+    road.handed_over();
+    road.start_consumers();
+    road.all_arrived();
+}
+
+fn two_consumers_share_the_work(road: &mut Road) {
+    let before = road.delivered();
+    road.send();
+    road.all_arrived();
+    until(LIMIT, "each metric at one consumer", || {
+        let shares: Vec<usize> =
+            road.delivered().iter().zip(&before).map(|(now, before)| now - before).collect();
+        let is_shared = shares.iter().sum::<usize>() == STEP && shares.iter().all(|share| *share > 0);
+        when(is_shared, format!("{shares:?} of {STEP}"))
+    });
+}
+
+/// The link stays connected meanwhile. RabbitMQ before 4.4 confirms metrics although it has no queue.
+fn the_queue_is_deleted_and_made_anew(road: &mut Road) {
+    road.stop_consumers();
+    road.broker.delete_queue(&road.queue);
+    road.send();
+    road.handed_over();
+    road.start_consumers();
+    road.all_arrived();
+}
+
+/// The queue is back at once, so RabbitMQ 3 may stop delivering to the consumers without telling them. The load itself
+/// does not count, because the deletion takes what is in the queue.
+fn the_queue_is_deleted_under_load(road: &mut Road) {
+    let load = Points::new("load", 1, 1);
+    std::thread::scope(|scope| {
+        let deletion = scope.spawn(|| road.broker.delete_queue(&road.queue));
+        while !deletion.is_finished() {
+            plaintext(road.agent.graphite(), &load, load.all()).unwrap();
+        }
+    });
+    road.send();
+    road.all_arrived();
+}
+
+/// The steps of the manual: first the agent asks for a queue of another type, so its metrics wait.
+fn a_quorum_queue_replaces_the_classic_one(road: &mut Road) {
+    road.agent_wants_queue_with("x-queue-type: quorum");
+    road.send();
+    until(LIMIT, "a link that the broker refuses", || {
+        let link = road.edge.status()["links"][0].clone();
+        when(link["state"] != "up" && road.edge.backlog("mq") > 0, link)
+    });
+    the_queue_is_deleted_and_made_anew(road);
+}
+
+fn the_broker_restarts(road: &mut Road) {
+    road.stop_consumers();
+    road.send();
+    road.handed_over();
+    road.broker.stop();
+    road.send();
+    road.broker.restart();
+    road.start_consumers();
+    road.all_arrived();
+}
+
+/// RabbitMQ 4 drops a message that came back 20 times, and Artemis one that came back 10 times.
+fn the_database_fails(road: &mut Road) {
+    if road.broker.kind() == Kind::RabbitMq4 {
+        let returns = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
+        road.broker.control(&["set_policy", "returns", ".*", returns, "--apply-to", "queues"]);
+    }
+    road.database.fail();
+    road.send();
+    let requests = short_or_full(10, 100);
+    until(short_or_full(LIMIT, 10 * LIMIT), "many refused requests", || {
+        when(road.database.refused() >= requests, road.database.refused())
+    });
+    road.database.start_again();
+    road.all_arrived();
+}
+
+/// An agent, a broker, two consumers and a database. Fields are dropped in order.
+struct Road {
+    consumers: [Packetboat; 2],
+    edge: Packetboat,
+    agent: MeshAgentFixture,
+    database: Database,
+    broker: Broker,
+    queue: String,
+    points: Points,
+    sent: usize,
+    topology: PathBuf,
+    _ports: [Port; 2],
+    _scratch: Scratch,
+}
+
+impl Road {
+    /// The consumers do not run yet.
+    fn over(kind: Kind) -> Self {
+        let scratch = Scratch::new(&format!("receipts-{kind}"));
+        let (broker, database) = (Broker::start(kind), Database::start(remote_write::Kind::VictoriaMetrics));
+        let (agent, ports) = (MeshAgentFixture::new("edge"), [Port::free(), Port::free()]);
+        let queue = fresh_queue("receipts");
+        let consumer = |(number, port): (usize, &Port)| {
+            format!(
+                "  drain-{number}: {{ from: mq, to: \"prometheus+http://{}\", listen: {{ http: \"{}\" }} }}\n",
+                database.address(),
+                port.address()
+            )
+        };
+        let text = format!(
+            "mesh: test\nself_metrics: off\nqueue: {queue}\nbrokers:\n{}agents:\n{}consumers:\n{}",
+            topology_entry("mq", broker.address(), &passcode_file(&scratch)),
+            agent.entry(&scratch, &["forward: { to: mq }"]),
+            ports.iter().enumerate().map(consumer).collect::<String>(),
+        );
+        let topology = scratch.write("topology.yaml", &text);
+        let edge = agent.start(&topology, &scratch);
+        let consumers = [0, 1].map(|number| {
+            let mut consumer = Packetboat::consumer(
+                &format!("drain-{number}"),
+                &topology,
+                ports[number].address(),
+                &scratch,
+            );
+            assert!(consumer.terminate(LIMIT).success());
+            consumer
+        });
+        let points = Points::new(&format!("receipts.{kind}"), NAMES, 9 * STEP);
+        Self {
+            consumers,
+            edge,
+            agent,
+            database,
+            broker,
+            queue,
+            points,
+            sent: 0,
+            topology,
+            _ports: ports,
+            _scratch: scratch,
+        }
+    }
+
+    /// Sends the metrics of one step to the agent, and waits for their receipt.
+    fn send(&mut self) {
+        let step: Range<usize> = self.sent..self.sent + STEP;
+        plaintext(self.agent.graphite(), &self.points, step.clone()).unwrap();
+        self.sent = step.end;
+    }
+
+    /// Waits until the broker has given its receipt for everything.
+    fn handed_over(&self) {
+        drained(&self.edge, "mq");
+    }
+
+    /// Changes the topology, and reloads the agent only.
+    fn agent_wants_queue_with(&mut self, arguments: &str) {
+        let text = std::fs::read_to_string(&self.topology).unwrap();
+        let setting =
+            format!("    headers: {{ send: {{ {arguments} }}, subscribe: {{ {arguments} }} }}\nagents:\n");
+        std::fs::write(&self.topology, text.replacen("agents:\n", &setting, 1)).unwrap();
+        self.edge.signal(Signal::HUP);
+        until(LIMIT, "a reload", || when(self.edge.log().contains("the topology is reloaded"), "not yet"));
+    }
+
+    fn stop_consumers(&mut self) {
+        for consumer in &mut self.consumers {
+            assert!(consumer.terminate(LIMIT).success());
+        }
+    }
+
+    fn start_consumers(&mut self) {
+        for consumer in &mut self.consumers {
+            consumer.restart();
+            consumer.answers();
+        }
+        for consumer in &self.consumers {
+            until(LIMIT, "a subscription", || {
+                let link = consumer.status()["links"][0].clone();
+                when(link["state"] == "up", link)
+            });
+        }
+    }
+
+    /// The metrics that each consumer has delivered since its start.
+    fn delivered(&self) -> [usize; 2] {
+        self.consumers.each_ref().map(|consumer| {
+            let delivered = consumer.metrics().sum("packetboat_delivered_metrics_total");
+            format!("{}", delivered.unwrap_or(0.0)).parse().unwrap()
+        })
+    }
+
+    /// Waits until the database has everything that was sent.
+    fn all_arrived(&self) {
+        until(LIMIT, "every metric in the database", || {
+            let found = self.database.samples();
+            let is_missing = |number: &usize| {
+                let point = self.points.point(*number);
+                found.get(&point.name).is_none_or(|samples| !samples.contains_key(&(point.timestamp * 1000)))
+            };
+            let missing = (0..self.sent).filter(is_missing).count();
+            when(missing == 0, format!("{missing} of {} missing", self.sent))
+        });
+    }
+}

@@ -1,0 +1,370 @@
+//! The disk of an agent loses its power, or fails writes for a while. No receipted line is missing (I1, I17).
+//!
+//! The seed repeats the faults. The scheduler still decides which lines share a commit.
+
+#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use fastrand::Rng;
+use rusqlite::{Connection, OpenFlags};
+use tests::agent_fixture::{AgentFixture, LINK};
+use tests::edge::QUEUE;
+use tests::faulty_disk::{Failing, FaultyDisk, FileSystem, Forget, Image};
+use tests::load::StompLoad;
+use tests::packetboat::{Packetboat, command};
+use tests::points::Points;
+use tests::proxy::Proxy;
+use tests::stomp::Stomp;
+use tests::wait::{until, when};
+use tests::{seeded, short_or_full};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const FILE_SYSTEMS: [FileSystem; 3] = [FileSystem::Ext4, FileSystem::Xfs, FileSystem::Btrfs];
+const FORGETS: [Forget; 3] = [Forget::None, Forget::Half, Forget::All];
+const ENDINGS: [Ending; 2] = [Ending::PowerCut, Ending::Unmount];
+const CUTS_OF_A_DISK: usize = 12;
+/// The write-ahead log of this spool has 2 MiB. All lines of a test fit into the spool.
+const SPOOL: &str = "max_size: 32MiB";
+/// So many lines bring a checkpoint.
+const LINES_OF_A_LOG: usize = 3_000;
+
+#[test]
+fn no_receipted_line_is_missing_after_power_cuts() {
+    let mut random = seeded();
+    for file_system in FILE_SYSTEMS.repeat(short_or_full(1, 30)) {
+        let mut site = Site::on(file_system);
+        (0..CUTS_OF_A_DISK).for_each(|round| cut_under_load(&mut site, round, &mut random));
+        site.check();
+    }
+}
+
+fn cut_under_load(site: &mut Site, round: usize, random: &mut Rng) {
+    let forget = FORGETS[round % FORGETS.len()];
+    // In half of the rounds the backlog grows. In the others the link drains it.
+    if round % 4 < 2 {
+        site.next_hop.link.cut();
+    } else {
+        site.next_hop.link.mend();
+    }
+    // Some cuts meet the start, which creates the spool or recovers its log. The others meet the load.
+    let meets_start = round.is_multiple_of(5);
+    if meets_start {
+        site.disk.image.cut_power_after(random.u64(..20), forget, random.u64(..));
+    }
+    let mut agent = site.start();
+    if !meets_start {
+        site.disk.image.cut_power_after(random.u64(..60), forget, random.u64(..));
+    }
+    site.send(LINES_OF_A_LOG / 2);
+    // The load may have ended before that flush.
+    site.disk.image.cut_power(forget, random.u64(..));
+    agent.kill();
+    site.disk.mount_again();
+}
+
+/// Only packing writes to the disk while these rounds wait. The last cut meets the drain of the packed backlog.
+#[test]
+fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
+    let mut random = seeded();
+    for file_system in short_or_full(vec![random.choice(FILE_SYSTEMS).unwrap()], FILE_SYSTEMS.repeat(5)) {
+        let mut site = Site::on(file_system);
+        // A block of this small spool must hold several rounds of the long names.
+        site.points = Points::bulky("power", 100, site.points.count());
+        site.next_hop.link.cut();
+        for (round, forget) in FORGETS.into_iter().enumerate() {
+            let mut agent = site.start();
+            assert!(site.send(3 * LINES_OF_A_LOG));
+            if round == FORGETS.len() - 1 {
+                until(LIMIT, "a packed backlog", || {
+                    let spool = &agent.status()["spool"];
+                    let bytes = |amount: &serde_json::Value| amount["bytes"].as_i64().unwrap();
+                    when(
+                        bytes(&spool["links"][0]["backlog"]) < bytes(&spool["accepted"]) / 4 * 3,
+                        spool.clone(),
+                    )
+                });
+                site.next_hop.link.mend();
+            }
+            site.disk.image.cut_power_after(random.u64(1..6), forget, random.u64(..));
+            until(LIMIT, "the power cut", || when(!site.disk.image.has_power(), "power"));
+            agent.kill();
+            site.disk.mount_again();
+        }
+        site.check();
+    }
+}
+
+/// Linux marks the pages of a failed fsync as clean. So the next start reads a log that the disk does not have.
+#[test]
+fn receipts_after_a_failed_write_to_the_log_are_true() {
+    after_failed_writes(&ENDINGS, |site| {
+        fail_the_log(site);
+        None
+    });
+}
+
+/// The reader builds SQLite's index of the log from the page cache, and it blocks every checkpoint.
+#[test]
+fn receipts_after_a_failed_write_are_true_beside_a_reader() {
+    after_failed_writes(short_or_full(&[Ending::PowerCut], &ENDINGS), |site| {
+        fail_the_log(site);
+        Some(site.reader())
+    });
+}
+
+/// A reader lets a checkpoint copy only a part of the log, without an fsync. The fsync of the next checkpoint fails for
+/// that part, and SQLite would not copy it again. The reader keeps SQLite's note of that part over the restart.
+#[test]
+fn receipts_after_a_failed_write_to_the_database_are_true() {
+    after_failed_writes(short_or_full(&[Ending::Unmount], &ENDINGS), |site| {
+        let (agent, reader) = fail_a_checkpoint(site);
+        send_until_the_agent_ends(site, agent);
+        Some(reader)
+    });
+}
+
+/// An idle agent cuts its long log. After that has failed, it closes the file, where SQLite would delete the log.
+#[test]
+fn a_failed_write_of_an_idle_agent_loses_nothing() {
+    after_failed_writes(short_or_full(&[Ending::PowerCut], &ENDINGS), |site| {
+        let (mut agent, reader) = fail_a_checkpoint(site);
+        drop(reader);
+        assert_eq!(agent.wait(LIMIT).code(), Some(1));
+        None
+    });
+}
+
+/// How the page cache gets lost.
+#[derive(Debug, Clone, Copy)]
+enum Ending {
+    PowerCut,
+    /// The disk keeps every write that it has taken.
+    Unmount,
+}
+
+/// Runs `fail` on each file system, which may leave a reader behind. Then the agent starts again, as under systemd, and
+/// takes more lines. At last the page cache gets lost.
+fn after_failed_writes(endings: &[Ending], fail: impl Fn(&mut Site) -> Option<Connection>) {
+    let mut random = seeded();
+    for file_system in FILE_SYSTEMS.repeat(short_or_full(1, 10)) {
+        for ending in endings {
+            println!("{ending:?}");
+            let mut site = Site::on(file_system);
+            site.next_hop.link.cut();
+            let reader = fail(&mut site);
+            site.disk.image.mend();
+            let mut agent = site.start();
+            assert!(site.send(random.usize(100..300)));
+            if let Ending::PowerCut = ending {
+                site.disk.image.cut_power(random.choice(FORGETS).unwrap(), random.u64(..));
+            }
+            agent.kill();
+            drop(reader);
+            site.disk.mount_again();
+            site.check();
+        }
+    }
+}
+
+fn fail_the_log(site: &mut Site) {
+    let agent = site.start();
+    assert!(site.send(200));
+    site.disk.image.fail(Failing::Batches, u64::MAX);
+    send_until_the_agent_ends(site, agent);
+    // systemd starts the agent while the disk still fails.
+    let mut agent = site.launch();
+    until(LIMIT, "the end of the start", || {
+        when(!agent.is_running() || agent.get("/readyz").is_ok(), "nothing")
+    });
+}
+
+/// Returns the agent, whose next checkpoint fails, and a reader that has ended its transaction.
+fn fail_a_checkpoint(site: &mut Site) -> (Packetboat, Connection) {
+    let agent = site.start();
+    assert!(site.send(200));
+    let reader = site.reader();
+    assert!(site.send(2 * LINES_OF_A_LOG));
+    site.disk.image.fail(Failing::DatabasePages, 1);
+    reader.execute_batch("COMMIT").unwrap();
+    (agent, reader)
+}
+
+fn send_until_the_agent_ends(site: &mut Site, mut agent: Packetboat) {
+    site.has_ignored_error = site.send(LINES_OF_A_LOG);
+    assert_ne!(site.disk.image.failed_writes(), 0);
+    if !site.has_ignored_error {
+        assert_eq!(agent.wait(LIMIT).code(), Some(1));
+        assert!(agent.log().contains("check its disk and the kernel log"), "{}", agent.log());
+    }
+}
+
+/// The control: without it, a disk that forgets nothing would pass every test.
+#[test]
+fn a_power_cut_loses_a_file_without_an_fsync() {
+    for file_system in FILE_SYSTEMS {
+        let disk = FaultyDisk::with(file_system);
+        let write = |name| {
+            let mut file = File::create(disk.path().join(name))?;
+            file.write_all(b"some text").and_then(|()| file.sync_all())
+        };
+        write("synced").and_then(|()| File::open(disk.path())?.sync_all()).unwrap();
+        disk.image.cut_power_after(0, Forget::All, 0);
+        assert!(write("unsynced").is_err(), "{file_system:?}");
+        disk.mount_again();
+        let read = |name| fs::read_to_string(disk.path().join(name)).unwrap_or_default();
+        assert_eq!([read("synced"), read("unsynced")], ["some text", ""], "{file_system:?}");
+    }
+}
+
+#[test]
+fn a_power_cut_forgets_none_half_or_all_of_the_unflushed_blocks() {
+    const BLOCK_BYTES: usize = 4096;
+    let image = Image::of_zeros();
+    let file = File::options().read(true).write(true).open(image.path()).unwrap();
+    for (forget, expected) in FORGETS.into_iter().zip([0..=0, 30..=70, 100..=100]) {
+        let mut blocks = vec![b'o'; 100 * BLOCK_BYTES];
+        image.cut_power_after(1, forget, 7);
+        file.write_all_at(&blocks, 0).and_then(|()| file.sync_all()).unwrap();
+        blocks.fill(b'n');
+        file.write_all_at(&blocks, 0).unwrap();
+        assert!(image.has_power() && file.sync_all().is_err() && !image.has_power());
+        image.mend();
+        file.read_exact_at(&mut blocks, 0).unwrap();
+        let old = blocks.chunks(BLOCK_BYTES).filter(|block| block[0] == b'o').count();
+        assert!(expected.contains(&old), "{forget:?}: {old}");
+    }
+}
+
+/// A second agent, on a sound disk. It confirms at once, so the power cuts also meet transactions that delete.
+struct NextHop {
+    link: Proxy,
+    agent: Packetboat,
+    fixture: AgentFixture,
+}
+
+impl NextHop {
+    fn start() -> Self {
+        let fixture = AgentFixture::new("power-cut-next-hop");
+        let topology = fixture.topology(&format!("dir: {}, {SPOOL}", fixture.spool().display()));
+        // Under the same name, it would take each batch for a loop.
+        fs::write(&topology, fs::read_to_string(&topology).unwrap().replace("  edge:", "  next:")).unwrap();
+        let agent = Packetboat::agent("next", &topology, fixture.http(), &fixture.scratch);
+        Self { link: Proxy::before(fixture.stomp()), agent, fixture }
+    }
+}
+
+/// The surroundings of an agent whose spool is on a faulty disk, and the lines that have a receipt.
+struct Site {
+    disk: FaultyDisk,
+    fixture: AgentFixture,
+    next_hop: NextHop,
+    points: Points,
+    sent: usize,
+    receipted: HashSet<usize>,
+    /// Whether receipts went on after a failed write. The check first shows what that has cost.
+    has_ignored_error: bool,
+}
+
+impl Site {
+    fn on(file_system: FileSystem) -> Self {
+        println!("{file_system:?}");
+        let (disk, fixture) = (FaultyDisk::with(file_system), AgentFixture::new("power-cut"));
+        let points = Points::bulky("power", 500, CUTS_OF_A_DISK * LINES_OF_A_LOG);
+        Self {
+            disk,
+            fixture,
+            next_hop: NextHop::start(),
+            points,
+            sent: 0,
+            receipted: HashSet::new(),
+            has_ignored_error: false,
+        }
+    }
+
+    /// The agent has to create all of these directories.
+    fn spool(&self) -> PathBuf {
+        self.disk.path().join("lib/packetboat/edge")
+    }
+
+    fn launch(&self) -> Packetboat {
+        let spool = format!("dir: {}, {SPOOL}", self.spool().display());
+        let topology = self.fixture.topology_with(&spool, &format!("name: {LINK}, to: next"));
+        let next =
+            format!("brokers: {{ next: {{ urls: [\"stomp://{}\"] }} }}\n", self.next_hop.link.address());
+        fs::write(&topology, fs::read_to_string(&topology).unwrap() + &next).unwrap();
+        self.fixture.start(&topology, &[])
+    }
+
+    /// Starts the agent, and waits until it is ready or the power is off.
+    fn start(&self) -> Packetboat {
+        let mut agent = self.launch();
+        until(LIMIT, "a ready agent", || {
+            let is_running = agent.is_running();
+            if !self.disk.image.has_power() {
+                return Ok(());
+            }
+            assert!(is_running, "the agent does not start");
+            let answer = agent.get("/readyz");
+            when(matches!(answer, Ok((200, _))), format!("{answer:?}"))
+        });
+        agent
+    }
+
+    /// Another program that reads the spool, in an open transaction.
+    fn reader(&self) -> Connection {
+        let database = self.spool().join("spool.db");
+        let reader = Connection::open_with_flags(database, OpenFlags::SQLITE_OPEN_READ_ONLY).unwrap();
+        reader.execute_batch("BEGIN; SELECT 1 FROM batch WHERE id = 0").unwrap();
+        reader
+    }
+
+    /// Sends new lines until the session breaks. Returns whether all have a receipt.
+    fn send(&mut self, lines: usize) -> bool {
+        let load = StompLoad { destination: QUEUE.to_owned(), lines_per_send: 20, window: 3 };
+        let (session, numbers) = (Stomp::connect(self.fixture.stomp(), &[]), self.sent..self.sent + lines);
+        let taken = load.run(session, &self.points, numbers, &AtomicUsize::new(0));
+        let receipted = taken.numbers().count();
+        self.sent += lines.min(receipted + load.window * load.lines_per_send);
+        self.receipted.extend(taken.numbers());
+        receipted == lines
+    }
+
+    /// Drains the spool. Every receipted line must arrive, and the agent must have found no damage.
+    fn check(self) {
+        self.next_hop.link.mend();
+        let mut agent = self.start();
+        self.fixture.drained(&agent);
+        let ledger = self.next_hop.fixture.sink.ledger();
+        let comparison = until(LIMIT, "every receipted line", || {
+            let has_sent_all = self.next_hop.agent.backlog(LINK) == 0;
+            let comparison = ledger.compare(&self.points, 0..self.sent);
+            let lost = comparison.missing.iter().filter(|number| self.receipted.contains(number)).count();
+            assert!(
+                lost == 0 || !has_sent_all,
+                "{lost} of {} receipted lines are lost",
+                self.receipted.len()
+            );
+            when(lost == 0, lost).map(|()| comparison)
+        });
+        println!("{} receipted lines arrived", self.receipted.len());
+        assert!(!self.has_ignored_error, "no receipt follows an I/O error");
+        assert!(!self.receipted.is_empty());
+        assert_eq!((comparison.altered, comparison.strangers, ledger.bad()), (Vec::new(), 0, Vec::new()));
+
+        assert!(agent.terminate(LIMIT).success());
+        assert!(!agent.log().contains(".corrupt-"), "{}", agent.log());
+        for (words, sound) in
+            [(&["spool", "verify"][..], "no faults"), (&["outages"], "no metrics were lost")]
+        {
+            let output = command(&[words, &["--dir", self.spool().to_str().unwrap()]].concat());
+            assert!(String::from_utf8_lossy(&output.stdout).contains(sound), "{output:?}");
+        }
+    }
+}

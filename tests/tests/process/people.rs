@@ -1,0 +1,32 @@
+//! Input as people really send it arrives as they mean it, or they hear why not.
+
+mod saved_files;
+mod wrong_port;
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Sends `bytes` over TCP, and returns the answer. A client that waits for an answer does not half-close.
+fn exchange(to: SocketAddr, bytes: &[u8], half_close: bool) -> String {
+    let mut client = TcpStream::connect(to).unwrap();
+    client.set_read_timeout(Some(LIMIT)).unwrap();
+    client.write_all(bytes).unwrap();
+    if half_close {
+        client.shutdown(Shutdown::Write).unwrap();
+    }
+    let mut answer = String::new();
+    client.read_to_string(&mut answer).unwrap();
+    answer
+}
+
+/// The answer to a POST with further `headers`.
+fn post(to: SocketAddr, path: &str, headers: &str, body: &[u8]) -> String {
+    let length = body.len();
+    let head = format!(
+        "POST {path} HTTP/1.1\r\nHost: edge\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n"
+    );
+    exchange(to, &[head.as_bytes(), body].concat(), false)
+}

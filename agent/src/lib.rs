@@ -4,6 +4,9 @@
 //! into batches. [`spool`] commits the batches and leases them to senders. The crate `forwarder` sends and
 //! confirms them. `node` connects the parts.
 
+#[cfg(test)]
+#[path = "../../tests/cases.rs"]
+mod cases;
 pub mod cli;
 pub mod clients;
 mod completeness;

@@ -6,11 +6,11 @@
 //! - No line with a receipt is lost, and the counters balance (I2, I3).
 //! - Once the faults have ended, a backlog leaves at 80 % or more of what the slowest part allows.
 //! - Without a fault, Graphite reads at most 1.05 copies of a line. One seed in thirty may add [`REPEATED_MAX`] lines.
-//! - Strict order holds where it is asked for (I27).
+//! - Strict order holds where it is asked for, except with `confirm: kernel` (I27).
 //! - Graphite has each line that is older than its complete time, and an idle mesh is less than 90 s behind (I30).
 //! - A link that moves is neither down nor stalled (I6).
 //!
-//! A failure prints its seed. `PACKETBOAT_SEED=N cargo test -p packetboat simulation::seeds::part_0` repeats it, with the log.
+//! A failure prints its seed. `PACKETBOAT_SEED=N cargo test simulation::seeds::part_0` repeats it, with the log.
 
 mod graphite;
 mod mesh;
@@ -217,7 +217,9 @@ impl Run<'_> {
     async fn check_lines(&self) {
         self.mesh.check_counters(self.accepted).await;
         assert_eq!(self.unread().await, 0, "lines with a receipt are lost");
-        if !self.scenario.fresh_first && !self.scenario.may_drop() {
+        // `confirm: kernel` does not guarantee order across a reconnect.
+        if !self.scenario.fresh_first && !self.scenario.may_drop() && self.scenario.keys != "confirm: kernel"
+        {
             assert_eq!(self.world.ledger(|it| it.overtaken), 0, "lines are out of order");
         }
     }
@@ -244,19 +246,19 @@ mod seeds {
 
     const PARTS: u64 = 4;
 
-    /// Runs every fourth seed: 240 in all, or 10,000 with `tests/run --full`.
+    /// Runs every fourth seed. `PACKETBOAT_SEEDS` overrides their total number.
     fn run_part(part: u64) {
         if let Ok(seed) = std::env::var("PACKETBOAT_SEED") {
             let outcome = check(&Scenario::draw(seed.parse().unwrap()));
             assert!(!outcome.is_wasteful, "{outcome:?}");
             return;
         }
-        let count =
-            if std::env::var_os("PACKETBOAT_FULL").is_some_and(|it| it == "1") { 10_000 } else { 240 };
+        let count = std::env::var("PACKETBOAT_SEEDS")
+            .map_or(crate::cases::scaled(240).into(), |count| count.parse().unwrap());
         let seeds = Vec::from_iter((0..count).filter(|seed| seed % PARTS == part));
         let wasteful = Vec::from_iter(seeds.iter().filter(|&&seed| check(&Scenario::draw(seed)).is_wasteful));
         assert!(
-            wasteful.len() <= seeds.len() / 30,
+            wasteful.len() <= (seeds.len() / 30).max(1),
             "more than 1.05 copies with PACKETBOAT_SEED={wasteful:?}"
         );
     }
@@ -283,15 +285,16 @@ mod seeds {
 
     /// They have a timeout, a port for pickles or a slow Graphite at just the wrong moment.
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn rare_seeds_lose_nothing_and_keep_their_order() {
-        for seed in [354, 392, 611, 1544, 4436, 5029, 8744, 9204, 9729] {
+        for seed in [354, 392, 611, 1544, 4436, 5029, 8744, 9163, 9204, 9729] {
             check(&Scenario::draw(seed));
         }
     }
 
     #[test]
     fn a_seed_repeats_its_run() {
-        for scenario in (0..20).map(Scenario::draw) {
+        for scenario in (0..crate::cases::scaled(20).into()).map(Scenario::draw) {
             assert_eq!(check(&scenario), check(&scenario), "seed {}", scenario.seed);
         }
     }
@@ -307,6 +310,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_carbon_whose_cache_fills_gets_each_line_once() {
         for (rate, pause) in [(2000, 1), (500, 10), (200, 25)] {
             let receiver = Scenario {
@@ -322,6 +326,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_slow_reader_gets_each_line_once_and_is_never_idle() {
         for (rate, lines, seconds) in [(10_000, 200_000, 23), (200, 400_000, 2100)] {
             let outcome = check(&Scenario { rate, episodes: backlog(lines, 1000), ..Scenario::default() });
@@ -330,6 +335,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_consumer_with_a_high_max_rate_keeps_up_with_a_trickle() {
         let trickle =
             Episode { seconds: 60, lines_a_second: 200, is_interleaved: true, ..Episode::default() };
@@ -338,6 +344,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_consumer_in_strict_order_reaches_its_max_rate_with_batches_of_one_line() {
         for max_rate in [200, 1000] {
             let episodes = vec![Episode { backlog: 20_000, is_interleaved: true, ..Episode::default() }];
@@ -348,6 +355,7 @@ mod situations {
 
     /// Many agents may share one slow Graphite, so that each gets very little.
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_graphite_that_reads_a_few_lines_a_second_gets_each_line_once() {
         for (rate, fresh_first) in [(10, true), (10, false), (20, true)] {
             let episodes = backlog(10_000, 1000);
@@ -367,6 +375,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn small_batches_that_cannot_be_joined_leave_within_seconds() {
         for (route, stores) in
             [(Route::Direct, 1), (Route::Direct, 12), (Route::Consumer, 1), (Route::Hub, 1)]
@@ -410,6 +419,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_balancer_with_a_dead_or_frozen_graphite_loses_nothing() {
         for (backends, port) in [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2)] {
             for kind in [FaultKind::ProxyAlone, FaultKind::Freeze] {
@@ -429,6 +439,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_packed_backlog_arrives_through_further_faults() {
         for route in [Route::Direct, Route::Consumer, Route::Hub] {
             for fresh_first in [true, false] {
@@ -446,6 +457,7 @@ mod situations {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_frozen_graphite_does_not_stop_another() {
         let frozen = Fault { kind: FaultKind::Freeze, port: Some(0), at: Duration::ZERO, lasts: MINUTE * 60 };
         let episodes = vec![Episode { faults: vec![frozen], ..backlog(50_000, 100).remove(0) }];

@@ -5,6 +5,9 @@
 //! [`Receipt`], and only a receipt confirms.
 
 pub mod batch;
+#[cfg(test)]
+#[path = "../../tests/cases.rs"]
+mod cases;
 mod clock;
 pub mod dial;
 mod duration;

@@ -54,6 +54,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+#[cfg(test)]
+#[path = "../../tests/cases.rs"]
+mod cases;
 mod check;
 mod competing;
 pub mod convert;

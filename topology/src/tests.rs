@@ -237,6 +237,7 @@ fn a_file_that_cannot_be_read_is_a_fault() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn five_thousand_agents_with_tls_and_users_fit() {
     let (mut agents, mut users) = (String::new(), String::new());
     for number in 0..5000 {
@@ -336,7 +337,7 @@ fn nearly_topology() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1500))]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(1500)))]
 
     #[test]
     fn any_text_is_parsed_without_a_panic(text in "\\PC*") {

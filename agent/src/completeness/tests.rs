@@ -147,7 +147,7 @@ fn many_origins_need_several_marks() {
 /// A broker gives messages and marks to any consumer, in any order and more than once. Consumers crash and miss each other.
 #[test]
 fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
-    for seed in 0..100 {
+    for seed in 0..crate::cases::scaled(100).into() {
         let rng = &mut fastrand::Rng::with_seed(seed);
         let mut us = Node::new(BROKER, "us");
         let mut consumers = ["c1", "c2", "c3"].map(|name| Node::new(BROKER, name));

@@ -43,6 +43,13 @@ async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
     timeout(LIMIT, served).await.expect("silent clients block others");
 }
 
+/// Moves the clock ahead. It does not stay paused, because it would then also jump while the test waits for a socket.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+}
+
 async fn is_alive(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
     stream.flush().await.unwrap();
@@ -57,6 +64,7 @@ async fn silent_clients_do_not_block_others() {
     with_server(Listeners::from(listener), async {
         let mut silent = join_all((0..SILENT).map(|_| TcpStream::connect(address))).await;
         is_alive(TcpStream::connect(address).await.unwrap()).await;
+        skip(Duration::from_secs(10)).await;
         assert_eq!(
             silent[0].as_mut().unwrap().read(&mut [0]).await.unwrap(),
             0,

@@ -348,7 +348,7 @@ fn agrees_with_the_reference(body: &[u8]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(2000)))]
 
     #[test]
     fn the_checker_agrees_with_the_reference(body in near_bodies()) {

@@ -87,7 +87,9 @@ fn reading_the_own_spool_keeps_the_locks_of_its_writer() {
     let _spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let inode = std::fs::metadata(dir.path().join("spool.db")).unwrap().ino();
     let locks = || {
-        let all = std::fs::read_to_string("/proc/locks").unwrap();
+        // `/proc/locks` repeats or omits entries while other locks change.
+        let files = std::fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
+        let all: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
         all.lines().filter(|lock| lock.contains(&format!(":{inode} "))).count()
     };
     let before = locks();

@@ -105,7 +105,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(10_000))]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(10_000)))]
 
     /// The next hop closes for reasons of its own, such as a full queue, a crash or a proxy. It names no
     /// batch. So no batch is at fault, and each is delivered in the end.

@@ -105,6 +105,7 @@ proptest! {
     }
 
     #[test]
+#[ignore = "slow; tests/run includes it"]
     fn the_conditions_of_carbon_relay_ng_combine(
         common in conditions(),
         own in prop::collection::vec((1..4, conditions()), 1..5),

@@ -461,6 +461,7 @@ async fn at_the_limit_the_oldest_silent_connection_makes_room() {
 }
 
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn many_connections_at_once_lose_no_lines() {
     const CLIENTS: usize = 200;
     const LINES: usize = 500;

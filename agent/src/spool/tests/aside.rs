@@ -188,6 +188,7 @@ fn no_more_set_aside_batches_are_dropped_than_necessary() {
 /// A next hop may refuse healthy batches by name, because of a mistake in its topology. That must not lose
 /// them.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_spool_that_refuses_drops_no_set_aside_batches() {
     let dir = tempfile::tempdir().unwrap();
     let config = SpoolConfig { max_size_bytes: Some(8 << 20), ..config(dir.path()) };
@@ -205,6 +206,7 @@ fn a_spool_that_refuses_drops_no_set_aside_batches() {
 
 /// Set-aside batches may use an eighth of the limit in addition to the limit itself.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let limit = 8 << 20;

@@ -238,6 +238,7 @@ pub(super) fn take_ready(spool: &Spool) -> Vec<u64> {
 
 /// A read has a limit although the batches are tiny. Batches that were given back are read together, too.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn small_leases_are_read_ahead_by_the_thousand() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = interleaved(two_links(dir.path()), 30_000);
@@ -380,6 +381,7 @@ fn a_store_gets_no_copy_of_a_batch_that_it_has() {
 
 /// The replicas take more room than the batches that they replace.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }");
@@ -401,6 +403,7 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_move_into_a_ring_waits_before_a_store_reaches_its_own_limit() {
     const LIMIT_BYTES: u64 = 4 << 20;
     let dir = tempfile::tempdir().unwrap();

@@ -53,7 +53,7 @@ async fn a_flipped_bit_costs_no_more_than_its_page() {
     drop(spool);
     let file = fs::read(base.path().join("spool.db")).unwrap();
     let mut state = 1_u64;
-    for _ in 0..300 {
+    for _ in 0..crate::cases::scaled(300) {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let bit = usize::try_from(state >> 20).unwrap() % (8 * file.len());
         let dir = tempfile::tempdir().unwrap();

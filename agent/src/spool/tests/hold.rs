@@ -266,6 +266,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
 
 /// Whatever `when_full` says, held batches make room before anything is refused or dropped.
 #[tokio::test]
+#[ignore = "slow; tests/run includes it"]
 async fn held_batches_never_fill_the_spool() {
     for when_full in [WhenFull::Refuse, WhenFull::DropOldest] {
         let dir = tempfile::tempdir().unwrap();

@@ -269,7 +269,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(256)))]
 
     #[test]
     fn every_batch_is_leased_once_and_comes_through(operations in prop::collection::vec(operation(), 1..80)) {

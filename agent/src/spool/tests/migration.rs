@@ -230,6 +230,7 @@ fn a_migration_survives_a_kill_after_any_page() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_migration_does_not_write_the_backlog() {
     for old in OLD_FILES {
         let pages = log_of_migration(&old(200_000)).len() / 4096;
@@ -238,6 +239,7 @@ fn a_migration_does_not_write_the_backlog() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_migration_frees_a_file_that_is_full_of_records() {
     let dir = old_file(LATE, 5);
     let db = connect(&dir);
@@ -275,6 +277,7 @@ fn a_damaged_old_file_is_salvaged() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_damaged_list_of_tables_loses_no_batch_before_or_after_the_migration() {
     for (old, is_migrated) in OLD_FILES.into_iter().flat_map(|old| [(old, false), (old, true)]) {
         for batches in [20_u16, 400] {

@@ -401,7 +401,7 @@ fn bodies(leased: &LeasedBatch, numbers: &[usize]) -> Vec<(usize, String)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(48)))]
 
     #[test]
     fn the_spool_agrees_with_the_model(operations in prop::collection::vec(operation(), 1..60)) {

@@ -248,12 +248,14 @@ fn a_reload_begins_a_new_block() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn drop_oldest_keeps_a_packed_spool_full_and_within_its_limit() {
     check_drop_oldest("{ to: a }");
 }
 
 /// The blocks of all stores begin and end at the same times, so they are dropped together.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn drop_oldest_keeps_the_spool_of_a_ring_full() {
     check_drop_oldest("{ graphite: { ring: [x:1, y:1, z:1, w:1] } }");
 }
@@ -417,6 +419,7 @@ fn salvaging(file: &[u8], page: usize) -> (tempfile::TempDir, Spool) {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed() {
     let base = tempfile::tempdir().unwrap();
     drop(packed(config(base.path()), 4));

@@ -70,6 +70,7 @@ fn content(db: &Connection, page: usize) -> (String, i64) {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn each_page_costs_only_the_lines_that_it_holds() {
     let base = tempfile::tempdir().unwrap();
     drop(filled(base.path()));

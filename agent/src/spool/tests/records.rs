@@ -25,6 +25,7 @@ fn rows(spool: &Spool, from: &str) -> u32 {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn records_take_no_room_from_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool =

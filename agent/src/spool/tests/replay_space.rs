@@ -25,6 +25,7 @@ fn replay_all(pattern: Option<&str>) -> Change {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn no_limit_evicts_the_selection_of_a_replay() {
     let limits: [fn(&mut LinkConfig); 3] = [
         |_| (),
@@ -57,6 +58,7 @@ fn no_limit_evicts_the_selection_of_a_replay() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_replay_that_gives_up_leaves_the_rest_held() {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, lines) = held_by_two_links(dir.path(), |_| ());
@@ -86,6 +88,7 @@ fn the_selection_of_an_interrupted_replay_stays_for_an_hour_after_a_restart() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn new_metrics_take_precedence_over_a_pinned_selection() {
     let dir = tempfile::tempdir().unwrap();
     let (mut spool, _) = held_by_two_links(dir.path(), |_| ());

@@ -110,7 +110,7 @@ fn operation() -> impl Strategy<Value = Operation> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(32)))]
 
     /// The first store works meanwhile. The second one is away.
     #[test]

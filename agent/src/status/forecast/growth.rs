@@ -68,6 +68,7 @@ mod tests {
 
     /// Each burst takes 10 bytes per metric for 12 s, and 2 bytes after compaction.
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn bursts_do_not_make_the_rate_swing() {
         for interval in [60, 120, 300] {
             let mut growth = Growth::default();

@@ -1,4 +1,4 @@
-//! The answers that real proxies seldom give. `tests/tests/through_proxies.rs` has the real ones.
+//! The answers that real proxies seldom give. `tests/tests/interop/through_proxies.rs` has the real ones.
 
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

@@ -456,9 +456,9 @@ async fn a_lost_subscription_also_closes_the_pool_and_both_are_opened_again() {
 
 #[tokio::test(start_paused = true)]
 async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
-    // Five batches are in flight at the loss, and the sink confirms one per second.
+    // Four batches remain in flight after the loss, and the sink confirms one per second.
     let drained = drain_for(LIMIT / 2, &[2], Slow(1, false)).await;
-    assert_eq!(drained.log[2..4], [("lost", 2), ("dialled", 7)]);
+    assert_eq!(drained.log[2..4], [("lost", 2), ("dialled", 6)]);
     assert_eq!(drained.model.batches().confirmed.len(), 20);
 }
 

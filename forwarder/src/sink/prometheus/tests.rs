@@ -376,14 +376,17 @@ async fn on_a_full_disk_every_sample_waits() {
 
 /// An answer such as 503 usually concerns every sample, so the sink first waits.
 #[tokio::test]
+#[ignore = "waits for real timeouts; tests/run includes it"]
 async fn a_sample_that_seems_to_overload_the_database_holds_up_no_other_for_long() {
-    for refusal in [answer(503, "", "busy"), answer(429, "Retry-After: 1\r\n", ""), String::new()] {
+    let refusals = [answer(503, "", "busy"), answer(429, "Retry-After: 1\r\n", ""), String::new()];
+    futures_util::future::join_all(refusals.map(async |refusal| {
         let server = Fixture::database(unless("bad", refusal)).await;
         let batches = ["a 1 2\nbad 1 2\n".to_owned()];
         set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap_err();
         server.memory.lock().failing.values_mut().for_each(|since| *since -= Duration::from_secs(30));
         assert_eq!(set_aside(&mut server.open().await.unwrap(), &batches).await.unwrap(), ["bad 1 2"]);
-    }
+    }))
+    .await;
 }
 
 #[tokio::test]

@@ -381,6 +381,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; tests/run includes it"]
     fn a_long_chain_does_not_overflow_the_stack() {
         let names: Vec<_> = (0..5000).map(|n| format!("a{n}")).collect();
         let next: Vec<_> = (1..=5000).map(|n| [names[n % 5000].as_str()]).collect();

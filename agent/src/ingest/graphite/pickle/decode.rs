@@ -349,7 +349,7 @@ mod tests {
         result.map(|()| String::from_utf8_lossy(&lines).into_owned())
     }
 
-    /// The pickles of Python 3 are in `tests/tests/pickle.rs`.
+    /// The pickles of Python 3 are in `tests/tests/interop/pickle.rs`.
     #[test]
     fn the_pickles_of_other_senders_become_lines() {
         for (sender, pickle, line) in [

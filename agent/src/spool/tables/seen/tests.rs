@@ -112,6 +112,7 @@ fn gaps_in_the_last_two_epochs_count_as_missing() {
 /// Behind a link with `match` there are gaps between the numbers. A backlog that comes late has lower numbers than the
 /// batches that were taken before it.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn batches_that_arrive_late_are_remembered() {
     let mut record = Record::new();
     record.seen = SeenBatches::count(&record.db, 16 << 20).unwrap();
@@ -127,6 +128,7 @@ fn batches_that_arrive_late_are_remembered() {
 
 /// Behind a link with `match`, no block is ever complete.
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_busy_source_is_bounded_and_displaces_no_other() {
     let mut record = Record::new();
     assert!(record.enter("b", 2, 1));
@@ -149,6 +151,7 @@ fn a_busy_source_is_bounded_and_displaces_no_other() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_source_with_many_batches_in_flight_exceeds_its_share_for_a_while() {
     let mut record = Record::new();
     for source in 0..10 {
@@ -160,6 +163,7 @@ fn a_source_with_many_batches_in_flight_exceeds_its_share_for_a_while() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn a_number_with_other_lines_is_no_duplicate_however_old_it_is() {
     let mut record = Record::new();
     assert!((1..=20_000).all(|seq| record.enter("a", 1, seq)));
@@ -186,6 +190,8 @@ fn failed_transactions_neither_displace_rows_nor_break_the_bound() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::scaled(256)))]
+
     #[test]
     fn the_record_agrees_with_a_set(seqs in prop::collection::vec(4080..4120_u64, 0..200)) {
         let (mut record, mut set) = (Record::new(), BTreeSet::new());

@@ -70,6 +70,7 @@ fn a_value_from_the_future_is_left_out() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn endless_answers_end_with_an_error() {
     let settings = settings(false);
     for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x", "multigraph g#\na.value 1"]
@@ -83,6 +84,7 @@ fn endless_answers_end_with_an_error() {
 }
 
 #[test]
+#[ignore = "slow; tests/run includes it"]
 fn nodes_without_an_end_leave_memory_for_an_ordinary_one() {
     let (settings, memory) = (settings(false), memory());
     let mut newest: [Newest; 6] = Default::default();

@@ -135,10 +135,6 @@ impl Inspect for Inspector {
         self.input == Input::Collect
     }
 
-    fn wrote(&self, origin: &str, batches: &[BatchId]) {
-        self.written.insert(self.known_as(origin), batches);
-    }
-
     fn is_written(&self, origin: &str, batch: BatchId) -> bool {
         self.written.contains(self.known_as(origin), batch)
     }
@@ -175,6 +171,7 @@ impl Inspect for Inspector {
     }
 
     fn record(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        self.written.insert(self.known_as(&numbers.label.origin), &numbers.parts);
         let (intake, completeness) = (self.intake.clone(), self.neighbours.completeness().clone());
         if !self.is_agent && !self.sink_checks_batches() {
             let sender_backlog = numbers.waiting.map(|waiting| waiting.lines.unsigned_abs());

@@ -23,12 +23,15 @@
 //! batches that it still has, one at a time, until the next hop takes one. Only then it is closed, and the caller
 //! subscribes again. So however long the next hop takes nothing, each message returns once.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::{self, error::SendError};
 use tokio::time::{Instant, sleep_until};
@@ -50,7 +53,6 @@ mod places;
 use batches::Batches;
 pub use driver::{ConnectionDriver, DriverEnd};
 pub use duplicates::BatchId;
-use duplicates::Orphans;
 
 /// How long a subscription may hold a message. RabbitMQ ends a consumer that holds a message for 30 minutes,
 /// so ours returns it before 20 minutes are over.
@@ -128,10 +130,7 @@ pub trait Inspect: Send + Sync {
         false
     }
 
-    /// The sink has written these batches of `origin`.
-    fn wrote(&self, _origin: &str, _batches: &[BatchId]) {}
-
-    /// Whether this batch of `origin` was written before.
+    /// Whether [`Inspect::record`] has recorded this batch of `origin` before.
     fn is_written(&self, _origin: &str, _batch: BatchId) -> bool {
         false
     }
@@ -189,8 +188,8 @@ struct Shared {
     overrun: Overrun,
     /// why it has ended,
     end: OnceLock<DriverEnd>,
-    /// and which messages were unfinished then.
-    orphans: OnceLock<Orphans>,
+    /// and which messages were unfinished then. If the sink still writes them, their redelivery must be skipped.
+    orphans: OnceLock<HashMap<MessageKey, Numbers>>,
 }
 
 /// Tells whether a broker has pushed more than a subscription can hold. A broker counts messages, whatever their size, and a
@@ -214,6 +213,8 @@ pub struct Subscription<I> {
     /// Whether the upstream is a Packetboat node.
     from_node: bool,
     batches: Batches,
+    /// The records of the messages that were written after the driver ended.
+    recording: FuturesUnordered<BoxFuture<'static, ()>>,
     shared: Arc<Shared>,
     _closing: DropGuard,
 }
@@ -235,6 +236,7 @@ impl<I: Inspect> Subscription<I> {
             inspect: Arc::clone(&inspect),
             from_node: connection.connected().is_node(),
             batches: Batches::new(settings.fresh_first),
+            recording: FuturesUnordered::new(),
             shared: Arc::clone(&shared),
             _closing: shared.closing.clone().drop_guard(),
         };
@@ -285,10 +287,17 @@ impl<I: Inspect> Subscription<I> {
         };
         let Err(SendError((_, answer))) = self.answers.send((message, answer)).await else { return Ok(()) };
         let orphans = self.shared.orphans.get().ok_or_else(|| self.ended())?;
-        if let (Answer::Taken, Some((origin, batches))) = (answer, orphans.get(&message))
+        if let (Answer::Taken, Some(numbers)) = (answer, orphans.get(&message))
             && !self.batches.has_batches_of(message)
         {
-            self.inspect.wrote(origin, batches);
+            self.recording.extend(self.inspect.record(numbers.clone()));
+        }
+        // Each record starts at once, but only the last receipt waits for them. So they share their commits.
+        let recorded = self.recording.by_ref().count();
+        if self.batches.has_leases(Instant::now()) {
+            recorded.now_or_never();
+        } else {
+            recorded.await;
         }
         // After a lost session, the pump goes on to collect the other receipts.
         if self.has_given_back() { Err(self.ended()) } else { Ok(()) }

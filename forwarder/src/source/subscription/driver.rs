@@ -210,7 +210,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let end = self.carry().await;
         // The reason is set before the channels close, so that tasks that wait on them find it.
         self.shared.end.get_or_init(|| end.clone());
-        self.close_answers();
+        self.close_answers().await;
         if end == DriverEnd::Closed {
             return self.disconnect().await;
         }
@@ -224,7 +224,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     }
 
     /// Handles the last answers. The subscription takes over the messages that the sink may still write.
-    fn close_answers(&mut self) {
+    async fn close_answers(&mut self) {
         self.answers.close();
         while let Some((key, answer)) = self.duplicate_answers.pop().or_else(|| self.answers.try_recv().ok())
         {
@@ -233,10 +233,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         // A message whose bad lines are not saved has to be read again.
         let unfinished = self.unacked.iter().filter(|(_, unacked)| unacked.bad_bytes.is_none());
         let orphans = unfinished.filter_map(|(key, unacked)| {
-            let Numbers { label, parts, .. } = unacked.numbers.as_deref()?;
-            Some((*key, (label.origin.clone(), self.checker.in_flight.owned_by(*key, parts))))
+            let numbers = unacked.numbers.as_deref()?.clone();
+            // The ticket covers the duplicates too, so only the redelivered message may redeem it.
+            let parts = self.checker.in_flight.owned_by(*key, &numbers.parts);
+            Some((*key, Numbers { parts, ticket: None, ..numbers }))
         });
         self.shared.orphans.get_or_init(|| orphans.collect());
+        while let Some(key) = self.recording.next().await {
+            self.acknowledge_if_done(key);
+        }
     }
 
     fn subscribe_as(&mut self, id: &str, prefetch: u16) -> Window {
@@ -481,9 +486,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
         let numbers = unacked.numbers.take();
         let duplicates = numbers.iter().flat_map(|it| self.checker.in_flight.finish(key, &it.parts));
         self.duplicate_answers.extend(duplicates.map(|it| (it, Answer::Taken)));
-        if let Some(numbers) = &numbers {
-            self.checker.inspect.wrote(&numbers.label.origin, &numbers.parts);
-        }
         if let Some(recorded) = numbers.and_then(|it| self.checker.inspect.record(*it)) {
             self.count_memory(key, 0);
             self.recording.push(recorded.map(move |()| key).boxed());
@@ -507,9 +509,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     /// Writes the pending answers and disconnects. The receipt for DISCONNECT shows
     /// that the upstream has them all.
     async fn disconnect(mut self) -> DriverEnd {
-        while let Some(key) = self.recording.next().await {
-            self.acknowledge_if_done(key);
-        }
         self.write_acks(usize::MAX);
         // This wakes a subscription that waits for messages.
         drop(self.checked);

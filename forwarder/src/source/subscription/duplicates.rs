@@ -7,7 +7,6 @@
 //! If the original is still being written, the duplicate's ACK waits for it. Otherwise the watermark could pass unwritten metrics.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
 
 use super::{Inspect, MessageKey};
 use crate::batch::Epoch;
@@ -79,7 +78,3 @@ impl InFlight {
         batches.iter().copied().filter(|id| self.messages.get(id) == Some(&key)).collect()
     }
 }
-
-/// The messages that were unfinished when their session ended, each with its origin and batches. The sink may still write them,
-/// and their redelivery must then be skipped.
-pub(super) type Orphans = HashMap<MessageKey, (Arc<str>, Vec<BatchId>)>;

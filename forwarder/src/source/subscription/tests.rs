@@ -19,7 +19,7 @@ mod leasing;
 #[derive(Default)]
 struct LineKeeper {
     put_by: Arc<Mutex<Vec<(String, String)>>>,
-    written: Mutex<Vec<BatchId>>,
+    written: Arc<Mutex<Vec<BatchId>>>,
     is_broken: bool,
     /// Notified when there is room to keep something. `None` if there always is.
     room: Option<Arc<Notify>>,
@@ -60,8 +60,9 @@ impl Inspect for LineKeeper {
         self.written.lock().contains(&batch)
     }
 
-    fn wrote(&self, _: &str, batches: &[BatchId]) {
-        self.written.lock().extend(batches);
+    fn record(&self, numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
+        let written = Arc::clone(&self.written);
+        Some(Box::pin(async move { written.lock().extend(numbers.parts) }))
     }
 
     fn set_aside(&self, body: &[u8], reason: &str, _: &str) -> BadLines {

@@ -17,7 +17,7 @@ pub struct Points {
     first_timestamp: i64,
     /// Random bytes at the end of each name. No compressor makes them smaller than three quarters of their
     /// size.
-    noise_bytes: usize,
+    noise: Vec<String>,
 }
 
 /// One point as text.
@@ -36,13 +36,16 @@ impl Points {
     pub fn new(prefix: &str, names: usize, count: usize) -> Self {
         let seconds = i64::try_from(count.div_ceil(names)).expect("fewer points than that");
         let first_timestamp = now_seconds() - NEWEST_AGE_SECONDS - seconds;
-        Self { prefix: prefix.to_owned(), names, count, first_timestamp, noise_bytes: 0 }
+        Self { prefix: prefix.to_owned(), names, count, first_timestamp, noise: Vec::new() }
     }
 
     /// As [`Points::new`], but each is a line of about 1 kB that compresses badly, so that few of them fill
     /// a spool.
     pub fn bulky(prefix: &str, names: usize, count: usize) -> Self {
-        Self { noise_bytes: BULKY_BYTES, ..Self::new(prefix, names, count) }
+        Self {
+            noise: (0..names).map(|host| noise(host, BULKY_BYTES)).collect(),
+            ..Self::new(prefix, names, count)
+        }
     }
 
     /// The number of points.
@@ -60,7 +63,11 @@ impl Points {
         let second = i64::try_from(number / self.names).expect("fewer points than that");
         let host = number % self.names;
         Point {
-            name: format!("{}.host{host:04}.load{}", self.prefix, noise(host, self.noise_bytes)),
+            name: format!(
+                "{}.host{host:04}.load{}",
+                self.prefix,
+                self.noise.get(host).map_or("", String::as_str)
+            ),
             value: number.to_string(),
             timestamp: self.first_timestamp + second,
         }

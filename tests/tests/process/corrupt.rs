@@ -36,6 +36,7 @@ fn commands_reach_an_agent_whose_directory_was_moved_away() {
 }
 
 #[test]
+#[ignore = "must fill the spool before compaction begins, which needs an optimized build; tests/run includes it"]
 fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
     let fixture = AgentFixture::new("corrupt-running");
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
@@ -133,6 +134,7 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
 
 /// Neither the counters nor the rows of the batches are left to tell what is gone.
 #[test]
+#[ignore = "must fill the spool before compaction begins, which needs an optimized build; tests/run includes it"]
 fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
     let fixture = AgentFixture::new("corrupt-heavy");
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));

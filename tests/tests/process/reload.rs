@@ -378,22 +378,22 @@ fn systemd_learns_when_an_agent_is_ready_reloads_and_stops() {
     let path = fixture.scratch.path().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(LIMIT)).unwrap();
-    let hears = |expected: &str| {
-        let mut bytes = [0; 4096];
-        loop {
-            let length = socket.recv(&mut bytes).unwrap();
-            if String::from_utf8_lossy(&bytes[..length]).contains(expected) {
-                break;
-            }
+    let hears = |expected: &[&str]| {
+        let (mut bytes, mut heard) = ([0; 4096], String::new());
+        while !expected.iter().all(|state| heard.contains(state)) {
+            let length = socket
+                .recv(&mut bytes)
+                .unwrap_or_else(|error| panic!("no {expected:?} in {heard:?}: {error}"));
+            heard += &String::from_utf8_lossy(&bytes[..length]);
         }
     };
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
     let mut agent = fixture.start(&topology, &["env", &format!("NOTIFY_SOCKET={}", path.display())]);
-    hears("READY=1");
-    hears("STATUS=");
+    // Different tasks send these two, in either order.
+    hears(&["READY=1", "STATUS="]);
     agent.signal(Signal::HUP);
-    hears("RELOADING=1");
-    hears("READY=1");
+    hears(&["RELOADING=1"]);
+    hears(&["READY=1"]);
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
-    hears("STOPPING=1");
+    hears(&["STOPPING=1"]);
 }

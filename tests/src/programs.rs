@@ -51,7 +51,7 @@ impl Part {
         !self.is_excluded() && Path::new(FOLDER).join(self.name()).exists()
     }
 
-    /// Whether this test run goes without it, see `build.rs`.
+    /// Whether this test run excludes the part, see `build.rs`.
     fn is_excluded(self) -> bool {
         option_env!("PACKETBOAT_WITHOUT")
             .is_some_and(|names| names.split_whitespace().any(|name| name == self.name()))

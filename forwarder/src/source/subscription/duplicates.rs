@@ -73,7 +73,7 @@ impl InFlight {
         self.waiting.remove(&key).unwrap_or_default()
     }
 
-    /// Those of the `batches` that the message `key` writes itself.
+    /// Returns the `batches` that the message `key` writes itself, without its duplicates.
     pub(super) fn owned_by(&self, key: MessageKey, batches: &[BatchId]) -> Vec<BatchId> {
         batches.iter().copied().filter(|id| self.messages.get(id) == Some(&key)).collect()
     }

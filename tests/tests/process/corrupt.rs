@@ -36,14 +36,14 @@ fn commands_reach_an_agent_whose_directory_was_moved_away() {
 }
 
 #[test]
-#[ignore = "must fill the spool before compaction begins, which needs an optimized build; tests/run includes it"]
+#[ignore = "slow; tests/run includes it"]
 fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
     let fixture = AgentFixture::new("corrupt-running");
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
     let points = Points::bulky("corrupt", 500, LINES);
-    plaintext(fixture.graphite(), &points, points.all()).unwrap();
+    fill_uncompacted(&fixture, &mut agent, &points);
 
     damage(&fixture, 1000..1008);
     fixture.sink.proxy().mend();
@@ -70,7 +70,7 @@ fn damage_before_a_start_loses_only_the_damaged_batches() {
         fixture.sink.proxy().leave();
         let mut agent = fixture.agent(&topology);
         let points = Points::bulky("corrupt", 500, LINES);
-        plaintext(fixture.graphite(), &points, points.all()).unwrap();
+        fill_uncompacted(&fixture, &mut agent, &points);
         assert!(agent.terminate(LIMIT).success());
 
         damage(&fixture, pages);
@@ -134,18 +134,14 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
 
 /// Neither the counters nor the rows of the batches are left to tell what is gone.
 #[test]
-#[ignore = "must fill the spool before compaction begins, which needs an optimized build; tests/run includes it"]
+#[ignore = "slow; tests/run includes it"]
 fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
     let fixture = AgentFixture::new("corrupt-heavy");
     let topology = fixture.topology(&format!("dir: {}", fixture.spool().display()));
     fixture.sink.proxy().leave();
     let mut agent = fixture.agent(&topology);
     let points = Points::bulky("heavy", 500, LINES);
-    plaintext(fixture.graphite(), &points, points.all()).unwrap();
-    // After a restart, the log has no copies of these pages.
-    assert!(agent.terminate(LIMIT).success());
-    agent.restart();
-    agent.ready();
+    fill_uncompacted(&fixture, &mut agent, &points);
 
     damage(&fixture, 0..1500);
     fixture.sink.proxy().mend();
@@ -200,6 +196,20 @@ fn check_counters(agent: &Packetboat, missing: usize) {
     assert!(dropped >= missing as u64, "{missing} are missing: {status}");
     let counter = format!("packetboat_dropped_metrics_total{{reason=\"corrupt\",to=\"{LINK}\"}}");
     assert_eq!(agent.metrics().get(&counter), Some(dropped as f64));
+}
+
+/// Spools `points` in small parts, and restarts the agent after each part.
+///
+/// Compaction begins ten seconds after a start, and would move the batches away from the pages that a test damages. The last
+/// restart also empties the write-ahead log, which would otherwise have intact copies of these pages.
+fn fill_uncompacted(fixture: &AgentFixture, agent: &mut Packetboat, points: &Points) {
+    const PART: usize = LINES / 10;
+    for first in points.all().step_by(PART) {
+        plaintext(fixture.graphite(), points, first..first + PART).unwrap();
+        assert!(agent.terminate(LIMIT).success());
+        agent.restart();
+        agent.ready();
+    }
 }
 
 /// Overwrites these pages of the spool's file, counted from zero.

@@ -50,7 +50,7 @@ pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) 
         .route("/metrics", get(metrics))
         .route("/status.json", get(status))
         .route("/numbers.json", get(numbers))
-        .route("/marks.json", get(marks))
+        .route("/marks.json", get(watermarks))
         .route("/history.json", get(history))
         .route("/dead-letters.json", get(dead_letters))
         .route("/mesh.json", get(mesh))
@@ -99,8 +99,8 @@ async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError>
     Ok(json(shown.numbers_page.get(shown.monitor.numbers()).await?))
 }
 
-async fn marks(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
-    Ok(json(shown.monitor.marks()?))
+async fn watermarks(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
+    Ok(json(shown.monitor.watermarks()?))
 }
 
 async fn history(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {

@@ -9,7 +9,6 @@
 mod cases;
 pub mod cli;
 pub mod clients;
-mod completeness;
 #[cfg(feature = "demo")]
 mod demo;
 mod figures;
@@ -29,3 +28,4 @@ pub mod stomp;
 mod survey;
 mod tls;
 pub mod users;
+mod watermark;

@@ -10,13 +10,13 @@ pub(crate) mod control;
 mod heap;
 mod jobs;
 mod listeners;
-pub(crate) mod marking;
 pub(crate) mod reload;
 pub(crate) mod setup;
 pub(crate) mod steering;
 mod systemd;
 pub(crate) mod task_group;
 mod upkeep;
+pub(crate) mod watermark_updater;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,11 +31,11 @@ use topology::Mesh;
 use self::control::Controlled;
 use self::jobs::{Jobs, Parts};
 use self::listeners::{Backends, Guards, Listening, Sockets};
-use self::marking::{Asking, Marking};
 use self::reload::{Outcome, Reloads};
 use self::setup::Setup;
 use self::steering::Orders;
 use self::task_group::TaskGroup;
+use self::watermark_updater::{Asking, WatermarkUpdater};
 use crate::clients::Clients;
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
@@ -68,7 +68,7 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
     let (spool, thread) =
         SpoolHandle::new(open_spool(&setup, &clock).await?, Arc::clone(&metrics), clock.clone());
     if is_new_spool && setup.is_agent() {
-        marking::note_new_spool(&setup.spool.dir, clock.now()).await;
+        watermark_updater::note_new_spool(&setup.spool.dir, clock.now()).await;
     }
     let ended = thread.spawn().context("cannot start the spool's thread")?;
     let dir = setup.spool.dir.display().to_string();
@@ -226,9 +226,10 @@ impl Node {
         upkeep.start("the certificates of next hops", |stop| async move {
             _ = stop.run_until_cancelled(certificates).await
         });
-        let marking = Marking::new(neighbours.completeness().clone(), spool.clone(), clock.clone());
+        let updater =
+            WatermarkUpdater::new(neighbours.watermark_tracker().clone(), spool.clone(), clock.clone());
         upkeep.start("the marks", |stop| {
-            marking.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
+            updater.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
         });
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
@@ -262,7 +263,7 @@ impl Node {
         parts.intake.census().limit(setup.limits.series_per_client);
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
-        parts.neighbours.completeness().follow(Arc::clone(&setup.marks));
+        parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));
         self.asking.send_replace(setup.asking());
         parts.orders.forget_other_links(&setup.link_names()).await;
         let links = self.jobs.start(setup, draining_since_ms.is_some(), parts).await?;

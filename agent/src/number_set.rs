@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use forwarder::Epoch;
-use forwarder::wire::TICKET_MAX;
+use forwarder::wire::SEND_SEQ_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::figures::grouped;
@@ -23,7 +23,7 @@ type ByEpoch = BTreeMap<String, Vec<(u64, u64)>>;
 impl From<ByEpoch> for NumberSet {
     fn from(mut told: ByEpoch) -> Self {
         told.retain(|run, ranges| {
-            ranges.retain(|(first, last)| first <= last && *last <= TICKET_MAX);
+            ranges.retain(|(first, last)| first <= last && *last <= SEND_SEQ_MAX);
             Epoch::parse(run).is_some()
         });
         told.into_iter().collect()
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn tickets_of_another_node_are_put_in_order() {
+    fn send_seqs_of_another_node_are_put_in_order() {
         let run = Epoch([7; 16]);
         let told =
             format!(r#"{{"{run}": [[5, 9], [1, 6], [20, 3], [30, {}]], "other": [[1, 2]]}}"#, u64::MAX);

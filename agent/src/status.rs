@@ -28,7 +28,6 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
-use crate::completeness::{CompleteShown, Hole, Unverified};
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
@@ -40,6 +39,7 @@ use crate::status::next_hop::{NextHop, NextHopCertificate};
 use crate::status::problems::Problem;
 use crate::status::topology_file::TopologyShown;
 use crate::users::LockedOutUser;
+use crate::watermark::{CompleteShown, Gap, Unverified};
 
 /// The commit that this program was built from.
 pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");
@@ -77,7 +77,8 @@ pub(crate) struct Status {
     /// Up to when each database of the node has the metrics of each origin.
     pub(crate) complete: Vec<CompleteShown>,
     /// The ranges in which these came late, newest first.
-    pub(crate) holes: Vec<Hole>,
+    #[serde(rename = "holes")]
+    pub(crate) gaps: Vec<Gap>,
     /// The ranges in which metrics from other nodes may be missing, newest first.
     pub(crate) unverified: Vec<Unverified>,
     /// The links that the node dials.

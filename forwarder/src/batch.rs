@@ -17,7 +17,7 @@ use crate::clock::Period;
 use crate::remote_write::{self, LeftOut, Malformed, Piece};
 
 pub use crate::sizes::{BATCH_LINES_MAX, BATCH_PARTS_MAX, BATCH_RAW_BYTES_MAX, LINE_BYTES_MAX};
-pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, Ticket};
+pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
 
 /// The bytes that a batch weighs besides its lines: about its memory, or the headers of its frame.
 pub const BATCH_OVERHEAD_BYTES: usize = 512;

@@ -26,19 +26,20 @@ use crate::remote_write::{self, LeftOut, Sender};
 mod coding_time;
 mod decode;
 mod knows;
-mod mark;
 mod news;
 mod other_meshes;
 mod parts;
+mod watermark;
 
 pub use decode::{Decoded, decode};
 pub use knows::{KNOWN_HERE, KNOWS, Knows};
-pub(crate) use mark::TICKET;
-pub use mark::{
-    MARK, MARK_BYTES_MAX, MARKS, MarkFeed, Marks, TICKET_MAX, Ticket, Tickets, mark_header, read_mark,
-};
 pub use news::{HEALTH_BYTES_MAX, News, NewsFeed, Waiting};
 pub use other_meshes::OtherMeshes;
+pub(crate) use watermark::SEND_SEQ;
+pub use watermark::{
+    SEND_SEQ_MAX, SendSeq, SendSequence, WATERMARK, WATERMARK_BYTES_MAX, WATERMARKS, WatermarkFeed,
+    Watermarks, read_watermark, watermark_header,
+};
 
 /// The version of this wire format.
 pub const WIRE_VERSION: &str = "1";

@@ -14,11 +14,11 @@ use crate::cli::one_line::OneLine;
 use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
-use crate::completeness::Unverified;
 use crate::figures::grouped;
 use crate::number_set::NumberSet;
 use crate::status::losses::unverified_range;
 use crate::survey::fetch::Patience;
+use crate::watermark::Unverified;
 use comparison::{Comparison, Finding, origins};
 
 /// How long an agent that is alive may take to answer. It reads the row of each batch that it keeps.

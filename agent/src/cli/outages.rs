@@ -14,11 +14,11 @@ use serde::Serialize;
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
-use crate::completeness::{self, Hole, Saved, Unverified};
 use crate::figures::grouped;
 use crate::spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};
+use crate::watermark::{self, Gap, Saved, Unverified};
 
 /// Where the package keeps its spools.
 const SPOOLS: &str = "/var/lib/packetboat";
@@ -46,7 +46,7 @@ pub(super) struct OutagesArguments {
 #[derive(Debug, Default)]
 pub(super) struct History {
     outages: Vec<OutageShown>,
-    holes: Vec<Hole>,
+    gaps: Vec<Gap>,
     losses: Vec<Loss>,
     refused: Vec<Refused>,
     unverified: Vec<Unverified>,
@@ -74,7 +74,7 @@ fn refused(links: Vec<LinkReport>) -> Vec<Refused> {
 #[serde(rename_all = "lowercase")]
 enum Entry<'a> {
     Outage(&'a OutageShown),
-    Hole(&'a Hole),
+    Gap(&'a Gap),
     Loss(&'a Loss),
     Refused(&'a Refused),
     Unverified(&'a Unverified),
@@ -89,15 +89,15 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), Failure> {
     };
     history.losses.retain(|loss| loss.ended_ms >= since);
     history.outages.retain(|it| it.outage.drained_ms.is_none_or(|drained| drained >= since));
-    history.holes.retain(|hole| hole.filled_ms.is_none_or(|filled| filled >= since));
-    history.unverified.retain(|gap| gap.detected_ms >= since);
+    history.gaps.retain(|gap| gap.filled_ms.is_none_or(|filled| filled >= since));
+    history.unverified.retain(|range| range.detected_ms >= since);
     history.spool_created.take_if(|created| *created < since);
     let mut out = io::BufWriter::new(io::stdout().lock());
     if arguments.json {
         let losses = history.losses.iter().map(Entry::Loss).chain(history.refused.iter().map(Entry::Refused));
-        let holes =
-            history.holes.iter().map(Entry::Hole).chain(history.unverified.iter().map(Entry::Unverified));
-        for entry in history.outages.iter().map(Entry::Outage).chain(holes).chain(losses) {
+        let gaps =
+            history.gaps.iter().map(Entry::Gap).chain(history.unverified.iter().map(Entry::Unverified));
+        for entry in history.outages.iter().map(Entry::Outage).chain(gaps).chain(losses) {
             serde_json::to_writer(&mut out, &entry)?;
             writeln!(out)?;
         }
@@ -112,13 +112,13 @@ impl History {
     fn of_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = Inspection::open(dir)?;
         let losses = spool.losses()?;
-        let marks = fs::read(dir.join(completeness::FILE)).unwrap_or_default();
-        let marks: Saved = serde_json::from_slice(&marks).unwrap_or_default();
+        let watermarks = fs::read(dir.join(watermark::FILE)).unwrap_or_default();
+        let watermarks: Saved = serde_json::from_slice(&watermarks).unwrap_or_default();
         Ok(Self {
             outages: OutageShown::all(spool.outages()?, &losses),
-            unverified: marks.unverified(),
-            spool_created: marks.spool_created_ms,
-            holes: marks.holes,
+            unverified: watermarks.unverified(),
+            spool_created: watermarks.spool_created_ms,
+            gaps: watermarks.gaps,
             losses,
             refused: refused(spool.links()?),
         })
@@ -127,7 +127,7 @@ impl History {
     pub(super) fn of(status: Status) -> Self {
         Self {
             outages: status.outages,
-            holes: status.holes,
+            gaps: status.gaps,
             unverified: status.unverified,
             spool_created: status.spool_created_ms,
             losses: status.losses,
@@ -151,7 +151,7 @@ impl History {
         for dir in spools {
             let history = Self::of_spool(&dir)?;
             all.outages.extend(history.outages);
-            all.holes.extend(history.holes);
+            all.gaps.extend(history.gaps);
             all.unverified.extend(history.unverified);
             all.spool_created = all.spool_created.max(history.spool_created);
             all.losses.extend(history.losses);
@@ -187,15 +187,15 @@ impl History {
         let refused: Vec<Vec<Cell>> = self.refused.iter().map(refused_row).collect();
         let head = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
         let refused = (!refused.is_empty()).then(|| screen.separator() + &screen.table(&head, &refused));
-        let holes: Vec<Vec<Cell>> = self.holes.iter().map(hole_row).collect();
+        let gaps: Vec<Vec<Cell>> = self.gaps.iter().map(gap_row).collect();
         let head = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
-        let holes = (!holes.is_empty()).then(|| screen.separator() + &screen.table(&head, &holes));
+        let gaps = (!gaps.is_empty()).then(|| screen.separator() + &screen.table(&head, &gaps));
         let unverified = Vec::from_iter(self.unverified.iter().map(unverified_row));
         let head = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
         let unverified =
             (!unverified.is_empty()).then(|| screen.separator() + &screen.table(&head, &unverified));
         outages
-            + &holes.unwrap_or_default()
+            + &gaps.unwrap_or_default()
             + &screen.separator()
             + &losses
             + &refused.unwrap_or_default()
@@ -225,7 +225,7 @@ fn outage_row(OutageShown { outage, lost_lines }: &OutageShown) -> Vec<Cell> {
     ]
 }
 
-fn hole_row(Hole { origin, database, first_ms, last_ms, filled_ms }: &Hole) -> Vec<Cell> {
+fn gap_row(Gap { origin, database, first_ms, last_ms, filled_ms }: &Gap) -> Vec<Cell> {
     let filled = match *filled_ms {
         Some(filled) => Cell::number(range(filled, filled, &day(*first_ms))),
         None => Cell::number("not yet").tone(Tone::Doubtful),
@@ -233,11 +233,11 @@ fn hole_row(Hole { origin, database, first_ms, last_ms, filled_ms }: &Hole) -> V
     vec![Cell::text(origin), Cell::text(database), Cell::text(range(*first_ms, *last_ms, "")), filled]
 }
 
-fn unverified_row(gap: &Unverified) -> Vec<Cell> {
+fn unverified_row(range: &Unverified) -> Vec<Cell> {
     vec![
-        Cell::text(&gap.node),
-        Cell::text(unverified_range(gap, "")).tone(Tone::Doubtful),
-        Cell::text(gap.reason.describe()),
+        Cell::text(&range.node),
+        Cell::text(unverified_range(range, "")).tone(Tone::Doubtful),
+        Cell::text(range.reason.describe()),
     ]
 }
 
@@ -291,11 +291,11 @@ mod tests {
         };
         let (origin, database) = ("us".to_owned(), "graphite:2003".to_owned());
         let [first_ms, last_ms] = [outage.began_ms, outage.ended_ms.unwrap()].map(Wall);
-        let hole = Hole { origin, database, first_ms, last_ms, filled_ms: outage.drained_ms.map(Wall) };
+        let gap = Gap { origin, database, first_ms, last_ms, filled_ms: outage.drained_ms.map(Wall) };
         let outages = [(stalled, 0), (outage, 367_095)];
         let outages =
             outages.map(|(outage, lost_lines)| OutageShown { outage: outage.map(Wall), lost_lines });
-        let history = History { outages: outages.into(), holes: vec![hole], ..History::default() };
+        let history = History { outages: outages.into(), gaps: vec![gap], ..History::default() };
         insta::assert_snapshot!(history.page(&Screen::default()), @r"
         LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
         eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled

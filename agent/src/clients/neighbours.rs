@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use topology::model;
 
 use crate::clients::clocks::Clocks;
-use crate::completeness::Completeness;
+use crate::watermark::WatermarkTracker;
 
 /// A neighbour that sends nothing for this long is silent. It reports itself once a minute.
 pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(3 * 60);
@@ -30,7 +30,7 @@ struct Inner {
     known: Mutex<BTreeMap<String, Known>>,
     reports: watch::Sender<News>,
     clocks: Clocks,
-    completeness: Completeness,
+    watermark_tracker: WatermarkTracker,
     news: NewsFeed,
 }
 
@@ -90,8 +90,8 @@ impl Neighbours {
     pub fn none() -> Self {
         let reports = watch::Sender::default();
         let news = NewsFeed::of(&reports);
-        let (known, clocks, completeness) = Default::default();
-        Self(Arc::new(Inner { known, reports, clocks, completeness, news }))
+        let (known, clocks, watermark_tracker) = Default::default();
+        Self(Arc::new(Inner { known, reports, clocks, watermark_tracker, news }))
     }
 
     /// Follows a topology that the node loads at `now`. Besides the direct `neighbours`, it tracks the senders of all `feeds`. It
@@ -159,8 +159,8 @@ impl Neighbours {
     }
 
     /// The marks that come from other nodes, and those for the next ones.
-    pub(crate) fn completeness(&self) -> &Completeness {
-        &self.0.completeness
+    pub(crate) fn watermark_tracker(&self) -> &WatermarkTracker {
+        &self.0.watermark_tracker
     }
 
     /// Everything that is known of each neighbour at `now`.

@@ -13,7 +13,6 @@ use forwarder::{Clock, Wall};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::completeness::Completeness;
 use crate::figures::path_of;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line;
@@ -23,6 +22,7 @@ use crate::metrics::Metrics;
 use crate::spool::stamps::Stamps;
 use crate::spool::{LinkReport, Report, SpoolHandle};
 use crate::users::own_metrics;
+use crate::watermark::WatermarkTracker;
 
 pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
 const INTERVAL_SECONDS: i64 = 60;
@@ -35,7 +35,7 @@ pub(crate) struct SelfMetrics {
     pub intake: Intake,
     pub metrics: Arc<Metrics>,
     pub clock: Clock,
-    pub completeness: Completeness,
+    pub watermark_tracker: WatermarkTracker,
     /// The totals at the last report. At first, those of the spool when the agent started.
     pub sent: Totals,
 }
@@ -89,7 +89,7 @@ impl SelfMetrics {
             return;
         }
         let mut figures = figures(&report, &totals, &self.sent, self.clock.now());
-        figures.extend(self.completeness.figures(self.clock.now()));
+        figures.extend(self.watermark_tracker.figures(self.clock.now()));
         let mut checked = lines_of(&self.node, &figures, minute);
         let from = Sender { input: Input::Own, peer: self.node.as_str().into() };
         let pending = self.intake.take(&from, DEFAULT_QUEUE, &mut checked).await;
@@ -249,7 +249,7 @@ mod tests {
             intake: intake.clone(),
             metrics,
             clock,
-            completeness: Completeness::default(),
+            watermark_tracker: WatermarkTracker::default(),
             sent,
         };
         let reports = async {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use forwarder::sink::graphite::Network;
 use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, StompSink, StompSinkSettings, WINDOW_BYTES};
-use forwarder::wire::{MarkFeed, NewsFeed, Tickets};
+use forwarder::wire::{NewsFeed, SendSequence, WatermarkFeed};
 use forwarder::{Blame, Connect, Lane, LinkWatch, Pace, Paced, Retry, Sink, keep_pumping};
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -22,7 +22,7 @@ use crate::links::uplink::{BacklogNeeds, DatabaseConnector, SendJob, StompUplink
 use crate::spool::{SpoolHandle, SpoolSource};
 
 /// The time between two attempts to bring marks to an agent of a failover list.
-const MARKS_RETRY: Duration = Duration::from_secs(10);
+const WATERMARKS_RETRY: Duration = Duration::from_secs(10);
 
 /// Sends one backlog over connections of its own.
 pub(crate) struct BacklogSender {
@@ -39,7 +39,7 @@ pub(crate) struct BacklogSender {
     /// This agent's backlog and time, which the next node learns.
     pub(crate) news: NewsFeed,
     /// They tell the next node up to which time the backlog is confirmed.
-    pub(crate) marks: MarkFeed,
+    pub(crate) watermarks: WatermarkFeed,
     pub(crate) watch: LinkWatch,
     /// The way to a Graphite.
     pub(crate) network: Arc<dyn Network>,
@@ -62,9 +62,10 @@ impl BacklogSender {
         match &self.link.upstream {
             Upstream::Stomp(upstream) => {
                 let failover = || Failover::new(upstream.clone(), &self.node);
-                let tickets = (!upstream.is_agent).then(Tickets::draw);
-                let uplink =
-                    |lane| StompUplink::new(failover(), self.stomp_settings(upstream, lane, tickets.clone()));
+                let send_seqs = (!upstream.is_agent).then(SendSequence::draw);
+                let uplink = |lane| {
+                    StompUplink::new(failover(), self.stomp_settings(upstream, lane, send_seqs.clone()))
+                };
                 tokio::select! {
                     biased;
                     sent = self.send_lanes(uplink, &stop) => sent,
@@ -88,18 +89,18 @@ impl BacklogSender {
     /// no older ones will come.
     async fn mark_failover_list(&self, upstream: &StompUpstream) -> Infallible {
         let failover = Failover::new(upstream.clone(), &self.node);
-        let keep_marking = async |endpoint| {
+        let keep_updating = async |endpoint| {
             loop {
                 if let Ok(connection) = failover.dial(endpoint).await {
                     let mut sink =
                         StompSink::new(connection, self.stomp_settings(upstream, Lane::Fresh, None));
                     while sink.event().await.is_ok() {}
                 }
-                sleep(MARKS_RETRY).await;
+                sleep(WATERMARKS_RETRY).await;
             }
         };
         if upstream.is_agent && self.link.to.len() > 1 {
-            let _: Vec<Infallible> = join_all((0..upstream.endpoints.len()).map(keep_marking)).await;
+            let _: Vec<Infallible> = join_all((0..upstream.endpoints.len()).map(keep_updating)).await;
         }
         pending().await
     }
@@ -108,7 +109,7 @@ impl BacklogSender {
         &self,
         upstream: &StompUpstream,
         lane: Lane,
-        tickets: Option<Tickets>,
+        send_seqs: Option<SendSequence>,
     ) -> StompSinkSettings {
         StompSinkSettings {
             queue: self.destination.clone(),
@@ -121,8 +122,8 @@ impl BacklogSender {
             window_bytes: WINDOW_BYTES,
             receipt_deadline: RECEIPT_DEADLINE,
             news: self.news.clone(),
-            marks: if lane == Lane::Fresh { self.marks.clone() } else { MarkFeed::default() },
-            tickets,
+            watermarks: if lane == Lane::Fresh { self.watermarks.clone() } else { WatermarkFeed::default() },
+            send_seqs,
             sends: Arc::default(),
         }
     }
@@ -154,7 +155,7 @@ impl BacklogSender {
         stop: &CancellationToken,
     ) -> Result<()> {
         let source = SpoolSource::new(self.spool.clone(), self.backlog, lane);
-        let source = source.with_tickets_for(queue_at_broker(&self.link, &self.destination).into());
+        let source = source.with_send_seqs_for(queue_at_broker(&self.link, &self.destination).into());
         let mut source = Paced::new(source, lane, self.pace.clone());
         let pacing = self.link.pacing;
         if self.link.upstream.is_broker() && pacing.is_by_site() && pacing.max_rate.is_none() {

@@ -5,10 +5,10 @@ use topology::model::{
     Agent, Database, Encoding, Link, ListedDatabase, MeshView, Queue, WhenFull, backlog_name,
 };
 
-use crate::completeness::{FarEnd, Outlet};
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
 use crate::links::series;
 use crate::spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
+use crate::watermark::{FarEnd, Outlet};
 
 /// One backlog. Its index in [`Backlogs::all`] is its number in the spool.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,7 +128,7 @@ impl Backlogs {
                     }
                 }
             };
-            let is_needed = matches!(leads_to, FarEnd::Database(_)) || mesh.marked.contains(name);
+            let is_needed = matches!(leads_to, FarEnd::Database(_)) || mesh.watermarked.contains(name);
             is_needed.then(|| Outlet {
                 backlog: name.clone(),
                 queue: mesh.queues[*queue].name.clone(),

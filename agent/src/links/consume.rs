@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 
 use crate::clients::neighbours::Neighbours;
-use crate::completeness::{FarEnd, Outlet};
 use crate::ingest::intake::Intake;
 use crate::line::Input;
 use crate::links::consumer_figures;
@@ -28,6 +27,7 @@ use crate::links::uplink::{
 };
 use crate::links::written::WrittenBatches;
 use crate::spool::{LinkConfig, LinkSet, QueueConfig, Spool, SpoolConfig, SpoolHandle, SpoolSource};
+use crate::watermark::{FarEnd, Outlet};
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
 pub(crate) const DEAD_LETTERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -67,7 +67,7 @@ impl Consuming {
             Ok(())
         };
         let Self { consumer, neighbours, clock, .. } = self;
-        let figures = consumer_figures::keep_writing(consumer, neighbours.completeness(), watch, clock);
+        let figures = consumer_figures::keep_writing(consumer, neighbours.watermark_tracker(), watch, clock);
         tokio::try_join!(lanes, self.send_refused(spool, stop), stop.run_until_cancelled(figures).map(Ok))
             .map(drop)
     }

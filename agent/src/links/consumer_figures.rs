@@ -12,8 +12,8 @@ use forwarder::{
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use topology::model::{Consumer, Database};
 
-use crate::completeness::Completeness;
 use crate::ingest::self_metrics::{INTERVAL, lines_of, next_minute};
+use crate::watermark::WatermarkTracker;
 
 /// How long Graphite may take for the figures.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ impl LeaseOwner for Nobody {
 /// Writes the figures of `consumer` while its link, which has this `watch`, is up.
 pub(super) async fn keep_writing(
     consumer: &Consumer,
-    completeness: &Completeness,
+    watermark_tracker: &WatermarkTracker,
     watch: &LinkWatch,
     clock: &Clock,
 ) {
@@ -38,7 +38,7 @@ pub(super) async fn keep_writing(
     loop {
         tick.tick().await;
         minute = next_minute(minute, clock.now_seconds());
-        let lines = lines_of(&consumer.name, &completeness.figures(clock.now()), minute).lines;
+        let lines = lines_of(&consumer.name, &watermark_tracker.figures(clock.now()), minute).lines;
         if lines.is_empty() || watch.status().state != LinkState::Up {
             continue;
         }

@@ -15,13 +15,13 @@ use tokio::time::timeout;
 use topology::model::StompUpstream;
 
 use crate::clients::neighbours::Neighbours;
-use crate::completeness::WrittenMessage;
 use crate::ingest::intake::Intake;
 use crate::line;
 use crate::line::Checked;
 use crate::line::{Input, Sender};
 use crate::links::written::WrittenBatches;
 use crate::spool::{DropReason, NewDeadLetter};
+use crate::watermark::WrittenMessage;
 
 /// The most messages with bad lines that wait for room while the disk is full. The upstream limits the
 /// messages without an answer, so more waiting ones would stop the good lines. The bad lines of further
@@ -76,7 +76,7 @@ impl Inspector {
     /// The name under which the batches of `origin` are remembered and counted. Origins that the topology does not expect share
     /// the name of the upstream, which bounds the number of names.
     fn known_as<'a>(&'a self, origin: &'a str) -> &'a str {
-        if self.neighbours.completeness().expects(origin) { origin } else { &self.upstream }
+        if self.neighbours.watermark_tracker().expects(origin) { origin } else { &self.upstream }
     }
 
     fn from(&self, sender: &str) -> Sender {
@@ -145,7 +145,7 @@ impl Inspect for Inspector {
 
     fn heard(&self, label: &Label, news: News) {
         let now = self.clock.read();
-        self.neighbours.completeness().received(label, now.wall);
+        self.neighbours.watermark_tracker().received(label, now.wall);
         if self.is_agent {
             self.neighbours.heard(&self.upstream, news, now);
         } else if let (Some(node), Some(clock_ms)) = (label.hops.last(), news.clock) {
@@ -154,25 +154,26 @@ impl Inspect for Inspector {
         }
     }
 
-    fn heard_with_mark(&self, mark: &[u8], news: News) {
+    fn heard_with_watermark(&self, watermark: &[u8], news: News) {
         if !self.is_agent
-            && let Some(node) = self.neighbours.completeness().received_mark(mark, self.clock.now())
+            && let Some(node) =
+                self.neighbours.watermark_tracker().received_watermark(watermark, self.clock.now())
         {
             self.neighbours.heard_through_broker(&node, news, self.clock.read());
         }
     }
 
-    fn marked(&self, mark: &[u8]) {
-        self.neighbours.completeness().heard(
+    fn on_watermark(&self, watermark: &[u8]) {
+        self.neighbours.watermark_tracker().heard(
             self.is_agent.then_some(&*self.upstream),
-            mark,
+            watermark,
             self.clock.now(),
         );
     }
 
     fn record(&self, mut numbers: Numbers) -> Option<BoxFuture<'static, ()>> {
         self.written.insert(self.known_as(&numbers.label.origin), &numbers.parts);
-        let (intake, completeness) = (self.intake.clone(), self.neighbours.completeness().clone());
+        let (intake, watermark_tracker) = (self.intake.clone(), self.neighbours.watermark_tracker().clone());
         if !self.is_agent && !self.sink_checks_batches() {
             let sender_backlog = numbers.waiting.map(|waiting| waiting.lines.unsigned_abs());
             let message = WrittenMessage {
@@ -180,21 +181,21 @@ impl Inspect for Inspector {
                 lines: numbers.lines,
                 sender_backlog,
             };
-            completeness.written(&numbers.label, message, self.clock.now());
+            watermark_tracker.written(&numbers.label, message, self.clock.now());
         }
-        let sender = numbers.label.hops.last().filter(|sender| completeness.expects(sender)).cloned()?;
-        numbers.ticket.take_if(|_| self.is_agent);
-        if !completeness.expects(&numbers.label.origin) {
+        let sender = numbers.label.hops.last().filter(|sender| watermark_tracker.expects(sender)).cloned()?;
+        numbers.send_seq.take_if(|_| self.is_agent);
+        if !watermark_tracker.expects(&numbers.label.origin) {
             numbers.parts.clear();
         }
-        let ticket = numbers.ticket;
-        if numbers.parts.is_empty() && ticket.is_none() {
+        let send_seq = numbers.send_seq;
+        if numbers.parts.is_empty() && send_seq.is_none() {
             return None;
         }
         let recorded = async move {
             let recorded = timeout(RECORDED_WITHIN, intake.record(numbers)).await;
-            if let Some(ticket) = ticket.filter(|_| recorded != Ok(Ok(()))) {
-                completeness.redeem_unrecorded(&sender, ticket);
+            if let Some(send_seq) = send_seq.filter(|_| recorded != Ok(Ok(()))) {
+                watermark_tracker.redeem_unrecorded(&sender, send_seq);
             }
         };
         Some(recorded.boxed())

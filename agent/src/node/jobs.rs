@@ -200,7 +200,7 @@ impl Jobs {
                     intake,
                     metrics,
                     clock,
-                    completeness: neighbours.completeness().clone(),
+                    watermark_tracker: neighbours.watermark_tracker().clone(),
                     sent,
                 };
                 tasks.start(name, |stop| reports.keep_sending(stop));
@@ -240,7 +240,7 @@ impl Jobs {
                 pace: pace.for_another_queue(),
                 intake: parts.intake.clone(),
                 news: parts.neighbours.news(),
-                marks: parts.neighbours.completeness().marks_of(name),
+                watermarks: parts.neighbours.watermark_tracker().watermarks_of(name),
                 watch: self.watch(name, start),
                 network: Arc::new(Tcp),
             };

@@ -13,15 +13,15 @@ use topology::model::{
 use topology::{Mesh, NoSuchNode};
 
 use crate::clients::files::InputFiles;
-use crate::completeness::{Outlet, Plan};
 use crate::ingest::route::Router;
 use crate::links::backlogs::{Backlogs, DrainedBy};
 use crate::links::consume;
-use crate::node::marking::Asking;
+use crate::node::watermark_updater::Asking;
 use crate::spool::SpoolConfig;
 use crate::status::{NodeKind, monitor};
 use crate::stomp;
 use crate::users::Peers;
+use crate::watermark::{Outlet, Plan};
 
 /// A line that nobody waits for is on the disk after this time, as a rule.
 const COMMIT_TIME: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub(crate) struct Setup {
     pub(super) commit_interval: Option<Duration>,
     pub(super) spool: SpoolConfig,
     pub(super) jobs: Vec<Job>,
-    pub(crate) marks: Arc<Plan>,
+    pub(crate) watermarks: Arc<Plan>,
 }
 
 /// One thing that a node keeps doing, with all settings that it needs for that. A reload leaves a job running if the new
@@ -139,10 +139,10 @@ impl Setup {
             commit_interval: agent.spool.commit_interval,
             spool: backlogs.spool(&mesh, agent),
             jobs: jobs(&mesh, agent, &backlogs),
-            marks: Arc::new(Plan {
+            watermarks: Arc::new(Plan {
                 is_origin: !agent.is_consumer,
                 commit_time: COMMIT_TIME + agent.spool.commit_interval.unwrap_or_default(),
-                ..plan_of_marks(&mesh, name, backlogs.outlets(&mesh, agent))
+                ..plan_of_watermarks(&mesh, name, backlogs.outlets(&mesh, agent))
             }),
             router: backlogs.router,
             mesh,
@@ -175,7 +175,7 @@ impl Setup {
             router: Router::new(&[Vec::new()]),
             otlp_names: OtlpNames::default(),
             commit_interval: None,
-            marks: Arc::new(plan_of_marks(&mesh, name, vec![consume::outlet(&consumer)])),
+            watermarks: Arc::new(plan_of_watermarks(&mesh, name, vec![consume::outlet(&consumer)])),
             spool: consume::spool(&consumer, dir),
             jobs: vec![Job::Consume(Consumer { host: None, ..consumer }), certificates],
             mesh,
@@ -326,20 +326,20 @@ fn jobs(mesh: &MeshView, agent: &Agent, backlogs: &Backlogs) -> Vec<Job> {
 }
 
 /// The plan of a `node` that takes no metrics in.
-fn plan_of_marks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
+fn plan_of_watermarks(mesh: &MeshView, node: &str, outlets: Vec<Outlet>) -> Plan {
     let members = &mesh.roster.members;
-    let sharers = BTreeSet::from_iter(mesh.feeds.iter().flat_map(|feed| &feed.sharers));
+    let competitors = BTreeSet::from_iter(mesh.feeds.iter().flat_map(|feed| &feed.competitors));
     let mut plan = Plan {
         mesh: mesh.name.clone(),
         node: node.to_owned(),
         sites: members.iter().map(|member| member.name.clone()).collect(),
-        may_have_twins: members
-            .iter()
-            .any(|it| it.is_consumer && it.host.is_none() && (it.name == node || sharers.contains(&it.name))),
+        may_have_twins: members.iter().any(|it| {
+            it.is_consumer && it.host.is_none() && (it.name == node || competitors.contains(&it.name))
+        }),
         has_figures: mesh.self_metrics,
         feeds: mesh.feeds.clone(),
         outlets,
-        sharers: members.iter().filter(|member| sharers.contains(&member.name)).cloned().collect(),
+        competitors: members.iter().filter(|member| competitors.contains(&member.name)).cloned().collect(),
         ..Plan::default()
     };
     for (database, origins) in

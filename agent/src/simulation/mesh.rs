@@ -24,7 +24,6 @@ use super::graphite::line;
 use super::network::{FIRST_PORT, World};
 use super::scenario::{Episode, Route, Scenario};
 use crate::clients::neighbours::Neighbours;
-use crate::completeness::Completeness;
 use crate::ingest::intake::Intake;
 use crate::ingest::route::Router;
 use crate::links::backlog_sender::BacklogSender;
@@ -33,11 +32,12 @@ use crate::links::consume::Consuming;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{GraphiteUplink, Subscriber};
 use crate::metrics::Metrics;
-use crate::node::marking::{Marking, ROUND};
 use crate::node::setup::Setup;
+use crate::node::watermark_updater::{ROUND, WatermarkUpdater};
 use crate::spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_RESTS, Spool, SpoolHandle, Subscribers};
 use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
+use crate::watermark::WatermarkTracker;
 
 const BEGIN_MS: i64 = 1_700_000_000_000;
 
@@ -46,7 +46,7 @@ pub(super) struct Mesh {
     agents: Vec<Agent>,
     watches: Vec<LinkWatch>,
     /// Of the node that writes to Graphite.
-    completeness: Completeness,
+    watermark_tracker: WatermarkTracker,
     now_ms: Arc<AtomicI64>,
     began: Instant,
     _dir: TempDir,
@@ -120,11 +120,11 @@ impl Mesh {
                 spawn_local(async move { sender.forward(CancellationToken::new()).await.unwrap() });
             }
         }
-        let mut completeness = agents[agents.len() - 1].neighbours.completeness().clone();
+        let mut watermark_tracker = agents[agents.len() - 1].neighbours.watermark_tracker().clone();
         for consumer in &mesh.consumers {
             let setup = Setup::of_consumer(&mesh, "c", dir.path().join("c")).unwrap();
-            let neighbours = start_marking(&setup, &agents[0].spool, &clock);
-            completeness = neighbours.completeness().clone();
+            let neighbours = start_watermark_updates(&setup, &agents[0].spool, &clock);
+            watermark_tracker = neighbours.watermark_tracker().clone();
             let watch =
                 LinkWatch::new("c", clock.clone(), Metrics::new().unwrap().link_observer("c", "consumer"));
             let Database::Graphite(upstream) = &consumer.database else {
@@ -163,7 +163,7 @@ impl Mesh {
             }
             watches.push(watch);
         }
-        Self { agents, watches, completeness, now_ms, began: Instant::now(), _dir: dir }
+        Self { agents, watches, watermark_tracker, now_ms, began: Instant::now(), _dir: dir }
     }
 
     pub(super) fn watches(&self) -> &[LinkWatch] {
@@ -176,7 +176,7 @@ impl Mesh {
 
     /// Up to when Graphite is said to have the metrics of the first agent.
     pub(super) fn complete_until(&self) -> Option<Wall> {
-        self.completeness.shown(self.now()).into_iter().find(|it| it.origin == "edge")?.until_ms
+        self.watermark_tracker.shown(self.now()).into_iter().find(|it| it.origin == "edge")?.until_ms
     }
 
     /// Commits the lines with these numbers at the first agent.
@@ -267,16 +267,17 @@ impl Mesh {
 }
 
 /// Runs the rounds of the node with this `setup`.
-fn start_marking(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> Neighbours {
+fn start_watermark_updates(setup: &Setup, spool: &SpoolHandle, clock: &Clock) -> Neighbours {
     let neighbours = Neighbours::none();
-    let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.marks));
+    let mut plan = Arc::unwrap_or_clone(Arc::clone(&setup.watermarks));
     // Nobody drains the second queue.
     plan.outlets.retain(|outlet| outlet.queue == "/queue/graphite");
-    neighbours.completeness().follow(Arc::new(plan));
-    let mut marking = Marking::new(neighbours.completeness().clone(), spool.clone(), clock.clone());
+    neighbours.watermark_tracker().follow(Arc::new(plan));
+    let mut updater =
+        WatermarkUpdater::new(neighbours.watermark_tracker().clone(), spool.clone(), clock.clone());
     spawn_local(async move {
         loop {
-            marking.round().await;
+            updater.round().await;
             sleep(ROUND).await;
         }
     });
@@ -298,7 +299,7 @@ impl Agent {
         let intake = Intake::new(router.clone(), spool.clone(), Arc::clone(&metrics), clock.clone(), None);
         let sealer = intake.clone();
         spawn_local(async move { sealer.keep_sealing(CancellationToken::new()).await });
-        let neighbours = start_marking(&Setup::of_agent(mesh, &agent.name).unwrap(), &spool, clock);
+        let neighbours = start_watermark_updates(&Setup::of_agent(mesh, &agent.name).unwrap(), &spool, clock);
         let (mut senders, mut subscribers) = (Vec::new(), Vec::new());
         for (number, backlog) in backlogs.all.iter().enumerate() {
             let observer = metrics.link_observer(&backlog.link.name, "agent");
@@ -322,7 +323,7 @@ impl Agent {
                     pace: Pace::new(agent.forward[*link].pacing.max_rate),
                     intake: intake.clone(),
                     news: NewsFeed::none(),
-                    marks: neighbours.completeness().marks_of(&backlog.link.name),
+                    watermarks: neighbours.watermark_tracker().watermarks_of(&backlog.link.name),
                     watch: LinkWatch::new(&backlog.link.name, clock.clone(), observer),
                     network: Arc::new(world.clone()),
                 }),

@@ -13,7 +13,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use forwarder::source::subscription::Numbers;
-use forwarder::wire::Ticket;
+use forwarder::wire::SendSeq;
 use forwarder::{Batch, Epoch, Label, Lane, Part, Period, Wall};
 use rusqlite::{Connection, params};
 
@@ -271,20 +271,20 @@ impl<'a> SpoolTransaction<'a> {
 
     /// Records a message that is done: its ticket, and the batches that a consumer has written.
     pub(super) fn record(&mut self, numbers: &Numbers) {
-        let Numbers { label, parts, accepted_at, ticket, .. } = numbers;
+        let Numbers { label, parts, accepted_at, send_seq, .. } = numbers;
         if !parts.is_empty() {
             let seqs = parts.iter().map(|part| part.seq);
             self.ends.add_accepted(Record::Origin(&label.origin), label.epoch, seqs, *accepted_at);
             self.ends.written.extend(parts);
         }
-        if let Some((sender, ticket)) = label.hops.last().zip(*ticket) {
-            self.ends.add(Record::Redeemed(sender), ticket.run, [ticket.number]);
+        if let Some((sender, send_seq)) = label.hops.last().zip(*send_seq) {
+            self.ends.add(Record::Redeemed(sender), send_seq.run, [send_seq.number]);
         }
     }
 
     /// Records a ticket that a broker has confirmed for `queue`.
-    pub(super) fn record_issued(&mut self, queue: &str, ticket: Ticket) {
-        self.ends.add(Record::Issued(queue), ticket.run, [ticket.number]);
+    pub(super) fn record_issued(&mut self, queue: &str, send_seq: SendSeq) {
+        self.ends.add(Record::Issued(queue), send_seq.run, [send_seq.number]);
     }
 
     /// Notes that the rows from `first` on came from other nodes in `lane`.

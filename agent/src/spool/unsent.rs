@@ -3,12 +3,12 @@
 use forwarder::{Epoch, Period};
 use rusqlite::Connection;
 
-use crate::completeness::Waiting;
 use crate::number_set::NumberSet;
 use crate::spool::tables::schema::{self, StoredLink};
 use crate::spool::tables::seen::{self, Record};
 use crate::spool::tables::tally::{Account, Accounts};
 use crate::spool::{Spool, SpoolError};
+use crate::watermark::Waiting;
 
 /// A slice reads at most so many batches, which takes some ms.
 const SLICE_BATCHES: i64 = 8192;
@@ -98,10 +98,10 @@ impl Spool {
         let (record, mut room) = (Record::Issued(queue).to_string(), RANGES_MAX);
         let mut issued = NumberSet::default();
         for run in self.records.seen.runs(&record).into_iter().take(RUNS_MAX) {
-            let tickets =
+            let send_seqs =
                 NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, 0, usize::MAX)?).last(room);
-            room -= tickets.range_count();
-            issued = issued.and(&tickets);
+            room -= send_seqs.range_count();
+            issued = issued.and(&send_seqs);
         }
         Ok(issued)
     }

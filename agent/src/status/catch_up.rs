@@ -6,8 +6,8 @@ use forwarder::Wall;
 
 use super::health::Health;
 use super::{ForecastShown, LinkShown};
-use crate::completeness::{CompleteShown, LATE_AFTER, SiteState};
 use crate::spool::Report;
+use crate::watermark::{CompleteShown, LATE_AFTER, SiteState};
 
 /// A backlog that takes longer is not catching up.
 const DRAIN_SECONDS_MAX: u64 = 24 * 3600;

@@ -8,7 +8,6 @@ use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
-use crate::completeness::{CompleteShown, SiteState, Unverified};
 use crate::ingest::census::CensusShown;
 use crate::ingest::rules::RuleShown;
 use crate::line::Input;
@@ -17,6 +16,7 @@ use crate::spool::{LinkReport, Report};
 use crate::status::forecast::Forecast;
 use crate::status::health::{Health, ToldProblem};
 use crate::status::next_hop::NextHopCertificate;
+use crate::watermark::{CompleteShown, SiteState, Unverified};
 
 /// A node at the moment at which its page is read.
 pub(super) struct Moment<'a> {

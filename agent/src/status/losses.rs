@@ -6,9 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use forwarder::{Steady, Wall};
 
-use crate::completeness::Unverified;
 use crate::figures::{ShellWord, grouped};
 use crate::spool::{DropReason, Loss};
+use crate::watermark::Unverified;
 
 /// The time between two warnings about one loss.
 const WARNING_APART: Duration = Duration::from_secs(60);

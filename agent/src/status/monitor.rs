@@ -15,7 +15,6 @@ use serde::Serialize;
 use crate::clients::Clients;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::Neighbours;
-use crate::completeness::CompleteShown;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line::Input;
 use crate::metrics::MetricsError;
@@ -37,6 +36,7 @@ use crate::status::{
     ForecastShown, LinkShown, NodeKind, OutageShown, StaleTopology, Status, catch_up, losses, problems,
 };
 use crate::users::Users;
+use crate::watermark::CompleteShown;
 
 /// The latest dead letters, as far as the page shows them.
 const DEAD_LETTERS_SHOWN: usize = 20;
@@ -289,8 +289,8 @@ impl Monitor {
             drain_seconds,
             ..Health::default()
         });
-        self.0.neighbours.completeness().follow_clock(now);
-        let mut sites = self.0.neighbours.completeness().shown(now.wall);
+        self.0.neighbours.watermark_tracker().follow_clock(now);
+        let mut sites = self.0.neighbours.watermark_tracker().shown(now.wall);
         catch_up::apply(&mut sites, &reports, now.wall);
         sites
     }
@@ -308,8 +308,8 @@ impl Monitor {
     }
 
     /// The marks and tickets that nodes need which share a broker's queue with this one, as JSON.
-    pub(crate) fn marks(&self) -> Result<Bytes, ShowError> {
-        Ok(serde_json::to_vec(&self.0.neighbours.completeness().for_sharers())?.into())
+    pub(crate) fn watermarks(&self) -> Result<Bytes, ShowError> {
+        Ok(serde_json::to_vec(&self.0.neighbours.watermark_tracker().for_competitors())?.into())
     }
 
     /// The latest dead letters, as JSON.
@@ -388,7 +388,7 @@ impl Monitor {
             next_hop_certificates: NextHopCertificate::all(self.watched().tls_endpoints(), now.wall),
             databases: databases.collect(),
             complete: self.sites(&report, now),
-            unverified: self.0.neighbours.completeness().unverified(),
+            unverified: self.0.neighbours.watermark_tracker().unverified(),
             neighbours,
             neighbours_health: self.neighbours_health(now),
             topology: topology.map(|it| it.fingerprint),
@@ -432,9 +432,9 @@ impl Monitor {
             outages: OutageShown::all(outages, &losses),
             losses,
             complete: self.sites(&spool, now),
-            unverified: self.0.neighbours.completeness().unverified(),
-            spool_created_ms: self.0.neighbours.completeness().spool_created(),
-            holes: self.0.neighbours.completeness().holes(),
+            unverified: self.0.neighbours.watermark_tracker().unverified(),
+            spool_created_ms: self.0.neighbours.watermark_tracker().spool_created(),
+            gaps: self.0.neighbours.watermark_tracker().gaps(),
             neighbours: self.0.neighbours.shown(now),
             neighbours_health: self.neighbours_health(now),
             topology,
@@ -460,7 +460,7 @@ impl Monitor {
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
         let (node, dir) =
             (self.watched().node.clone(), self.0.spool.inspect(|spool| spool.dir().to_owned()).await?);
-        let unverified = self.0.neighbours.completeness().unverified();
+        let unverified = self.0.neighbours.watermark_tracker().unverified();
         let turn = Arc::clone(&self.0.reading_numbers).lock_owned().await;
         #[expect(
             clippy::disallowed_methods,

@@ -11,7 +11,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use forwarder::Batch;
-use forwarder::wire::{MarkFeed, Marks};
+use forwarder::wire::{WatermarkFeed, Watermarks};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -33,7 +33,7 @@ pub(super) type Dispatched = (u32, Content);
 #[expect(clippy::large_enum_variant, reason = "nearly all are batches")]
 pub(super) enum Content {
     Batch(Delivery, Batch),
-    Marks(Marks),
+    Watermarks(Watermarks),
 }
 
 /// The session's access to its dispatcher. The dispatcher starts with the first subscription: most clients
@@ -76,7 +76,7 @@ impl Dispatcher {
     pub(super) async fn open(
         &mut self,
         subscription: &Subscription,
-        marks: Option<MarkFeed>,
+        watermarks: Option<WatermarkFeed>,
         node: Option<&[u8]>,
         queues: &[Subscribers],
     ) {
@@ -95,8 +95,8 @@ impl Dispatcher {
             None => subscribers.in_lane(lane),
         };
         feeds.open(number, queue, subscribers, prefetch).await;
-        if let Some(marks) = marks {
-            feeds.add_marks(number, marks).await;
+        if let Some(watermarks) = watermarks {
+            feeds.add_watermarks(number, watermarks).await;
         }
     }
 
@@ -151,11 +151,11 @@ impl Feeds {
     }
 
     /// Brings `marks` to a subscription while it is open.
-    async fn add_marks(&self, subscription: u32, mut marks: MarkFeed) {
+    async fn add_watermarks(&self, subscription: u32, mut watermarks: WatermarkFeed) {
         let Some(closed) = self.open.get(&subscription).map(|guard| guard.token().clone()) else { return };
         let places = self.places.clone();
         let feed = async move {
-            while places.send((subscription, Content::Marks(marks.next().await))).await.is_ok() {}
+            while places.send((subscription, Content::Watermarks(watermarks.next().await))).await.is_ok() {}
         };
         drop(self.to_task.send(Box::pin(async move { _ = closed.run_until_cancelled(feed).await })).await);
     }

@@ -119,7 +119,7 @@ pub(super) enum Action {
     /// Store the batch of another node, and then write the receipt.
     Pass { queue: usize, peer: TrustedPeer, decoded: Decoded, receipts: Receipts },
     /// Take this mark of another node.
-    Mark(TrustedPeer, Bytes),
+    Watermark(TrustedPeer, Bytes),
     /// Start to bring batches for this subscription.
     Subscribe(Subscription),
     /// Stop bringing batches for the subscription with this number.
@@ -217,7 +217,7 @@ impl Session {
         if !(is_draining || full.contains(&true)) || frame.command != Command::Send || !self.connected {
             return None;
         }
-        if self.mark(frame).is_some() {
+        if self.watermark(frame).is_some() {
             return None;
         }
         // During a drain a SEND never waits long: its session ends, and its lines count as lost.
@@ -306,7 +306,8 @@ impl Session {
         self.knows.series &= self.is_node;
         // Only nodes with a link may send compressed frames. Other clients send plain lines.
         let forms = if self.peer.is_some() { "plain,zstd,remote-write" } else { "plain" };
-        let more = [(wire::SERIES, self.knows.series), (wire::MARKS, self.knows.marks && self.is_node)];
+        let more =
+            [(wire::SERIES, self.knows.series), (wire::WATERMARKS, self.knows.watermarks && self.is_node)];
         let more = more.into_iter().filter_map(|(name, is_offered)| is_offered.then_some(name));
         let encodings = Vec::from_iter([forms].into_iter().chain(more)).join(",");
         let Settings { beats_offered, beats_wished, .. } = *self.settings;
@@ -391,8 +392,8 @@ impl Session {
         if !self.rights.may_send(destination) {
             return Err(self.not_allowed("SEND to", destination));
         }
-        if let Some(mark) = self.mark(frame) {
-            return Ok(mark);
+        if let Some(watermark) = self.watermark(frame) {
+            return Ok(watermark);
         }
         if let Some(node) = &self.next_hop {
             // Metrics would go round between both agents.
@@ -428,12 +429,12 @@ impl Session {
 
     /// The action for a SEND that has only the mark of a node. It needs no room in the spool. The marks of a node count
     /// once a reload has declared its link.
-    fn mark(&self, frame: &Frame<'_>) -> Option<Action> {
+    fn watermark(&self, frame: &Frame<'_>) -> Option<Action> {
         if !self.is_node || !frame.body.is_empty() || frame.header("receipt").is_some() {
             return None;
         }
-        let mark = wire::read_mark(&frame.header(wire::MARK)?);
-        Some(self.peer.clone().map_or(Action::GoOn, |peer| Action::Mark(peer, mark)))
+        let watermark = wire::read_watermark(&frame.header(wire::WATERMARK)?);
+        Some(self.peer.clone().map_or(Action::GoOn, |peer| Action::Watermark(peer, watermark)))
     }
 
     /// Checks and gathers the lines that a producer has sent in `frame`.

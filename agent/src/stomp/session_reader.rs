@@ -295,7 +295,7 @@ impl<R: Reader> SessionReader<R> {
                 let now = self.common.clock.read();
                 settings.neighbours.heard(peer.name(), decoded.news.clone(), now);
                 if let Some(label) = &decoded.batch.label {
-                    settings.neighbours.completeness().received(label, now.wall);
+                    settings.neighbours.watermark_tracker().received(label, now.wall);
                 }
                 let from = Sender { input: Input::Node, ..self.from.clone() };
                 let chain = self.chain.get_or_insert_default();
@@ -311,16 +311,16 @@ impl<R: Reader> SessionReader<R> {
                 let pending = Box::pin(accepted).await;
                 self.after_commit(pending, receipts, commands).await
             }
-            Action::Mark(peer, mark) => {
-                let completeness = self.backend.settings.neighbours.completeness();
-                completeness.heard(Some(peer.name()), &mark, self.common.clock.now());
+            Action::Watermark(peer, watermark) => {
+                let watermark_tracker = self.backend.settings.neighbours.watermark_tracker();
+                watermark_tracker.heard(Some(peer.name()), &watermark, self.common.clock.now());
                 Ok(())
             }
             Action::Subscribe(subscription) => {
                 self.flush(commands).await?;
-                let marks = self.session.marks_for(&subscription);
+                let watermarks = self.session.watermarks_for(&subscription);
                 self.dispatcher
-                    .open(&subscription, marks, self.session.node(), &self.backend.subscribers)
+                    .open(&subscription, watermarks, self.session.node(), &self.backend.subscribers)
                     .await;
                 Ok(())
             }
@@ -397,8 +397,8 @@ impl<R: Reader> SessionReader<R> {
     ) -> Result<(), ReaderEnd> {
         let outgoing = match content {
             Content::Batch(delivery, batch) => self.session.deliver(subscription, delivery, batch),
-            Content::Marks(marks) => {
-                self.session.deliver_marks(subscription, &marks);
+            Content::Watermarks(watermarks) => {
+                self.session.deliver_watermarks(subscription, &watermarks);
                 return self.flush(commands).await;
             }
         };

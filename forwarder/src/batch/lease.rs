@@ -14,7 +14,7 @@ use crate::remote_write::LeftOut;
 
 /// Names one SEND to a broker. A batch that is sent again gets a new ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ticket {
+pub struct SendSeq {
     /// It is drawn at random whenever a link starts.
     pub run: Epoch,
     /// Its number in the run, from 1.
@@ -109,13 +109,13 @@ impl fmt::Debug for Lease {
 pub struct Receipt {
     key: LeaseKey,
     /// The ticket under which a broker has confirmed it.
-    pub ticket: Option<Ticket>,
+    pub send_seq: Option<SendSeq>,
 }
 
 impl Receipt {
     /// Call this only where the next hop's confirmation of exactly this lease was read.
     pub(crate) fn of(lease: &Lease) -> Self {
-        Self { key: lease.key(), ticket: None }
+        Self { key: lease.key(), send_seq: None }
     }
 
     /// The lease that this receipt confirms.

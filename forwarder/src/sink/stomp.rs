@@ -22,7 +22,7 @@ use crate::fault::Fault as _;
 use crate::sink::{Event, Sink, SinkEnd};
 use crate::stomp::{Connection, Incoming, ReceiptFrame, StompEnd};
 use crate::window::Answer;
-use crate::wire::{self, Encoded, MarkFeed, Marks, NewsFeed, Ticket, Tickets};
+use crate::wire::{self, Encoded, NewsFeed, SendSeq, SendSequence, WatermarkFeed, Watermarks};
 use declarations::Declarations;
 pub use window::LaneWindow;
 
@@ -66,9 +66,9 @@ pub struct StompSinkSettings {
     /// The backlog and the time of this node.
     pub news: NewsFeed,
     /// Tells up to which time the backlog is confirmed.
-    pub marks: MarkFeed,
+    pub watermarks: WatermarkFeed,
     /// Numbers the SENDs to a broker.
-    pub tickets: Option<Tickets>,
+    pub send_seqs: Option<SendSequence>,
     /// Is notified of each SEND of a batch.
     pub sends: Arc<Notify>,
 }
@@ -81,7 +81,7 @@ pub const RECEIPT_DEADLINE: Duration = Duration::from_secs(60);
 /// One SEND that has no answer yet.
 struct InFlight {
     leases: Vec<Lease>,
-    ticket: Option<Ticket>,
+    send_seq: Option<SendSeq>,
     body_bytes: usize,
     /// The weight of all batches in flight when it was sent.
     weight_then: usize,
@@ -138,8 +138,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                     [false, _] => model::Encoding::Plain,
                 };
         }
-        if settings.is_agent && !connection.connected().takes(wire::MARKS) {
-            settings.marks = MarkFeed::default();
+        if settings.is_agent && !connection.connected().takes(wire::WATERMARKS) {
+            settings.watermarks = WatermarkFeed::default();
         }
         Self {
             codes: settings.encoding == model::Encoding::RemoteWrite
@@ -212,9 +212,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         match encoded {
             Ok(mut encoded) => {
                 encoded.headers.extend(self.settings.news.take().headers());
-                let ticket = self.settings.tickets.as_ref().map(Tickets::next);
-                encoded.headers.extend(ticket.map(|ticket| (wire::TICKET, ticket.to_string())));
-                self.put_in_flight(batch, leases, &encoded, ticket);
+                let send_seq = self.settings.send_seqs.as_ref().map(SendSequence::next);
+                encoded.headers.extend(send_seq.map(|send_seq| (wire::SEND_SEQ, send_seq.to_string())));
+                self.put_in_flight(batch, leases, &encoded, send_seq);
             }
             Err(error) => self.refused(leases, error.to_string()),
         }
@@ -235,7 +235,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         batch: &Batch,
         mut leases: Vec<Lease>,
         encoded: &Encoded,
-        ticket: Option<Ticket>,
+        send_seq: Option<SendSeq>,
     ) {
         if self.in_flight.is_empty() {
             self.progress_at = Instant::now();
@@ -271,22 +271,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
         }
         let weight_then = self.in_flight_weight;
         self.in_flight
-            .insert(number, InFlight { leases, ticket, body_bytes, weight_then, sent_at: Instant::now() });
+            .insert(number, InFlight { leases, send_seq, body_bytes, weight_then, sent_at: Instant::now() });
     }
 
     /// Sends `marks`, unless the connection is behind. At a broker they have the priority of the backlog, so they overtake nothing.
-    fn send_marks(&mut self, marks: &Marks) {
+    fn send_watermarks(&mut self, watermarks: &Watermarks) {
         let StompSinkSettings { queue, send_headers, is_agent, news, .. } = &self.settings;
         if self.connection.queued_bytes() > OUTBOX_LOW_BYTES {
             return;
         }
         let news = if *is_agent { Vec::new() } else { news.latest().headers().collect() };
-        for mark in marks.iter().map(|mark| wire::mark_header(mark)) {
+        for watermark in watermarks.iter().map(|watermark| wire::watermark_header(watermark)) {
             let broker = send_headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             let usual =
                 [("persistent", "true"), ("priority", "0"), ANYCAST].into_iter().filter(|_| !is_agent);
             let news = news.iter().map(|(name, value)| (*name, value.as_str()));
-            let headers = [(wire::MARK, mark.as_str())].into_iter().chain(news).chain(broker).chain(usual);
+            let headers =
+                [(wire::WATERMARK, watermark.as_str())].into_iter().chain(news).chain(broker).chain(usual);
             self.connection.send(queue, headers, &Bytes::new());
         }
     }
@@ -328,7 +329,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// A receipt confirms its own SEND, unless an agent says in it that it refused the batch. An unknown or
     /// repeated receipt confirms nothing.
     fn on_receipt(&mut self, receipt: ReceiptFrame) {
-        let Some(InFlight { leases, ticket, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id)
+        let Some(InFlight { leases, send_seq, sent_at, weight_then, .. }) = self.take_in_flight(&receipt.id)
         else {
             tracing::debug!(receipt.id, peer = self.connection.peer(), "a receipt for nothing in flight");
             return;
@@ -340,7 +341,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
             Some(reason) => self.refused(leases, reason),
             None => self.heard.extend(leases.into_iter().map(|lease| {
                 let mut receipt = Receipt::of(&lease);
-                receipt.ticket = ticket;
+                receipt.send_seq = send_seq;
                 Event::Confirmed(lease, receipt)
             })),
         }
@@ -350,14 +351,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
     /// Keeps the session going until there is an event, the session has ended, or no more than `low_bytes`
     /// wait to be written. Cancel-safe.
     async fn carry_on(&mut self, low_bytes: Option<usize>) {
-        let (connection, feed, mut marks) = (&mut self.connection, &mut self.settings.marks, None);
+        let (connection, feed, mut watermarks) = (&mut self.connection, &mut self.settings.watermarks, None);
         let step = async {
             match low_bytes {
                 Some(low_bytes) => connection.flushed(low_bytes).await,
                 None => tokio::select! {
                     biased;
                     new = feed.next() => {
-                        marks = Some(new);
+                        watermarks = Some(new);
                         Ok(None)
                     }
                     incoming = connection.next() => incoming.map(Some),
@@ -379,7 +380,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> StompSink<S> {
                 },
             }
         };
-        marks.iter().for_each(|marks| self.send_marks(marks));
+        watermarks.iter().for_each(|watermarks| self.send_watermarks(watermarks));
         match result {
             Ok(Some(Incoming::Receipt(receipt))) => self.on_receipt(receipt),
             Ok(Some(Incoming::Message(_)) | None) => {}

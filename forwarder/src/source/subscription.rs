@@ -41,7 +41,7 @@ use crate::batch::{Batch, Label, Lease, LeaseKey, Receipt};
 use crate::clock::{Clock, Period};
 use crate::source::{Source, SourceEnd};
 use crate::stomp::Connection;
-use crate::wire::{News, Ticket, Waiting};
+use crate::wire::{News, SendSeq, Waiting};
 
 mod batches;
 mod checker;
@@ -115,7 +115,7 @@ pub struct Numbers {
     /// The backlog that its sender has reported on it.
     pub waiting: Option<Waiting>,
     /// Its ticket, if it has passed a broker.
-    pub ticket: Option<Ticket>,
+    pub send_seq: Option<SendSeq>,
 }
 
 /// Checks received lines, and keeps refused ones as dead letters.
@@ -142,10 +142,10 @@ pub trait Inspect: Send + Sync {
     fn heard(&self, _label: &Label, _news: News) {}
 
     /// A mark has just come, with the `news` of its sender.
-    fn heard_with_mark(&self, _mark: &[u8], _news: News) {}
+    fn heard_with_watermark(&self, _watermark: &[u8], _news: News) {}
 
     /// A mark has come, and all messages before it are done.
-    fn marked(&self, _mark: &[u8]) {}
+    fn on_watermark(&self, _watermark: &[u8]) {}
 
     /// Records a message that is done. Its ACK waits for the future, which must end within seconds.
     fn record(&self, _numbers: Numbers) -> Option<BoxFuture<'static, ()>> {

@@ -20,7 +20,7 @@ pub struct Knows {
     /// It takes coded frames.
     pub series: bool,
     /// It takes marks.
-    pub marks: bool,
+    pub watermarks: bool,
 }
 
 impl Knows {
@@ -32,7 +32,7 @@ impl Knows {
             refused_receipt: has(REFUSED_RECEIPT),
             remote_write: has(super::REMOTE_WRITE),
             series: has(super::SERIES),
-            marks: has(super::MARKS),
+            watermarks: has(super::WATERMARKS),
         }
     }
 

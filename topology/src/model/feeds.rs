@@ -22,7 +22,7 @@ pub struct Feed {
     /// Whether its metrics pass a broker.
     pub is_through_broker: bool,
     /// The other nodes to which that broker may give them, sorted.
-    pub sharers: Vec<String>,
+    pub competitors: Vec<String>,
 }
 
 /// A queue of a node.
@@ -103,15 +103,15 @@ impl<'m> Feeds<'m> {
                     None => format!("{SUBSCRIBERS}:{carried}"),
                 };
                 let to_broker = link.filter(|link| link.upstream.is_broker());
-                let mut sharers = to_broker.map(|link| self.sharers(link, queue)).unwrap_or_default();
-                sharers.retain(|name| name != node.name);
+                let mut competitors = to_broker.map(|link| self.competitors(link, queue)).unwrap_or_default();
+                competitors.retain(|name| name != node.name);
                 let feed = Feed {
                     sender: sender.name.clone(),
                     backlog: backlog.clone(),
                     queue: queue.to_owned(),
                     origins: self.origins(&sender.name, carried).into_iter().map(str::to_owned).collect(),
                     is_through_broker: to_broker.is_some(),
-                    sharers,
+                    competitors,
                 };
                 feeds.insert((&sender.name, backlog), feed);
             }
@@ -204,7 +204,7 @@ impl<'m> Feeds<'m> {
     }
 
     /// The nodes that share the messages that `link` sends to `queue`.
-    fn sharers(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
+    fn competitors(&self, link: &'m Link, queue: &'m str) -> Vec<String> {
         if is_broadcast(queue) {
             return Vec::new();
         }
@@ -246,7 +246,7 @@ consumers:
     fn feeds(node: &str) -> Vec<String> {
         let view = Topology::parse(TEXT).unwrap_or_else(|faults| panic!("{faults}")).view(node);
         let shown = |it: &super::Feed| {
-            format!("{} {}: {} | {}", it.sender, it.backlog, it.origins.join(" "), it.sharers.join(" "))
+            format!("{} {}: {} | {}", it.sender, it.backlog, it.origins.join(" "), it.competitors.join(" "))
         };
         view.feeds.iter().map(shown).collect()
     }
@@ -266,8 +266,8 @@ consumers:
     #[test]
     fn a_broker_that_no_node_fetches_from_gets_no_marks() {
         let mesh = Topology::parse(TEXT).unwrap();
-        assert_eq!(Vec::from_iter(mesh.view("asia").marked), ["hubs", "hubs:/queue/billing"]);
-        assert_eq!(Vec::from_iter(mesh.view("dmz").marked), ["subscribers:/queue/graphite"]);
+        assert_eq!(Vec::from_iter(mesh.view("asia").watermarked), ["hubs", "hubs:/queue/billing"]);
+        assert_eq!(Vec::from_iter(mesh.view("dmz").watermarked), ["subscribers:/queue/graphite"]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub struct MeshView {
     /// The backlogs of other agents whose metrics come here.
     pub feeds: Vec<Feed>,
     /// The backlogs here that are feeds of other nodes.
-    pub marked: BTreeSet<String>,
+    pub watermarked: BTreeSet<String>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
     /// See [`Paths::peers`].
@@ -40,7 +40,7 @@ impl Mesh {
         let feeds = Feeds::of(self);
         view.feeds = self.nodes().filter(|it| it.name == node).flat_map(|it| feeds.leading_to(it)).collect();
         if let Some(agent) = paths.agent(node) {
-            view.marked = feeds.out_of(agent);
+            view.watermarked = feeds.out_of(agent);
             let agents = self.agents.iter().map(|agent| &agent.name);
             view.nodes = agents.chain(self.brokers.iter().map(|broker| &broker.name)).cloned().collect();
         }

@@ -10,7 +10,6 @@ use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
-use crate::completeness::{CompleteShown, LATE_AFTER};
 use crate::figures::{ShellWord, grouped, size};
 use crate::ingest::census::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
@@ -19,6 +18,7 @@ use crate::status::inputs::InputShown;
 use crate::status::losses::{day, minute, range};
 use crate::status::problems::{Problem, Severity};
 use crate::status::{LinkShown, NodeKind, Status};
+use crate::watermark::{CompleteShown, LATE_AFTER};
 
 const LINK_HEAD: [&str; 10] =
     ["LINK", "STATE", "WAITING", "OLDEST", "DRAIN", "RATE/S", "DELIVERED", "SET ASIDE", "HELD", "IN FLIGHT"];

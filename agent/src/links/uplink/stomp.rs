@@ -134,7 +134,7 @@ mod tests {
     use std::sync::Arc;
 
     use forwarder::sink::stomp::{LaneWindow, RECEIPT_DEADLINE, WINDOW_BYTES};
-    use forwarder::wire::{MarkFeed, NewsFeed};
+    use forwarder::wire::{NewsFeed, WatermarkFeed};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use topology::model::Encoding;
@@ -166,8 +166,8 @@ mod tests {
             window_bytes: WINDOW_BYTES,
             receipt_deadline: RECEIPT_DEADLINE,
             news: NewsFeed::none(),
-            marks: MarkFeed::default(),
-            tickets: None,
+            watermarks: WatermarkFeed::default(),
+            send_seqs: None,
             sends: Arc::default(),
         };
         let mut uplink = StompUplink::new(failover(&[first_port, second_port], false), sink);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use forwarder::wire::Ticket;
+use forwarder::wire::SendSeq;
 use forwarder::{Lane, Period};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -51,7 +51,7 @@ pub(in crate::spool) struct InputLoss {
 pub(super) struct Pending {
     acks: Mutex<Vec<Ack>>,
     /// Each with the queue for which a broker has confirmed it.
-    pub(super) tickets: Mutex<Vec<(Arc<str>, Ticket)>>,
+    pub(super) send_seqs: Mutex<Vec<(Arc<str>, SendSeq)>>,
     pub(super) requests: Mutex<Vec<LeaseRequest>>,
     losses: Mutex<BTreeMap<DropReason, InputLoss>>,
 }

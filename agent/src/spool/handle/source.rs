@@ -32,7 +32,7 @@ impl SpoolSource {
     }
 
     /// The same source, which records the tickets of its receipts for this queue.
-    pub(crate) fn with_tickets_for(self, queue_at_broker: Arc<str>) -> Self {
+    pub(crate) fn with_send_seqs_for(self, queue_at_broker: Arc<str>) -> Self {
         Self { queue_at_broker, ..self }
     }
 
@@ -84,8 +84,8 @@ impl Source for SpoolSource {
 
     async fn confirm(&mut self, lease: Lease, receipt: Receipt) -> Result<(), SourceEnd> {
         debug_assert_eq!(lease.key(), receipt.key());
-        if let Some(ticket) = receipt.ticket {
-            self.handle.pending.tickets.lock().push((Arc::clone(&self.queue_at_broker), ticket));
+        if let Some(send_seq) = receipt.send_seq {
+            self.handle.pending.send_seqs.lock().push((Arc::clone(&self.queue_at_broker), send_seq));
         }
         self.end(lease, Verdict::Delivered)
     }

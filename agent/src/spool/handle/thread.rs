@@ -382,9 +382,9 @@ impl SpoolThread {
         }
         let (now, held_excess) = (self.clock.now(), self.spool.held_excess_bytes());
         let has_lately_acked = self.acked_at.is_some_and(|last| last.elapsed() < ACKS_ALONE_AFTER);
-        let tickets = if acks.is_empty() { Vec::new() } else { self.pending.tickets.lock().clone() };
+        let send_seqs = if acks.is_empty() { Vec::new() } else { self.pending.send_seqs.lock().clone() };
         let (new, duplicates) = self.spool.transact(|transaction| {
-            tickets.iter().for_each(|(queue, ticket)| transaction.record_issued(queue, *ticket));
+            send_seqs.iter().for_each(|(queue, send_seq)| transaction.record_issued(queue, *send_seq));
             entries().flat_map(|entry| &entry.done).for_each(|done| transaction.record(done));
             let acknowledged = entries().flat_map(|entry| &entry.ends).filter_map(Delivery::acknowledged);
             let acknowledged = acknowledged.map(|(link, rows)| (link, rows, Verdict::Delivered));
@@ -422,7 +422,7 @@ impl SpoolThread {
             }
             Ok((new, duplicates))
         })?;
-        self.pending.tickets.lock().drain(..tickets.len());
+        self.pending.send_seqs.lock().drain(..send_seqs.len());
         let end = Instant::now();
         self.committed_at = Some(end);
         if !acks.is_empty() {

@@ -6,10 +6,10 @@ use forwarder::{Epoch, Wall};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::completeness::Unverified;
 use crate::spool::sqlite::optional_time;
 use crate::spool::tables::seen::{self, Blocks, Record};
 use crate::spool::{Inspection, Number, OpenError};
+use crate::watermark::Unverified;
 
 /// Which batches a node took in, and what became of each.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -4,7 +4,7 @@
 //! Each node has a record of its own, so that no node can use up the numbers of others. A batch is a duplicate only if
 //! the spool knows both its number and its content (`contents`). So a new batch never counts as a duplicate.
 //!
-//! The [tickets](forwarder::wire::Ticket) of messages at brokers are kept in the same way.
+//! The [tickets](forwarder::wire::SendSeq) of messages at brokers are kept in the same way.
 //!
 //! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not place the origin behind the sender.
 //! The sources share a bounded room, and each forgets its oldest rows (`bounds`). A duplicate of those passes.
@@ -285,8 +285,8 @@ pub(crate) fn each_row(
         db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
     let mut rows = rows.query([Record::Unchecked.to_string()])?;
     while let Some(row) = rows.next()? {
-        let has_tickets = Record::of(row.get_ref(6)?.as_str()?).has_tickets();
-        if let Some(blocks) = read_blocks(row)?.filter(|_| !has_tickets) {
+        let has_send_seqs = Record::of(row.get_ref(6)?.as_str()?).has_send_seqs();
+        if let Some(blocks) = read_blocks(row)?.filter(|_| !has_send_seqs) {
             show(row.get(4)?, Epoch(row.get(5)?), blocks);
         }
     }

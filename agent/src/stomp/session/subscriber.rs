@@ -1,7 +1,7 @@
 //! Serves a subscriber: SUBSCRIBE, UNSUBSCRIBE, ACK, NACK and MESSAGE.
 
 use bytes::Bytes;
-use forwarder::wire::{self, Encoded, MarkFeed};
+use forwarder::wire::{self, Encoded, WatermarkFeed};
 use forwarder::{Batch, Lane};
 
 use super::{Action, BUFFERED, Outgoing, Session};
@@ -69,19 +69,21 @@ impl Session {
     }
 
     /// The marks that `subscription` gets, if it is that of a node which takes them.
-    pub(in crate::stomp) fn marks_for(&self, subscription: &Subscription) -> Option<MarkFeed> {
+    pub(in crate::stomp) fn watermarks_for(&self, subscription: &Subscription) -> Option<WatermarkFeed> {
         let Subscription { queue, takes_frames, lane, .. } = *subscription;
         let backlog = BacklogName::Subscribers(&self.settings.destinations[queue]).to_string();
-        let takes_marks = takes_frames && self.knows.marks && lane != Some(Lane::Backlog);
-        takes_marks.then(|| self.settings.neighbours.completeness().marks_of(&backlog))
+        let takes_watermarks = takes_frames && self.knows.watermarks && lane != Some(Lane::Backlog);
+        takes_watermarks.then(|| self.settings.neighbours.watermark_tracker().watermarks_of(&backlog))
     }
 
     /// Makes a MESSAGE from each mark. The session ignores their ACKs.
-    pub(in crate::stomp) fn deliver_marks(&mut self, subscription: u32, marks: &[Bytes]) {
+    pub(in crate::stomp) fn deliver_watermarks(&mut self, subscription: u32, watermarks: &[Bytes]) {
         let Some(open) = self.subscriptions.get(subscription).cloned() else { return };
-        for mark in marks {
-            let encoded =
-                Encoded { headers: vec![(wire::MARK, wire::mark_header(mark))], ..Encoded::default() };
+        for watermark in watermarks {
+            let encoded = Encoded {
+                headers: vec![(wire::WATERMARK, wire::watermark_header(watermark))],
+                ..Encoded::default()
+            };
             let number = self.subscriptions.next_message();
             self.replies.extend(message::frame(self.version, &open, number, false, &encoded));
         }

@@ -66,7 +66,7 @@ impl TestClient {
                     self.session.gathered.receipts.append(gathered.receipts);
                 }
                 action @ (Action::Pass { .. }
-                | Action::Mark(..)
+                | Action::Watermark(..)
                 | Action::Subscribe(_)
                 | Action::Unsubscribe(_)
                 | Action::Acked { .. }

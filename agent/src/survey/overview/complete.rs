@@ -7,8 +7,8 @@ use forwarder::Wall;
 use serde::Serialize;
 
 use super::NodeShown;
-use crate::completeness::CompleteShown;
 use crate::survey::seen::Seen;
+use crate::watermark::CompleteShown;
 
 /// The time of a site in one database.
 #[derive(Debug, Clone, Serialize)]

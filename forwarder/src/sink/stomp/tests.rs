@@ -43,8 +43,8 @@ fn settings() -> StompSinkSettings {
         window_bytes: 100_000,
         receipt_deadline: RECEIPT_DEADLINE,
         news: NewsFeed::none(),
-        marks: MarkFeed::default(),
-        tickets: None,
+        watermarks: WatermarkFeed::default(),
+        send_seqs: None,
         sends: Arc::default(),
     }
 }

@@ -14,7 +14,7 @@ use crate::batch::{BATCH_RAW_BYTES_MAX, Batch, Encoding, Part};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::Message;
-use crate::wire::{self, Decoded, News, OtherMeshes, Ticket, WireError};
+use crate::wire::{self, Decoded, News, OtherMeshes, SendSeq, WireError};
 
 /// The result of checking a message.
 pub(super) struct Checked {
@@ -30,7 +30,7 @@ pub(super) enum Outcome {
     /// The batches to lease, several if the message is large, and the future that saves the bad lines.
     Taken(Vec<Batch>, Option<BadLines>),
     /// The message has only this mark.
-    Mark(Bytes),
+    Watermark(Bytes),
     /// The node that sent the message must keep it, for this reason.
     Refused(String),
     /// This node cannot read the message before it is updated.
@@ -60,10 +60,10 @@ impl<I: Inspect> MessageChecker<I> {
             let reason = format!("the body is {} bytes too large", message.cut_bytes);
             return only(self.refuse(message, reason));
         }
-        if let Some(mark) = message.headers.get(wire::MARK).filter(|_| message.body.is_empty()) {
-            let mark = wire::read_mark(mark.as_bytes());
-            self.inspect.heard_with_mark(&mark, News::read(|name| message.headers.get(name)));
-            return only(Outcome::Mark(mark));
+        if let Some(watermark) = message.headers.get(wire::WATERMARK).filter(|_| message.body.is_empty()) {
+            let watermark = wire::read_watermark(watermark.as_bytes());
+            self.inspect.heard_with_watermark(&watermark, News::read(|name| message.headers.get(name)));
+            return only(Outcome::Watermark(watermark));
         }
         let mut decoded = wire::decode(|name| message.headers.get(name), &message.body, &self.mesh);
         let (mut numbers, mut originals) = (None, 0);
@@ -81,7 +81,7 @@ impl<I: Inspect> MessageChecker<I> {
                 accepted_at: decoded.batch.accepted(),
                 lines: decoded.batch.lines(),
                 waiting: decoded.news.waiting,
-                ticket: message.headers.get(wire::TICKET).and_then(Ticket::parse),
+                send_seq: message.headers.get(wire::SEND_SEQ).and_then(SendSeq::parse),
             });
         }
         Checked { outcome: self.outcome(message, decoded), numbers, originals }

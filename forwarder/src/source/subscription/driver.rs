@@ -53,7 +53,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of answers that are written together.
 const ANSWERS_AT_ONCE: usize = 256;
 /// The most marks that wait for earlier messages. A later mark replaces each one that finds no room.
-const MARKS_MAX: usize = 1024;
+const WATERMARKS_MAX: usize = 1024;
 /// How long closing the session may take.
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 
@@ -144,7 +144,7 @@ pub struct ConnectionDriver<S, I> {
     /// The answers that duplicates inherit from their finished originals.
     duplicate_answers: Vec<(MessageKey, Answer)>,
     /// The marks that wait for earlier messages.
-    marks: VecDeque<(MessageKey, Bytes)>,
+    watermarks: VecDeque<(MessageKey, Bytes)>,
     next_message: u64,
     /// When the last message arrived.
     arrived_at: Instant,
@@ -193,7 +193,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             bad_lines: FuturesUnordered::new(),
             recording: FuturesUnordered::new(),
             duplicate_answers: Vec::new(),
-            marks: VecDeque::new(),
+            watermarks: VecDeque::new(),
             next_message: 0,
             arrived_at: now,
             unread: None,
@@ -236,7 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             let numbers = unacked.numbers.as_deref()?.clone();
             // The ticket covers the duplicates too, so only the redelivered message may redeem it.
             let parts = self.checker.in_flight.owned_by(*key, &numbers.parts);
-            Some((*key, Numbers { parts, ticket: None, ..numbers }))
+            Some((*key, Numbers { parts, send_seq: None, ..numbers }))
         });
         self.shared.orphans.get_or_init(|| orphans.collect());
         while let Some(key) = self.recording.next().await {
@@ -360,7 +360,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
             self.adjust_credit();
             self.tell_full();
             self.tell_overrun();
-            self.pass_marks();
+            self.pass_watermarks();
             let oldest = self.unacked.first_key_value().map(|(_, unacked)| unacked.since);
             let gives_back_at = oldest.map(|since| since + self.settings.unacked_max);
             let is_idle = self.unacked.is_empty() && self.delayed_acks.is_empty();
@@ -426,9 +426,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
                 self.acknowledge_if_done(key);
                 batches
             }
-            Outcome::Mark(mark) => {
-                if self.marks.len() < MARKS_MAX {
-                    self.marks.push_back((key, mark));
+            Outcome::Watermark(watermark) => {
+                if self.watermarks.len() < WATERMARKS_MAX {
+                    self.watermarks.push_back((key, watermark));
                 }
                 self.delayed_acks.push_back(unacked);
                 Vec::new()
@@ -449,10 +449,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, I: Inspect> ConnectionDriver<S, I> {
     }
 
     /// Passes on the marks that wait for no earlier message.
-    fn pass_marks(&mut self) {
+    fn pass_watermarks(&mut self) {
         let oldest = self.unacked.first_key_value().map(|(oldest, _)| *oldest);
-        let passing = self.marks.partition_point(|(key, _)| oldest.is_none_or(|oldest| *key < oldest));
-        self.marks.drain(..passing).for_each(|(_, mark)| self.checker.inspect.marked(&mark));
+        let passing = self.watermarks.partition_point(|(key, _)| oldest.is_none_or(|oldest| *key < oldest));
+        self.watermarks
+            .drain(..passing)
+            .for_each(|(_, watermark)| self.checker.inspect.on_watermark(&watermark));
     }
 
     fn answer(&mut self, key: MessageKey, answer: Answer) {

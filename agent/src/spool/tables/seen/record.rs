@@ -59,11 +59,11 @@ impl<'a> Record<'a> {
         let source =
             if let Self::Numbered(source) | Self::Again(source) = Self::of(name) { source } else { name };
         let record = Self::of(source);
-        (matches!(record, Self::Origin(_) | Self::Via(_)) || record.has_tickets()).then_some(source)
+        (matches!(record, Self::Origin(_) | Self::Via(_)) || record.has_send_seqs()).then_some(source)
     }
 
     /// Whether its numbers are tickets, and its epochs are their runs.
-    pub(crate) fn has_tickets(self) -> bool {
+    pub(crate) fn has_send_seqs(self) -> bool {
         matches!(self, Self::Issued(_) | Self::Redeemed(_))
     }
 

@@ -1,4 +1,4 @@
-//! Moves the times of [`Completeness`] on, in rounds: it asks the sharers, reads the spool, and saves the result.
+//! Moves the times of [`WatermarkTracker`] on, in rounds: it asks the sharers, reads the spool, and saves the result.
 //!
 //! The order of the steps makes a mark true. A round first notes what has arrived, then reads what has not left, and last the
 //! tickets of what has.
@@ -15,12 +15,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use topology::model::TlsClient;
 
-use crate::completeness::{Completeness, FILE, FarEnd, Outlet, Overdue, Plan, Saved, Unasked};
 use crate::number_set::NumberSet;
 use crate::spool::{Currency, Spool, SpoolError, SpoolHandle, Unsent};
 use crate::survey::asker::{Asker, Place};
 use crate::survey::fetch::{Cause, Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
+use crate::watermark::{FILE, FarEnd, Outlet, Overdue, Plan, Saved, Unasked, WatermarkTracker};
 
 /// Each node on the way adds up to this much to the age of the time.
 pub(crate) const ROUND: Duration = Duration::from_secs(10);
@@ -30,11 +30,11 @@ const SAVED_EVERY: Duration = Duration::from_secs(60);
 const SLICES_A_ROUND: u32 = 16;
 /// Even the longest backlog is read after so many rounds, so that its watermark does not look stalled.
 const RESTS_MAX: u32 = 8;
-const SHARERS_AT_ONCE: usize = 8;
+const COMPETITORS_AT_ONCE: usize = 8;
 
 /// The rounds of one node.
-pub(crate) struct Marking {
-    completeness: Completeness,
+pub(crate) struct WatermarkUpdater {
+    watermark_tracker: WatermarkTracker,
     spool: SpoolHandle,
     clock: Clock,
     /// The backlogs that took several slices to read, by name.
@@ -56,9 +56,9 @@ pub(super) struct Asking {
     pub(super) tls: TlsClient,
 }
 
-impl Marking {
-    pub(crate) fn new(completeness: Completeness, spool: SpoolHandle, clock: Clock) -> Self {
-        Self { completeness, spool, clock, long: HashMap::new() }
+impl WatermarkUpdater {
+    pub(crate) fn new(watermark_tracker: WatermarkTracker, spool: SpoolHandle, clock: Clock) -> Self {
+        Self { watermark_tracker, spool, clock, long: HashMap::new() }
     }
 
     /// Runs a round every [`ROUND`] until `stop`. The file in `dir` keeps the times over a restart.
@@ -69,72 +69,73 @@ impl Marking {
         stop: CancellationToken,
     ) {
         let mut saved = read(&dir).await;
-        self.completeness.set_spool_created(saved.spool_created_ms);
-        self.completeness.learn(saved.clone(), self.clock.now());
+        self.watermark_tracker.set_spool_created(saved.spool_created_ms);
+        self.watermark_tracker.learn(saved.clone(), self.clock.now());
         let (mut tick, mut saved_at) = (interval(ROUND), Instant::now());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !stop.is_cancelled() {
             let round = async {
                 tick.tick().await;
                 let asking = asking.borrow().clone();
-                self.ask_sharers(asking).await;
+                self.ask_competitors(asking).await;
                 self.round().await;
             };
             stop.run_until_cancelled(round).await;
             if stop.is_cancelled() || saved_at.elapsed() >= SAVED_EVERY {
                 saved_at = Instant::now();
-                save(&dir, self.completeness.for_file(), &mut saved).await;
+                save(&dir, self.watermark_tracker.for_file(), &mut saved).await;
             }
         }
     }
 
-    async fn ask_sharers(&self, Asking { machine, tls }: Asking) {
-        let Plan { mesh, sharers, .. } = &*self.completeness.plan();
+    async fn ask_competitors(&self, Asking { machine, tls }: Asking) {
+        let Plan { mesh, competitors, .. } = &*self.watermark_tracker.plan();
         let place = Place::Node { machine, shows_certificate: tls.identity.is_some() };
         let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(tls)).with_large_pages(1, PAGE_BYTES_MAX);
-        let asker = Asker::new(mesh, place, fetcher).with_files(usize::MAX, sharers).at_most(SHARERS_AT_ONCE);
+        let asker =
+            Asker::new(mesh, place, fetcher).with_files(usize::MAX, competitors).at_most(COMPETITORS_AT_ONCE);
         let mut unasked = HashMap::new();
         let asked = asker.ask_all(
-            sharers.iter().collect(),
+            competitors.iter().collect(),
             "marks.json",
-            |sharer, answer: Result<Saved, NoAnswer>| match answer {
-                Ok(known) => self.completeness.learn(known, self.clock.now()),
+            |competitor, answer: Result<Saved, NoAnswer>| match answer {
+                Ok(known) => self.watermark_tracker.learn(known, self.clock.now()),
                 Err(NoAnswer { cause, text }) => {
                     let keeps_no_records = cause == Cause::Wrong;
-                    unasked.insert(sharer.name.clone(), Unasked { why: text, keeps_no_records });
+                    unasked.insert(competitor.name.clone(), Unasked { why: text, keeps_no_records });
                 }
             },
         );
         asked.await;
-        self.completeness.set_unasked(unasked);
+        self.watermark_tracker.set_unasked(unasked);
     }
 
     /// Moves all times on as far as the spool allows.
     pub(crate) async fn round(&mut self) {
-        for (feed, missing, ranges_max) in self.completeness.missing() {
+        for (feed, missing, ranges_max) in self.watermark_tracker.missing() {
             let sender = feed.0.clone();
             let redeemed = self.read(move |spool| spool.redeemed(&sender, &missing, ranges_max)).await;
-            let overdue =
-                redeemed.and_then(|tickets| self.completeness.settle(&feed, &tickets, self.clock.read()));
+            let overdue = redeemed
+                .and_then(|send_seqs| self.watermark_tracker.settle(&feed, &send_seqs, self.clock.read()));
             if let Some(overdue) = overdue
                 && self.list(&feed.0, &overdue).await
             {
-                self.completeness.settle(&feed, &overdue.tickets, self.clock.read());
+                self.watermark_tracker.settle(&feed, &overdue.send_seqs, self.clock.read());
             }
         }
-        let plan = self.completeness.plan();
+        let plan = self.watermark_tracker.plan();
         self.long.retain(|backlog, _| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog));
         for outlet in &plan.outlets {
             self.pass(outlet).await;
         }
         let now = self.clock.read();
-        self.completeness.follow_clock(now);
-        self.completeness.end_round(now.wall);
+        self.watermark_tracker.follow_clock(now);
+        self.watermark_tracker.end_round(now.wall);
     }
 
     /// Lists messages of `sender` as lost. Returns false if that has to be tried again.
-    async fn list(&self, sender: &str, Overdue { tickets, accepted_at, is_lost }: &Overdue) -> bool {
-        let messages = tickets.count();
+    async fn list(&self, sender: &str, Overdue { send_seqs, accepted_at, is_lost }: &Overdue) -> bool {
+        let messages = send_seqs.count();
         if !is_lost {
             tracing::info!(
                 sender,
@@ -149,16 +150,16 @@ impl Marking {
 
     /// Finds the times that have passed `outlet`. `None` if they stay as they are.
     async fn pass(&mut self, outlet: &Outlet) -> Option<()> {
-        let mut times = self.completeness.arrived(&outlet.queue, self.clock.now());
+        let mut times = self.watermark_tracker.arrived(&outlet.queue, self.clock.now());
         if !outlet.backlog.is_empty() {
             let unsent = self.unsent(&outlet.backlog).await?;
-            self.completeness.hold_back(&mut times, &unsent.waiting, self.clock.now());
+            self.watermark_tracker.hold_back(&mut times, &unsent.waiting, self.clock.now());
         }
-        let tickets = match outlet.leads_to.clone() {
+        let send_seqs = match outlet.leads_to.clone() {
             FarEnd::Broker(queue) => self.read(move |spool| spool.issued(&queue)).await?,
             FarEnd::Node | FarEnd::Database(_) => NumberSet::default(),
         };
-        self.completeness.pass(outlet, times, &tickets, self.clock.now());
+        self.watermark_tracker.pass(outlet, times, &send_seqs, self.clock.now());
         Some(())
     }
 
@@ -221,8 +222,8 @@ async fn read(dir: &Path) -> Saved {
 /// Writes `state` into `dir`, unless it has nothing new. An older file is still true, so this may fail. An empty one
 /// would lose the creation time of the spool.
 async fn save(dir: &Path, state: Saved, saved: &mut Saved) {
-    if (&state.feeds, &state.holes, state.spool_created_ms)
-        == (&saved.feeds, &saved.holes, saved.spool_created_ms)
+    if (&state.feeds, &state.gaps, state.spool_created_ms)
+        == (&saved.feeds, &saved.gaps, saved.spool_created_ms)
     {
         return;
     }

@@ -14,7 +14,7 @@ use forwarder::{Period, Reading, Rounded, Steady, Wall};
 use serde::{Deserialize, Serialize};
 use topology::model::Feed;
 
-use super::mark::{Claim, Mark, Times, advance};
+use super::message::{Claim, Times, Watermark, advance};
 use super::unverified::Gaps;
 use super::{LATE_AFTER, Unasked};
 use crate::figures::grouped;
@@ -61,7 +61,7 @@ impl Proof {
 /// Tickets that will never come.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Overdue {
-    pub(crate) tickets: NumberSet,
+    pub(crate) send_seqs: NumberSet,
     /// When their metrics were accepted.
     pub(crate) accepted_at: Period,
     /// False if a node whose records cannot be read may have written them.
@@ -89,7 +89,7 @@ impl FeedState {
 
     /// The proof with which the feed goes on as `next`.
     pub(super) fn into_proof(mut self, next: &Feed) -> Proof {
-        if self.feed.sharers.iter().any(|sharer| !next.sharers.contains(sharer)) {
+        if self.feed.competitors.iter().any(|competitor| !next.competitors.contains(competitor)) {
             self.note_unrecorded();
         }
         self.proof
@@ -120,7 +120,11 @@ impl FeedState {
         self.proof.gaps.unrecorded(&self.feed.sender, period, now);
     }
 
-    pub(super) fn heard(&mut self, Mark { told_ms: told, spool_created_ms, mut claim, .. }: Mark, now: Wall) {
+    pub(super) fn heard(
+        &mut self,
+        Watermark { told_ms: told, spool_created_ms, mut claim, .. }: Watermark,
+        now: Wall,
+    ) {
         if let Some(own) = claim.times.get_mut(&self.feed.sender) {
             // A clock that is ahead must not hide a backlog.
             *own = *own - told.since(now);
@@ -128,7 +132,7 @@ impl FeedState {
         if let Some(&earliest) = claim.times.values().min() {
             self.proof.gaps.heard(spool_created_ms, earliest, told, now);
         }
-        self.note_latest(Some(told), &claim.tickets, now);
+        self.note_latest(Some(told), &claim.send_seqs, now);
         self.wait(told, claim);
         self.settle(now);
     }
@@ -164,11 +168,11 @@ impl FeedState {
     }
 
     /// Lets a mark wait. If too many do, the one that is nearest to its predecessor becomes a part of the next one.
-    fn wait(&mut self, told: Wall, Claim { times, tickets }: Claim) {
+    fn wait(&mut self, told: Wall, Claim { times, send_seqs }: Claim) {
         let waiting = &mut self.proof.waiting;
         let claim = waiting.entry(told).or_default();
         advance(&mut claim.times, times, Wall::MAX);
-        claim.tickets = bounded(claim.tickets.and(&tickets), self.ranges_max, &tickets);
+        claim.send_seqs = bounded(claim.send_seqs.and(&send_seqs), self.ranges_max, &send_seqs);
         let all = Vec::from_iter(waiting.keys().copied());
         let nearest = all.windows(3).min_by_key(|three| three[2].since(three[0]));
         if let Some(&[_, middle, next]) = nearest.filter(|_| all.len() > WAITING_MAX)
@@ -179,26 +183,26 @@ impl FeedState {
     }
 
     /// Notes that `tickets` are done.
-    pub(super) fn redeem(&mut self, tickets: &NumberSet) {
+    pub(super) fn redeem(&mut self, send_seqs: &NumberSet) {
         let needed = self.wanted().and(&self.proof.listed);
-        self.proof.done = bounded(self.proof.done.and(tickets), self.ranges_max, &needed);
+        self.proof.done = bounded(self.proof.done.and(send_seqs), self.ranges_max, &needed);
     }
 
     /// Lets the oldest marks count whose tickets are all done.
     pub(super) fn settle(&mut self, now: Wall) {
         while let Some(oldest) = self.proof.waiting.first_entry()
-            && oldest.get().tickets.without(&self.proof.done).is_empty()
+            && oldest.get().send_seqs.without(&self.proof.done).is_empty()
         {
-            let (told, Claim { times, tickets }) = oldest.remove_entry();
+            let (told, Claim { times, send_seqs }) = oldest.remove_entry();
             // Each cut of the link leaves a gap. No later mark lists those before this one's tickets.
-            let earlier = tickets.firsts().map(|(run, first)| (run.to_owned(), vec![(0, first)]));
+            let earlier = send_seqs.firsts().map(|(run, first)| (run.to_owned(), vec![(0, first)]));
             self.proof.done = self.proof.done.and(&earlier.collect());
             self.count(Some(told), times, now);
         }
     }
 
     fn wanted(&self) -> NumberSet {
-        self.proof.waiting.values().fold(NumberSet::default(), |all, claim| all.and(&claim.tickets))
+        self.proof.waiting.values().fold(NumberSet::default(), |all, claim| all.and(&claim.send_seqs))
     }
 
     /// The tickets that marks wait for.
@@ -209,7 +213,7 @@ impl FeedState {
     /// Whether most of many marks lack messages of their own, as when another subscriber takes its share.
     pub(super) fn keeps_missing(&self) -> bool {
         let Proof { done, waiting, .. } = &self.proof;
-        let counts = Vec::from_iter(waiting.values().map(|claim| claim.tickets.without(done).count()));
+        let counts = Vec::from_iter(waiting.values().map(|claim| claim.send_seqs.without(done).count()));
         counts.windows(2).filter(|two| two[0] < two[1]).count() > WAITING_MAX / 2
     }
 
@@ -222,21 +226,21 @@ impl FeedState {
         }
         let mut overdue = None;
         for (&told, claim) in waiting {
-            let tickets = claim.tickets.without(done);
-            let unchanged = earlier.get(&told).filter(|(count, _)| *count <= tickets.count());
+            let send_seqs = claim.send_seqs.without(done);
+            let unchanged = earlier.get(&told).filter(|(count, _)| *count <= send_seqs.count());
             let (_, since) =
-                *self.stuck.entry(told).or_insert(*unchanged.unwrap_or(&(tickets.count(), now.steady())));
-            if now.steady().since(since) >= LOST_AFTER && !tickets.is_empty() {
+                *self.stuck.entry(told).or_insert(*unchanged.unwrap_or(&(send_seqs.count(), now.steady())));
+            if now.steady().since(since) >= LOST_AFTER && !send_seqs.is_empty() {
                 let first = times.values().min();
                 let is_lost = first.is_some() && counted_ms > unrecorded_ms;
                 let accepted_at = Period::at(*first.unwrap_or(&Wall::EPOCH)).join(Period::at(told));
-                overdue = Some(Overdue { tickets, accepted_at, is_lost });
+                overdue = Some(Overdue { send_seqs, accepted_at, is_lost });
             }
         }
         // Giving these up is no sign that the others are coming.
-        let given_up = done.and(&overdue.as_ref()?.tickets);
+        let given_up = done.and(&overdue.as_ref()?.send_seqs);
         for ((count, _), claim) in self.stuck.values_mut().zip(waiting.values()) {
-            *count = claim.tickets.without(&given_up).count();
+            *count = claim.send_seqs.without(&given_up).count();
         }
         overdue
     }
@@ -244,9 +248,9 @@ impl FeedState {
     /// The node that holds up the watermark: a competing consumer that cannot be asked, unless the sender is silent too.
     pub(super) fn blocked_at(&self, unasked: &HashMap<String, Unasked>, now: Wall) -> &String {
         self.feed
-            .sharers
+            .competitors
             .iter()
-            .find(|sharer| self.is_heard(now) && unasked.contains_key(*sharer))
+            .find(|competitor| self.is_heard(now) && unasked.contains_key(*competitor))
             .unwrap_or(&self.feed.sender)
     }
 
@@ -259,14 +263,18 @@ impl FeedState {
     pub(super) fn waits_for(&self, origin: &str, unasked: &HashMap<String, Unasked>, now: Wall) -> String {
         let sender = &self.feed.sender;
         let missing =
-            self.proof.waiting.values().next().map(|it| it.tickets.without(&self.proof.done).count());
+            self.proof.waiting.values().next().map(|it| it.send_seqs.without(&self.proof.done).count());
         let age = self.proof.told_ms.map(|told| now.since(told));
-        match (self.feed.sharers.iter().find_map(|sharer| unasked.get_key_value(sharer)), missing, age) {
-            (Some((sharer, Unasked { why, .. })), ..) => {
+        match (
+            self.feed.competitors.iter().find_map(|competitor| unasked.get_key_value(competitor)),
+            missing,
+            age,
+        ) {
+            (Some((competitor, Unasked { why, .. })), ..) => {
                 let is_silent = self.blocked_at(unasked, now) == sender;
                 let silence =
                     if is_silent { format!("no marks arrive from {sender}, and ") } else { String::new() };
-                format!("{silence}{sharer} shares the broker's queue, and cannot be asked: {why}")
+                format!("{silence}{competitor} shares the broker's queue, and cannot be asked: {why}")
             }
             _ if self.keeps_missing() => format!(
                 "messages of {sender} keep missing; if a consumer runs on several hosts, give each a name of its own"
@@ -286,9 +294,9 @@ impl FeedState {
 }
 
 /// The lowest `ranges_max` ranges of each run. If the runs are too many, only the `needed` ones stay.
-fn bounded(tickets: NumberSet, ranges_max: usize, needed: &NumberSet) -> NumberSet {
-    if tickets.firsts().count() <= RUNS_MAX {
-        return tickets.first(ranges_max);
+fn bounded(send_seqs: NumberSet, ranges_max: usize, needed: &NumberSet) -> NumberSet {
+    if send_seqs.firsts().count() <= RUNS_MAX {
+        return send_seqs.first(ranges_max);
     }
-    tickets.of_epochs(|run| needed.firsts().take(RUNS_MAX).any(|(it, _)| it == run)).first(ranges_max)
+    send_seqs.of_epochs(|run| needed.firsts().take(RUNS_MAX).any(|(it, _)| it == run)).first(ranges_max)
 }

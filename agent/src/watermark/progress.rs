@@ -13,7 +13,7 @@ use std::time::Duration;
 use forwarder::{Offset, Wall};
 use serde::{Deserialize, Serialize};
 
-use super::{LATE_AFTER, Mark};
+use super::{LATE_AFTER, Watermark};
 
 /// This leaves time for one scrape and one rule evaluation within five minutes of an outage.
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(150);
@@ -47,7 +47,7 @@ pub(crate) enum SiteState {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// By origin and database.
-    watermarks: HashMap<(String, String), Watermark>,
+    sites: HashMap<(String, String), SiteProgress>,
     /// By origin.
     traffic: HashMap<String, Traffic>,
     /// When this consumer or a competing one last wrote backlog.
@@ -65,7 +65,7 @@ struct Round {
 }
 
 #[derive(Debug)]
-struct Watermark {
+struct SiteProgress {
     until: Option<Wall>,
     /// When the site last made progress, plus the time for which queue time has stood still since.
     moved_at: Wall,
@@ -111,7 +111,7 @@ impl Progress {
     /// Moves the stall timers along with a clock that has been `stepped` by this much in total.
     pub(super) fn follow_clock(&mut self, stepped: Offset) {
         let step = stepped - std::mem::replace(&mut self.stepped, stepped);
-        let timers = self.watermarks.values_mut().map(|it| &mut it.moved_at);
+        let timers = self.sites.values_mut().map(|it| &mut it.moved_at);
         let arrivals = self.traffic.values_mut().filter_map(|it| it.arrived_at.as_mut());
         for time in timers.chain(arrivals).chain(self.last_round.as_mut().map(|round| &mut round.at)) {
             *time = Wall(time.0.saturating_add(step.0));
@@ -126,11 +126,11 @@ impl Progress {
     }
 
     /// Notes that a broker has delivered a `mark`, which may still have to wait for earlier messages.
-    pub(super) fn mark_arrived(&mut self, mark: &Mark, now: Wall) {
-        self.queue_time = self.queue_time.max(mark.told_ms).min(now);
-        for (origin, time) in &mark.claim.times {
+    pub(super) fn watermark_arrived(&mut self, watermark: &Watermark, now: Wall) {
+        self.queue_time = self.queue_time.max(watermark.told_ms).min(now);
+        for (origin, time) in &watermark.claim.times {
             if let Some(traffic) = self.traffic.get_mut(origin) {
-                traffic.is_alive |= mark.told_ms.since(*time) < LATE_AFTER;
+                traffic.is_alive |= watermark.told_ms.since(*time) < LATE_AFTER;
             }
         }
     }
@@ -152,23 +152,23 @@ impl Progress {
     /// Takes the `watermarks` by origin and database.
     pub(super) fn end_round(
         &mut self,
-        watermarks: impl Iterator<Item = ((String, String), Option<Wall>)>,
+        sites: impl Iterator<Item = ((String, String), Option<Wall>)>,
         now: Wall,
     ) {
         self.backlog_written_at = self.backlog_written_at.min(Some(now));
         let last_round = self.last_round.replace(Round { at: now, queue_time: self.queue_time });
-        let mut earlier = std::mem::take(&mut self.watermarks);
+        let mut earlier = std::mem::take(&mut self.sites);
         let is_writing_backlog = self.is_writing_backlog(now);
-        for (key, until) in watermarks {
-            let mut watermark = earlier.remove(&key).unwrap_or_else(|| Watermark::new(until, now));
+        for (key, until) in sites {
+            let mut site = earlier.remove(&key).unwrap_or_else(|| SiteProgress::new(until, now));
             let traffic = self.traffic.entry(key.0.clone()).or_default();
             if is_writing_backlog && let Some(last) = last_round {
-                let silence = last.at.since(watermark.moved_at)
-                    + self.queue_time.since(last.queue_time).min(QUEUE_STEP_MAX);
-                watermark.moved_at = if traffic.is_alive { now } else { now - silence };
+                let silence =
+                    last.at.since(site.moved_at) + self.queue_time.since(last.queue_time).min(QUEUE_STEP_MAX);
+                site.moved_at = if traffic.is_alive { now } else { now - silence };
             }
-            watermark.update(until, traffic, now);
-            self.watermarks.insert(key, watermark);
+            site.update(until, traffic, now);
+            self.sites.insert(key, site);
         }
         for traffic in self.traffic.values_mut() {
             (traffic.backlog_position, traffic.is_alive) = (None, false);
@@ -177,7 +177,7 @@ impl Progress {
 
     pub(super) fn state(&self, key: &(String, String), until: Option<Wall>, now: Wall) -> SiteState {
         let is_recent = |time: Wall| now.since(time) < STALLED_AFTER;
-        let is_moving = self.watermarks.get(key).is_none_or(|it| is_recent(it.moved_at));
+        let is_moving = self.sites.get(key).is_none_or(|it| is_recent(it.moved_at));
         let has_traffic = self.traffic.get(&key.0).and_then(|it| it.arrived_at).is_some_and(is_recent);
         match until {
             Some(until) if now.since(until) < BEHIND_AFTER => SiteState::Current,
@@ -190,9 +190,10 @@ impl Progress {
 
     /// Whether the watermark is waiting behind a backlog at the broker.
     pub(super) fn is_queued(&self, key: &(String, String), now: Wall) -> bool {
-        let waits =
-            |it: &Watermark| now.since(it.advanced_at) >= LATE_AFTER && now.since(it.moved_at) < LATE_AFTER;
-        self.is_writing_backlog(now) && self.watermarks.get(key).is_some_and(waits)
+        let waits = |it: &SiteProgress| {
+            now.since(it.advanced_at) >= LATE_AFTER && now.since(it.moved_at) < LATE_AFTER
+        };
+        self.is_writing_backlog(now) && self.sites.get(key).is_some_and(waits)
     }
 
     fn is_writing_backlog(&self, now: Wall) -> bool {
@@ -201,12 +202,12 @@ impl Progress {
 
     /// The time until the site has caught up. A site that is queued behind other sites has their ETA.
     pub(super) fn eta(&self, key: &(String, String), now: Wall) -> Option<Duration> {
-        let of_queue = || self.watermarks.values().filter_map(|it| it.eta).max();
-        if self.is_queued(key, now) { of_queue() } else { self.watermarks.get(key)?.eta }
+        let of_queue = || self.sites.values().filter_map(|it| it.eta).max();
+        if self.is_queued(key, now) { of_queue() } else { self.sites.get(key)?.eta }
     }
 }
 
-impl Watermark {
+impl SiteProgress {
     /// A watermark that was saved before a restart has stood still since its own time.
     fn new(until: Option<Wall>, now: Wall) -> Self {
         let advanced_at = until.unwrap_or(now);

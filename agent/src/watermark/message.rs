@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::Wall;
-use forwarder::wire::Marks;
+use forwarder::wire::Watermarks;
 use serde::{Deserialize, Serialize};
 
 use crate::number_set::NumberSet;
@@ -28,11 +28,12 @@ pub(super) struct Claim {
     pub(super) times: Times,
     /// The messages in which a broker has got the latest of these metrics.
     #[serde(skip_serializing_if = "NumberSet::is_empty")]
-    pub(super) tickets: NumberSet,
+    #[serde(rename = "tickets")]
+    pub(super) send_seqs: NumberSet,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(super) struct Watermark {
     pub(super) mesh: String,
     pub(super) sender: String,
     pub(super) backlog: String,
@@ -45,7 +46,7 @@ pub(super) struct Mark {
     pub(super) claim: Claim,
 }
 
-impl Mark {
+impl Watermark {
     pub(super) fn read(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }
@@ -55,22 +56,22 @@ impl Mark {
         [mesh, sender, backlog]: [&String; 3],
         spool_created_ms: Option<Wall>,
         times: &Times,
-        tickets: &NumberSet,
+        send_seqs: &NumberSet,
         now: Wall,
-    ) -> Marks {
+    ) -> Watermarks {
         let (mut parts, mut bytes) = (BTreeMap::<usize, Times>::new(), 0);
         for (origin, time) in times {
             bytes += origin.len() + TIME_BYTES;
             parts.entry(bytes / TIMES_BYTES_MAX).or_default().insert(origin.clone(), *time);
         }
-        let mark = |times| {
+        let watermark = |times| {
             let (mesh, sender, backlog) = (mesh.clone(), sender.clone(), backlog.clone());
-            let claim = Claim { times, tickets: tickets.clone() };
+            let claim = Claim { times, send_seqs: send_seqs.clone() };
             serde_json::to_vec(&Self { mesh, sender, backlog, told_ms: now, spool_created_ms, claim })
                 .ok()
                 .map(Bytes::from)
         };
-        parts.into_values().filter_map(mark).collect()
+        parts.into_values().filter_map(watermark).collect()
     }
 }
 

@@ -5,7 +5,7 @@
 //!                                                                                           '--> complete until, by database
 //! ```
 //!
-//! A [`Mark`] says: "For each of these origins, my next hop has confirmed all that was accepted before this time." An origin
+//! A [`Watermark`] says: "For each of these origins, my next hop has confirmed all that was accepted before this time." An origin
 //! begins with the time on its clock, so the time goes on while it is idle. Each node takes the earliest time of all its feeds,
 //! and holds it back while it has older batches itself. A feed that has told nothing makes the time unknown.
 //!
@@ -17,8 +17,8 @@
 //! This module does no I/O. `node/marking.rs` reads the spool and asks other nodes for it.
 
 mod feed;
-mod holes;
-mod mark;
+mod gaps;
+mod message;
 mod progress;
 mod report;
 #[cfg(test)]
@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::wire::{MarkFeed, Marks, Ticket};
+use forwarder::wire::{SendSeq, WatermarkFeed, Watermarks};
 use forwarder::{Label, Period, Reading, Wall};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -39,10 +39,10 @@ use topology::model::{Feed, Member};
 use crate::number_set::NumberSet;
 use feed::FeedState;
 pub(crate) use feed::{Overdue, Proof};
-pub(crate) use holes::Hole;
-use holes::Holes;
-pub(crate) use mark::Times;
-use mark::{Mark, advance};
+pub(crate) use gaps::Gap;
+use gaps::Gaps;
+pub(crate) use message::Times;
+use message::{Watermark, advance};
 use progress::Progress;
 pub(crate) use progress::{BEHIND_AFTER, STALLED_AFTER, SiteState, WrittenMessage};
 pub(crate) use report::CompleteShown;
@@ -75,7 +75,7 @@ pub(crate) struct Plan {
     pub(crate) feeds: Vec<Feed>,
     pub(crate) outlets: Vec<Outlet>,
     /// The nodes that share a broker's queue with this one.
-    pub(crate) sharers: Vec<Member>,
+    pub(crate) competitors: Vec<Member>,
     /// For each database of this node and each origin, how many nodes write the one into the other.
     pub(crate) writers: BTreeMap<(String, String), usize>,
 }
@@ -111,7 +111,8 @@ pub(crate) struct Saved {
     #[serde(skip_serializing_if = "Times::is_empty")]
     planned_ms: Times,
     /// The newest first.
-    pub(crate) holes: Vec<Hole>,
+    #[serde(rename = "holes")]
+    pub(crate) gaps: Vec<Gap>,
     /// When this node's spool was created. Only the file has that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) spool_created_ms: Option<Wall>,
@@ -147,7 +148,7 @@ pub(crate) struct Unasked {
 
 /// The times of one node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Completeness(Arc<Mutex<State>>);
+pub(crate) struct WatermarkTracker(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -160,15 +161,15 @@ struct State {
     planned_at: Times,
     /// The times that have left, by backlog.
     passed: HashMap<String, Times>,
-    marks: HashMap<String, watch::Sender<Marks>>,
+    watermarks: HashMap<String, watch::Sender<Watermarks>>,
     /// The sharers that gave no answer in the last round, by name.
     unasked: HashMap<String, Unasked>,
-    holes: Holes,
+    gaps: Gaps,
     progress: Progress,
     spool_created: Option<Wall>,
 }
 
-impl Completeness {
+impl WatermarkTracker {
     /// Follows `plan` from now on. Feeds and outlets that stay keep their times.
     pub(crate) fn follow(&self, plan: Arc<Plan>) {
         let state = &mut *self.0.lock();
@@ -182,7 +183,7 @@ impl Completeness {
         state.origins = plan.feeds.iter().flat_map(|feed| feed.origins.iter().cloned()).collect();
         let stays = |backlog: &String| plan.outlets.iter().any(|outlet| outlet.backlog == *backlog);
         state.passed.retain(|backlog, _| stays(backlog));
-        state.marks.retain(|backlog, marks| stays(backlog) || marks.receiver_count() > 0);
+        state.watermarks.retain(|backlog, watermarks| stays(backlog) || watermarks.receiver_count() > 0);
         state.plan = plan;
     }
 
@@ -191,27 +192,29 @@ impl Completeness {
     }
 
     /// The marks of `backlog`, for its connections.
-    pub(crate) fn marks_of(&self, backlog: &str) -> MarkFeed {
-        MarkFeed::of(self.0.lock().marks.entry(backlog.to_owned()).or_default())
+    pub(crate) fn watermarks_of(&self, backlog: &str) -> WatermarkFeed {
+        WatermarkFeed::of(self.0.lock().watermarks.entry(backlog.to_owned()).or_default())
     }
 
     /// Takes a `mark` that the agent `from` has sent itself, or one from a broker. Ignores one that belongs to no feed.
-    pub(crate) fn heard(&self, from: Option<&str>, mark: &[u8], now: Wall) {
-        let Some(mut mark) = Mark::read(mark) else { return };
+    pub(crate) fn heard(&self, from: Option<&str>, watermark: &[u8], now: Wall) {
+        let Some(mut watermark) = Watermark::read(watermark) else { return };
         let state = &mut *self.0.lock();
-        mark.claim.times.retain(|origin, _| state.plan.sites.contains(origin));
-        let Some(feed) = state.feeds.get_mut(&(mark.sender.clone(), mark.backlog.clone())) else { return };
-        let expected = (!feed.feed.is_through_broker).then_some(&*mark.sender);
-        if mark.mesh == state.plan.mesh && from == expected {
-            feed.heard(mark, now);
+        watermark.claim.times.retain(|origin, _| state.plan.sites.contains(origin));
+        let Some(feed) = state.feeds.get_mut(&(watermark.sender.clone(), watermark.backlog.clone())) else {
+            return;
+        };
+        let expected = (!feed.feed.is_through_broker).then_some(&*watermark.sender);
+        if watermark.mesh == state.plan.mesh && from == expected {
+            feed.heard(watermark, now);
         }
     }
 
     /// Notes that a broker has delivered a `mark`. Returns the agent of this mesh that has sent it.
-    pub(crate) fn received_mark(&self, mark: &[u8], now: Wall) -> Option<String> {
-        let mark = Mark::read(mark).filter(|mark| mark.mesh == self.plan().mesh)?;
-        self.0.lock().progress.mark_arrived(&mark, now);
-        Some(mark.sender)
+    pub(crate) fn received_watermark(&self, watermark: &[u8], now: Wall) -> Option<String> {
+        let watermark = Watermark::read(watermark).filter(|watermark| watermark.mesh == self.plan().mesh)?;
+        self.0.lock().progress.watermark_arrived(&watermark, now);
+        Some(watermark.sender)
     }
 
     /// Notes that a batch with this `label` has arrived.
@@ -222,7 +225,7 @@ impl Completeness {
     /// Notes that this consumer has written a `message` with this `label` from a broker.
     pub(crate) fn written(&self, label: &Label, message: WrittenMessage, now: Wall) {
         let State { plan, unasked, progress, .. } = &mut *self.0.lock();
-        let consumers = 1 + plan.sharers.len().saturating_sub(unasked.len());
+        let consumers = 1 + plan.competitors.len().saturating_sub(unasked.len());
         progress.written(label.site(), message, consumers as u64, now);
     }
 
@@ -241,10 +244,14 @@ impl Completeness {
     }
 
     /// Notes a `ticket` of `sender` that is done, and that the spool could not record.
-    pub(crate) fn redeem_unrecorded(&self, sender: &str, Ticket { run, number }: Ticket) {
-        let ticket = NumberSet::of_epoch(run, vec![(number, number)]);
+    pub(crate) fn redeem_unrecorded(&self, sender: &str, SendSeq { run, number }: SendSeq) {
+        let send_seq = NumberSet::of_epoch(run, vec![(number, number)]);
         let mut state = self.0.lock();
-        state.feeds.values_mut().filter(|it| it.feed.sender == sender).for_each(|feed| feed.redeem(&ticket));
+        state
+            .feeds
+            .values_mut()
+            .filter(|it| it.feed.sender == sender)
+            .for_each(|feed| feed.redeem(&send_seq));
     }
 
     /// Takes over what a sharer knows, or what this node has saved.
@@ -259,13 +266,13 @@ impl Completeness {
             for (backlog, mut proof) in backlogs {
                 proof.keep_to(&state.plan.sites);
                 let feed = state.feeds.get_mut(&(sender.clone(), backlog));
-                if let Some(feed) = feed.filter(|it| is_own || it.feed.sharers.contains(&known.name)) {
+                if let Some(feed) = feed.filter(|it| is_own || it.feed.competitors.contains(&known.name)) {
                     feed.learn(proof, now);
                 }
             }
         }
         if is_own {
-            state.holes = Holes::of(known.holes);
+            state.gaps = Gaps::of(known.gaps);
             state.planned_at = known.planned_ms;
         }
     }
@@ -279,24 +286,25 @@ impl Completeness {
     pub(crate) fn missing(&self) -> Vec<((String, String), NumberSet, usize)> {
         let state = self.0.lock();
         let missing = state.feeds.iter().map(|(key, feed)| (key.clone(), feed.missing(), feed.ranges_max));
-        missing.filter(|(_, tickets, _)| !tickets.is_empty()).collect()
+        missing.filter(|(_, send_seqs, _)| !send_seqs.is_empty()).collect()
     }
 
     /// Notes that `tickets` of a feed are done or listed as lost. Returns those that will never come.
     pub(crate) fn settle(
         &self,
         key: &(String, String),
-        tickets: &NumberSet,
+        send_seqs: &NumberSet,
         now: Reading,
     ) -> Option<Overdue> {
         let State { plan, feeds, unasked, .. } = &mut *self.0.lock();
         let feed = feeds.get_mut(key)?;
-        feed.redeem(tickets);
+        feed.redeem(send_seqs);
         feed.settle(now.wall);
-        let unasked = Vec::from_iter(feed.feed.sharers.iter().filter_map(|sharer| unasked.get(sharer)));
+        let unasked =
+            Vec::from_iter(feed.feed.competitors.iter().filter_map(|competitor| unasked.get(competitor)));
         let mut overdue = feed.overdue(unasked.is_empty(), now);
         let has_twin = overdue.is_some() && plan.may_have_twins && feed.keeps_missing();
-        if has_twin || unasked.iter().any(|sharer| sharer.keeps_no_records) {
+        if has_twin || unasked.iter().any(|competitor| competitor.keeps_no_records) {
             feed.note_unrecorded();
             overdue = overdue.map(|overdue| Overdue { is_lost: false, ..overdue });
         }
@@ -343,17 +351,22 @@ impl Completeness {
     }
 
     /// Notes the `times` that have passed `outlet`, and tells them its next hop. A broker has confirmed these `tickets`.
-    pub(crate) fn pass(&self, outlet: &Outlet, times: Times, tickets: &NumberSet, now: Wall) {
-        let State { plan, origins, passed, marks, spool_created, .. } = &mut *self.0.lock();
+    pub(crate) fn pass(&self, outlet: &Outlet, times: Times, send_seqs: &NumberSet, now: Wall) {
+        let State { plan, origins, passed, watermarks, spool_created, .. } = &mut *self.0.lock();
         let passed = passed.entry(outlet.backlog.clone()).or_default();
         passed.retain(|origin, _| {
             *origin == plan.node || origins.contains(origin) || times.contains_key(origin)
         });
         advance(passed, times, now);
         if !matches!(outlet.leads_to, FarEnd::Database(_)) {
-            let told =
-                Mark::write([&plan.mesh, &plan.node, &outlet.backlog], *spool_created, passed, tickets, now);
-            marks.entry(outlet.backlog.clone()).or_default().send_replace(told);
+            let told = Watermark::write(
+                [&plan.mesh, &plan.node, &outlet.backlog],
+                *spool_created,
+                passed,
+                send_seqs,
+                now,
+            );
+            watermarks.entry(outlet.backlog.clone()).or_default().send_replace(told);
         }
     }
 
@@ -365,8 +378,8 @@ impl Completeness {
     /// Notes the present origins, their progress, and the holes that have opened or were filled.
     pub(crate) fn end_round(&self, now: Wall) {
         let complete = self.shown(now);
-        let State { plan, origins, planned_at, holes, progress, .. } = &mut *self.0.lock();
-        holes.note(&complete, now);
+        let State { plan, origins, planned_at, gaps, progress, .. } = &mut *self.0.lock();
+        gaps.note(&complete, now);
 
         progress.end_round(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
         planned_at.retain(|site, _| plan.sites.contains(site));
@@ -374,8 +387,8 @@ impl Completeness {
     }
 
     /// The newest first.
-    pub(crate) fn holes(&self) -> Vec<Hole> {
-        self.0.lock().holes.all()
+    pub(crate) fn gaps(&self) -> Vec<Gap> {
+        self.0.lock().gaps.all()
     }
 
     /// The unverified ranges, newest first.
@@ -391,17 +404,17 @@ impl Completeness {
         Saved {
             planned_ms,
             spool_created_ms: self.spool_created(),
-            holes: self.holes(),
+            gaps: self.gaps(),
             ..self.proofs(|feed| Some(feed.lasting(RANGES_MIN)))
         }
     }
 
     /// The state that sharers need.
-    pub(crate) fn for_sharers(&self) -> Saved {
+    pub(crate) fn for_competitors(&self) -> Saved {
         let backlog_written_ms = self.0.lock().progress.backlog_written_at;
         Saved {
             backlog_written_ms,
-            ..self.proofs(|feed| (!feed.feed.sharers.is_empty()).then(|| feed.proof().clone()))
+            ..self.proofs(|feed| (!feed.feed.competitors.is_empty()).then(|| feed.proof().clone()))
         }
     }
 

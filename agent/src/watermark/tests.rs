@@ -29,12 +29,12 @@ fn at(second: i64) -> Wall {
     Wall(second * 1000)
 }
 
-fn tickets(numbers: impl IntoIterator<Item = u64>) -> NumberSet {
+fn send_seqs(numbers: impl IntoIterator<Item = u64>) -> NumberSet {
     NumberSet::of_epoch(RUN, numbers.into_iter().map(|number| (number, number)).collect())
 }
 
 struct Node {
-    completeness: Completeness,
+    watermark_tracker: WatermarkTracker,
     /// The tickets in its spool.
     redeemed: NumberSet,
     lost: Vec<Overdue>,
@@ -46,52 +46,57 @@ impl Node {
         let mesh = Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}"));
         let setup =
             Setup::of_agent(&mesh, name).or_else(|_| Setup::of_consumer(&mesh, name, "/".into())).unwrap();
-        let completeness = Completeness::default();
-        completeness.follow(setup.marks);
-        Self { completeness, redeemed: NumberSet::default(), lost: Vec::new(), unsent: Waiting::default() }
+        let watermark_tracker = WatermarkTracker::default();
+        watermark_tracker.follow(setup.watermarks);
+        Self {
+            watermark_tracker,
+            redeemed: NumberSet::default(),
+            lost: Vec::new(),
+            unsent: Waiting::default(),
+        }
     }
 
     /// Runs a round, and returns the marks of the first outlet. Its broker has confirmed the `issued` tickets.
-    fn round(&mut self, issued: &NumberSet, now: Wall) -> Marks {
-        let Self { completeness, redeemed, lost, unsent } = self;
+    fn round(&mut self, issued: &NumberSet, now: Wall) -> Watermarks {
+        let Self { watermark_tracker, redeemed, lost, unsent } = self;
         let reading = Reading { wall: now, stepped: Offset(0) };
-        for (feed, ..) in completeness.missing() {
-            if let Some(overdue) = completeness.settle(&feed, redeemed, reading) {
-                completeness.settle(&feed, &overdue.tickets, reading);
+        for (feed, ..) in watermark_tracker.missing() {
+            if let Some(overdue) = watermark_tracker.settle(&feed, redeemed, reading) {
+                watermark_tracker.settle(&feed, &overdue.send_seqs, reading);
                 lost.push(overdue);
             }
         }
-        let outlet = &completeness.plan().outlets[0];
-        let mut times = completeness.arrived(&outlet.queue, now);
-        completeness.hold_back(&mut times, unsent, now);
-        completeness.pass(outlet, times, issued, now);
-        completeness.end_round(now);
-        completeness.marks_of(&outlet.backlog).next().now_or_never().unwrap()
+        let outlet = &watermark_tracker.plan().outlets[0];
+        let mut times = watermark_tracker.arrived(&outlet.queue, now);
+        watermark_tracker.hold_back(&mut times, unsent, now);
+        watermark_tracker.pass(outlet, times, issued, now);
+        watermark_tracker.end_round(now);
+        watermark_tracker.watermarks_of(&outlet.backlog).next().now_or_never().unwrap()
     }
 
     fn tell(&mut self, next: &Self, now: Wall) {
-        let name = self.completeness.plan().node.clone();
+        let name = self.watermark_tracker.plan().node.clone();
         self.round(&NumberSet::default(), now)
             .iter()
-            .for_each(|it| next.completeness.heard(Some(&name), it, now));
+            .for_each(|it| next.watermark_tracker.heard(Some(&name), it, now));
     }
 
-    fn fetch(&self, marks: &Marks, now: Wall) {
-        for mark in marks.iter() {
-            self.completeness.received_mark(mark, now);
-            self.completeness.heard(None, mark, now);
+    fn fetch(&self, watermarks: &Watermarks, now: Wall) {
+        for watermark in watermarks.iter() {
+            self.watermark_tracker.received_watermark(watermark, now);
+            self.watermark_tracker.heard(None, watermark, now);
         }
     }
 
-    fn ask(&self, sharer: &Self, now: Wall) {
-        let page = serde_json::to_vec(&sharer.completeness.for_sharers()).unwrap();
-        self.completeness.learn(serde_json::from_slice(&page).unwrap(), now);
+    fn ask(&self, competitor: &Self, now: Wall) {
+        let page = serde_json::to_vec(&competitor.watermark_tracker.for_competitors()).unwrap();
+        self.watermark_tracker.learn(serde_json::from_slice(&page).unwrap(), now);
     }
 
     /// The time of `us` after a round.
     fn complete(&mut self, now: Wall) -> CompleteShown {
         self.round(&NumberSet::default(), now);
-        self.completeness.shown(now).into_iter().find(|it| it.origin == "us").unwrap()
+        self.watermark_tracker.shown(now).into_iter().find(|it| it.origin == "us").unwrap()
     }
 }
 
@@ -115,33 +120,38 @@ fn only_the_sender_of_a_feed_is_believed() {
     let other_mesh =
         Node::new(&HUBS.replace("mesh: m", "mesh: other"), "us").round(&NumberSet::default(), at(5));
     let own = us.round(&NumberSet::default(), at(5));
-    for (from, mark) in
+    for (from, watermark) in
         [(Some("h2"), &own[0][..]), (None, &own[0]), (Some("us"), &other_mesh[0]), (Some("us"), b"{")]
     {
-        h1.completeness.heard(from, mark, at(6));
+        h1.watermark_tracker.heard(from, watermark, at(6));
     }
-    assert_eq!(h1.completeness.arrived("/queue/graphite", at(7)).get("us"), None);
+    assert_eq!(h1.watermark_tracker.arrived("/queue/graphite", at(7)).get("us"), None);
 }
 
 #[test]
 fn a_clock_that_was_ahead_does_not_vouch_for_the_future() {
     let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
-    h1.completeness.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(10));
-    assert_eq!(h1.completeness.arrived("/queue/graphite", at(500))["us"], at(9));
+    h1.watermark_tracker.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(10));
+    assert_eq!(h1.watermark_tracker.arrived("/queue/graphite", at(500))["us"], at(9));
     us.tell(&h1, at(600));
-    assert_eq!(h1.completeness.arrived("/queue/graphite", at(700))["us"], at(599));
+    assert_eq!(h1.watermark_tracker.arrived("/queue/graphite", at(700))["us"], at(599));
 }
 
 #[test]
-fn many_origins_need_several_marks() {
+fn many_origins_need_several_watermarks() {
     let name = "m".repeat(255);
     let times = Times::from_iter((0..600).map(|number| (format!("{number:0>60}"), at(1_800_000_000))));
     let run =
         |run| NumberSet::of_epoch(Epoch([run; 16]), (1..=6).map(|it| (it << 40, (it << 40) + 5)).collect());
-    let tickets = (0..8).fold(NumberSet::default(), |all, number| all.and(&run(number)));
-    let marks = Mark::write([&name; 3], Some(at(1_800_000_000)), &times, &tickets, at(5));
-    assert!(marks.iter().all(|mark| mark.len() <= forwarder::wire::MARK_BYTES_MAX));
-    assert_eq!(Times::from_iter(marks.iter().flat_map(|mark| Mark::read(mark).unwrap().claim.times)), times);
+    let send_seqs = (0..8).fold(NumberSet::default(), |all, number| all.and(&run(number)));
+    let watermarks = Watermark::write([&name; 3], Some(at(1_800_000_000)), &times, &send_seqs, at(5));
+    assert!(watermarks.iter().all(|watermark| watermark.len() <= forwarder::wire::WATERMARK_BYTES_MAX));
+    assert_eq!(
+        Times::from_iter(
+            watermarks.iter().flat_map(|watermark| Watermark::read(watermark).unwrap().claim.times)
+        ),
+        times
+    );
 }
 
 /// A broker gives messages and marks to any consumer, in any order and more than once. Consumers crash and miss each other.
@@ -151,32 +161,36 @@ fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
         let rng = &mut fastrand::Rng::with_seed(seed);
         let mut us = Node::new(BROKER, "us");
         let mut consumers = ["c1", "c2", "c3"].map(|name| Node::new(BROKER, name));
-        let (mut issued, mut queue, mut marks) = (NumberSet::default(), Vec::new(), Vec::new());
+        let (mut issued, mut queue, mut watermarks) = (NumberSet::default(), Vec::new(), Vec::new());
         for second in 1..=300 {
             let (now, is_calm) = (at(second), second > 280);
             // The message of each second has the ticket of its number. Without a receipt it is none of the broker's.
             if rng.u8(..10) > 0 {
-                issued = issued.and(&tickets([second.unsigned_abs()]));
+                issued = issued.and(&send_seqs([second.unsigned_abs()]));
                 queue.push(second);
             }
-            marks.extend(rng.bool().then(|| us.round(&issued, now)));
+            watermarks.extend(rng.bool().then(|| us.round(&issued, now)));
             while !queue.is_empty() && (is_calm || rng.bool()) {
                 let consumer = &mut consumers[rng.usize(..3)];
                 let taken = queue.swap_remove(rng.usize(..queue.len()));
-                consumer.redeemed = consumer.redeemed.and(&tickets([taken.unsigned_abs()]));
+                consumer.redeemed = consumer.redeemed.and(&send_seqs([taken.unsigned_abs()]));
             }
-            if let Some(mark) = if is_calm { marks.last() } else { rng.choice(&marks) } {
-                consumers[rng.usize(..3)].fetch(mark, now);
+            if let Some(watermark) = if is_calm { watermarks.last() } else { rng.choice(&watermarks) } {
+                consumers[rng.usize(..3)].fetch(watermark, now);
             }
             for own in 0..3 {
                 (0..3)
                     .filter(|&it| it != own && (is_calm || rng.u8(..4) == 0))
                     .for_each(|it| consumers[own].ask(&consumers[it], now));
                 if !is_calm && rng.u8(..50) == 0 {
-                    let saved =
-                        if rng.bool() { consumers[own].completeness.for_file() } else { Saved::default() };
-                    consumers[own].completeness = Node::new(BROKER, &format!("c{}", own + 1)).completeness;
-                    consumers[own].completeness.learn(saved, now);
+                    let saved = if rng.bool() {
+                        consumers[own].watermark_tracker.for_file()
+                    } else {
+                        Saved::default()
+                    };
+                    consumers[own].watermark_tracker =
+                        Node::new(BROKER, &format!("c{}", own + 1)).watermark_tracker;
+                    consumers[own].watermark_tracker.learn(saved, now);
                 }
                 let until = consumers[own].complete(now).until_ms;
                 assert!(
@@ -190,16 +204,16 @@ fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
 }
 
 /// `us` gives the broker a message and a mark every ten seconds. The broker loses the messages `lost`.
-fn lose_at_broker(lost: &[u64], is_sharer_asked: bool, backlog: Duration) -> Node {
+fn lose_at_broker(lost: &[u64], is_competitor_asked: bool, backlog: Duration) -> Node {
     let (mut us, mut c1) = (Node::new(BROKER, "us"), Node::new(BROKER, "c1"));
-    c1.completeness.set_unasked(HashMap::from_iter(
-        (!is_sharer_asked)
+    c1.watermark_tracker.set_unasked(HashMap::from_iter(
+        (!is_competitor_asked)
             .then(|| ("c2".to_owned(), Unasked { why: "no route".to_owned(), keeps_no_records: false })),
     ));
     for number in 1..=LOST_AFTER.as_secs() / 10 + 20 {
         let told = at(10 * number.cast_signed());
-        c1.redeemed = c1.redeemed.and(&tickets([number]).without(&tickets(lost.iter().copied())));
-        c1.fetch(&us.round(&tickets(1..=number), told), told + backlog);
+        c1.redeemed = c1.redeemed.and(&send_seqs([number]).without(&send_seqs(lost.iter().copied())));
+        c1.fetch(&us.round(&send_seqs(1..=number), told), told + backlog);
         c1.complete(told + backlog);
     }
     c1
@@ -208,14 +222,14 @@ fn lose_at_broker(lost: &[u64], is_sharer_asked: bool, backlog: Duration) -> Nod
 #[test]
 fn messages_that_a_broker_has_lost_are_listed_before_the_time_goes_on() {
     let mut c1 = lose_at_broker(&[5, 6], true, Duration::ZERO);
-    let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.and(&it.tickets));
-    assert_eq!(lost, tickets([5, 6]));
+    let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.and(&it.send_seqs));
+    assert_eq!(lost, send_seqs([5, 6]));
     assert_eq!((c1.lost[0].accepted_at.first, c1.lost[0].is_lost), (at(39), true));
     assert_eq!(c1.complete(at(1400)).until_ms, Some(at(1399)));
 }
 
 #[test]
-fn nothing_is_lost_while_a_sharer_or_a_backlog_may_have_it() {
+fn nothing_is_lost_while_a_competitor_or_a_backlog_may_have_it() {
     let mut c1 = lose_at_broker(&[5], false, Duration::ZERO);
     let shown = c1.complete(at(1500));
     assert_eq!((c1.lost.len(), shown.until_ms), (0, Some(at(39))));
@@ -227,27 +241,27 @@ fn nothing_is_lost_while_a_sharer_or_a_backlog_may_have_it() {
 }
 
 #[test]
-fn messages_from_before_the_first_mark_are_no_loss() {
+fn messages_from_before_the_first_watermark_are_no_loss() {
     assert_eq!(
         lose_at_broker(&[1], true, Duration::ZERO).lost,
-        [Overdue { tickets: tickets([1]), accepted_at: Period::from_ms(0, 10_000), is_lost: false }]
+        [Overdue { send_seqs: send_seqs([1]), accepted_at: Period::from_ms(0, 10_000), is_lost: false }]
     );
 }
 
 #[test]
-fn a_hole_has_its_range_and_the_time_at_which_it_was_filled() {
-    let mut holes = Holes::default();
+fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
+    let mut gaps = Gaps::default();
     for (now, until) in
         [(100, 90), (150, 90), (200, 90), (300, 90), (310, 150), (320, 200), (330, 320), (340, 330)]
     {
         let (origin, until_ms) = ("us".to_owned(), Some(at(until)));
-        holes.note(&[CompleteShown { origin, until_ms, ..CompleteShown::default() }], at(now));
-        holes = if now == 200 { Holes::of(holes.all()) } else { holes };
+        gaps.note(&[CompleteShown { origin, until_ms, ..CompleteShown::default() }], at(now));
+        gaps = if now == 200 { Gaps::of(gaps.all()) } else { gaps };
     }
     let (origin, filled_ms) = ("us".to_owned(), Some(at(330)));
     assert_eq!(
-        holes.all(),
-        [Hole { origin, database: String::new(), first_ms: at(90), last_ms: at(300), filled_ms }]
+        gaps.all(),
+        [Gap { origin, database: String::new(), first_ms: at(90), last_ms: at(300), filled_ms }]
     );
 }
 
@@ -255,13 +269,13 @@ fn a_hole_has_its_range_and_the_time_at_which_it_was_filled() {
 fn a_wrong_clock_hides_no_backlog() {
     let (mut us, h1) = (Node::new(HUBS, "us"), Node::new(HUBS, "h1"));
     us.unsent.of_any_site = Some(Period::at(at(8700)));
-    h1.completeness.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(1000));
+    h1.watermark_tracker.heard(Some("us"), &us.round(&NumberSet::default(), at(9000))[0], at(1000));
     // The clock is set right.
     us.tell(&h1, at(1010));
-    assert_eq!(h1.completeness.arrived("/queue/graphite", at(1020))["us"], at(700));
-    let mut times = h1.completeness.arrived("/queue/graphite", at(1020));
+    assert_eq!(h1.watermark_tracker.arrived("/queue/graphite", at(1020))["us"], at(700));
+    let mut times = h1.watermark_tracker.arrived("/queue/graphite", at(1020));
     let by_site = [("us".to_owned(), Period { first: at(1015), last: at(8700) })].into();
-    h1.completeness.hold_back(&mut times, &Waiting { by_site, of_any_site: None }, at(1020));
+    h1.watermark_tracker.hold_back(&mut times, &Waiting { by_site, of_any_site: None }, at(1020));
     assert_eq!(times.get("us"), None, "the same batch waits at the hub, beside a new one");
 }
 
@@ -272,17 +286,17 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
     h1.unsent.by_site.insert("us".to_owned(), Period::at(at(5)));
     us.tell(&h1, at(11));
     h1.tell(&eu, at(12));
-    for Node { completeness, .. } in [&us, &h1, &h2, &eu] {
-        completeness.follow(Node::new(&after, &completeness.plan().node).completeness.plan());
+    for Node { watermark_tracker, .. } in [&us, &h1, &h2, &eu] {
+        watermark_tracker.follow(Node::new(&after, &watermark_tracker.plan().node).watermark_tracker.plan());
     }
     us.tell(&h2, at(21));
     h2.tell(&eu, at(22));
     assert_eq!(eu.complete(at(23)).until_ms, Some(at(5)), "h1 is cut off");
     h1.tell(&eu, at(24));
     assert_eq!(eu.complete(at(25)).until_ms, Some(at(5)), "h1 still has batches");
-    let saved = h1.completeness.for_file();
+    let saved = h1.watermark_tracker.for_file();
     h1 = Node::new(&after, "h1");
-    h1.completeness.learn(saved, at(25));
+    h1.watermark_tracker.learn(saved, at(25));
     h1.unsent.of_any_site = Some(Period::at(at(6)));
     h1.tell(&eu, at(25));
     assert_eq!(eu.complete(at(25)).until_ms, Some(at(6)), "a ring may have its lines, also after a restart");
@@ -293,35 +307,35 @@ fn a_site_that_has_moved_waits_for_its_former_hub() {
 
 #[test]
 fn the_gaps_of_many_cuts_take_no_room() {
-    let feed = Node::new(BROKER, "c1").completeness.plan().feeds[0].clone();
+    let feed = Node::new(BROKER, "c1").watermark_tracker.plan().feeds[0].clone();
     let mut feed = FeedState::new(feed, Proof::default(), RANGES_MIN);
     for cut in 1..=2 * RANGES_MIN as u64 {
         let now = at(cut.cast_signed());
-        feed.redeem(&tickets([2 * cut]));
-        let tickets = tickets((1..=cut).map(|it| 2 * it)).last(48);
-        let claim = mark::Claim { times: [("us".to_owned(), now)].into(), tickets };
-        feed.heard(Mark { told_ms: now, claim, ..Mark::default() }, now);
+        feed.redeem(&send_seqs([2 * cut]));
+        let send_seqs = send_seqs((1..=cut).map(|it| 2 * it)).last(48);
+        let claim = message::Claim { times: [("us".to_owned(), now)].into(), send_seqs };
+        feed.heard(Watermark { told_ms: now, claim, ..Watermark::default() }, now);
         assert_eq!(feed.time_of("us"), Some(now));
     }
 }
 
 /// Another subscriber takes every second message for half an hour. Returns how many `c1` lists as lost.
-fn listed_beside_another_subscriber(text: &str, is_old_sharer: bool) -> u64 {
+fn listed_beside_another_subscriber(text: &str, is_old_competitor: bool) -> u64 {
     let (mut us, mut c1) = (Node::new(text, "us"), Node::new(text, "c1"));
     for number in 1..=400_u64 {
         let (now, is_shared) = (at(10 * number.cast_signed()), (10..190).contains(&number));
         let old = ("c2".to_owned(), Unasked { why: "404".to_owned(), keeps_no_records: true });
-        c1.completeness.set_unasked(HashMap::from_iter((is_old_sharer && is_shared).then_some(old)));
-        c1.redeemed = c1.redeemed.and(&tickets((!is_shared || number % 2 == 0).then_some(number)));
-        c1.fetch(&us.round(&tickets(1..=number), now), now);
+        c1.watermark_tracker.set_unasked(HashMap::from_iter((is_old_competitor && is_shared).then_some(old)));
+        c1.redeemed = c1.redeemed.and(&send_seqs((!is_shared || number % 2 == 0).then_some(number)));
+        c1.fetch(&us.round(&send_seqs(1..=number), now), now);
         c1.complete(now);
     }
     assert_eq!(c1.complete(at(4000)).until_ms, Some(at(3999)));
-    c1.lost.iter().filter(|it| it.is_lost).map(|it| it.tickets.count()).sum()
+    c1.lost.iter().filter(|it| it.is_lost).map(|it| it.send_seqs.count()).sum()
 }
 
 #[test]
-fn messages_that_an_old_sharer_or_a_twin_has_taken_are_no_loss() {
+fn messages_that_an_old_competitor_or_a_twin_has_taken_are_no_loss() {
     assert_eq!(listed_beside_another_subscriber(BROKER, false), 90);
     assert_eq!(listed_beside_another_subscriber(BROKER, true), 0);
     assert_eq!(listed_beside_another_subscriber(&BROKER.replace("host: c1, ", ""), false), 0);

@@ -13,7 +13,7 @@ const FILLED_MAX: usize = 1000;
 /// A range in which metrics came late.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Hole {
+pub(crate) struct Gap {
     pub(crate) origin: String,
     pub(crate) database: String,
     /// The time at which the database stopped being complete.
@@ -25,16 +25,16 @@ pub(crate) struct Hole {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Holes {
+pub(super) struct Gaps {
     /// By origin and database, each with the time up to which it is filled.
-    open: HashMap<(String, String), (Hole, Wall)>,
+    open: HashMap<(String, String), (Gap, Wall)>,
     /// The newest first.
-    filled: VecDeque<Hole>,
+    filled: VecDeque<Gap>,
 }
 
-impl Holes {
-    pub(super) fn of(all: Vec<Hole>) -> Self {
-        let (filled, open): (Vec<_>, Vec<_>) = all.into_iter().partition(|hole| hole.filled_ms.is_some());
+impl Gaps {
+    pub(super) fn of(all: Vec<Gap>) -> Self {
+        let (filled, open): (Vec<_>, Vec<_>) = all.into_iter().partition(|gap| gap.filled_ms.is_some());
         let open =
             open.into_iter().map(|it| ((it.origin.clone(), it.database.clone()), (it.clone(), it.first_ms)));
         Self { open: open.collect(), filled: filled.into_iter().take(FILLED_MAX).collect() }
@@ -47,15 +47,15 @@ impl Holes {
             let key = (origin.clone(), database.clone());
             let is_late = until_ms.is_none_or(|until| now.since(until) >= LATE_AFTER);
             let open = match (earlier.remove(&key), *until_ms) {
-                (Some((hole, _)), _) if !is_late => {
-                    self.filled.push_front(Hole { filled_ms: Some(now), ..hole });
+                (Some((gap, _)), _) if !is_late => {
+                    self.filled.push_front(Gap { filled_ms: Some(now), ..gap });
                     continue;
                 }
-                (Some((hole, before)), Some(until)) if until > before => (hole, until),
-                (Some((hole, before)), _) => (Hole { last_ms: now, ..hole }, before),
+                (Some((gap, before)), Some(until)) if until > before => (gap, until),
+                (Some((gap, before)), _) => (Gap { last_ms: now, ..gap }, before),
                 (None, Some(until)) if is_late => {
                     let (origin, database) = key.clone();
-                    (Hole { origin, database, first_ms: until, last_ms: now, filled_ms: None }, until)
+                    (Gap { origin, database, first_ms: until, last_ms: now, filled_ms: None }, until)
                 }
                 (None, _) => continue,
             };
@@ -65,8 +65,8 @@ impl Holes {
     }
 
     /// The open holes, and then the filled ones.
-    pub(super) fn all(&self) -> Vec<Hole> {
-        let mut open = Vec::from_iter(self.open.values().map(|(hole, _)| hole.clone()));
+    pub(super) fn all(&self) -> Vec<Gap> {
+        let mut open = Vec::from_iter(self.open.values().map(|(gap, _)| gap.clone()));
         open.sort_by(|one, other| (other.first_ms, &one.origin).cmp(&(one.first_ms, &other.origin)));
         open.into_iter().chain(self.filled.iter().cloned()).collect()
     }

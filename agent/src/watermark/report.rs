@@ -6,7 +6,7 @@ use forwarder::Wall;
 use serde::{Deserialize, Serialize};
 
 use super::feed::FeedState;
-use super::{Completeness, FarEnd, LATE_AFTER, Outlet, SiteState, State, Times};
+use super::{FarEnd, LATE_AFTER, Outlet, SiteState, State, Times, WatermarkTracker};
 use crate::figures::path_of;
 
 /// The time of one origin in one database, in `/status.json`.
@@ -30,7 +30,7 @@ pub(crate) struct CompleteShown {
     pub(crate) eta_seconds: Option<u64>,
 }
 
-impl Completeness {
+impl WatermarkTracker {
     /// The time of each origin in each database of this node.
     pub(crate) fn shown(&self, now: Wall) -> Vec<CompleteShown> {
         let state = self.0.lock();

@@ -1,7 +1,7 @@
 //! Takes metrics in. Listeners read lines, `line` checks them, and `intake` seals them
 //! into batches for the spool.
 
-pub(crate) mod census;
+pub(crate) mod cardinality;
 mod dead_letters;
 mod decisions;
 pub mod graphite;

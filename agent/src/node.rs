@@ -131,7 +131,7 @@ impl Node {
             Intake::new(router, spool.clone(), Arc::clone(&metrics), clock.clone(), setup.commit_interval);
         let has_accepted =
             spool.read(|spool| spool.report()).await?.is_ok_and(|report| report.accepted.lines > 0);
-        intake.census().load(&setup.spool.dir, has_accepted && setup.is_agent(), clock.read()).await;
+        intake.cardinality().load(&setup.spool.dir, has_accepted && setup.is_agent(), clock.read()).await;
         let clients = Clients::new(setup.limits);
         let neighbours = Neighbours::none();
         let monitor = Monitor::new(
@@ -234,7 +234,7 @@ impl Node {
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
             upkeep.start("saving the known series", |stop| async move {
-                counting.census().keep_saving(&dir, || counting.full().all(), stop).await
+                counting.cardinality().keep_saving(&dir, || counting.full().all(), stop).await
             });
             let agent = Controlled {
                 spool,
@@ -260,7 +260,7 @@ impl Node {
     async fn start_jobs(&mut self) -> Result<()> {
         let Self { setup, parts, draining_since_ms, .. } = self;
         self.clients.limit(setup.limits);
-        parts.intake.census().limit(setup.limits.series_per_client);
+        parts.intake.cardinality().limit(setup.limits.series_per_client);
         self.clients.fit(setup.files);
         parts.neighbours.set(&setup.mesh.neighbours, &setup.mesh.feeds, parts.clock.steady());
         parts.neighbours.watermark_tracker().follow(Arc::clone(&setup.watermarks));

@@ -28,7 +28,7 @@ use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::clients::troubled_clients::TroubledClient;
-use crate::ingest::census::CensusShown;
+use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
 use crate::metrics::CertificateShown;
 use crate::spool::{Loss, Outage, Report};
@@ -94,7 +94,7 @@ pub(crate) struct Status {
     pub(crate) producers: Vec<ProducerShown>,
     /// The producers that have stopped, or whose timestamps are off. The latest come first.
     pub(crate) odd_producers: Vec<OddProducer>,
-    pub(crate) series: CensusShown,
+    pub(crate) series: CardinalityShown,
     /// The ten rules that have dropped or renamed most metrics, in their order.
     pub(crate) rules: Vec<RuleShown>,
     /// Since when the agent takes no new metrics, because of `packetboat drain`.

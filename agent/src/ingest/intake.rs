@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use self::sealing::SharedBatch;
 use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
-use crate::ingest::census::Census;
+use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::dead_letters::DeadLetterLimit;
 use crate::ingest::open_batch::{Incoming, OpenBatch};
 use crate::ingest::pace::{Patience, Rounds};
@@ -60,7 +60,7 @@ struct Shared {
     deferred: Notify,
     troubled_clients: Arc<TroubledClients>,
     producers: Arc<Producers>,
-    census: Census,
+    cardinality: CardinalityTracker,
     taps: Taps,
     spool: SpoolHandle,
     metrics: Arc<Metrics>,
@@ -117,7 +117,7 @@ impl Intake {
             deferred: Notify::new(),
             troubled_clients: TroubledClients::new(clock.clone()),
             producers: Arc::new(Producers::new(clock.read())),
-            census: Census::default(),
+            cardinality: CardinalityTracker::default(),
             taps: Taps::default(),
             spool,
             metrics,
@@ -234,7 +234,7 @@ impl Intake {
         if from.input != Input::Own {
             self.0.producers.sent(from, checked.line_count(), &checked.lines, checked.timestamps);
             broken = router.rules().apply(checked);
-            self.0.census.admit_lines(from, checked);
+            self.0.cardinality.admit_lines(from, checked);
         }
         self.0.taps.copy(from, &checked.lines);
         let (pieces, broken_for_links) = router.sort(queue, checked);
@@ -427,8 +427,8 @@ impl Intake {
     }
 
     /// The series that producers send.
-    pub(crate) fn census(&self) -> &Census {
-        &self.0.census
+    pub(crate) fn cardinality(&self) -> &CardinalityTracker {
+        &self.0.cardinality
     }
 
     /// The commands that watch the metrics.

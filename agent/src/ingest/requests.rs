@@ -11,7 +11,7 @@ use forwarder::remote_write::{
 };
 use topology::model::Ruling;
 
-use crate::ingest::census::Census;
+use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::route::Router;
 use crate::line::{self, Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
 use crate::users::Rights;
@@ -50,7 +50,7 @@ pub(crate) struct Sorter<'a> {
     rights: &'a Rights,
     sender: Sender,
     /// Only the first agent counts the series, for the producer that has sent them.
-    census: Option<(&'a Census, &'a line::Sender)>,
+    cardinality: Option<(&'a CardinalityTracker, &'a line::Sender)>,
     /// The key of the last series that was counted.
     key: Vec<u8>,
     /// By the number of their link set, each with the number of copies in it.
@@ -65,7 +65,7 @@ impl<'a> Sorter<'a> {
             queue,
             rights,
             sender,
-            census: None,
+            cardinality: None,
             key: Vec::new(),
             cutters: BTreeMap::new(),
             taken: Taken::default(),
@@ -73,8 +73,8 @@ impl<'a> Sorter<'a> {
     }
 
     /// Counts the series in `census`, as those of a producer.
-    pub(crate) fn counted_in(self, census: &'a Census, from: &'a line::Sender) -> Self {
-        Self { census: Some((census, from)), ..self }
+    pub(crate) fn counted_in(self, cardinality: &'a CardinalityTracker, from: &'a line::Sender) -> Self {
+        Self { cardinality: Some((cardinality, from)), ..self }
     }
 
     /// Sorts a `piece` that a node has made.
@@ -113,7 +113,7 @@ impl<'a> Sorter<'a> {
         if let Some(link_set) = self.router.set_for_all(self.queue)
             && self.rights.prefixes().is_none()
         {
-            let mut counter = self.census.map(|(census, from)| census.of(from));
+            let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.of(from));
             let is_plain = |key: &[u8], time_ms| {
                 has_time(time_ms) && counter.as_mut().is_none_or(|it| it.has_counted(key))
             };
@@ -169,10 +169,10 @@ impl<'a> Sorter<'a> {
     }
 
     fn keep(&mut self, series: &Series<'_>, name: &str) {
-        if let Some((census, from)) = self.census {
+        if let Some((cardinality, from)) = self.cardinality {
             self.key.clear();
             series.write_key(&mut self.key);
-            if !census.of(from).admits(&self.key, name.as_bytes()) {
+            if !cardinality.of(from).admits(&self.key, name.as_bytes()) {
                 // The answer counts only the samples that are written.
                 let floats = series.points.iter().filter(|it| it.float.is_some()).count() as u64;
                 self.taken.floats -= floats;

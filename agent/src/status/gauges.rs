@@ -8,7 +8,7 @@ use crate::clients::Clients;
 use crate::clients::clocks::ClockShown;
 use crate::clients::habits::OddProducer;
 use crate::clients::neighbours::{NeighbourShown, SILENT_AFTER};
-use crate::ingest::census::CensusShown;
+use crate::ingest::cardinality::CardinalityShown;
 use crate::ingest::rules::RuleShown;
 use crate::line::Input;
 use crate::metrics::{Gauge, IntCounter, IntCounterVec, MetricsError, Registry};
@@ -38,7 +38,7 @@ pub(super) struct Moment<'a> {
     pub(super) clocks: Vec<ClockShown>,
     pub(super) clients: &'a Clients,
     pub(super) odd_producers: Vec<OddProducer>,
-    pub(super) series: CensusShown,
+    pub(super) series: CardinalityShown,
     pub(super) rules: Vec<RuleShown>,
     pub(super) locked_out_users: usize,
     pub(super) is_draining: bool,

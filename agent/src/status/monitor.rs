@@ -219,7 +219,7 @@ impl Monitor {
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
         let now = self.0.clock.read();
         self.0.intake.producers().tick(now);
-        self.0.intake.census().tick(now);
+        self.0.intake.cardinality().tick(now);
         if self.is_draining() || self.0.intake.full().has(DEFAULT_QUEUE) {
             self.recent().refused_at = Some(now.steady());
         }
@@ -395,7 +395,7 @@ impl Monitor {
             clocks: self.0.neighbours.clocks().shown(now),
             clients: &self.0.clients,
             odd_producers: self.odd_producers(now),
-            series: self.0.intake.census().shown(),
+            series: self.0.intake.cardinality().shown(),
             rules: self.0.intake.rules().shown(),
             locked_out_users: users.locked_out().len(),
             is_draining: self.is_draining(),
@@ -442,7 +442,7 @@ impl Monitor {
             clocks: self.0.neighbours.clocks().shown(now),
             producers: self.0.intake.producers().shown(now.steady()),
             odd_producers: self.odd_producers(now),
-            series: self.0.intake.census().shown(),
+            series: self.0.intake.cardinality().shown(),
             rules: self.0.intake.rules().busiest(),
             draining_since_ms: self.watched().draining_since_ms,
             stale_topology: stale.map(|(stale, at)| StaleTopology { since_ms: now.to_wall(at), ..stale }),

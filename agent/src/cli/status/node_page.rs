@@ -11,7 +11,7 @@ use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
 use crate::figures::{ShellWord, grouped, size};
-use crate::ingest::census::TallyShown;
+use crate::ingest::cardinality::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
 use crate::spool::LinkReport;
 use crate::status::inputs::InputShown;

@@ -359,7 +359,7 @@ async fn lines_without_a_time_are_read_at_once() {
             tokio::time::sleep(Duration::from_millis(1)).await;
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert_eq!(agent.shared().intake.census().shown().known, series_read, "{time:?}");
+        assert_eq!(agent.shared().intake.cardinality().shown().known, series_read, "{time:?}");
         tokio::time::resume();
     }
 }

@@ -242,7 +242,7 @@ impl<'a> Cutting<'a> {
         memory: Share,
         message_bytes: usize,
     ) -> Self {
-        let sorter = routing.sorter(post.rights(), sender).counted_in(post.intake.census(), &post.from);
+        let sorter = routing.sorter(post.rights(), sender).counted_in(post.intake.cardinality(), &post.from);
         Self {
             post,
             sorter,

@@ -8,7 +8,7 @@ use super::node::ahead;
 use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
 use crate::clients::habits::OddProducer;
 use crate::figures::{ShellWord, grouped};
-use crate::ingest::census::TallyShown;
+use crate::ingest::cardinality::TallyShown;
 use crate::status::Status;
 
 /// A client floods if it has sent so many new series in the last minutes.

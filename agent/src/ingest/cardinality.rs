@@ -26,7 +26,7 @@ const DAY_SECONDS: i64 = 24 * 3600;
 
 /// The series of one agent.
 #[derive(Debug, Default)]
-pub(crate) struct Census(Mutex<State>);
+pub(crate) struct CardinalityTracker(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -50,7 +50,7 @@ pub(crate) struct Counter<'a> {
 /// The series in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CensusShown {
+pub(crate) struct CardinalityShown {
     /// The series that the agent remembers.
     pub(crate) known: u64,
     /// Whether it has no room for more.
@@ -60,7 +60,7 @@ pub(crate) struct CensusShown {
     pub(crate) prefixes: Vec<TallyShown>,
 }
 
-impl Census {
+impl CardinalityTracker {
     /// Sets the most series of one client.
     pub(crate) fn limit(&self, series: Option<u32>) {
         let mut state = self.0.lock();
@@ -102,10 +102,10 @@ impl Census {
         }
     }
 
-    pub(crate) fn shown(&self) -> CensusShown {
+    pub(crate) fn shown(&self) -> CardinalityShown {
         let State { known, clients, prefixes, .. } = &*self.0.lock();
         let (clients, prefixes) = (clients.shown(), prefixes.shown());
-        CensusShown { known: known.len() as u64, is_full: known.is_full(), clients, prefixes }
+        CardinalityShown { known: known.len() as u64, is_full: known.is_full(), clients, prefixes }
     }
 }
 

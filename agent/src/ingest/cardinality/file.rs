@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::known::{FILE_BYTES_MAX, KnownSeries, Unsaved};
-use super::{Census, LEARNING};
+use super::{CardinalityTracker, LEARNING};
 
 const FILE: &str = "series.bin";
 /// A crash forgets the series that were new within this time.
@@ -21,7 +21,7 @@ const AGES_SAVED_EVERY: Duration = Duration::from_secs(3600);
 /// The time between two attempts after an error.
 const RETRY: Duration = Duration::from_secs(60);
 
-impl Census {
+impl CardinalityTracker {
     /// Reads the file in `dir`. If that is missing or damaged, an agent that `has_accepted` metrics before learns its series anew.
     pub(crate) async fn load(&self, dir: &Path, has_accepted: bool, now: Reading) {
         let mut bytes = Vec::new();

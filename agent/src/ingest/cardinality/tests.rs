@@ -1,0 +1,89 @@
+use std::ops::Range;
+
+use forwarder::{Offset, Wall};
+
+use super::*;
+use crate::line::check;
+
+fn at(seconds: i64) -> Reading {
+    Reading { wall: Wall(seconds * 1000), stepped: Offset(0) }
+}
+
+/// Sends a line for each of the `numbers`, which replace `#` in the `name`. Returns how many pass.
+fn send(cardinality: &CardinalityTracker, client: &str, name: &str, numbers: Range<u32>) -> u32 {
+    let lines: String = numbers.map(|number| name.replace('#', &number.to_string()) + " 1\n").collect();
+    let mut checked = Checked::default();
+    check(lines.as_bytes(), 1_700_000_000, &mut checked);
+    cardinality.admit_lines(&Sender { input: Input::Graphite, peer: client.into() }, &mut checked);
+    assert!(checked.refused.iter().all(|it| it.reason == Reason::TooManySeries));
+    checked.count()
+}
+
+fn counts(tallies: &[TallyShown]) -> Vec<(&str, u32, u32)> {
+    tallies.iter().map(|it| (&*it.name, it.series, it.new_series)).collect()
+}
+
+#[test]
+fn the_client_and_the_prefix_that_grow_come_first() {
+    let cardinality = CardinalityTracker::default();
+    send(&cardinality, "large", "servers.web#.load", 0..9000);
+    [300, 600].into_iter().for_each(|second| cardinality.tick(at(second)));
+    send(&cardinality, "large", "servers.web#.load", 0..9000);
+    send(&cardinality, "app", "app.requests.user.#.count", 0..3000);
+    send(&cardinality, "rest", "hits;site=a;user=#", 0..2000);
+    let CardinalityShown { known, clients, prefixes, .. } = cardinality.shown();
+    assert_eq!(known, 14_000);
+    assert_eq!(counts(&clients), [("app", 3000, 3000), ("rest", 2000, 2000), ("large", 9000, 0)]);
+    assert_eq!(counts(&prefixes), [("app", 3000, 3000), ("hits", 2000, 2000), ("servers", 9000, 0)]);
+    let growing = Vec::from_iter(clients.iter().map(|it| it.growing.as_deref()));
+    assert_eq!(growing, [Some("app.requests.user."), Some("hits;site=a;user="), None]);
+}
+
+#[test]
+fn a_client_at_its_limit_keeps_its_known_series_and_gets_room_when_they_end() {
+    let cardinality = CardinalityTracker::default();
+    cardinality.limit(Some(100));
+    assert_eq!(send(&cardinality, "web", "a.#", 0..150), 100);
+    assert_eq!(send(&cardinality, "db", "b.#", 0..100), 100);
+    assert_eq!(cardinality.shown().clients[0].refused_metrics, 50);
+    cardinality.limit(Some(10));
+    assert_eq!(cardinality.shown().clients[0].refused_metrics, 0, "another limit ends the problem");
+    cardinality.tick(at(DAY_SECONDS));
+    assert_eq!(send(&cardinality, "web", "new.#", 0..5), 0, "midnight makes no room");
+    assert_eq!(send(&cardinality, "db", "b.#", 0..150), 100);
+    cardinality.tick(at(2 * DAY_SECONDS));
+    assert_eq!(
+        ["web", "db"].map(|client| send(&cardinality, client, &format!("{client}.#"), 0..50)),
+        [10, 0]
+    );
+}
+
+#[tokio::test]
+async fn known_series_pass_after_a_restart() {
+    let (dir, before, after) =
+        (tempfile::tempdir().unwrap(), CardinalityTracker::default(), CardinalityTracker::default());
+    before.load(dir.path(), false, at(0)).await;
+    for numbers in [0..50, 50..100] {
+        send(&before, "web", "a.#", numbers);
+        before.save(dir.path()).await.unwrap();
+    }
+    after.load(dir.path(), true, at(DAY_SECONDS)).await;
+    after.limit(Some(10));
+    assert_eq!(send(&after, "web", "a.#", 0..150), 100);
+    assert_eq!(counts(&after.shown().clients), [("web", 100, 0)]);
+}
+
+#[tokio::test]
+async fn an_upgraded_agent_learns_its_series_before_it_refuses_any() {
+    let dir = tempfile::tempdir().unwrap();
+    for _restart in 0..2 {
+        let cardinality = CardinalityTracker::default();
+        cardinality.load(dir.path(), true, at(0)).await;
+        cardinality.limit(Some(10));
+        assert_eq!(send(&cardinality, "web", "a.#", 0..100), 100);
+        assert_eq!(counts(&cardinality.shown().clients), [("web", 100, 0)]);
+        cardinality.save(dir.path()).await.unwrap();
+        cardinality.tick(at(15 * 60));
+        assert_eq!(send(&cardinality, "web", "a.#", 0..150), 100);
+    }
+}

@@ -10,12 +10,12 @@ pub(crate) mod control;
 mod heap;
 mod jobs;
 mod listeners;
+mod maintenance;
 pub(crate) mod reload;
 pub(crate) mod setup;
 pub(crate) mod steering;
 mod systemd;
 pub(crate) mod task_group;
-mod upkeep;
 pub(crate) mod watermark_updater;
 
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub(crate) async fn run(setup: Setup, clock: Clock, reloads: Reloads, stop: Canc
     let ended = thread.spawn().context("cannot start the spool's thread")?;
     let dir = setup.spool.dir.display().to_string();
     let mut storing = TaskGroup::default();
-    let closing = |stop| upkeep::close_spool(spool.clone(), ended, dir, stop);
+    let closing = |stop| maintenance::close_spool(spool.clone(), ended, dir, stop);
     storing.try_start("the spool", closing);
 
     let node = Node::new(setup, guards, orders, spool, metrics, clock).await?;
@@ -165,7 +165,7 @@ impl Node {
     ) -> Result<()> {
         reloads.show_in(&self.monitor);
         self.start_jobs().await?;
-        let (mut sealing, mut upkeep) = self.start_upkeep();
+        let (mut sealing, mut maintenance) = self.start_maintenance();
         let mut listening = Listening::start(
             sockets,
             self.backends(),
@@ -178,7 +178,7 @@ impl Node {
         tracing::info!("ready");
         let mut orders = self.parts.orders.wanted();
         loop {
-            let tasks = self.jobs.tasks().chain(listening.tasks()).chain([&mut sealing, &mut upkeep]);
+            let tasks = self.jobs.tasks().chain(listening.tasks()).chain([&mut sealing, &mut maintenance]);
             let loaded = tokio::select! {
                 biased;
                 error = task_group::first_end(tasks) => return Err(error),
@@ -207,33 +207,33 @@ impl Node {
         self.parts.spool.flush().await?;
         self.jobs.finish().await?;
         sealing.finish().await?;
-        upkeep.finish().await?;
+        maintenance.finish().await?;
         pages.finish().await
     }
 
     /// Starts the tasks that no reload stops: that of the intake, and those of spool, monitor and commands.
-    fn start_upkeep(&self) -> (TaskGroup, TaskGroup) {
+    fn start_maintenance(&self) -> (TaskGroup, TaskGroup) {
         let Parts { spool, intake, orders, clock, neighbours, .. } = self.parts.clone();
         let mut sealing = TaskGroup::default();
         let sealer = intake.clone();
         sealing.start("sealing batches", |stop| async move { sealer.keep_sealing(stop).await });
         let monitor = || self.monitor.clone();
-        let mut upkeep = TaskGroup::default();
-        upkeep.start("telling the problems", |stop| upkeep::tell_problems(monitor(), stop));
-        upkeep.start("watching the topology", |stop| upkeep::watch_topology(monitor(), stop));
-        upkeep.try_start("the spool's upkeep", |stop| upkeep::tick(spool.clone(), monitor(), stop));
-        let certificates = upkeep::watch_next_hop_certificates(monitor(), clock.clone());
-        upkeep.start("the certificates of next hops", |stop| async move {
+        let mut maintenance = TaskGroup::default();
+        maintenance.start("telling the problems", |stop| maintenance::tell_problems(monitor(), stop));
+        maintenance.start("watching the topology", |stop| maintenance::watch_topology(monitor(), stop));
+        maintenance.try_start("the spool's upkeep", |stop| maintenance::tick(spool.clone(), monitor(), stop));
+        let certificates = maintenance::watch_next_hop_certificates(monitor(), clock.clone());
+        maintenance.start("the certificates of next hops", |stop| async move {
             _ = stop.run_until_cancelled(certificates).await
         });
         let updater =
             WatermarkUpdater::new(neighbours.watermark_tracker().clone(), spool.clone(), clock.clone());
-        upkeep.start("the marks", |stop| {
+        maintenance.start("the marks", |stop| {
             updater.run(self.setup.spool.dir.clone(), self.asking.subscribe(), stop)
         });
         if self.setup.is_agent() {
             let (counting, dir) = (intake.clone(), self.setup.spool.dir.clone());
-            upkeep.start("saving the known series", |stop| async move {
+            maintenance.start("saving the known series", |stop| async move {
                 counting.cardinality().keep_saving(&dir, || counting.full().all(), stop).await
             });
             let agent = Controlled {
@@ -248,12 +248,11 @@ impl Node {
             };
             // Commands must reach the agent as soon as its pages say that it is ready.
             let control = control::serve(self.setup.spool.dir.clone(), agent);
-            upkeep.start(
-                "the control socket",
-                |stop| async move { _ = stop.run_until_cancelled(control).await },
-            );
+            maintenance.start("the control socket", |stop| async move {
+                _ = stop.run_until_cancelled(control).await
+            });
         }
-        (sealing, upkeep)
+        (sealing, maintenance)
     }
 
     /// Starts the jobs that do not run yet, and lets the status show the present setup.

@@ -32,6 +32,7 @@ mod file;
 mod handle;
 mod inspect;
 mod leases;
+pub(super) mod maintenance;
 mod peer_batch;
 mod report;
 mod salvage;
@@ -41,7 +42,6 @@ pub(crate) mod stamps;
 mod tables;
 mod transaction;
 mod unsent;
-pub(super) mod upkeep;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -87,6 +87,9 @@ pub use inspect::{
 };
 use leases::LinkLeases;
 use leases::recent::RecentBatches;
+use maintenance::Maintenance;
+use maintenance::aside::AsideRetries;
+use maintenance::compaction::Compactor;
 pub use peer_batch::{Number, PeerBatch, StoredAs};
 pub use report::{Amount, LinkReport, Report};
 use salvage::Salvage;
@@ -107,9 +110,6 @@ use tables::{losses, outages};
 use transaction::{DroppedWhileLeased, Postponed};
 pub use transaction::{InsertOutcome, SpoolTransaction};
 pub(crate) use unsent::Unsent;
-use upkeep::Upkeep;
-use upkeep::aside::AsideRetries;
-use upkeep::packing::Packer;
 
 /// Roughly the bytes that a transaction writes besides the bodies of its batches: four pages in the
 /// write-ahead log, and the same pages in the database.
@@ -185,7 +185,7 @@ pub struct Spool {
     links: Vec<SpoolLink>,
     records: Records,
     in_memory: InMemory,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
 }
 
 /// The file, and its room on the disk.
@@ -218,7 +218,7 @@ struct Records {
     dead_letters: DeadLetters,
     /// Corrupt files that are not fully copied yet.
     salvages: Vec<Salvage>,
-    packer: Packer,
+    compactor: Compactor,
     readers: BodyReaders,
 }
 
@@ -336,7 +336,7 @@ impl Spool {
     fn new(config: SpoolConfig, disk: Disk, opened: OpenedSpool) -> Self {
         let OpenedSpool { db, links, records } = opened;
         let in_memory = InMemory { pin: Pin::load(&config.dir), ..InMemory::default() };
-        Self { config, db, disk, links, records, in_memory, upkeep: Upkeep::default() }
+        Self { config, db, disk, links, records, in_memory, maintenance: Maintenance::default() }
     }
 
     /// Runs `work` in one transaction and fsyncs it. After an error nothing has changed.
@@ -353,7 +353,7 @@ impl Spool {
         let done = work(&mut transaction)?;
         let mut written = transaction.finish()?;
         tx.commit()?;
-        self.upkeep.was_used = true;
+        self.maintenance.was_used = true;
         self.records.next_id = written.next_id;
         self.records.next_seqs.clone_from(&written.next_seqs);
         self.in_memory.recent.committed(written.recent.take());
@@ -475,7 +475,7 @@ impl Spool {
         self.links = links;
         self.disk.limits = limits;
         self.disk.reserve.resize(limits.reserve_bytes);
-        self.upkeep.forget_links();
+        self.maintenance.forget_links();
         self.forget_recent();
         self.measure();
         Ok(())

@@ -214,7 +214,7 @@ impl Spool {
     fn add_running(&self, report: &mut LinkReport, link: &SpoolLink) -> Result<(), rusqlite::Error> {
         report.resting_batches = link.leases.resting().len();
         if report.aside.batches > 0 {
-            report.refused = self.upkeep.refusals.borrow_mut().read(&self.db, link.row, report.aside)?;
+            report.refused = self.maintenance.refusals.borrow_mut().read(&self.db, link.row, report.aside)?;
         }
         // Fresh batches soon count as backlog. They are still late, as long as the next hop confirms nothing.
         let stuck = report.oldest_ms.max(report.confirmed_ms).unwrap_or(Wall::MAX);

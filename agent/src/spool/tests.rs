@@ -16,6 +16,7 @@ use crate::spool::tables::schema;
 
 mod aside;
 mod change;
+mod compaction;
 mod damage;
 mod dead_letters;
 mod expiry;
@@ -25,16 +26,15 @@ mod hold;
 mod lanes;
 mod links;
 mod losses;
+mod merges;
 mod migration;
 mod model;
-mod packing;
 mod pages;
 mod peer_batches;
 mod recent;
 mod reconfigure;
 mod records;
 mod replay_space;
-mod runs;
 mod salvage;
 mod siblings;
 
@@ -207,7 +207,7 @@ fn a_drained_file_shrinks() {
         (0..4000).map(|number| compressors.seal(raw(&faults::noise(number)), 0)).collect();
     spool.transact(|transaction| sealed.iter().try_for_each(|sealed| transaction.append(sealed))).unwrap();
     let before = schema::page_counts(&spool.db).unwrap().0;
-    assert!(before > upkeep::FREE_PAGES_KEPT);
+    assert!(before > maintenance::FREE_PAGES_KEPT);
     let first = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
     let rest = first.last + 1..=4000;
     spool.transact(|transaction| transaction.settle(0, rest, &Verdict::Delivered)).unwrap();
@@ -237,7 +237,7 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
     let before = pages(&spool);
     spool.tick(at(0), || true).unwrap();
     assert!((before / 2..before).contains(&pages(&spool)), "{} of {before}", pages(&spool));
-    while pages(&spool) > upkeep::FREE_PAGES_KEPT {
+    while pages(&spool) > maintenance::FREE_PAGES_KEPT {
         let before = pages(&spool);
         spool.tick(at(0), || false).unwrap();
         assert!(pages(&spool) < before);
@@ -252,7 +252,7 @@ fn the_file_of_a_busy_spool_shrinks_too() {
     spool.db.execute("DELETE FROM body", []).unwrap();
     let compressors = seal::CompressorPool::default();
     let mut pages = schema::page_counts(&spool.db).unwrap().0;
-    while pages > upkeep::REWRITE_FILE_PAGES_MAX {
+    while pages > maintenance::REWRITE_FILE_PAGES_MAX {
         let sealed = compressors.seal(raw(&faults::noise(1)), 0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         spool.tick(at(0), || true).unwrap();

@@ -1,12 +1,12 @@
 //! The changes that one transaction can make to a spool. Each change of rows also changes the tallies.
 
+mod compacted;
 mod drops;
 mod ends;
 mod held;
-mod packed;
+mod merges;
 mod release;
 mod ring;
-mod runs;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::{Range, RangeInclusive};
@@ -34,7 +34,7 @@ use ends::BatchEnds;
 use ring::Joined;
 
 pub(super) use held::{DELETED_AT_ONCE, ReplayNumbers};
-pub(super) use runs::Run;
+pub(super) use merges::Merge;
 
 /// So many batches from the oldest one on may keep their body in their row, if it has at most half a page.
 /// The oldest one may have twice as much.
@@ -194,7 +194,7 @@ impl<'a> SpoolTransaction<'a> {
         self.append_joined()?;
         for (&block, &bytes) in &self.thinned {
             let is_gone = segments::delete_if_empty(self.tx, block)?;
-            self.records.packer.note_thinned(block, (!is_gone).then_some(bytes.unsigned_abs()));
+            self.records.compactor.note_thinned(block, (!is_gone).then_some(bytes.unsigned_abs()));
         }
         self.tallies.write(self.tx)?;
         let Records { names, next_seqs, .. } = &mut *self.records;

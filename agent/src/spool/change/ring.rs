@@ -67,7 +67,7 @@ impl Spool {
         ring.numbers = numbers;
         // The next slice depends on the room that this one has left.
         self.measure();
-        self.upkeep.lent_bytes = self.disk.limits.margin_bytes();
+        self.maintenance.lent_bytes = self.disk.limits.margin_bytes();
         Ok(())
     }
 }

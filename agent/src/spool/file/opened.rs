@@ -10,6 +10,8 @@ use tokio::time::Instant;
 use crate::spool::file::limits::SpoolLimits;
 use crate::spool::file::{SpoolFile, last_id};
 use crate::spool::leases::LinkLeases;
+use crate::spool::maintenance::aside::AsideRetries;
+use crate::spool::maintenance::compaction::Compactor;
 use crate::spool::salvage::Salvage;
 use crate::spool::sqlite;
 use crate::spool::tables::bodies::BodyReaders;
@@ -17,8 +19,6 @@ use crate::spool::tables::dead_letters::DeadLetters;
 use crate::spool::tables::link_rows::LinkRows;
 use crate::spool::tables::schema::{self, Names};
 use crate::spool::tables::seen::SeenBatches;
-use crate::spool::upkeep::aside::AsideRetries;
-use crate::spool::upkeep::packing::Packer;
 use crate::spool::{OpenError, Records, SpoolConfig, SpoolLink};
 
 /// Draws a new epoch. Each start has its own.
@@ -100,12 +100,12 @@ impl OpenedSpool {
         schema::bound_clock_jump(&tx, last_id)?;
         let seen = SeenBatches::count(&tx, limits.max_size_bytes)?;
         let dead_letters = DeadLetters::count(&tx, config, limits)?;
-        let (packer, readers) = (Packer::new(&tx)?, BodyReaders::default());
+        let (compactor, readers) = (Compactor::new(&tx)?, BodyReaders::default());
         tx.commit()?;
         rows.log(config);
         let next_seqs = vec![1; names.own.len()];
         let records =
-            Records { epoch, next_id, next_seqs, names, seen, dead_letters, salvages, packer, readers };
+            Records { epoch, next_id, next_seqs, names, seen, dead_letters, salvages, compactor, readers };
         Ok((links, records))
     }
 }

@@ -161,7 +161,7 @@ impl Spool {
         if self.disk.limits.when_full == WhenFull::Refuse {
             return 0;
         }
-        match self.excess_bytes().saturating_sub(self.upkeep.lent_bytes) {
+        match self.excess_bytes().saturating_sub(self.maintenance.lent_bytes) {
             0 => 0,
             excess => excess + sealed.filter(|it| !it.is_to_be_joined).map(Sealed::stored_bytes).sum::<u64>(),
         }

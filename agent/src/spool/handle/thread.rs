@@ -429,7 +429,8 @@ impl SpoolThread {
             self.acked_at = Some(end);
         }
         self.metrics.committed((end - start).as_secs_f64());
-        self.spool.upkeep.accepted_lines += new.iter().map(|sealed| i64::from(sealed.originals)).sum::<i64>();
+        self.spool.maintenance.accepted_lines +=
+            new.iter().map(|sealed| i64::from(sealed.originals)).sum::<i64>();
         new.into_iter().for_each(|sealed| self.metrics.accepted(&sealed.inputs));
         duplicates.into_iter().for_each(|origin| self.metrics.duplicate(origin));
         Ok(())

@@ -117,7 +117,7 @@ impl Spool {
     /// Lets the batches that have waited for too long go on as backlog, and wakes the links that have one. Call it about once
     /// a second.
     pub(in crate::spool) fn move_borders(&mut self) {
-        let (freshness, now) = (&mut self.upkeep.freshness, tokio::time::Instant::now());
+        let (freshness, now) = (&mut self.maintenance.freshness, tokio::time::Instant::now());
         freshness.note(self.records.next_id - 1, now);
         for SpoolLink { leases, .. } in &self.links {
             leases.grow_old(freshness.border(leases.last_committed(), now));

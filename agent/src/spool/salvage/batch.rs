@@ -106,8 +106,8 @@ pub(super) fn read(
     let Some((mut row, checksum, inline)) = read.optional()? else { return Ok(None) };
     let own = read_body(from, id).or(inline).filter(|bytes| crc32c(bytes) == checksum);
     row.block = row.block.filter(|_| own.is_none());
-    let packed = || bodies.unchecked(from, id, row.block, None).ok()?.map(Vec::from);
-    Ok(Some(match own.or_else(packed) {
+    let compacted = || bodies.unchecked(from, id, row.block, None).ok()?.map(Vec::from);
+    Ok(Some(match own.or_else(compacted) {
         Some(bytes) => FoundBatch::Whole(row, bytes),
         None => FoundBatch::Lost(row),
     }))

@@ -11,7 +11,7 @@ use crate::spool::{Spool, SpoolError};
 impl Spool {
     /// Lists a loss, because the log was damaged before this start.
     pub(in crate::spool) fn note_damaged_log(&mut self, now: Wall) {
-        self.upkeep.was_log_damaged = true;
+        self.maintenance.was_log_damaged = true;
         // After an error, the next tick tries again.
         if self.detect_setback(now).is_ok() {
             // The next start must not find the same damage.
@@ -26,11 +26,12 @@ impl Spool {
                    WHERE link = ?1 AND reason IN ('accepted', 'salvage')";
         let (lines, are_tallies_damaged): (i64, bool) =
             self.db.prepare_cached(sql)?.query_row([NODE], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        if self.upkeep.was_log_damaged || lines < self.upkeep.accepted_lines && !are_tallies_damaged {
+        if self.maintenance.was_log_damaged || lines < self.maintenance.accepted_lines && !are_tallies_damaged
+        {
             losses::add_uncounted(&self.db, now)?;
         }
-        self.upkeep.accepted_lines = lines;
-        self.upkeep.was_log_damaged = false;
+        self.maintenance.accepted_lines = lines;
+        self.maintenance.was_log_damaged = false;
         Ok(())
     }
 }

@@ -460,7 +460,7 @@ fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
 #[tokio::test]
 async fn a_store_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = super::runs::ring(dir.path());
+    let mut config = super::merges::ring(dir.path());
     config.links[1].ring = None;
     config.links.iter_mut().for_each(|link| link.fresh_first = true);
     config.link_sets[0].links = vec![0, 1];

@@ -18,8 +18,8 @@ const LINE: &[u8] = b"a 1 1\n";
 const OLD_FILES: [fn(i64) -> TempDir; 4] = [
     |batches| old_file(EARLY, batches),
     |batches| old_file(LATE, batches),
-    |batches| unpacked_file(2, batches),
-    |batches| unpacked_file(3, batches),
+    |batches| uncompacted_file(2, batches),
+    |batches| uncompacted_file(3, batches),
 ];
 
 /// An old file with a backlog of `batches`, a set-aside batch and a dead letter. It has taken batch 1 of `web`.
@@ -132,7 +132,7 @@ fn an_old_file_opens_whole_and_has_the_tables_of_a_new_one() {
 }
 
 /// A file of version 2 or 3 with the content of [`old_file`].
-fn unpacked_file(version: i32, batches: i64) -> TempDir {
+fn uncompacted_file(version: i32, batches: i64) -> TempDir {
     let (present, dir) = (old_file(LATE, batches), tempfile::tempdir().unwrap());
     migrate(&mut connect(&present)).unwrap();
     let tables = VERSION_2.lines().skip(1).flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
@@ -153,9 +153,9 @@ fn unpacked_file(version: i32, batches: i64) -> TempDir {
 }
 
 #[test]
-fn the_backlog_of_each_version_is_packed() {
+fn the_backlog_of_each_version_is_compacted() {
     for dir in OLD_FILES.map(|old| old(3000)) {
-        Spool::open(config(dir.path()), Wall(0)).unwrap().pack_all();
+        Spool::open(config(dir.path()), Wall(0)).unwrap().compact_all();
         assert_eq!(texts(&connect(&dir), "SELECT concat(id) FROM body"), ["1"], "only the set-aside batch");
         check_opens_whole(&dir, 3000);
     }

@@ -55,7 +55,7 @@ enum Operation {
     /// Copies a few batches from a replaced file.
     Salvage,
     /// Packs the batches that wait, also leased ones.
-    Pack,
+    Compact,
     /// Does the upkeep, which unpacks set-aside batches.
     Tick,
 }
@@ -75,7 +75,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         2 => Just(Operation::Replay),
         1 => Just(Operation::Replace),
         2 => Just(Operation::Salvage),
-        4 => Just(Operation::Pack),
+        4 => Just(Operation::Compact),
         1 => Just(Operation::Tick),
     ]
 }
@@ -166,8 +166,8 @@ impl Model {
             Operation::Replay => self.replay(),
             Operation::Replace => self.replace(),
             Operation::Salvage => drop(self.spool().salvage(Wall(0)).unwrap()),
-            Operation::Pack => self.pack(),
-            Operation::Tick => self.spool().tick_packing().unwrap(),
+            Operation::Compact => self.compact(),
+            Operation::Tick => self.spool().tick_compaction().unwrap(),
         }
         self.compare();
     }
@@ -192,8 +192,8 @@ impl Model {
         self.accepted_lines += i64::from(lines);
     }
 
-    fn pack(&mut self) {
-        self.spool().pack_all();
+    fn compact(&mut self) {
+        self.spool().compact_all();
         self.spool().forget_recent();
     }
 

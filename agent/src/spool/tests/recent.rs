@@ -88,15 +88,17 @@ fn an_idle_spool_keeps_no_batches_in_memory() {
 #[test]
 fn a_few_batches_of_a_plain_drain_are_decoded_ahead() {
     let batch = |number| format!("m{number:02} 1 1\n").repeat(5000);
-    for (is_plain, is_packed, expected) in [(true, false, 12..24), (false, false, 0..0), (true, true, 0..0)] {
+    for (is_plain, is_compacted, expected) in
+        [(true, false, 12..24), (false, false, 0..0), (true, true, 0..0)]
+    {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.links[0].is_plain = is_plain;
         let mut spool = Spool::open(config, Wall(0)).unwrap();
         (0..30).for_each(|number| append_now(&mut spool, &batch(number)));
         spool.forget_recent();
-        if is_packed {
-            spool.pack_all();
+        if is_compacted {
+            spool.compact_all();
         }
         spool.read_ahead(0, Lane::Backlog, at(0)).unwrap();
         for number in 0..30 {

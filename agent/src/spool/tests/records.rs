@@ -70,7 +70,7 @@ async fn a_removed_neighbour_is_forgotten_and_the_counters_stay() {
     take(&mut spool, [first_batch("waits", 3)], false);
     spool.tick(at(0), || false).unwrap();
     assert_eq!(rows(&spool, "content"), 3);
-    tokio::time::advance(upkeep::records::REMOVED_GRACE).await;
+    tokio::time::advance(maintenance::records::REMOVED_GRACE).await;
     spool.tick(at(0), || false).unwrap();
     let left = ["content", "forgotten", "seen WHERE source <> 'web'", "tally WHERE origin = 'gone'"];
     assert_eq!(left.map(|from| rows(&spool, from)), [1, 1, 0, 0]);

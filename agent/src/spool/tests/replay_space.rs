@@ -1,9 +1,9 @@
 //! A replay that needs more space than the spool has still sends its whole selection.
 
 use super::change::verify;
+use super::compaction::compacted;
 use super::faults::{append_now, noise, two_links};
 use super::hold::{deliver, holding};
-use super::packing::packed;
 use super::*;
 
 /// Two links hold the same compacted backlog. Returns the spool and the number of lines.
@@ -12,7 +12,7 @@ fn held_by_two_links(dir: &Path, adjust: fn(&mut LinkConfig)) -> (Spool, usize) 
     config.link_sets.truncate(1);
     config.links[1].hold = config.links[0].hold;
     config.links.iter_mut().for_each(adjust);
-    let mut spool = packed(config, 30);
+    let mut spool = compacted(config, 30);
     let [lines, _] = [0, 1].map(|link| deliver(&mut spool, link, Lane::Backlog, 0).lines().count());
     spool.measure();
     (spool, lines)

@@ -14,7 +14,7 @@ use crate::spool::block::{BlockWriter, Contents, SEGMENTS_MAX, Segment};
 use crate::spool::sqlite::all_rows;
 use crate::spool::tables::bodies::BodyReaders;
 use crate::spool::tables::segments;
-use crate::spool::transaction::Run;
+use crate::spool::transaction::Merge;
 use crate::spool::{Spool, SpoolError};
 
 const MIB: u64 = 1024 * 1024;
@@ -61,7 +61,7 @@ type Links = Vec<i64>;
 
 /// Knows how far the backlog is packed.
 #[derive(Default)]
-pub(in crate::spool) struct Packer {
+pub(in crate::spool) struct Compactor {
     /// The last batch at each of the latest ticks, oldest first.
     ticks: VecDeque<i64>,
     /// Batches up to this one have waited long enough.
@@ -114,14 +114,14 @@ struct Taken {
 
 /// A segment that is ready to replace the bodies of its batches.
 struct Swap {
-    runs: Vec<Run>,
+    merges: Vec<Merge>,
     contents: Contents,
     segment: Segment,
     /// The group gets this block back only after the commit.
     block: GrowingBlock,
 }
 
-impl Packer {
+impl Compactor {
     /// Goes on behind the newest block of `db`.
     pub(in crate::spool) fn new(db: &Connection) -> Result<Self, rusqlite::Error> {
         // A damaged page must not fail the start here. The link finds it later.
@@ -186,8 +186,8 @@ impl Packer {
         for (id, link) in all_rows(db, WAITING, [self.scanned, last])? {
             waiting.entry(id).or_default().push(link);
         }
-        for (id, raw_bytes, is_unpacked) in batches {
-            if let Some(links) = waiting.remove(&id).filter(|_| is_unpacked) {
+        for (id, raw_bytes, is_uncompacted) in batches {
+            if let Some(links) = waiting.remove(&id).filter(|_| is_uncompacted) {
                 self.groups.entry(links).or_default().push(id, BATCH_COST + estimate(raw_bytes));
             }
             self.allowance = self.allowance.saturating_sub(BATCH_COST / 8);
@@ -270,50 +270,50 @@ impl GrowingBlock {
 
 impl Spool {
     /// Lets more batches be packed, and frees the memory and the room of old blocks. Call it about once a second.
-    pub(in crate::spool) fn tick_packing(&mut self) -> Result<(), SpoolError> {
+    pub(in crate::spool) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
         let sql = "SELECT CAST(total(lines) AS INTEGER) FROM tally WHERE reason = iif(link = 0, 'accepted', 'delivered')";
         let moved_lines = self.db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
-        self.records.packer.tick(self.records.next_id - 1, moved_lines);
+        self.records.compactor.tick(self.records.next_id - 1, moved_lines);
         self.records.readers.tick();
         if let Some(block) = self.next_to_inspect()? {
-            self.unpack_if_thin(block)?;
+            self.expand_if_thin(block)?;
         }
         Ok(())
     }
 
     /// Packs the groups that are due, or looks for their batches. Returns whether more can be done at once.
-    pub(super) fn pack(&mut self) -> Result<bool, SpoolError> {
-        let packer = &mut self.records.packer;
-        let spare_bytes = packer.spare_table_bytes(&self.records.readers);
-        if packer.allowance == 0 {
+    pub(super) fn compact(&mut self) -> Result<bool, SpoolError> {
+        let compactor = &mut self.records.compactor;
+        let spare_bytes = compactor.spare_table_bytes(&self.records.readers);
+        if compactor.allowance == 0 {
             return Ok(false);
         }
         // A limit drops the blocks of all groups together.
         let bytes_max =
-            BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / packer.groups.len().max(1) as u64);
-        let mut due = packer.take_due();
+            BLOCK_BYTES_MAX.min(self.disk.limits.blocks_bytes() / compactor.groups.len().max(1) as u64);
+        let mut due = compactor.take_due();
         if !due.is_empty() {
-            let packed = self.pack_groups(&mut due, bytes_max, spare_bytes);
-            self.records.packer.groups.extend(due);
-            packed?;
-        } else if packer.scanned < packer.until {
-            packer.scan(&self.db)?;
+            let compacted = self.compact_groups(&mut due, bytes_max, spare_bytes);
+            self.records.compactor.groups.extend(due);
+            compacted?;
+        } else if compactor.scanned < compactor.until {
+            compactor.scan(&self.db)?;
         } else {
-            packer.allowance = 0;
+            compactor.allowance = 0;
         }
-        Ok(self.records.packer.allowance > 0)
+        Ok(self.records.compactor.allowance > 0)
     }
 
     /// Packs the next batches of `groups` in one transaction. A block ends at `bytes_max`. The tables of series grow by at most
     /// `spare_bytes`.
-    fn pack_groups(
+    fn compact_groups(
         &mut self,
         groups: &mut [(Links, Group)],
         bytes_max: u64,
         mut spare_bytes: usize,
     ) -> Result<(), SpoolError> {
         if !self.has_room_to_swap() {
-            self.records.packer.allowance = 0;
+            self.records.compactor.allowance = 0;
             return Ok(());
         }
         let mut swaps = Vec::new();
@@ -326,10 +326,13 @@ impl Spool {
             return Ok(());
         }
         self.transact(|transaction| {
-            swaps.iter().flat_map(|(_, swap)| &swap.runs).try_for_each(|run| transaction.join_run(run))?;
             swaps
                 .iter()
-                .try_for_each(|(_, it)| transaction.pack(&it.block.writer.reader, &it.segment, &it.contents))
+                .flat_map(|(_, swap)| &swap.merges)
+                .try_for_each(|merge| transaction.apply_merge(merge))?;
+            swaps.iter().try_for_each(|(_, it)| {
+                transaction.compact(&it.block.writer.reader, &it.segment, &it.contents)
+            })
         })?;
         swaps.into_iter().for_each(|(group, swap)| group.block = Some(swap.block));
         self.measure();
@@ -347,14 +350,14 @@ impl Spool {
     ) -> Result<Option<Swap>, SpoolError> {
         let Taken { mut contents, batches, cost, accepted } =
             group.take(&self.db, links, &mut self.records.readers)?;
-        let packer = &mut self.records.packer;
-        packer.allowance = packer.allowance.saturating_sub(cost);
-        if cost < packer.segment_cost_min.div_ceil(2) {
+        let compactor = &mut self.records.compactor;
+        compactor.allowance = compactor.allowance.saturating_sub(cost);
+        if cost < compactor.segment_cost_min.div_ceil(2) {
             batches.into_iter().for_each(|(id, cost)| group.push(id, cost));
             return Ok(None);
         }
-        let runs = self.find_runs(links, &contents)?;
-        runs.iter().for_each(|run| contents.join(&run.rows));
+        let merges = self.find_merges(links, &contents)?;
+        merges.iter().for_each(|merge| contents.join(&merge.rows));
         let table_bytes_max =
             *spare_bytes + group.block.as_ref().map_or(0, |block| block.writer.table_bytes());
         let mut block = match group.block.take() {
@@ -375,7 +378,7 @@ impl Spool {
         *spare_bytes = table_bytes_max.saturating_sub(block.writer.table_bytes());
         let (cost, bytes) = (block.cost + cost, block.bytes + segment.bytes.len() as u64);
         Ok(Some(Swap {
-            runs,
+            merges,
             contents,
             segment,
             block: GrowingBlock { cost, bytes, idle_ticks: 0, ..block },
@@ -390,7 +393,7 @@ impl Spool {
 
     /// A block that a few batches may keep for long: its others have stopped leaving, or the spool has set-aside batches.
     fn next_to_inspect(&mut self) -> Result<Option<i64>, SpoolError> {
-        let Packer { thinned, swept, .. } = &mut self.records.packer;
+        let Compactor { thinned, swept, .. } = &mut self.records.compactor;
         if !self.records.salvages.is_empty() {
             return Ok(None);
         }
@@ -408,14 +411,14 @@ impl Spool {
     }
 
     /// Unpacks the batches that are left of `block`, if that saves room.
-    fn unpack_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
+    fn expand_if_thin(&mut self, block: i64) -> Result<(), SpoolError> {
         let bounds = params![block, segments::last_batch(&self.db, block)?];
         let left: Vec<(i64, i64)> = all_rows(&self.db, OF_BLOCK, bounds)?;
         // A body has less than a quarter of the bytes of its content.
         let bodies_bytes: u64 = left.iter().map(|&(_, raw_bytes)| estimate(raw_bytes) / 4).sum();
         if bodies_bytes < segments::bytes(&self.db, block)?.unsigned_abs() && self.has_room_to_swap() {
             let ids: Vec<i64> = left.iter().map(|&(id, ..)| id).collect();
-            self.transact(|transaction| transaction.unpack(block, &ids))?;
+            self.transact(|transaction| transaction.expand(block, &ids))?;
             // A later block may get the same id.
             self.records.readers = BodyReaders::default();
         }
@@ -424,9 +427,10 @@ impl Spool {
 
     /// Packs all batches that wait, however few and young they are.
     #[cfg(test)]
-    pub(in crate::spool) fn pack_all(&mut self) {
-        let packer = &mut self.records.packer;
-        (packer.until, packer.allowance, packer.segment_cost_min) = (self.records.next_id - 1, u64::MAX, 1);
+    pub(in crate::spool) fn compact_all(&mut self) {
+        let compactor = &mut self.records.compactor;
+        (compactor.until, compactor.allowance, compactor.segment_cost_min) =
+            (self.records.next_id - 1, u64::MAX, 1);
         while self.work_a_slice(Wall(0)).unwrap() {}
     }
 }

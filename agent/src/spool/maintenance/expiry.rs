@@ -59,14 +59,14 @@ impl Spool {
         for link in 0..self.links.len() {
             let Some(before) = self.expired_before(link, now) else { continue };
             self.links[link].leases.recall_older(before);
-            let swept = self.upkeep.swept_for_expired.get(&link).copied().unwrap_or(0);
+            let swept = self.maintenance.swept_for_expired.get(&link).copied().unwrap_or(0);
             let mut sweep = Sweep { link, before, now, until: Instant::now() + DROPS_FOR, after: 0 };
             self.sweep(&mut sweep, 1)?;
             if sweep.after > 0 {
                 sweep.after = sweep.after.max(swept);
                 self.sweep(&mut sweep, SWEPT_SLICES)?;
             }
-            self.upkeep.swept_for_expired.insert(link, sweep.after);
+            self.maintenance.swept_for_expired.insert(link, sweep.after);
         }
         Ok(())
     }
@@ -92,9 +92,9 @@ impl Spool {
     }
 
     fn note_clock_jump(&mut self, now: Reading) -> Result<(), SpoolError> {
-        let step = now.stepped - std::mem::replace(&mut self.upkeep.stepped, now.stepped);
+        let step = now.stepped - std::mem::replace(&mut self.maintenance.stepped, now.stepped);
         if step.abs() > JUMP {
-            self.upkeep.jumped_at = Some(now.steady());
+            self.maintenance.jumped_at = Some(now.steady());
             schema::note_clock_jump(&self.db, self.records.next_id - 1)?;
         }
         Ok(())
@@ -167,7 +167,7 @@ mod tests {
         let mut has_jumped = |second: i64, ms| {
             let now = Reading { wall: Wall(ms), stepped: Offset(ms - 1000 - second * 1000) };
             spool.note_clock_jump(now).unwrap();
-            spool.upkeep.jumped_at == Some(now.steady())
+            spool.maintenance.jumped_at == Some(now.steady())
         };
         assert!(!has_jumped(0, 1_000));
         assert!(!has_jumped(3600, 3_601_000));

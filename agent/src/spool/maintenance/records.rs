@@ -33,7 +33,7 @@ impl Spool {
             self.records.seen.trim(&tx)?;
             tx.commit()?;
         }
-        if self.upkeep.removed_nodes.0.is_some_and(|due| due <= Instant::now()) {
+        if self.maintenance.removed_nodes.0.is_some_and(|due| due <= Instant::now()) {
             self.forget_removed_nodes()?;
         }
         Ok(self.records.names.sweep(&self.db)?)
@@ -49,7 +49,7 @@ impl Spool {
         }
         tx.commit()?;
         if removed.len() <= REMOVED_AT_ONCE {
-            self.upkeep.removed_nodes.0 = None;
+            self.maintenance.removed_nodes.0 = None;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 //! full. Deleting them is no loss.
 
 pub(super) mod aside;
+pub(super) mod compaction;
 pub(super) mod expiry;
-pub(super) mod packing;
 pub(super) mod records;
 
 use std::cell::RefCell;
@@ -20,14 +20,14 @@ use crate::spool::file::durable::checkpoint;
 use crate::spool::file::limits::{PAGE_BYTES, Usage};
 use crate::spool::file::reserve::disk_free_bytes;
 use crate::spool::leases::freshness::Freshness;
+use crate::spool::maintenance::aside::ReturningBatches;
+use crate::spool::maintenance::expiry::young_timestamps;
 use crate::spool::salvage::{SLICE_BYTES, Salvaged};
 use crate::spool::sqlite::BUSY_TIMEOUT;
 use crate::spool::tables::held::{self, HeldBatch};
 use crate::spool::tables::refusals::KnownRefusals;
 use crate::spool::tables::{schema, tally, tally::Account};
 use crate::spool::transaction::DELETED_AT_ONCE;
-use crate::spool::upkeep::aside::ReturningBatches;
-use crate::spool::upkeep::expiry::young_timestamps;
 use crate::spool::{Amount, Spool, SpoolError, SpoolTransaction};
 
 /// Free pages that a file keeps for new batches.
@@ -57,7 +57,7 @@ const UNKNOWN_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Notes for the next [`Spool::tick`].
 #[derive(Default)]
-pub(super) struct Upkeep {
+pub(super) struct Maintenance {
     pub(super) freshness: Freshness,
     /// The steps of the clock that the spool has seen, and when the last one was a jump.
     stepped: Offset,
@@ -79,7 +79,7 @@ pub(super) struct Upkeep {
     pub(super) was_log_damaged: bool,
 }
 
-impl Upkeep {
+impl Maintenance {
     /// Forgets the notes that depend on the topology.
     pub(super) fn forget_links(&mut self) {
         self.swept_for_expired.clear();
@@ -107,14 +107,14 @@ impl Spool {
             set_aside_bytes: schema::file_bytes(&self.db, Account::Aside)?,
             held_bytes: schema::file_bytes(&self.db, Account::Held)?,
             records_bytes: self.records.seen.file_bytes(),
-            spent_bytes: self.records.packer.spent_bytes(),
+            spent_bytes: self.records.compactor.spent_bytes(),
         })
     }
 
     /// Does a slice of the work that takes turns with commands: a salvage, or else packing. Returns whether more can be done
     /// at once.
     pub(crate) fn work_a_slice(&mut self, now: Wall) -> Result<bool, SpoolError> {
-        if self.records.salvages.is_empty() { self.pack() } else { self.salvage(now) }
+        if self.records.salvages.is_empty() { self.compact() } else { self.salvage(now) }
     }
 
     /// Copies the next slice of a corrupt file. Returns whether more can be copied at once. Without room, the
@@ -270,8 +270,8 @@ impl Spool {
         self.trim_held(reading)?;
         self.trim_records()?;
         self.make_room_for_idle_links(now)?;
-        self.tick_packing()?;
-        let is_idle = !std::mem::take(&mut self.upkeep.was_used);
+        self.tick_compaction()?;
+        let is_idle = !std::mem::take(&mut self.maintenance.was_used);
         if is_idle {
             self.forget_recent();
             self.shrink(is_wanted)?;
@@ -281,7 +281,7 @@ impl Spool {
         }
         self.measure();
         if self.excess_bytes() == 0 && !self.links.iter().any(|link| link.leases.has_backlog()) {
-            self.upkeep.lent_bytes = 0;
+            self.maintenance.lent_bytes = 0;
         }
         let is_long = self.disk.usage.wal_bytes > 2 * self.disk.limits.log_bytes();
         if is_idle && is_long || self.disk.limits.is_full_of_log(self.disk.usage) {
@@ -297,10 +297,10 @@ impl Spool {
         if has_limits && self.full_queues().contains(&true) && !self.report()?.behind_and_idle().1.is_empty()
         {
             let incoming = vec![ROOM_IN_A_SECOND_BYTES; self.links.len()];
-            let was_used = self.upkeep.was_used;
+            let was_used = self.maintenance.was_used;
             self.transact(|transaction| transaction.drop_excess_of_links(&incoming, now))?;
             // The spool stays idle, so that it returns free pages to a full disk.
-            self.upkeep.was_used = was_used;
+            self.maintenance.was_used = was_used;
         }
         Ok(())
     }
@@ -392,7 +392,7 @@ impl Spool {
 
     /// Notes the damaged batches that a released version has set aside. It looks once after each start.
     fn find_damaged_set_aside(&mut self) -> Result<(), SpoolError> {
-        if self.upkeep.has_checked_set_aside {
+        if self.maintenance.has_checked_set_aside {
             return Ok(());
         }
         // Links that are no longer configured may have some, too.
@@ -404,7 +404,7 @@ impl Spool {
                 self.in_memory.damaged.extend(is_damaged.then_some(id));
             }
         }
-        self.upkeep.has_checked_set_aside = true;
+        self.maintenance.has_checked_set_aside = true;
         Ok(())
     }
 
@@ -451,7 +451,9 @@ impl Spool {
             let before = match held::time(&self.db, row)?.unwrap_or(UNKNOWN_HOLD) {
                 Duration::ZERO => Wall::MAX,
                 // The batches from before a jump of the clock may be younger than they seem.
-                time if self.upkeep.jumped_at.is_some_and(|at| now.steady().since(at) < time) => Wall::MIN,
+                time if self.maintenance.jumped_at.is_some_and(|at| now.steady().since(at) < time) => {
+                    Wall::MIN
+                }
                 time => now.wall - time,
             };
             while Instant::now() < until && self.drop_some_held(row, before, bytes_max, now.wall)? {}

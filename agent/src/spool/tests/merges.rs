@@ -51,7 +51,7 @@ fn a_store_keeps_one_batch_for_ten_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
     let sent = add(&mut spool, 0..100, 4);
-    spool.pack_all();
+    spool.compact_all();
     let sql = "SELECT lines, accepted_first_ms, accepted_last_ms, timestamp_min, timestamp_max FROM batch WHERE id % 2 = 1";
     let rows: Vec<(i64, i64, i64, i64, i64)> = sqlite::all_rows(&spool.db, sql, []).unwrap();
     assert_eq!(rows, [(164, 0, 10_000, 0, 40), (164, 10_250, 20_250, 41, 81), (72, 20_500, 24_750, 82, 99)]);
@@ -71,7 +71,7 @@ fn a_batch_that_two_stores_share_stays_for_both() {
     let mut spool = Spool::open(holding(shared), Wall(0)).unwrap();
     let sent = add(&mut spool, 0..20, 4);
     assert_eq!(deliver(&mut spool, 0, Lane::Backlog, 0), sent);
-    spool.pack_all();
+    spool.compact_all();
     assert_eq!(deliver(&mut spool, 1, Lane::Backlog, 0).len(), 2 * sent.len());
     assert_eq!(spool.db.query_row("SELECT count(*) FROM batch", [], |row| row.get(0)), Ok(20));
     verify(dir.path());
@@ -83,7 +83,7 @@ fn a_batch_with_a_timestamp_in_the_future_stays_alone() {
     let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..9, 1);
     spool.db.execute("UPDATE batch SET timestamp_max = 9999 WHERE id = 9", []).unwrap();
-    spool.pack_all();
+    spool.compact_all();
     let rows = sqlite::all_rows(&spool.db, "SELECT lines, timestamp_max FROM batch WHERE id % 2 = 1", []);
     assert_eq!(rows, Ok(vec![(4, 3), (1, 9999), (4, 8)]));
 }
@@ -91,7 +91,7 @@ fn a_batch_with_a_timestamp_in_the_future_stays_alone() {
 #[derive(Debug, Clone)]
 enum Operation {
     Add { rounds: i64, lines: usize },
-    Pack,
+    Compact,
     Lease,
     Confirm,
     SetAside,
@@ -104,7 +104,7 @@ fn operation() -> impl Strategy<Value = Operation> {
     use Operation::*;
     prop_oneof![
         1 => (1..12_i64, prop::sample::select(&[1, 40, 2000][..])).prop_map(|(rounds, lines)| Add { rounds, lines }),
-        1 => Just(Pack),
+        1 => Just(Compact),
         3 => prop::sample::select(&[Lease, Lease, Lease, Confirm, Confirm, SetAside, GiveBack, Reopen, Replace][..]),
     ]
 }
@@ -124,7 +124,7 @@ proptest! {
                     sent += &add(&mut spool, round..round + rounds, lines);
                     round += rounds;
                 }
-                Operation::Pack => spool.pack_all(),
+                Operation::Compact => spool.compact_all(),
                 Operation::Lease => out.extend(spool.lease(0, Lane::Backlog, 2048).unwrap()),
                 Operation::Confirm | Operation::SetAside => {
                     let Some(leased) = out.pop() else { continue };

@@ -164,7 +164,7 @@ impl Spool {
                 AsideChange::SetAside(reason) => retries.set_aside(&reason, Instant::now()),
                 AsideChange::Delivered(reason) => {
                     retries.forget(&reason);
-                    self.upkeep.returning.push(ReturningBatches { link, reason, after: 0 });
+                    self.maintenance.returning.push(ReturningBatches { link, reason, after: 0 });
                 }
             }
         }
@@ -201,10 +201,10 @@ impl Spool {
     /// oldest set-aside batches if they exceed their room.
     pub(crate) fn tick_set_aside(&mut self, now: Wall) -> Result<(), SpoolError> {
         // Each batch returns once. One that is refused again stays set aside.
-        if let Some(returning) = self.upkeep.returning.pop()
+        if let Some(returning) = self.maintenance.returning.pop()
             && let Some(after) = self.return_to_backlog(&returning)?
         {
-            self.upkeep.returning.push(ReturningBatches { after, ..returning });
+            self.maintenance.returning.push(ReturningBatches { after, ..returning });
         }
         let excess = self.disk.limits.set_aside_excess_bytes(self.disk.usage);
         if excess > 0 {

@@ -43,11 +43,11 @@ fn add(spool: &mut Spool, numbers: Range<usize>) {
 }
 
 /// A spool whose blocks have a segment for each round.
-pub(super) fn packed(config: SpoolConfig, rounds: usize) -> Spool {
+pub(super) fn compacted(config: SpoolConfig, rounds: usize) -> Spool {
     let mut spool = Spool::open(config, Wall(0)).unwrap();
     for round in 0..rounds {
         add(&mut spool, round * ROUND..(round + 1) * ROUND);
-        spool.pack_all();
+        spool.compact_all();
     }
     spool
 }
@@ -132,7 +132,7 @@ fn young_few_and_delivered_batches_keep_their_bodies() {
 }
 
 #[test]
-fn nothing_is_packed_while_the_spool_is_busy() {
+fn nothing_is_compacted_while_the_spool_is_busy() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..200);
@@ -146,7 +146,7 @@ fn nothing_is_packed_while_the_spool_is_busy() {
 }
 
 #[test]
-fn a_packed_batch_is_sent_as_before() {
+fn a_compacted_batch_is_sent_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     let piece =
@@ -166,7 +166,7 @@ fn a_packed_batch_is_sent_as_before() {
         Vec::from_iter((1..=4).map(|id| bodies.of_batch(&spool.db, id).unwrap().unwrap().bytes))
     };
     let before = (lease(&mut spool), all(&spool));
-    spool.pack_all();
+    spool.compact_all();
     assert_eq!(count(&spool, "body"), 0);
     assert_eq!((lease(&mut spool), all(&spool)), before);
 }
@@ -175,7 +175,7 @@ fn a_packed_batch_is_sent_as_before() {
 #[test]
 fn a_drain_decodes_each_block_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(two_links(dir.path()), 5);
+    let mut spool = compacted(two_links(dir.path()), 5);
     assert_eq!(blocks(&spool), 2);
     for link in 0..2 {
         let leased = spool.lease(link, Lane::Backlog, 200_000).unwrap();
@@ -192,7 +192,7 @@ fn a_drain_decodes_each_block_once() {
 #[test]
 fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 40);
+    let mut spool = compacted(config(dir.path()), 40);
     let lease = |spool: &mut Spool, bytes_max| spool.lease(0, Lane::Backlog, bytes_max).unwrap();
     let mut refused = lease(&mut spool, 1);
     lease(&mut spool, 6_000_000);
@@ -208,7 +208,7 @@ fn a_batch_that_comes_back_again_and_again_is_decoded_once() {
 #[test]
 fn after_a_start_the_place_in_a_block_is_found_in_slices() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 10);
+    let mut spool = compacted(config(dir.path()), 10);
     spool.transact(|transaction| transaction.settle(0, 1..=390, &Verdict::Delivered)).unwrap();
     drop(spool);
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
@@ -222,7 +222,7 @@ fn after_a_start_the_place_in_a_block_is_found_in_slices() {
 #[test]
 fn a_block_ends_when_it_is_delivered_old_or_idle() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 1);
+    let mut spool = compacted(config(dir.path()), 1);
     deliver(&mut spool, 0, Lane::Backlog, 0);
     for (number, (accepted_ms, seconds, expected)) in
         [(0, 0, 1), (599_000, 300, 1), (601_000, 0, 2), (601_000, 600, 3)].into_iter().enumerate()
@@ -230,7 +230,7 @@ fn a_block_ends_when_it_is_delivered_old_or_idle() {
         pass(&mut spool, seconds);
         let batch = RawBatch { accepted_at: Period::at(Wall(accepted_ms)), ..raw(&batch(number)) };
         append_all(&mut spool, [(batch, 0)].into_iter());
-        spool.pack_all();
+        spool.compact_all();
         assert_eq!(blocks(&spool), expected);
     }
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..4));
@@ -239,7 +239,7 @@ fn a_block_ends_when_it_is_delivered_old_or_idle() {
 #[test]
 fn a_reload_begins_a_new_block() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 2);
+    let mut spool = compacted(config(dir.path()), 2);
     spool.reconfigure(config(dir.path()), &["eu".to_owned()]).unwrap();
     add(&mut spool, 2 * ROUND..4 * ROUND);
     pass(&mut spool, 11);
@@ -249,7 +249,7 @@ fn a_reload_begins_a_new_block() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn drop_oldest_keeps_a_packed_spool_full_and_within_its_limit() {
+fn drop_oldest_keeps_a_compacted_spool_full_and_within_its_limit() {
     check_drop_oldest("{ to: a }");
 }
 
@@ -289,7 +289,7 @@ fn check_drop_oldest(link: &str) {
 #[test]
 fn a_full_spool_has_room_before_a_whole_block_has_left() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 1);
+    let mut spool = compacted(config(dir.path()), 1);
     let Usage { pages_bytes, records_bytes, .. } = spool.disk.usage;
     spool.disk.limits.close_at_bytes = pages_bytes - records_bytes - 1000;
     spool.disk.limits.max_size_bytes = 7 * pages_bytes;
@@ -306,7 +306,7 @@ fn a_full_spool_has_room_before_a_whole_block_has_left() {
 #[test]
 fn a_few_set_aside_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 5);
+    let mut spool = compacted(config(dir.path()), 5);
     spool
         .transact(|transaction| transaction.settle(0, 70..=71, &Verdict::SetAside("no".to_owned())))
         .unwrap();
@@ -323,7 +323,7 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
 #[test]
 fn a_few_unanswered_batches_do_not_keep_their_block() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 5);
+    let mut spool = compacted(config(dir.path()), 5);
     let last = i64::try_from(5 * ROUND).unwrap();
     spool.transact(|transaction| transaction.settle(0, 3..=last, &Verdict::Delivered)).unwrap();
     pass(&mut spool, 11);
@@ -337,19 +337,19 @@ fn damaged_columns_without_a_checksum_cost_nothing() {
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..2 * ROUND);
     spool.db.execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", []).unwrap();
-    spool.pack_all();
+    spool.compact_all();
     spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
     spool.transact(|transaction| transaction.settle(0, 1..=3, &Verdict::Delivered)).unwrap();
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(3..2 * ROUND));
 }
 
 #[test]
-fn without_room_nothing_is_packed() {
+fn without_room_nothing_is_compacted() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(config(dir.path()), Wall(0)).unwrap();
     add(&mut spool, 0..ROUND);
     spool.give_up_reserve();
-    spool.pack_all();
+    spool.compact_all();
     assert_eq!(blocks(&spool), 0);
     pass(&mut spool, 1);
     assert_eq!(blocks(&spool), 1);
@@ -358,7 +358,7 @@ fn without_room_nothing_is_packed() {
 #[test]
 fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 1);
+    let mut spool = compacted(config(dir.path()), 1);
     add(&mut spool, ROUND..2 * ROUND);
     let fails = "CREATE TEMP TRIGGER fails BEFORE INSERT ON segment BEGIN SELECT raise(ABORT, 'no'); END";
     spool.db.execute(fails, []).unwrap();
@@ -366,19 +366,19 @@ fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
     assert!(slices.any(|slice| slice.is_err()));
     spool.db.execute("DROP TRIGGER fails", []).unwrap();
     add(&mut spool, 2 * ROUND..3 * ROUND);
-    spool.pack_all();
+    spool.compact_all();
     assert_eq!((blocks(&spool), count(&spool, "body")), (2, ROUND));
     verify(dir.path());
     assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..3 * ROUND));
 }
 
 #[test]
-fn packing_survives_a_kill_after_any_page() {
+fn compaction_survives_a_kill_after_any_page() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 1);
+    let mut spool = compacted(config(dir.path()), 1);
     add(&mut spool, ROUND..2 * ROUND);
     spool.db.pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(())).unwrap();
-    spool.pack_all();
+    spool.compact_all();
     let [file, log] = ["spool.db", "spool.db-wal"].map(|name| fs::read(dir.path().join(name)).unwrap());
     for written in (0..log.len()).step_by(4096).chain([log.len()]) {
         let killed = tempfile::tempdir().unwrap();
@@ -395,7 +395,7 @@ fn packing_survives_a_kill_after_any_page() {
 fn a_damaged_segment_is_a_loss_of_the_rest_of_its_block() {
     for damage in ["UPDATE segment SET bytes = x'00112233'", "DELETE FROM segment"] {
         let dir = tempfile::tempdir().unwrap();
-        let mut spool = packed(config(dir.path()), 4);
+        let mut spool = compacted(config(dir.path()), 4);
         spool.db.execute(&format!("{damage} WHERE id % 1024 = 2"), []).unwrap();
         assert_eq!(Inspection::open_own(dir.path()).unwrap().verify().unwrap().len(), 2 * ROUND);
         assert!(deliver(&mut spool, 0, Lane::Backlog, 0) == text(0..2 * ROUND));
@@ -420,9 +420,9 @@ fn salvaging(file: &[u8], page: usize) -> (tempfile::TempDir, Spool) {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed() {
+fn a_damaged_page_costs_only_compacted_batches_that_need_it_and_each_loss_is_listed() {
     let base = tempfile::tempdir().unwrap();
-    drop(packed(config(base.path()), 4));
+    drop(compacted(config(base.path()), 4));
     let file = fs::read(base.path().join("spool.db")).unwrap();
     let healthy = Connection::open(base.path().join("spool.db")).unwrap();
     let all = text(0..4 * ROUND);
@@ -444,11 +444,11 @@ fn a_damaged_page_costs_only_packed_batches_that_need_it_and_each_loss_is_listed
 
 /// In an outage the newest batches have bodies, and the older ones do not. New batches come during the salvage.
 #[test]
-fn a_damaged_page_of_packed_batches_hides_no_later_ones() {
-    const PACKED: usize = 8 * ROUND;
-    for all in [PACKED, PACKED + 1] {
+fn a_damaged_page_of_compacted_batches_hides_no_later_ones() {
+    const COMPACTED: usize = 8 * ROUND;
+    for all in [COMPACTED, COMPACTED + 1] {
         let base = tempfile::tempdir().unwrap();
-        add(&mut packed(config(base.path()), PACKED / ROUND), PACKED..all);
+        add(&mut compacted(config(base.path()), COMPACTED / ROUND), COMPACTED..all);
         let file = fs::read(base.path().join("spool.db")).unwrap();
         let sql = "SELECT pageno, ncell FROM dbstat WHERE name = 'batch' AND pagetype = 'leaf' ORDER BY path";
         let pages: Vec<(usize, usize)> =
@@ -459,7 +459,7 @@ fn a_damaged_page_of_packed_batches_hides_no_later_ones() {
             let (_dir, mut spool) = salvaging(&file, page);
             add(&mut spool, all..all + 1);
             finish_salvage(&mut spool);
-            let lost = first..PACKED.min(first + rows);
+            let lost = first..COMPACTED.min(first + rows);
             let got = deliver(&mut spool, 0, Lane::Backlog, 0);
             assert!(
                 got == text((0..=all).filter(|number| !lost.contains(number))),
@@ -473,15 +473,15 @@ fn a_damaged_page_of_packed_batches_hides_no_later_ones() {
 }
 
 #[test]
-fn an_export_goes_on_while_batches_are_packed_and_delivered() {
+fn an_export_goes_on_while_batches_are_compacted_and_delivered() {
     let dir = tempfile::tempdir().unwrap();
-    let mut spool = packed(config(dir.path()), 1);
+    let mut spool = compacted(config(dir.path()), 1);
     add(&mut spool, ROUND..3 * ROUND);
     let (filter, mut exported) = (BatchFilter { waiting: true, ..BatchFilter::default() }, Vec::new());
     let show = |batch: StoredBatch| {
         exported.extend(batch.lines.unwrap());
         match batch.number.seq {
-            50 => spool.pack_all(),
+            50 => spool.compact_all(),
             100 => drop(deliver(&mut spool, 0, Lane::Backlog, 0)),
             _ => {}
         }

@@ -35,7 +35,7 @@ const GROW: &str = "
 
 /// Batches that follow each other in the backlog of a store.
 #[derive(Debug)]
-pub(in crate::spool) struct Run {
+pub(in crate::spool) struct Merge {
     /// The row of the store's link.
     link: i64,
     /// Batches of other links lie between them.
@@ -46,7 +46,7 @@ pub(in crate::spool) struct Run {
     timestamps: (i64, i64),
 }
 
-impl Run {
+impl Merge {
     /// This run and the `next` one, if they fit into one batch.
     fn and(&self, next: &Self) -> Option<Self> {
         let both = Self {
@@ -68,11 +68,11 @@ impl Run {
 impl Spool {
     /// The runs of several batches among `contents`, which wait for the `links` in these rows. A batch that cannot join ends a
     /// run, so the lines keep their order.
-    pub(in crate::spool) fn find_runs(
+    pub(in crate::spool) fn find_merges(
         &self,
         links: &[i64],
         contents: &Contents,
-    ) -> Result<Vec<Run>, rusqlite::Error> {
+    ) -> Result<Vec<Merge>, rusqlite::Error> {
         let store = self
             .links
             .iter()
@@ -82,7 +82,7 @@ impl Spool {
             return Ok(Vec::new());
         };
         let candidates = all_rows(&self.db, CANDIDATES, [store.row, contents.first(), last])?;
-        let (mut runs, mut open, mut contents) = (Vec::new(), None::<Run>, contents.iter().peekable());
+        let (mut merges, mut open, mut contents) = (Vec::new(), None::<Merge>, contents.iter().peekable());
         for (id, identity, lines, first_ms, last_ms, earliest, latest, is_bare) in candidates {
             let content = contents.next_if(|&(next, _)| next == id).filter(|(_, content)| {
                 is_bare
@@ -91,7 +91,7 @@ impl Spool {
                     && store.leases.is_free(id)
             });
             let (accepted_at, timestamps) = (Period::from_ms(first_ms, last_ms), (earliest, latest));
-            let next = content.map(|(_, it)| Run {
+            let next = content.map(|(_, it)| Merge {
                 link: store.row,
                 rows: id..=id,
                 lines,
@@ -101,18 +101,18 @@ impl Spool {
             });
             match open.as_ref().zip(next.as_ref()).and_then(|(open, next)| open.and(next)) {
                 Some(both) => open = Some(both),
-                None => runs.extend(std::mem::replace(&mut open, next)),
+                None => merges.extend(std::mem::replace(&mut open, next)),
             }
         }
-        Ok(runs.into_iter().chain(open).filter(|run| run.rows.start() < run.rows.end()).collect())
+        Ok(merges.into_iter().chain(open).filter(|merge| merge.rows.start() < merge.rows.end()).collect())
     }
 }
 
 impl SpoolTransaction<'_> {
     /// Makes one row of those of `run`. The same transaction must pack their joined content.
-    pub(in crate::spool) fn join_run(&mut self, run: &Run) -> Result<(), rusqlite::Error> {
-        let Run { link, lines, raw_bytes, accepted_at, timestamps: (earliest, latest), .. } = *run;
-        let (first, last) = (*run.rows.start(), *run.rows.end());
+    pub(in crate::spool) fn apply_merge(&mut self, merge: &Merge) -> Result<(), rusqlite::Error> {
+        let Merge { link, lines, raw_bytes, accepted_at, timestamps: (earliest, latest), .. } = *merge;
+        let (first, last) = (*merge.rows.start(), *merge.rows.end());
         self.written.recent = None;
         for Counted { origin, epoch, seqs, amount, .. } in
             self.list_deliveries(link, WAITING, first, last - 1)?

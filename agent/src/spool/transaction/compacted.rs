@@ -23,7 +23,7 @@ const DELIVERIES: &str = "
 impl SpoolTransaction<'_> {
     /// Replaces the bodies of `contents` by `segment`, which `reader` has just read back. The batches share its bytes by the
     /// length of their content.
-    pub(in crate::spool) fn pack(
+    pub(in crate::spool) fn compact(
         &mut self,
         reader: &BlockReader,
         segment: &Segment,
@@ -45,7 +45,7 @@ impl SpoolTransaction<'_> {
     }
 
     /// Gives bodies to the batches `ids` of `block`. Damaged ones stay as they are.
-    pub(in crate::spool) fn unpack(&mut self, block: i64, ids: &[i64]) -> Result<(), rusqlite::Error> {
+    pub(in crate::spool) fn expand(&mut self, block: i64, ids: &[i64]) -> Result<(), rusqlite::Error> {
         for &id in ids {
             let Some(body) = self.records.readers.other.of_batch(self.tx, id)? else { continue };
             self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &body.bytes[..]])?;

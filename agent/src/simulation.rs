@@ -377,11 +377,11 @@ mod situations {
     #[test]
     #[ignore = "slow; tests/run includes it"]
     fn small_batches_that_cannot_be_joined_leave_within_seconds() {
-        for (route, stores) in
+        for (route, shards) in
             [(Route::Direct, 1), (Route::Direct, 12), (Route::Consumer, 1), (Route::Hub, 1)]
         {
             let episodes = vec![Episode { backlog: 15_000, is_interleaved: true, ..Episode::default() }];
-            let outcome = check(&Scenario { route, stores, episodes, ..Scenario::default() });
+            let outcome = check(&Scenario { route, shards, episodes, ..Scenario::default() });
             assert!(outcome.lasted <= SECOND * 2, "{route:?}: {outcome:?}");
         }
     }

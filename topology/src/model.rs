@@ -19,7 +19,7 @@ mod ring;
 mod roster;
 mod routes;
 mod rule;
-mod store_link;
+mod shard_link;
 mod upstream;
 mod view;
 
@@ -44,12 +44,12 @@ pub use paths::Paths;
 pub use pattern::{Pattern, PatternError};
 pub use pattern_list::PatternList;
 pub(crate) use ring::Relay;
-pub use ring::{Ring, RingHash, RingPlace, Store, Stores};
+pub use ring::{Ring, RingHash, RingPlace, Shard, Shards};
 pub use roster::{ListedBroker, ListedDatabase, Member, Roster};
 pub(crate) use routes::untagged;
 pub use routes::{QueueLink, Routes, StoredName};
 pub use rule::{Action, Rule, Ruling, apply_rules, try_rules};
-pub use store_link::{StoreLink, heirs_of_stores};
+pub use shard_link::{ShardLink, heirs_of_shards};
 pub use upstream::*;
 pub use view::MeshView;
 

@@ -21,7 +21,7 @@ use crate::spool::LinkSet;
 pub struct Router {
     link_sets: Vec<LinkSet>,
     /// The links that lead to the stores of rings.
-    stores: Vec<usize>,
+    shards: Vec<usize>,
     queues: Vec<QueueRoutes>,
     rules: Arc<Rules>,
     decisions: Arc<Mutex<Decisions>>,
@@ -51,10 +51,10 @@ pub struct Piece<'a> {
 impl Router {
     /// A router for these queues, without rules. The links of each queue are in the order of the topology file.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
-        let stores = queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| it.link).collect();
+        let shards = queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| it.link).collect();
         let mut router = Self {
             link_sets: Vec::new(),
-            stores,
+            shards,
             queues: Vec::new(),
             rules: Arc::default(),
             decisions: Arc::default(),
@@ -91,8 +91,8 @@ impl Router {
     }
 
     /// Whether a link set is a store of a ring.
-    pub(crate) fn is_store(&self, link_set: usize) -> bool {
-        self.link_sets[link_set].links.first().is_some_and(|link| self.stores.contains(link))
+    pub(crate) fn is_shard(&self, link_set: usize) -> bool {
+        self.link_sets[link_set].links.first().is_some_and(|link| self.shards.contains(link))
     }
 
     /// The link set that gets every metric of a queue unchanged, if there is one.
@@ -269,10 +269,10 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_has_one_piece_for_each_store_and_each_line_counts_once() {
-        let stores = Vec::from_iter((0..48).map(|store| format!("store{store}"))).join(", ");
+    fn a_ring_has_one_piece_for_each_shard_and_each_line_counts_once() {
+        let shards = Vec::from_iter((0..48).map(|shard| format!("store{shard}"))).join(", ");
         let text = format!(
-            "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{stores}], replicas: 3 }} }} }} }}"
+            "mesh: m\nagents: {{ a: {{ forward: {{ graphite: {{ ring: [{shards}], replicas: 3 }} }} }} }}"
         );
         let mesh = topology::Topology::parse(&text).unwrap();
         let links = mesh.agents[0].forward.iter().enumerate();

@@ -134,7 +134,7 @@ impl Transit<'_> {
         if let [piece] = &pieces[..]
             && broken == 0
             && piece.lines == content
-            && !self.router.is_store(piece.link_set)
+            && !self.router.is_shard(piece.link_set)
         {
             return self.whole(part, piece.link_set, timestamps);
         }
@@ -178,7 +178,7 @@ impl Transit<'_> {
 
     fn seal(&self, mut batch: RawBatch, link_set: usize, copies: &mut u32) -> Sealed {
         batch.count(batch.lines, self.from.input, copies);
-        self.marked(if self.router.is_store(link_set) && self.batch.encoding != Encoding::Request {
+        self.marked(if self.router.is_shard(link_set) && self.batch.encoding != Encoding::Request {
             Sealed::to_be_joined(batch, link_set)
         } else {
             self.spool.seal(batch, link_set)

@@ -102,7 +102,7 @@ impl Backlogs {
             DrainedBy::Subscribers => forward.len(),
         };
         let far_ends = forward.iter().map(|link| match link.ring {
-            Some(_) => series::FarEnd::Store,
+            Some(_) => series::FarEnd::Shard,
             None if link.upstream.is_broker() => series::FarEnd::Broker,
             None => series::FarEnd::Other,
         });

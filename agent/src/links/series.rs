@@ -13,7 +13,7 @@ const SERIES_MAX: u8 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FarEnd {
     Broker,
-    Store,
+    Shard,
     Other,
 }
 
@@ -28,10 +28,10 @@ pub(super) fn of_links(far_ends: &[FarEnd], sets: impl Iterator<Item = Vec<usize
         }
     }
     let (mut series, mut last) = (vec![0; groups.len()], 0);
-    let of_brokers = SERIES_MAX - u8::from(far_ends.contains(&FarEnd::Store));
+    let of_brokers = SERIES_MAX - u8::from(far_ends.contains(&FarEnd::Shard));
     for (&group, far_end) in groups.iter().zip(far_ends) {
         match far_end {
-            FarEnd::Store => series[group] = SERIES_MAX,
+            FarEnd::Shard => series[group] = SERIES_MAX,
             FarEnd::Broker if series[group] == 0 => {
                 last = last % of_brokers + 1;
                 series[group] = last;
@@ -50,7 +50,7 @@ mod tests {
     fn series(links: &str, sets: &[&[usize]]) -> Vec<u8> {
         let far_end = |letter| match letter {
             'b' => FarEnd::Broker,
-            's' => FarEnd::Store,
+            's' => FarEnd::Shard,
             _ => FarEnd::Other,
         };
         of_links(&Vec::from_iter(links.chars().map(far_end)), sets.iter().map(|set| set.to_vec()))

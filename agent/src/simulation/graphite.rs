@@ -36,8 +36,8 @@ impl Ledger {
     }
 
     /// Records whole `lines`.
-    pub(super) fn note(&mut self, store: usize, lines: &[u8]) {
-        self.highest.resize(self.highest.len().max(store + 1), 0);
+    pub(super) fn note(&mut self, shard: usize, lines: &[u8]) {
+        self.highest.resize(self.highest.len().max(shard + 1), 0);
         for line in lines.chunks(LINE_BYTES) {
             assert!(line.starts_with(b"sim.") && line.ends_with(b"\n"), "{}", line.escape_ascii());
             let number: usize = std::str::from_utf8(&line[4..11]).unwrap().parse().unwrap();
@@ -47,8 +47,8 @@ impl Ledger {
             self.read += 1;
             if !std::mem::replace(&mut self.seen[number], true) {
                 self.distinct += 1;
-                self.overtaken += usize::from(number < self.highest[store]);
-                self.highest[store] = self.highest[store].max(number);
+                self.overtaken += usize::from(number < self.highest[shard]);
+                self.highest[shard] = self.highest[shard].max(number);
             }
         }
         self.first_unread += self.seen[self.first_unread..].iter().take_while(|is_read| **is_read).count();

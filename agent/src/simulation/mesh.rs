@@ -70,7 +70,7 @@ fn topology(scenario: &Scenario, dir: &TempDir) -> model::Mesh {
     let rate = scenario.max_rate.map(|rate| format!("max_rate: {rate}/s"));
     let keys = [Some(&*order), rate.as_deref(), Some(scenario.keys).filter(|keys| !keys.is_empty())];
     let keys = Vec::from_iter(keys.into_iter().flatten()).join(", ");
-    let graphite = match scenario.stores {
+    let graphite = match scenario.shards {
         1 => format!("to: 'graphite://{}'", addresses[0]),
         _ => format!(
             "graphite: {{ ring: {:?} }}",

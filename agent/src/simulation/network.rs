@@ -453,7 +453,7 @@ impl State {
         }
         let bytes = self.cache.take(whole, now).next_multiple_of(LINE_BYTES);
         self.ledger
-            .note(connection.port % self.scenario.stores, connection.received.drain(..bytes).as_slice());
+            .note(connection.port % self.scenario.shards, connection.received.drain(..bytes).as_slice());
         connection.unread -= bytes;
         connection.read_at = now;
         self.wake_sender(id, now);

@@ -21,7 +21,7 @@ pub(super) struct Scenario {
     pub(super) seed: u64,
     pub(super) route: Route,
     /// The stores of a ring, or the interchangeable endpoints of a consumer. One of the two is 1.
-    pub(super) stores: usize,
+    pub(super) shards: usize,
     pub(super) endpoints: usize,
     /// The Graphites behind the one address of a balancer, which takes them in turn.
     pub(super) backends: usize,
@@ -100,7 +100,7 @@ impl Default for Scenario {
         Self {
             seed: 0,
             route: Route::Direct,
-            stores: 1,
+            shards: 1,
             endpoints: 1,
             backends: 1,
             fresh_first: true,
@@ -150,7 +150,7 @@ impl Scenario {
         let mut scenario = Self {
             seed,
             route,
-            stores: if route == Route::Consumer { 1 } else { ports },
+            shards: if route == Route::Consumer { 1 } else { ports },
             endpoints: if route == Route::Consumer { ports } else { 1 },
             backends: 1,
             fresh_first: rng.u8(..3) > 0,
@@ -214,7 +214,7 @@ impl Scenario {
     }
 
     pub(super) fn ports(&self) -> usize {
-        self.stores * self.endpoints
+        self.shards * self.endpoints
     }
 
     /// The lines a second that the slowest part allows.

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use forwarder::{Period, Wall};
 use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
-use topology::model::{PatternError, StoreLink};
+use topology::model::{PatternError, ShardLink};
 
 use crate::figures::grouped;
 use crate::spool::tables::bodies::BodyReader;
@@ -238,7 +238,7 @@ fn check_move(from: &StoredLink, to: &str, other: &str) -> Result<(), ChangeErro
     if is_declared && queue != other {
         // If the topology no longer has the link, its batches may move to any other link.
         Err(ChangeError::OtherQueue { from, queue, to, other })
-    } else if let (None, Some(ring)) = (StoreLink::parse(&from), StoreLink::ring_of(&to)) {
+    } else if let (None, Some(ring)) = (ShardLink::parse(&from), ShardLink::ring_of(&to)) {
         Err(ChangeError::IntoRing { from, to, ring })
     } else {
         Ok(())
@@ -260,22 +260,22 @@ impl ChangeProgress {
         let mut ring = None;
         if let ChangeAction::MoveTo(target) = &action {
             // A ring comes first, because it may have the name of the link that it has replaced.
-            let is_store =
-                |it: &&StoredLink| it.is_declared && StoreLink::ring_of(&it.name).as_ref() == Some(target);
-            if let Some(from) = only.filter(is_store) {
+            let is_shard =
+                |it: &&StoredLink| it.is_declared && ShardLink::ring_of(&it.name).as_ref() == Some(target);
+            if let Some(from) = only.filter(is_shard) {
                 return Err(ChangeError::OwnRing(from.name.clone()));
             }
-            let to = match known.iter().find(is_store) {
-                Some(store) => {
+            let to = match known.iter().find(is_shard) {
+                Some(shard) => {
                     ring = Some(RingMove::begin(db, links, target)?);
-                    store
+                    shard
                 }
                 None if selection.link.as_ref() == Some(target) => {
                     return Err(ChangeError::SameLink(target.clone()));
                 }
                 None => {
                     let declared = known.iter().filter(|link| link.is_declared);
-                    find(target, StoreLink::targets(declared.map(|link| &*link.name)))?
+                    find(target, ShardLink::targets(declared.map(|link| &*link.name)))?
                 }
             };
             only.map_or(Ok(()), |from| check_move(from, target, &to.queue))?;

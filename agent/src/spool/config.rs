@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use topology::model::{Hold, LinkFilter, RingPlace, StoreLink, WhenFull};
+use topology::model::{Hold, LinkFilter, RingPlace, ShardLink, WhenFull};
 
 use crate::figures::ShellWord;
 
@@ -50,10 +50,10 @@ impl SpoolConfig {
     /// has `LINK` as its target. Also returns the names that may replace `LINK`.
     pub(super) fn move_command(&self, from: &str, queue: &str) -> (String, Vec<String>) {
         let links = self.links.iter().enumerate().filter(|(link, _)| self.queue_of(*link) == queue);
-        let of_queue = StoreLink::targets(links.map(|(_, it)| &*it.name));
+        let of_queue = ShardLink::targets(links.map(|(_, it)| &*it.name));
         let (to, choices) = match &*of_queue {
             [only] => (&**only, Vec::new()),
-            [] => ("LINK", StoreLink::targets(self.links.iter().map(|it| &*it.name))),
+            [] => ("LINK", ShardLink::targets(self.links.iter().map(|it| &*it.name))),
             several => ("LINK", several.to_vec()),
         };
         let dir = ShellWord::path(&self.dir);

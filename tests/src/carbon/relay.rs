@@ -88,14 +88,14 @@ pub type Places = BTreeMap<String, Vec<usize>>;
 
 /// Line receivers that record the names.
 #[derive(Debug)]
-pub struct Stores {
+pub struct Shards {
     addresses: Vec<SocketAddr>,
     arrived: Arc<Mutex<Vec<(String, usize)>>>,
     listeners: Vec<Arc<TcpListener>>,
     _ports: Vec<Port>,
 }
 
-impl Stores {
+impl Shards {
     /// Starts one store on 127.0.0.N for each N in `hosts`.
     pub fn on(hosts: &[u8]) -> Self {
         let ports: Vec<Port> = hosts.iter().map(|_| Port::free()).collect();
@@ -104,7 +104,7 @@ impl Stores {
         let arrived = Arc::<Mutex<Vec<_>>>::default();
         let listen = |address| Arc::new(until(LIMIT, "a free port", || TcpListener::bind(address)));
         let listeners: Vec<_> = addresses.iter().map(listen).collect();
-        for (store, listener) in listeners.iter().cloned().enumerate() {
+        for (shard, listener) in listeners.iter().cloned().enumerate() {
             let arrived = Arc::clone(&arrived);
             std::thread::spawn(move || {
                 for stream in listener.incoming().map_while(Result::ok) {
@@ -112,7 +112,7 @@ impl Stores {
                     std::thread::spawn(move || {
                         for line in BufReader::new(stream).lines().map_while(Result::ok) {
                             let name = line.split(' ').next().unwrap_or_default();
-                            arrived.lock().push((name.to_owned(), store));
+                            arrived.lock().push((name.to_owned(), shard));
                         }
                     });
                 }
@@ -133,15 +133,15 @@ impl Stores {
             when(count >= lines, count)
         });
         let mut places = Places::new();
-        for (name, store) in std::mem::take(&mut *self.arrived.lock()) {
-            places.entry(name).or_default().push(store);
+        for (name, shard) in std::mem::take(&mut *self.arrived.lock()) {
+            places.entry(name).or_default().push(shard);
         }
-        places.values_mut().for_each(|stores| stores.sort_unstable());
+        places.values_mut().for_each(|shards| shards.sort_unstable());
         places
     }
 }
 
-impl Drop for Stores {
+impl Drop for Shards {
     /// This ends the threads that accept, and frees the ports.
     fn drop(&mut self) {
         for listener in &self.listeners {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tests::broker::{Broker, Kind, fresh_queue, passcode_file, topology_entry};
 use tests::carbon::Carbon;
-use tests::carbon::relay::{Relay, Stores, send};
+use tests::carbon::relay::{Relay, Shards, send};
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::Packetboat;
 use tests::points::now_seconds;
@@ -29,7 +29,7 @@ const NONE: &str = ",,,,,,,,,,,";
 
 /// A ring, and the stores that it names.
 struct Cluster {
-    stores: Stores,
+    shards: Shards,
     instances: &'static str,
     hash: &'static str,
     replicas: usize,
@@ -37,17 +37,17 @@ struct Cluster {
 
 impl Cluster {
     fn new(hosts: &[u8], instances: &'static str, hash: &'static str, replicas: usize) -> Self {
-        Self { stores: Stores::on(hosts), instances, hash, replicas }
+        Self { shards: Shards::on(hosts), instances, hash, replicas }
     }
 
     /// The stores, with `mark` before each instance and `between` between them.
     fn list(&self, mark: char, between: &str) -> String {
-        let store = |(address, instance): (&SocketAddr, &str)| match instance {
+        let shard = |(address, instance): (&SocketAddr, &str)| match instance {
             "" => address.to_string(),
             _ => format!("{address}{mark}{instance}"),
         };
-        let stores = self.stores.addresses().iter().zip(self.instances.split(','));
-        stores.map(store).collect::<Vec<_>>().join(between)
+        let shards = self.shards.addresses().iter().zip(self.instances.split(','));
+        shards.map(shard).collect::<Vec<_>>().join(between)
     }
 
     fn is_like_carbon_relay(&self, is_diverse: bool) {
@@ -82,7 +82,7 @@ impl Cluster {
         };
         let lines: String = (0..names).map(line).collect();
         send(relay.address(), &lines);
-        let wanted = self.stores.take(names * self.replicas);
+        let wanted = self.shards.take(names * self.replicas);
 
         let (scratch, fixture) = (Scratch::new("ring"), MeshAgentFixture::new("edge"));
         let (hash, replicas, list) = (self.hash, self.replicas, self.list(':', ", "));
@@ -92,7 +92,7 @@ impl Cluster {
         let text = format!("mesh: m\nself_metrics: off\nagents:\n{}", fixture.entry(&scratch, &[&link]));
         let _agent = fixture.start(&scratch.write("topology.yaml", &text), &scratch);
         send(fixture.graphite(), &lines);
-        let found = self.stores.take(names * self.replicas);
+        let found = self.shards.take(names * self.replicas);
 
         assert_eq!((wanted.len(), found.len()), (names, names));
         let other: Vec<_> = wanted.iter().zip(&found).filter(|(wanted, found)| wanted != found).collect();

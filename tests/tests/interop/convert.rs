@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use tests::carbon::relay::{Relay, Stores, send};
+use tests::carbon::relay::{Relay, Shards, send};
 use tests::packetboat::{Packetboat, command};
 use tests::points::now_seconds;
 use tests::ports::Port;
@@ -48,13 +48,13 @@ fn start(text: &str, http: &Port, scratch: &Scratch) -> Packetboat {
 }
 
 /// Sends the same names through `relay`, and through an agent with its converted `file`. The stores get `copies` lines for each round of [`NAMES`].
-fn agent_replaces(relay: &Relay, file: &str, stores: &Stores, copies: usize) {
+fn agent_replaces(relay: &Relay, file: &str, shards: &Shards, copies: usize) {
     let (scratch, http, port, now) = (Scratch::new("convert"), Port::free(), Port::free(), now_seconds());
     let round =
         |number: usize| NAMES.map(|name| format!("{} 1 {now}\n", name.replace('#', &number.to_string())));
     let lines: String = (0..EACH).flat_map(round).collect();
     send(relay.address(), &lines);
-    let wanted = stores.take(copies * EACH);
+    let wanted = shards.take(copies * EACH);
 
     let output = convert(&relay.file(file), &[]);
     assert!(output.status.success(), "{}", report(&output));
@@ -65,13 +65,13 @@ fn agent_replaces(relay: &Relay, file: &str, stores: &Stores, copies: usize) {
         &scratch,
     );
     send(port.address(), &lines);
-    assert_eq!(stores.take(copies * EACH), wanted, "{text}");
+    assert_eq!(shards.take(copies * EACH), wanted, "{text}");
 }
 
 #[test]
 fn an_agent_routes_like_carbon_c_relay() {
-    let stores = Stores::on(&[1, 2, 3, 4, 5, 6]);
-    let &[web, db, all, a, b, c] = stores.addresses() else { panic!() };
+    let shards = Shards::on(&[1, 2, 3, 4, 5, 6]);
+    let &[web, db, all, a, b, c] = shards.addresses() else { panic!() };
     let text = format!(
         r"cluster web forward {web}; cluster db any_of {db}; cluster all forward {all};
 cluster ring carbon_ch replication 2 {a}=a {b}=b {c};
@@ -86,41 +86,41 @@ match ^other\. send to web;
 "
     );
     // Three names go to web, three to db, and one is dropped. Seven have three copies each.
-    agent_replaces(&Relay::c(&text, ""), "relay.conf", &stores, 3 + 3 + 7 * 3);
+    agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 3 + 3 + 7 * 3);
 }
 
 #[test]
 fn an_agent_drops_what_carbon_c_relay_sends_nowhere() {
-    let stores = Stores::on(&[1, 2]);
-    let &[web, app] = stores.addresses() else { panic!() };
+    let shards = Shards::on(&[1, 2]);
+    let &[web, app] = shards.addresses() else { panic!() };
     let text = format!(
         r"cluster web forward {web}; cluster app forward {app}; match ^webs?\. send to web; match ^app\. send to app;"
     );
-    agent_replaces(&Relay::c(&text, ""), "relay.conf", &stores, 4 + 3);
+    agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 4 + 3);
 }
 
 #[test]
 fn an_agent_routes_like_the_rules_of_carbon_relay() {
-    let stores = Stores::on(&[1, 2, 3, 4]);
-    let &[web, db, a, b] = stores.addresses() else { panic!() };
+    let shards = Shards::on(&[1, 2, 3, 4]);
+    let &[web, db, a, b] = shards.addresses() else { panic!() };
     let rules = format!(
         "[default]\ndefault = true\ndestinations = {a}:a, {b}\n[web]\npattern = ^web\\.\ndestinations = {web}, 127.0.0.9:1\n\
          [db]\npattern = ^db[0-9]\\.|\\.(debug|count)$\ndestinations = {db}\n"
     );
     for file in ["relay-rules.conf", "carbon.conf"] {
         let relay = Relay::carbon(&format!("DESTINATIONS = {web}, {db}, {a}:a, {b}"), &rules);
-        agent_replaces(&relay, file, &stores, 3 + 4 + 7 * 2);
+        agent_replaces(&relay, file, &shards, 3 + 4 + 7 * 2);
     }
 }
 
 #[test]
 fn an_agent_hashes_like_carbon_relay() {
-    let stores = Stores::on(&[1, 1, 2]);
-    let &[a, b, c] = stores.addresses() else { panic!() };
+    let shards = Shards::on(&[1, 1, 2]);
+    let &[a, b, c] = shards.addresses() else { panic!() };
     let settings = format!(
         "RELAY_METHOD = consistent-hashing\nREPLICATION_FACTOR = 2\nDESTINATIONS = {a}:a, {b}:b, {c}"
     );
-    agent_replaces(&Relay::carbon(&settings, ""), "carbon.conf", &stores, 2 * NAMES.len());
+    agent_replaces(&Relay::carbon(&settings, ""), "carbon.conf", &shards, 2 * NAMES.len());
 }
 
 #[test]
@@ -146,20 +146,20 @@ fn the_file_is_written_although_a_part_has_no_translation() {
 
 #[test]
 fn running_relays_make_the_same_copies() {
-    let stores = Stores::on(&[1, 2, 3]);
-    let &[a, b, c] = stores.addresses() else { panic!() };
+    let shards = Shards::on(&[1, 2, 3]);
+    let &[a, b, c] = shards.addresses() else { panic!() };
     let text = format!(
         r"cluster copy forward {a}; cluster any any_of {b} {c}; match ^db[0-9]+ send to copy;
 rewrite ^(web|webs) into \^1; match * send to any;"
     );
-    agent_replaces(&Relay::c(&text, ""), "relay.conf", &stores, 2 + NAMES.len());
+    agent_replaces(&Relay::c(&text, ""), "relay.conf", &shards, 2 + NAMES.len());
     let rules = format!(
         "[copy]\npattern = ^DB\\d|env=\ncontinue = true\ndestinations = {a}\n[all]\ndefault = true\ndestinations = {b}"
     );
     agent_replaces(
         &Relay::carbon(&format!("DESTINATIONS = {a}, {b}"), &rules),
         "carbon.conf",
-        &stores,
+        &shards,
         3 + NAMES.len(),
     );
 }

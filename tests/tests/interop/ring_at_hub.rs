@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use tests::carbon::relay::{Stores, send};
+use tests::carbon::relay::{Shards, send};
 use tests::mesh_agent_fixture::{MeshAgentFixture, drained};
 use tests::packetboat::command;
 use tests::points::now_seconds;
@@ -17,11 +17,11 @@ const REPLICAS: usize = 2;
 const ROUNDS: usize = 30;
 
 #[test]
-fn batches_that_come_twice_reach_their_stores_once() {
+fn batches_that_come_twice_reach_their_shards_once() {
     let (scratch, edge, hub) =
         (Scratch::new("ring-at-hub"), MeshAgentFixture::new("edge"), MeshAgentFixture::new("hub"));
-    let (stores, proxy) = (Stores::on(&[1, 2, 3, 4]), Proxy::before(hub.stomp()));
-    let ring = stores.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let (shards, proxy) = (Shards::on(&[1, 2, 3, 4]), Proxy::before(hub.stomp()));
+    let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let ring = format!("forward: {{ graphite: {{ ring: [{ring}], replicas: {REPLICAS} }} }}");
     let entries = edge.entry(&scratch, &["forward: hub"]) + &hub.entry(&scratch, &[&ring]);
     let topology = format!("mesh: m\nself_metrics: off\nagents:\n{entries}");
@@ -35,7 +35,7 @@ fn batches_that_come_twice_reach_their_stores_once() {
         send(edge.graphite(), &lines);
     };
     round();
-    let mut wanted = stores.take(NAMES * REPLICAS);
+    let mut wanted = shards.take(NAMES * REPLICAS);
     drained(&at_edge, "hub");
 
     let mut rounds = 0;
@@ -51,9 +51,9 @@ fn batches_that_come_twice_reach_their_stores_once() {
     }
 
     for places in wanted.values_mut() {
-        *places = places.iter().flat_map(|&store| vec![store; rounds]).collect();
+        *places = places.iter().flat_map(|&shard| vec![shard; rounds]).collect();
     }
-    assert!(stores.take(rounds * NAMES * REPLICAS) == wanted, "each store gets each of its metrics once");
+    assert!(shards.take(rounds * NAMES * REPLICAS) == wanted, "each store gets each of its metrics once");
     assert_eq!(at_hub.status()["spool"]["accepted"]["lines"], (rounds + 1) * NAMES);
     let audit = command(&["audit", "-t", file.to_str().unwrap()]);
     assert!(audit.status.success(), "{audit:?}");

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tests::carbon::relay::{Stores, send};
+use tests::carbon::relay::{Shards, send};
 use tests::mesh_agent_fixture::MeshAgentFixture;
 use tests::packetboat::command;
 use tests::points::now_seconds;
@@ -49,8 +49,8 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
     let (mut agent, mut random) = (edge.start(&file, &scratch), fastrand::Rng::with_seed(1));
     send(edge.graphite(), &(0..ROUNDS).map(|_| round(&mut random)).collect::<String>());
 
-    let stores = Stores::on(&[1, 2, 3, 4]);
-    let ring = stores.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let shards = Shards::on(&[1, 2, 3, 4]);
+    let ring = shards.addresses().iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     topology("16MiB", format!("graphite: {{ ring: [{ring}], replicas: {REPLICAS} }}"));
     agent.signal(Signal::HUP);
     let advice = until(LIMIT, "the advice", || {
@@ -64,12 +64,12 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
             && said.ends_with("done: 400,000 metrics\n"),
         "{said}"
     );
-    let moved = stores.take(ROUNDS * NAMES * REPLICAS);
+    let moved = shards.take(ROUNDS * NAMES * REPLICAS);
 
     send(edge.graphite(), &round(&mut random));
-    let mut wanted = stores.take(NAMES * REPLICAS);
+    let mut wanted = shards.take(NAMES * REPLICAS);
     for places in wanted.values_mut() {
-        *places = places.iter().flat_map(|&store| [store; ROUNDS]).collect();
+        *places = places.iter().flat_map(|&shard| [shard; ROUNDS]).collect();
     }
     assert!(moved == wanted, "each store gets each of its metrics once");
     assert_eq!(

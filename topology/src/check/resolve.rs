@@ -17,8 +17,8 @@ use super::read::nodes::NodeDraft;
 use super::read::value::{Checked, Reported, Value, by_ref, every};
 use super::read::{proxies, queues};
 use crate::model::{
-    Agent, Collect, Consumer, Database, Encoding, Link, LinkQueue, Pacing, Queue, Ring, RingPlace,
-    StompUpstream, Store, TlsClient, Upstream,
+    Agent, Collect, Consumer, Database, Encoding, Link, LinkQueue, Pacing, Queue, Ring, RingPlace, Shard,
+    StompUpstream, TlsClient, Upstream,
 };
 use crate::names::plain;
 use admission::{LinkUse, Logins};
@@ -260,15 +260,15 @@ fn join(nodes: &[Named<'_>], each: Vec<StompUpstream>) -> Checked<StompUpstream>
 
 /// One link for each store of `ring`, with the settings of `link`.
 fn links_of_ring(link: &Link, ring: &Arc<Ring>) -> Vec<Link> {
-    let of_store = |(number, store): (usize, &Store)| {
-        let place = RingPlace { ring: Arc::clone(ring), store: number };
-        let mut link = Link { name: format!("{}:{store}", link.name), ring: Some(place), ..link.clone() };
+    let of_shard = |(number, shard): (usize, &Shard)| {
+        let place = RingPlace { ring: Arc::clone(ring), shard: number };
+        let mut link = Link { name: format!("{}:{shard}", link.name), ring: Some(place), ..link.clone() };
         if let Upstream::Database(Database::Graphite(graphite)) = &mut link.upstream {
-            graphite.endpoints = vec![store.endpoint.clone()];
+            graphite.endpoints = vec![shard.endpoint.clone()];
         }
         link
     };
-    ring.stores().iter().enumerate().map(of_store).collect()
+    ring.shards().iter().enumerate().map(of_shard).collect()
 }
 
 #[cfg(test)]

@@ -279,7 +279,7 @@ impl Reader<'_> {
     }
 
     /// The destination with its line port. The programs of this carbon.conf tell which one belongs to a pickle port.
-    fn store(&mut self, settings: &Section, at: &Place, destination: &str) -> String {
+    fn shard(&mut self, settings: &Section, at: &Place, destination: &str) -> String {
         if writes_lines(settings) {
             return destination.to_owned();
         }
@@ -300,19 +300,19 @@ impl Reader<'_> {
 
     fn ring(&mut self, settings: &Section) -> Vec<Rc<Target>> {
         let (destinations, at) = settings.destinations();
-        let stores = Vec::from_iter(destinations.iter().map(|it| self.store(settings, at, it)));
-        if stores.len() > 1 && stores.iter().all(|store| address(store) == address(&stores[0])) {
-            return Vec::from_iter(self.draft.graphite(at, "graphite", &stores[0], 1));
+        let shards = Vec::from_iter(destinations.iter().map(|it| self.shard(settings, at, it)));
+        if shards.len() > 1 && shards.iter().all(|shard| address(shard) == address(&shards[0])) {
+            return Vec::from_iter(self.draft.graphite(at, "graphite", &shards[0], 1));
         }
         let is_diverse = settings.flag("DIVERSE_REPLICAS").unwrap_or(true);
-        let hosts: HashSet<&str> = stores.iter().map(|store| split_destination(store).0).collect();
+        let hosts: HashSet<&str> = shards.iter().map(|shard| split_destination(shard).0).collect();
         // carbon makes fewer replicas if it has too few places for them.
-        let wanted = settings.or("REPLICATION_FACTOR", "1").0.parse().unwrap_or(0).min(stores.len());
+        let wanted = settings.or("REPLICATION_FACTOR", "1").0.parse().unwrap_or(0).min(shards.len());
         let replicas = if is_diverse { wanted.min(hosts.len()) } else { wanted };
         let hash = settings.get("ROUTER_HASH_TYPE").map(|(hash, _)| hash).filter(|hash| !hash.is_empty());
-        if hash.is_none() && replicas < stores.len() {
+        if hash.is_none() && replicas < shards.len() {
             let differs =
-                wanted > 1 && hosts.len() < stores.len() && settings.get("DIVERSE_REPLICAS").is_none();
+                wanted > 1 && hosts.len() < shards.len() && settings.get("DIVERSE_REPLICAS").is_none();
             let more = String::from_iter(
                 differs.then(|| format!(", and write `diverse_replicas: false` and `replicas: {wanted}`")),
             );
@@ -322,7 +322,7 @@ impl Reader<'_> {
             "hash: {}, replicas: {replicas}, diverse_replicas: {is_diverse}",
             quoted(hash.unwrap_or("carbon_ch"))
         );
-        Vec::from_iter(self.draft.ring(at, "graphite", &stores, &keys))
+        Vec::from_iter(self.draft.ring(at, "graphite", &shards, &keys))
     }
 
     /// The default rule is the last one, wherever it stands.
@@ -351,8 +351,8 @@ impl Reader<'_> {
         let mut targets = Vec::new();
         for destination in &destinations {
             if known.is_empty() || known.contains(destination) {
-                let store = self.store(settings, at, destination);
-                targets.extend(self.draft.graphite(at, &rule.name, &store, destinations.len()));
+                let shard = self.shard(settings, at, destination);
+                targets.extend(self.draft.graphite(at, &rule.name, &shard, destinations.len()));
             } else {
                 self.draft.check(at, format!("the relay skips {}, which its DESTINATIONS lack; if it should get metrics, add it there, and convert again", plain(destination)));
             }

@@ -239,8 +239,8 @@ fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
     }
     let mut left = alternatives(draft, route);
     if let Some(version) = kind.strip_prefix("consistentHashing") {
-        let stores = Vec::from_iter(route.destinations.iter().map(|it| store(draft, it)));
-        let ring = Vec::from_iter(draft.ring(at, key, &stores, &format!("relay: carbon-relay-ng{version}")));
+        let shards = Vec::from_iter(route.destinations.iter().map(|it| shard(draft, it)));
+        let ring = Vec::from_iter(draft.ring(at, key, &shards, &format!("relay: carbon-relay-ng{version}")));
         return left.into_iter().for_each(|when| relay.send(when, ring.clone(), false));
     }
     for destination in &route.destinations {
@@ -253,8 +253,8 @@ fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
         } else if CONDITIONS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty()) {
             draft.check(at, "the relay also searches the value and the time for this condition, and Packetboat only the name; make sure that no number meets it");
         }
-        let store = store(draft, destination);
-        let target = Vec::from_iter(draft.graphite(at, key, &store, route.destinations.len()));
+        let shard = shard(draft, destination);
+        let target = Vec::from_iter(draft.graphite(at, key, &shard, route.destinations.len()));
         both(&left, &own).into_iter().for_each(|when| relay.send(when, target.clone(), false));
         if kind == "sendFirstMatch" {
             let Some(rest) = own.iter().try_fold(left, without) else { return draft.missing(at, TOO_MANY) };
@@ -263,7 +263,7 @@ fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
     }
 }
 
-fn store(draft: &mut Draft, destination: &Entry) -> String {
+fn shard(draft: &mut Draft, destination: &Entry) -> String {
     let address = destination.get("addr");
     if destination.get("pickle") == "true" {
         draft.line_port(&destination.at, address, None)

@@ -48,11 +48,11 @@ impl Draft {
         &mut self,
         at: &Place,
         name: &str,
-        store: &str,
+        shard: &str,
         members: usize,
     ) -> Option<Rc<Target>> {
-        let name = if members == 1 { name.to_owned() } else { format!("{name}-{store}") };
-        self.target(at, &name, vec![format!("to: {}", quoted(&url(store)))])
+        let name = if members == 1 { name.to_owned() } else { format!("{name}-{shard}") };
+        self.target(at, &name, vec![format!("to: {}", quoted(&url(shard)))])
     }
 
     /// Graphites that stand in for each other.
@@ -60,10 +60,10 @@ impl Draft {
         &mut self,
         at: &Place,
         name: &str,
-        stores: &[String],
+        shards: &[String],
         spread: &str,
     ) -> Option<Rc<Target>> {
-        let to = list(stores.iter().map(|store| url(store)));
+        let to = list(shards.iter().map(|shard| url(shard)));
         self.target(at, name, vec![format!("to: {to}"), format!("spread: {spread}")])
     }
 
@@ -72,10 +72,10 @@ impl Draft {
         &mut self,
         at: &Place,
         name: &str,
-        stores: &[String],
+        shards: &[String],
         keys: &str,
     ) -> Option<Rc<Target>> {
-        self.target(at, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(stores))])
+        self.target(at, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(shards))])
     }
 
     /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` by the line port. That is the port below, unless it is `known`.
@@ -95,13 +95,13 @@ impl Draft {
     }
 }
 
-fn url(store: &str) -> String {
-    format!("graphite://{}", address(store))
+fn url(shard: &str) -> String {
+    format!("graphite://{}", address(shard))
 }
 
 /// `HOST:PORT` without the instance. A connection to 0.0.0.0 reaches the own host.
-pub(super) fn address(store: &str) -> String {
-    let (host, port, _) = split_destination(store);
+pub(super) fn address(shard: &str) -> String {
+    let (host, port, _) = split_destination(shard);
     format!("{}:{port}", if ["", "0.0.0.0"].contains(&host) { "127.0.0.1" } else { host })
 }
 

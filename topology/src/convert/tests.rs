@@ -179,20 +179,20 @@ match (a)\1 send to c;";
 
 #[test]
 fn equal_destinations_share_a_link() {
-    for (stores, expression) in
+    for (shards, expression) in
         [(1, r"^app@\."), (30, r"^app@\."), (30, r"\.app@$"), (3, r"\.app@\."), (100, "app@")]
     {
         let route = |number: usize| {
             let expression = expression.replace('@', &number.to_string());
             format!(
                 "cluster c{number} forward h{}; match {expression} send to c{number} stop;\n",
-                number % stores
+                number % shards
             )
         };
         let links = mesh(&String::from_iter((0..600).map(route))).agents.remove(0).forward;
         let patterns: usize = links.iter().map(|it| it.takes.patterns.len() + it.takes.rules.len()).sum();
         // The last would need 55,000 patterns on 100 links.
-        assert_eq!(links.len(), if stores == 100 { 600 } else { stores });
+        assert_eq!(links.len(), if shards == 100 { 600 } else { shards });
         assert!(patterns < 2000, "{expression}: {patterns}");
     }
 }

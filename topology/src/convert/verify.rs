@@ -98,7 +98,7 @@ fn stepped<'r>(relay: &'r Relay, name: &str, patterns: &mut HashMap<&'r str, Opt
             }
             Step::Send { targets, stops, .. } => {
                 let keeps = |link: &&Link| {
-                    link.ring.as_ref().is_none_or(|it| it.ring.stores_of(&name) >> it.store & 1 == 1)
+                    link.ring.as_ref().is_none_or(|it| it.ring.shards_of(&name) >> it.shard & 1 == 1)
                 };
                 places.extend(
                     targets.iter().flat_map(|it| &it.links).filter(keeps).map(|link| end_of(link, &name)),

@@ -15,26 +15,26 @@ use super::{Endpoint, Rule, Ruling, try_rules};
 const POINTS_EACH: usize = 100;
 
 /// Some stores of a ring. Bit 0 stands for the first one.
-pub type Stores = u64;
+pub type Shards = u64;
 
 /// The stores of a Graphite cluster, and the way to choose among them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
-    stores: Vec<Store>,
+    shards: Vec<Shard>,
     replicas: usize,
     hash: RingHash,
     relay: Relay,
     /// These rename a metric only for its hash.
     hash_as: Vec<Rule>,
     /// By position on the circle: the stores of the names up to that position. Empty for the jump hash.
-    points: Vec<(u32, Stores)>,
+    points: Vec<(u32, Shards)>,
     /// The numbers of the stores, in the order of the jump hash.
     buckets: Vec<usize>,
 }
 
 /// One carbon-cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Store {
+pub struct Shard {
     /// Its line receiver.
     pub endpoint: Endpoint,
     /// The name that tells it from other caches of its host.
@@ -73,43 +73,43 @@ pub struct RingPlace {
     /// The ring.
     pub ring: Arc<Ring>,
     /// The number of the store.
-    pub store: usize,
+    pub shard: usize,
 }
 
 impl Ring {
     /// The most stores of a ring.
-    pub(crate) const STORES_MAX: usize = Stores::BITS as usize;
+    pub(crate) const SHARDS_MAX: usize = Shards::BITS as usize;
 
     /// A ring that gives each name to `replicas` stores. With `is_diverse`, these are on different hosts. The caller has checked
     /// that there are enough of them.
     pub(crate) fn new(
-        stores: Vec<Store>,
+        shards: Vec<Shard>,
         replicas: usize,
         hash: RingHash,
         relay: Relay,
         is_diverse: bool,
     ) -> Self {
         let (circle, buckets) = match hash {
-            RingHash::JumpFnv1a => (Vec::new(), buckets(&stores)),
-            _ => (circle(&stores, hash, relay), Vec::new()),
+            RingHash::JumpFnv1a => (Vec::new(), buckets(&shards)),
+            _ => (circle(&shards, hash, relay), Vec::new()),
         };
         let point = |at: usize| {
             let mut chosen: Vec<usize> = Vec::new();
             let is_same = |one: usize, other: usize| {
-                one == other || (is_diverse && stores[one].endpoint.host == stores[other].endpoint.host)
+                one == other || (is_diverse && shards[one].endpoint.host == shards[other].endpoint.host)
             };
-            for &(_, store) in circle[at..].iter().chain(&circle[..at]) {
-                if chosen.iter().all(|&other| !is_same(store, other)) {
-                    chosen.push(store);
+            for &(_, shard) in circle[at..].iter().chain(&circle[..at]) {
+                if chosen.iter().all(|&other| !is_same(shard, other)) {
+                    chosen.push(shard);
                 }
                 if chosen.len() == replicas {
                     break;
                 }
             }
-            (circle[at].0, chosen.iter().map(|store| 1 << store).sum())
+            (circle[at].0, chosen.iter().map(|shard| 1 << shard).sum())
         };
         let points = (0..circle.len()).map(point).collect();
-        Self { stores, replicas, hash, relay, hash_as: Vec::new(), points, buckets }
+        Self { shards, replicas, hash, relay, hash_as: Vec::new(), points, buckets }
     }
 
     /// The same ring, which hashes the names that these rules give.
@@ -118,27 +118,27 @@ impl Ring {
     }
 
     /// The stores, in the order of the file.
-    pub fn stores(&self) -> &[Store] {
-        &self.stores
+    pub fn shards(&self) -> &[Shard] {
+        &self.shards
     }
 
     /// The addresses of the stores.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
-        self.stores.iter().map(|store| store.endpoint.clone()).collect()
+        self.shards.iter().map(|shard| shard.endpoint.clone()).collect()
     }
 
     /// Whether each name has the same caches as in the `other` ring. Their ports may differ.
     pub(crate) fn places_names_as(&self, other: &Self) -> bool {
         let without_ports = |ring: &Self| {
             let mut ring = ring.clone();
-            ring.stores.iter_mut().for_each(|store| store.endpoint.port = 0);
+            ring.shards.iter_mut().for_each(|shard| shard.endpoint.port = 0);
             ring
         };
         without_ports(self) == without_ports(other)
     }
 
     /// The stores that keep the metric `name`, with its tags.
-    pub fn stores_of(&self, name: &[u8]) -> Stores {
+    pub fn shards_of(&self, name: &[u8]) -> Shards {
         let ruling = try_rules(&self.hash_as, name).0;
         let name = if let Ruling::Passed(new) = &ruling { new } else { name };
         let name = if self.relay == Relay::C { without_tags(name) } else { name };
@@ -150,7 +150,7 @@ impl Ring {
     }
 
     /// Each further replica goes to one of the remaining stores, by a hash of the hash. Bytes have a sign, as in C on x86.
-    fn jump(&self, name: &[u8]) -> Stores {
+    fn jump(&self, name: &[u8]) -> Shards {
         let fnv1a = |hash: u64, &byte: &u8| {
             (hash ^ i64::from(i8::from_ne_bytes([byte])).cast_unsigned()).wrapping_mul(0x100_0000_01b3)
         };
@@ -168,26 +168,26 @@ impl Ring {
 }
 
 /// The points of all stores, each with its position and the number of its store.
-fn circle(stores: &[Store], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
+fn circle(shards: &[Shard], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
     let rank = |number: usize| {
-        let Store { endpoint, instance } = &stores[number];
+        let Shard { endpoint, instance } = &shards[number];
         let port = (hash == RingHash::Fnv1a).then_some(endpoint.port);
         (&endpoint.host, port, relay == Relay::C && instance.is_none(), instance)
     };
     if relay == Relay::OldCarbon {
-        let points = (0..stores.len()).flat_map(|number| (0..POINTS_EACH).map(move |point| (number, point)));
+        let points = (0..shards.len()).flat_map(|number| (0..POINTS_EACH).map(move |point| (number, point)));
         let mut circle = Vec::from_iter(points.map(|(number, point)| {
-            (hash.position(stores[number].key(hash, relay, point).as_bytes(), relay), number)
+            (hash.position(shards[number].key(hash, relay, point).as_bytes(), relay), number)
         }));
         circle.sort_by_key(|&(position, number)| (position, rank(number)));
         return circle;
     }
     let mut circle = BTreeMap::new();
-    for (number, store) in stores.iter().enumerate() {
+    for (number, shard) in shards.iter().enumerate() {
         let moves_on_from =
             |owner: &usize| relay == Relay::Carbon || (relay == Relay::NgV2 && *owner != number);
         for point in 0..POINTS_EACH {
-            let mut position = hash.position(store.key(hash, relay, point).as_bytes(), relay);
+            let mut position = hash.position(shard.key(hash, relay, point).as_bytes(), relay);
             while circle.get(&position).is_some_and(moves_on_from) {
                 position += 1;
                 if relay == Relay::NgV2 {
@@ -204,8 +204,8 @@ fn circle(stores: &[Store], hash: RingHash, relay: Relay) -> Vec<(u32, usize)> {
 }
 
 /// The numbers of the stores, sorted by their instances. Stores without an instance come last, and keep their order.
-fn buckets(stores: &[Store]) -> Vec<usize> {
-    let compare = |one: &Store, other: &Store| match (&one.instance, &other.instance) {
+fn buckets(shards: &[Shard]) -> Vec<usize> {
+    let compare = |one: &Shard, other: &Shard| match (&one.instance, &other.instance) {
         (Some(one), Some(other)) => match (one.parse::<i64>(), other.parse::<i64>()) {
             (Ok(one), Ok(other)) => one.cmp(&other),
             _ => one.cmp(other),
@@ -214,8 +214,8 @@ fn buckets(stores: &[Store]) -> Vec<usize> {
     };
     // This is no total order, which `sort_by` needs: 9 < 10 < 1a < 9.
     let mut buckets: Vec<usize> = Vec::new();
-    for (number, store) in stores.iter().enumerate() {
-        let later = buckets.iter().position(|&other| compare(store, &stores[other]) == Ordering::Less);
+    for (number, shard) in shards.iter().enumerate() {
+        let later = buckets.iter().position(|&other| compare(shard, &shards[other]) == Ordering::Less);
         buckets.insert(later.unwrap_or(buckets.len()), number);
     }
     buckets
@@ -255,7 +255,7 @@ pub(super) fn fnv1a(text: &[u8], relay: Relay) -> u32 {
     text.iter().fold(0x811c_9dc5, |hash: u32, &byte| (hash ^ widen(byte)).wrapping_mul(0x100_0193))
 }
 
-impl Store {
+impl Shard {
     /// The text that gives one of its points a position. carbon hashes the way in which Python prints a tuple.
     pub(crate) fn key(&self, hash: RingHash, relay: Relay, point: usize) -> String {
         let Endpoint { host, port } = &self.endpoint;
@@ -270,7 +270,7 @@ impl Store {
 }
 
 /// As the file names it: `HOST:PORT` or `HOST:PORT:INSTANCE`.
-impl fmt::Display for Store {
+impl fmt::Display for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.endpoint.fmt(f)?;
         self.instance.iter().try_for_each(|instance| write!(f, ":{instance}"))
@@ -282,22 +282,22 @@ mod tests {
     use super::*;
 
     fn ring(hosts: &[&str], replicas: usize, hash: RingHash) -> Ring {
-        let store = |(number, host): (usize, &&str)| Store {
+        let shard = |(number, host): (usize, &&str)| Shard {
             endpoint: Endpoint { host: (*host).to_owned(), port: 2003 },
             instance: Some(number.to_string()),
         };
-        Ring::new(hosts.iter().enumerate().map(store).collect(), replicas, hash, Relay::Carbon, true)
+        Ring::new(hosts.iter().enumerate().map(shard).collect(), replicas, hash, Relay::Carbon, true)
     }
 
     #[test]
-    fn each_name_has_its_replicas_and_each_store_its_share() {
+    fn each_name_has_its_replicas_and_each_shard_its_share() {
         for hash in [RingHash::Carbon, RingHash::Fnv1a, RingHash::JumpFnv1a] {
             let ring = ring(&["a", "b", "c", "d", "e"], 2, hash);
-            let all: Vec<Stores> =
-                (0..5000).map(|name| ring.stores_of(format!("web.{name}.load").as_bytes())).collect();
-            assert!(all.iter().all(|stores| stores.count_ones() == 2), "{hash:?}");
-            for store in 0..5 {
-                let share = all.iter().filter(|stores| *stores & (1 << store) != 0).count();
+            let all: Vec<Shards> =
+                (0..5000).map(|name| ring.shards_of(format!("web.{name}.load").as_bytes())).collect();
+            assert!(all.iter().all(|shards| shards.count_ones() == 2), "{hash:?}");
+            for shard in 0..5 {
+                let share = all.iter().filter(|shards| *shards & (1 << shard) != 0).count();
                 assert!((1400..2600).contains(&share), "{hash:?}: {share}");
             }
         }
@@ -306,19 +306,19 @@ mod tests {
     /// The sum comes from `hashing.py` of carbon 0.9.15.
     #[test]
     fn the_old_ring_of_carbon_keeps_points_that_collide() {
-        let store = |number: usize| Store {
+        let shard = |number: usize| Shard {
             endpoint: Endpoint { host: format!("h{}", number / 4), port: 2003 },
             instance: Some((number % 4).to_string()),
         };
         let ring =
-            Ring::new((0..48).rev().map(store).collect(), 2, RingHash::Carbon, Relay::OldCarbon, false);
-        let sum: Stores = (0..5000).map(|name| ring.stores_of(format!("web.{name}").as_bytes())).sum();
+            Ring::new((0..48).rev().map(shard).collect(), 2, RingHash::Carbon, Relay::OldCarbon, false);
+        let sum: Shards = (0..5000).map(|name| ring.shards_of(format!("web.{name}").as_bytes())).sum();
         assert_eq!(sum, 58_629_958_514_077_141);
     }
 
     #[test]
     fn diverse_replicas_are_on_different_hosts() {
         let ring = ring(&["a", "a", "b"], 2, RingHash::Carbon);
-        assert!(ring.points.iter().all(|(_, stores)| [0b101, 0b110].contains(stores)));
+        assert!(ring.points.iter().all(|(_, shards)| [0b101, 0b110].contains(shards)));
     }
 }

@@ -62,10 +62,10 @@ impl ListedDatabase {
     /// The same for a link, if it leads to a database.
     pub fn of_link(link: &Link, host: Option<&str>) -> Option<Self> {
         let Upstream::Database(database) = &link.upstream else { return None };
-        let Some(stores) = link.ring.as_ref().map(|place| place.ring.stores()) else {
+        let Some(shards) = link.ring.as_ref().map(|place| place.ring.shards()) else {
             return Some(Self::of(database, host));
         };
-        let name = format!("{}, in a ring of {}", address(&stores.first()?.endpoint, host), stores.len());
+        let name = format!("{}, in a ring of {}", address(&shards.first()?.endpoint, host), shards.len());
         Some(Self { kind: database.kind(), name })
     }
 }

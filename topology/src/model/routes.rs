@@ -91,7 +91,7 @@ impl Routes {
         {
             return self.link_sets[branch.set].extend(links);
         }
-        if place.is_none_or(|place| place.store == 0) {
+        if place.is_none_or(|place| place.shard == 0) {
             let ring = place.map(|place| Arc::clone(&place.ring));
             self.branches.push(Branch { takes: takes.clone(), ring, set: self.link_sets.len() });
         }
@@ -114,9 +114,9 @@ impl Routes {
         for Branch { takes, ring, set } in self.branches_for(name) {
             let Ruling::Passed(name) = try_rules(&takes.rules, name).0 else { continue };
             if let Some(ring) = ring {
-                let stores = ring.stores_of(&stored_name(&name));
-                let stores = (0..ring.stores().len()).filter(|store| stores >> store & 1 == 1);
-                sets.extend(stores.map(|store| (set + store, name.clone())));
+                let shards = ring.shards_of(&stored_name(&name));
+                let shards = (0..ring.shards().len()).filter(|shard| shards >> shard & 1 == 1);
+                sets.extend(shards.map(|shard| (set + shard, name.clone())));
                 continue;
             }
             let mut namesakes = sets.iter_mut().filter(|(_, other)| *other == name);

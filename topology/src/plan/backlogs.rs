@@ -6,7 +6,7 @@ use super::change::Effect::{self, Drop, Orphan, Refuse, Reroute};
 use super::change::{Bound, Effects, Limit, tighter};
 use crate::check::measures::{write_duration, write_size};
 use crate::model::{
-    Agent, Hold, Link, LinkFilter, Mesh, Queue, SPOOL_BYTES_DEFAULT, StoreLink, WhenFull, heirs_of_stores,
+    Agent, Hold, Link, LinkFilter, Mesh, Queue, SPOOL_BYTES_DEFAULT, ShardLink, WhenFull, heirs_of_shards,
     takes_metrics_of,
 };
 
@@ -53,7 +53,7 @@ pub(super) fn compare<'m>(
         } else {
             let (dir, queue) = (now.1.spool.dir.display(), key_now(backlog).1);
             let targets =
-                StoreLink::targets(new.iter().filter(|it| it.queue.name == queue).map(|it| &*it.name));
+                ShardLink::targets(new.iter().filter(|it| it.queue.name == queue).map(|it| &*it.name));
             let to = if let [only] = &*targets { only } else { "LINK" };
             let text = format!(
                 "nothing sends the backlog of `{name}` any more; let it drain first, or move it afterwards: packetboat \
@@ -187,7 +187,7 @@ impl<'m> Backlog<'m> {
         all: &[Self],
     ) -> Vec<(&'b Self, &'b Self)> {
         let named = |&backlog: &&'b Self| Some((backlog, backlog.link_name()?));
-        let mut pairs = heirs_of_stores(gone.iter().filter_map(named), added.iter().filter_map(named));
+        let mut pairs = heirs_of_shards(gone.iter().filter_map(named), added.iter().filter_map(named));
         gone.retain(|it| pairs.iter().all(|(old, _)| old.key() != it.key()));
         added.retain(|it| pairs.iter().all(|(_, heir)| heir.key() != it.key()));
         if let (&[old], &[heir]) = (&*gone, &*added)
@@ -200,7 +200,7 @@ impl<'m> Backlog<'m> {
 
     /// Whether this one of `all` backlogs would get the metrics of `gone`.
     fn takes_metrics_of(&self, gone: &Self, all: &[Self]) -> bool {
-        if [self, gone].iter().any(|backlog| backlog.link_name().and_then(StoreLink::parse).is_some()) {
+        if [self, gone].iter().any(|backlog| backlog.link_name().and_then(ShardLink::parse).is_some()) {
             return false;
         }
         let of_queue = || all.iter().filter(|other| other.queue.name == self.queue.name);

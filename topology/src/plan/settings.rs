@@ -6,7 +6,7 @@ use super::change::Effect::{Drop, Note};
 use super::change::{Effects, tighter};
 use crate::model::{
     Action, Agent, Consumer, Database, Encoding, GraphiteConfirm, Pacing, PollTarget, Ring, Rule, Ruling,
-    Spread, StompUpstream, StoreLink, Upstream, try_rules,
+    ShardLink, Spread, StompUpstream, Upstream, try_rules,
 };
 
 const IN_CLEAR: &str = "no longer encrypts its connection";
@@ -15,8 +15,8 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
     let links: HashMap<_, _> = before.forward.iter().map(|link| (&link.name, link)).collect();
     for (old, new) in now.forward.iter().filter_map(|new| Some((links.get(&new.name)?, new))) {
         let mut notes = pacing(old.pacing, new.pacing);
-        if new.ring.as_ref().is_none_or(|place| place.store == 0) {
-            let name = StoreLink::ring_of(&new.name).unwrap_or_else(|| new.name.clone());
+        if new.ring.as_ref().is_none_or(|place| place.shard == 0) {
+            let name = ShardLink::ring_of(&new.name).unwrap_or_else(|| new.name.clone());
             rules(effects, &format!("`{name}` "), &old.takes.rules, &new.takes.rules);
         }
         match (&old.upstream, &new.upstream) {
@@ -46,7 +46,7 @@ pub(super) fn agent(effects: &mut Effects<'_>, before: &Agent, now: &Agent) {
 }
 
 fn rings(agent: &Agent) -> impl Iterator<Item = &Ring> {
-    agent.forward.iter().flat_map(|link| &link.ring).filter(|it| it.store == 0).map(|it| &*it.ring)
+    agent.forward.iter().flat_map(|link| &link.ring).filter(|it| it.shard == 0).map(|it| &*it.ring)
 }
 
 pub(super) fn consumer(effects: &mut Effects<'_>, before: &Consumer, now: &Consumer) {

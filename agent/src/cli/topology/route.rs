@@ -187,7 +187,7 @@ mod tests {
 
     /// The first `disk` carries a label for Prometheus. Graphite never sees it, so it must not move the series to another store.
     #[test]
-    fn a_ring_places_the_name_that_graphite_stores() {
+    fn a_ring_places_the_name_that_graphite_shards() {
         let mesh = Topology::parse("mesh: m\nagents: { a: { forward: { graphite: { ring: [x, y, z] } } } }")
             .unwrap();
         let hops = Hops::of(&mesh, for_graphite);

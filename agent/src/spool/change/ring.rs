@@ -2,7 +2,7 @@
 
 use forwarder::Wall;
 use rusqlite::Connection;
-use topology::model::StoreLink;
+use topology::model::ShardLink;
 
 use super::{ChangeError, FoundDelivery};
 use crate::spool::file::limits::Usage;
@@ -17,21 +17,21 @@ const SLICE_BYTES: u64 = 2 * 1024 * 1024;
 #[derive(Debug, Clone)]
 pub(super) struct RingMove {
     /// The number of the link to each store.
-    stores: Vec<usize>,
+    shards: Vec<usize>,
     numbers: ReplayNumbers,
 }
 
 impl RingMove {
     /// Finds the stores of `ring` among the `links` of the topology.
     pub(super) fn begin(db: &Connection, links: &[LinkConfig], ring: &str) -> Result<Self, ChangeError> {
-        let is_store = |link: &LinkConfig| {
-            link.ring.is_some() && StoreLink::ring_of(&link.name).as_deref() == Some(ring)
+        let is_shard = |link: &LinkConfig| {
+            link.ring.is_some() && ShardLink::ring_of(&link.name).as_deref() == Some(ring)
         };
-        let stores: Vec<usize> = (0..links.len()).filter(|&link| is_store(&links[link])).collect();
-        if stores.is_empty() {
+        let shards: Vec<usize> = (0..links.len()).filter(|&link| is_shard(&links[link])).collect();
+        if shards.is_empty() {
             return Err(ChangeError::UnknownRing(ring.to_owned()));
         }
-        Ok(Self { stores, numbers: ReplayNumbers::draw(db).map_err(SpoolError::from)? })
+        Ok(Self { shards, numbers: ReplayNumbers::draw(db).map_err(SpoolError::from)? })
     }
 
     /// Whether the next slice has to wait for the stores, because it could exceed the limit of the spool or of a store. It
@@ -39,11 +39,11 @@ impl RingMove {
     pub(super) fn lacks_room(&self, spool: &Spool) -> Result<bool, rusqlite::Error> {
         let usage = Usage { pages_bytes: spool.disk.usage.pages_bytes + SLICE_BYTES, ..spool.disk.usage };
         let fills_spool = spool.disk.limits.excess_bytes(usage) > 0;
-        for &store in &self.stores {
-            let bytes = schema::backlog_bytes(&spool.db, spool.links[store].row)?.unsigned_abs();
+        for &shard in &self.shards {
+            let bytes = schema::backlog_bytes(&spool.db, spool.links[shard].row)?.unsigned_abs();
             // The other half of a store's limit stays free for fresh metrics.
-            let fills_store = spool.config.links[store].max_size_bytes.is_some_and(|max| bytes > max / 2);
-            if fills_store || fills_spool && spool.links[store].leases.has_backlog() {
+            let fills_shard = spool.config.links[shard].max_size_bytes.is_some_and(|max| bytes > max / 2);
+            if fills_shard || fills_spool && spool.links[shard].leases.has_backlog() {
                 return Ok(true);
             }
         }
@@ -63,7 +63,7 @@ impl Spool {
         let batches: Vec<_> = found.iter().map(|found| (found.batch, found.accepted_at)).collect();
         self.evict_held(self.held_excess_bytes())?;
         let mut numbers = ring.numbers;
-        self.transact(|tx| tx.move_into_ring((link, state), &batches, &ring.stores, &mut numbers, now))?;
+        self.transact(|tx| tx.move_into_ring((link, state), &batches, &ring.shards, &mut numbers, now))?;
         ring.numbers = numbers;
         // The next slice depends on the room that this one has left.
         self.measure();

@@ -12,7 +12,7 @@
 //! archive link would send days of metrics twice.
 
 use rusqlite::{Connection, params};
-use topology::model::{LinkFilter, StoreLink, heirs_of_stores, takes_metrics_of};
+use topology::model::{LinkFilter, ShardLink, heirs_of_shards, takes_metrics_of};
 
 use crate::spool::{LinkConfig, SpoolConfig};
 
@@ -156,7 +156,7 @@ impl LinkRows {
         let is_declared = |queue: &str| config.queues.iter().any(|declared| declared.name == queue);
         self.claim(&declared, |row, link| row.name == link.name && !is_declared(&row.queue));
         for queue in &config.queues {
-            self.pair_stores(&declared, &queue.name);
+            self.pair_shards(&declared, &queue.name);
             self.adopt(&declared, &queue.name, |row| row.has_backlog);
             self.adopt(&declared, &queue.name, |row| row.holds_confirmed && !row.has_backlog);
         }
@@ -192,11 +192,11 @@ impl LinkRows {
     }
 
     /// Gives the new stores of a queue the rows of the stores that the last start had in their place.
-    fn pair_stores(&mut self, declared: &[Declared<'_>], queue: &str) {
+    fn pair_shards(&mut self, declared: &[Declared<'_>], queue: &str) {
         let gone =
             self.gone_rows(queue).filter(|(_, row)| row.is_declared).map(|(place, row)| (place, &*row.name));
         let new = self.new_links(declared, queue).map(|link| (link, declared[link].name));
-        for (place, link) in heirs_of_stores(gone, new) {
+        for (place, link) in heirs_of_shards(gone, new) {
             self.hand_over(place, declared, link);
         }
     }
@@ -274,7 +274,7 @@ impl LinkRow {
 
     /// Whether link number `heir` would get the metrics of this row's link.
     fn fits(&self, declared: &[Declared<'_>], heir: usize) -> bool {
-        if [&self.name, declared[heir].name].into_iter().any(|name| StoreLink::parse(name).is_some()) {
+        if [&self.name, declared[heir].name].into_iter().any(|name| ShardLink::parse(name).is_some()) {
             return false;
         }
         let links = declared

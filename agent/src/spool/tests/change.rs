@@ -297,7 +297,7 @@ fn check_places(spool: &Spool, queue: &str, lines: &str) {
     for (_, link) in links {
         let is_taken = |line: &&str| {
             let name = line.split(' ').next().unwrap().as_bytes();
-            link.ring.as_ref().is_none_or(|place| place.ring.stores_of(name) & (1 << place.store) != 0)
+            link.ring.as_ref().is_none_or(|place| place.ring.shards_of(name) & (1 << place.shard) != 0)
         };
         let expected: String = lines.split_inclusive('\n').filter(is_taken).collect();
         assert_eq!(waiting(spool.dir(), &link.name), expected, "{}", link.name);
@@ -369,7 +369,7 @@ fn a_request_moves_into_a_ring_and_a_damaged_batch_is_a_loss() {
 }
 
 #[test]
-fn a_store_gets_no_copy_of_a_batch_that_it_has() {
+fn a_shard_gets_no_copy_of_a_batch_that_it_has() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
     // A released version lets a store share batches with other links.
@@ -404,7 +404,7 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_move_into_a_ring_waits_before_a_store_reaches_its_own_limit() {
+fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
     const LIMIT_BYTES: u64 = 4 << 20;
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with(dir.path(), "{ to: a }");
@@ -415,7 +415,7 @@ fn a_move_into_a_ring_waits_before_a_store_reaches_its_own_limit() {
     }
     drop(spool);
     let mut spool = open_with(dir.path(), &format!("{{ {RING} }}"));
-    spool.config.links.iter_mut().for_each(|store| store.max_size_bytes = Some(LIMIT_BYTES));
+    spool.config.links.iter_mut().for_each(|shard| shard.max_size_bytes = Some(LIMIT_BYTES));
     let mut progress = spool.begin_change(move_all("a", "graphite")).unwrap();
     while spool.change_slice(&mut progress, Wall(0)).unwrap() {}
     let incoming = vec![1000; spool.links.len()];
@@ -434,7 +434,7 @@ fn a_move_into_a_ring_needs_the_running_agent() {
 }
 
 #[test]
-fn the_backlog_of_a_store_does_not_move_into_its_own_ring() {
+fn the_backlog_of_a_shard_does_not_move_into_its_own_ring() {
     let dir = tempfile::tempdir().unwrap();
     drop(open_with(dir.path(), "{ graphite: { ring: [x:1, y:1], replicas: 2 } }"));
     let refused = Inspection::open(dir.path()).unwrap().dry_run(move_all("graphite:x:1", "graphite"));

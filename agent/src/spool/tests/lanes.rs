@@ -458,7 +458,7 @@ fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
 }
 
 #[tokio::test]
-async fn a_store_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
+async fn a_shard_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = super::merges::ring(dir.path());
     config.links[1].ring = None;

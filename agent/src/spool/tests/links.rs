@@ -125,8 +125,8 @@ fn a_new_link_takes_over_only_metrics_that_it_would_get() {
 }
 
 #[test]
-fn a_store_takes_over_only_the_backlog_of_a_store_in_its_place() {
-    let ring = |stores: &str, more: &str| format!("{{ graphite: {{ ring: [{stores}] }}, {more} }}");
+fn a_shard_takes_over_only_the_backlog_of_a_shard_in_its_place() {
+    let ring = |shards: &str, more: &str| format!("{{ graphite: {{ ring: [{shards}] }}, {more} }}");
     let (two, matching) = (ring("x:1, y:1", "name: g"), "name: g, match: web.**");
     for (old, new, expected) in [
         (two.clone(), ring("x:1, y:1", "name: h"), &["h:x:1 1", "h:y:1 1"][..]),
@@ -158,7 +158,7 @@ fn a_store_takes_over_only_the_backlog_of_a_store_in_its_place() {
 }
 
 #[test]
-fn only_the_backlog_of_a_store_can_move_to_a_store() {
+fn only_the_backlog_of_a_shard_can_move_to_a_shard() {
     let dir = tempfile::tempdir().unwrap();
     let topology = || {
         spool_of(dir.path(), ONE_QUEUE, "forward: [{ to: a }, { name: g, graphite: { ring: [x:1, y:1] } }]")
@@ -170,7 +170,7 @@ fn only_the_backlog_of_a_store_can_move_to_a_store() {
 }
 
 #[test]
-fn a_salvage_gives_each_store_its_own_metrics() {
+fn a_salvage_gives_each_shard_its_own_metrics() {
     for more in ["", "match: web.**"] {
         let dir = tempfile::tempdir().unwrap();
         let edge =

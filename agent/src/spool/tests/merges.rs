@@ -19,7 +19,7 @@ pub(super) fn ring(dir: &Path) -> SpoolConfig {
         .links
         .iter_mut()
         .zip(&mesh.agents[0].forward)
-        .for_each(|(link, store)| link.ring = store.ring.clone());
+        .for_each(|(link, shard)| link.ring = shard.ring.clone());
     config.link_sets[0].links = vec![0];
     config
 }
@@ -47,7 +47,7 @@ fn is_empty(spool: &Spool) -> bool {
 }
 
 #[test]
-fn a_store_keeps_one_batch_for_ten_seconds() {
+fn a_shard_keeps_one_batch_for_ten_seconds() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
     let sent = add(&mut spool, 0..100, 4);
@@ -60,12 +60,12 @@ fn a_store_keeps_one_batch_for_ten_seconds() {
     let renumbered = records[&Record::Renumbered.to_string()].values().flatten().flat_map(Blocks::ranges);
     assert_eq!(renumbered.flat_map(|(first, last)| first..=last).count(), 200 - 6);
     verify(dir.path());
-    (0..2).for_each(|store| assert_eq!(deliver(&mut spool, store, Lane::Backlog, 0), sent));
+    (0..2).for_each(|shard| assert_eq!(deliver(&mut spool, shard, Lane::Backlog, 0), sent));
     assert!(is_empty(&spool));
 }
 
 #[test]
-fn a_batch_that_two_stores_share_stays_for_both() {
+fn a_batch_that_two_shards_share_stays_for_both() {
     let dir = tempfile::tempdir().unwrap();
     let shared = SpoolConfig { link_sets: two_links(dir.path()).link_sets, ..ring(dir.path()) };
     let mut spool = Spool::open(holding(shared), Wall(0)).unwrap();
@@ -114,7 +114,7 @@ proptest! {
 
     /// The first store works meanwhile. The second one is away.
     #[test]
-    fn each_store_gets_each_line_once(operations in prop::collection::vec(operation(), 1..40)) {
+    fn each_shard_gets_each_line_once(operations in prop::collection::vec(operation(), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool::open(ring(dir.path()), Wall(0)).unwrap();
         let (mut sent, mut arrived, mut out, mut round) = (String::new(), Vec::new(), Vec::new(), 0);

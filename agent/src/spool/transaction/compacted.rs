@@ -37,7 +37,7 @@ impl SpoolTransaction<'_> {
             let share = bytes * content.len() as u64 / raw_bytes.max(1);
             (bytes, raw_bytes) = (bytes - share, raw_bytes - content.len() as u64);
             // The block takes the room of the checksum. A row that grew would split its page.
-            self.store((id, &states), share.max(1), 0, Some(reader.block))?;
+            self.shard((id, &states), share.max(1), 0, Some(reader.block))?;
             self.tx.prepare_cached("DELETE FROM body WHERE id = ?1")?.execute([id])?;
         }
         // The segment comes last, so that it gets the pages of the bodies.
@@ -49,14 +49,14 @@ impl SpoolTransaction<'_> {
         for &id in ids {
             let Some(body) = self.records.readers.other.of_batch(self.tx, id)? else { continue };
             self.tx.prepare_cached(schema::INSERT_BODY)?.execute(params![id, &body.bytes[..]])?;
-            self.store((id, &[WAITING, ASIDE, HELD]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
+            self.shard((id, &[WAITING, ASIDE, HELD]), body.bytes.len() as u64, crc32c(&body.bytes), None)?;
         }
         self.thinned.entry(block).or_default();
         Ok(())
     }
 
     /// Notes how batch `id` is stored now. Its deliveries are in these `states`. A link that still needs it has accepted it with this size.
-    fn store(
+    fn shard(
         &mut self,
         (id, states): (i64, &[i64]),
         bytes: u64,

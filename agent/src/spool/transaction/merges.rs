@@ -73,26 +73,26 @@ impl Spool {
         links: &[i64],
         contents: &Contents,
     ) -> Result<Vec<Merge>, rusqlite::Error> {
-        let store = self
+        let shard = self
             .links
             .iter()
             .zip(&self.config.links)
             .find(|(it, config)| links == [it.row] && config.ring.is_some());
-        let (Some((store, _)), Some((last, _))) = (store, contents.iter().last()) else {
+        let (Some((shard, _)), Some((last, _))) = (shard, contents.iter().last()) else {
             return Ok(Vec::new());
         };
-        let candidates = all_rows(&self.db, CANDIDATES, [store.row, contents.first(), last])?;
+        let candidates = all_rows(&self.db, CANDIDATES, [shard.row, contents.first(), last])?;
         let (mut merges, mut open, mut contents) = (Vec::new(), None::<Merge>, contents.iter().peekable());
         for (id, identity, lines, first_ms, last_ms, earliest, latest, is_bare) in candidates {
             let content = contents.next_if(|&(next, _)| next == id).filter(|(_, content)| {
                 is_bare
                     && !remote_write::is_request(content)
                     && self.records.names.own.contains(&identity)
-                    && store.leases.is_free(id)
+                    && shard.leases.is_free(id)
             });
             let (accepted_at, timestamps) = (Period::from_ms(first_ms, last_ms), (earliest, latest));
             let next = content.map(|(_, it)| Merge {
-                link: store.row,
+                link: shard.row,
                 rows: id..=id,
                 lines,
                 raw_bytes: it.len(),

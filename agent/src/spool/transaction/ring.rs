@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forwarder::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use forwarder::{Lane, Period, Wall, exporter_label, remote_write};
-use topology::model::{Ring, RingPlace, Stores};
+use topology::model::{Ring, RingPlace, Shards};
 
 use super::{Counted, ReplayNumbers, RowLabel, SpoolTransaction};
 use crate::spool::seal::COMPRESSORS;
@@ -66,13 +66,13 @@ impl SpoolTransaction<'_> {
         &mut self,
         (from, state): (i64, i64),
         batches: &[(i64, Period)],
-        stores: &[usize],
+        shards: &[usize],
         numbers: &mut ReplayNumbers,
         now: Wall,
     ) -> Result<(), rusqlite::Error> {
         let config = self.config;
-        let Some(RingPlace { ring, .. }) = &config.links[stores[0]].ring else { return Ok(()) };
-        let mut shares: Vec<Share> = stores.iter().map(|_| Share::default()).collect();
+        let Some(RingPlace { ring, .. }) = &config.links[shards[0]].ring else { return Ok(()) };
+        let mut shares: Vec<Share> = shards.iter().map(|_| Share::default()).collect();
         for &(id, accepted_at) in batches {
             let body = self.records.readers.other.of_batch(self.tx, id)?;
             let Some(content) = body.and_then(|body| body.content()) else {
@@ -82,14 +82,14 @@ impl SpoolTransaction<'_> {
             if let Some(Counted { epoch, seqs, .. }) = self.withdraw(from, state, id)? {
                 self.ends.add(Record::Renumbered, epoch, seqs);
             }
-            let mut wanted: Stores = 0;
-            for (store, &link) in stores.iter().enumerate() {
-                wanted |= Stores::from(!self.is_needed_by(self.links[link].row, id)?) << store;
+            let mut wanted: Shards = 0;
+            for (shard, &link) in shards.iter().enumerate() {
+                wanted |= Shards::from(!self.is_needed_by(self.links[link].row, id)?) << shard;
             }
             sort(&content, accepted_at, (ring, wanted), &mut shares);
             self.release(&[id])?;
         }
-        for (&link, Share(batches)) in stores.iter().zip(shares) {
+        for (&link, Share(batches)) in shards.iter().zip(shares) {
             for RawBatch { raw, accepted_at, .. } in batches {
                 let sealed = COMPRESSORS.seal(RawBatch::of_content(raw, accepted_at), config.set_of(link));
                 let (origin, identity, seq) = self.take_number(numbers)?;
@@ -104,18 +104,18 @@ impl SpoolTransaction<'_> {
 }
 
 /// Adds the `content` of a batch to the `shares` of the `wanted` stores. A piece of a request stays a piece.
-fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Stores), shares: &mut [Share]) {
-    let stores_of = |name: &[u8]| wanted & ring.stores_of(&exporter_label::for_graphite(name));
+fn sort(content: &[u8], accepted_at: Period, (ring, wanted): (&Ring, Shards), shares: &mut [Share]) {
+    let shards_of = |name: &[u8]| wanted & ring.shards_of(&exporter_label::for_graphite(name));
     if remote_write::is_request(content) {
-        for (store, Share(batches)) in shares.iter_mut().enumerate() {
-            let piece = remote_write::select_by_name(content, |name| stores_of(name) & (1 << store) != 0);
+        for (shard, Share(batches)) in shares.iter_mut().enumerate() {
+            let piece = remote_write::select_by_name(content, |name| shards_of(name) & (1 << shard) != 0);
             batches.extend(piece.map(|raw| RawBatch { raw, accepted_at, ..RawBatch::default() }));
         }
         return;
     }
     for line in content.split_inclusive(|&byte| byte == b'\n') {
-        let stores = stores_of(&line[..memchr::memchr(b' ', line).unwrap_or(line.len())]);
-        let shares = shares.iter_mut().enumerate().filter(|(store, _)| stores & (1 << store) != 0);
+        let shards = shards_of(&line[..memchr::memchr(b' ', line).unwrap_or(line.len())]);
+        let shares = shares.iter_mut().enumerate().filter(|(shard, _)| shards & (1 << shard) != 0);
         shares.for_each(|(_, share)| _ = share.add(line, 1, accepted_at, (0, 0)));
     }
 }

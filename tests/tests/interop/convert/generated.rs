@@ -96,8 +96,8 @@ fn carbon_c_relay_agrees() {
 #[test]
 fn carbon_relay_agrees() {
     let scratch = Scratch::new("generated");
-    let store = |number: usize| format!("127.0.0.{}:3{number}04:i{number}", 1 + number / 2);
-    let stores = || some(1..=2, ", ", |_| store(usize(..6)));
+    let shard = |number: usize| format!("127.0.0.{}:3{number}04:i{number}", 1 + number / 2);
+    let shards = || some(1..=2, ", ", |_| shard(usize(..6)));
     for seed in 0..short_or_full(12, 100) {
         fastrand::seed(seed);
         let rules = some(1..=8, "", |number| {
@@ -106,12 +106,12 @@ fn carbon_relay_agrees() {
                 "[r{number}]\npattern = {start}{}\ncontinue = {}\ndestinations = {}\n",
                 expression(),
                 bool(),
-                stores()
+                shards()
             )
         });
         scratch.write(
             "relay-rules.conf",
-            &format!("[default]\ndefault = true\ndestinations = {}\n{rules}", stores()),
+            &format!("[default]\ndefault = true\ndestinations = {}\n{rules}", shards()),
         );
         scratch.write("blacklist.conf", &some(0..=2, "\n", |_| expression()));
         scratch.write("whitelist.conf", &some(0..=5, "\n", |_| expression()));
@@ -122,7 +122,7 @@ fn carbon_relay_agrees() {
             pick(&["rules", "rules", "rules", "consistent-hashing", "consistent-hashing"]),
             pick(&["carbon_ch", "fnv1a_ch"]),
             usize(1..=4),
-            some(5..=6, ", ", store),
+            some(5..=6, ", ", shard),
             flags.concat()
         );
         verify(seed, &scratch, &scratch.write("carbon.conf", &text), "the router of the installed carbon");

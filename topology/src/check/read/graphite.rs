@@ -7,7 +7,7 @@ use super::section::{Key, Section, Shape};
 use super::value::{Checked, Parsed, Value, every, refused, wrong};
 use super::{addresses, rules};
 use crate::model::{
-    Action, Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Rule, Spread, Store,
+    Action, Database, Endpoint, GraphiteConfirm, GraphiteUpstream, Relay, Ring, RingHash, Rule, Shard, Spread,
 };
 use crate::names::plain;
 
@@ -87,21 +87,21 @@ pub(crate) fn ring(at: &Value<'_>) -> Checked<Arc<Ring>> {
     let is_diverse = section.read("diverse_replicas", Value::flag);
     let relay = relay(&section, hash);
     let hash_as = section.value("hash_as", hash_as).unwrap_or_default();
-    let stores = section.need("ring", RING_FIX, |at| stores(at, hash?, relay?))?;
+    let shards = section.need("ring", RING_FIX, |at| shards(at, hash?, relay?))?;
     let replicas = replicas?.unwrap_or(1);
     if hash? == RingHash::JumpFnv1a && is_diverse? == Some(true) {
         return Err(at.fault_at("diverse_replicas", "is not possible with jump_fnv1a_ch", "remove the key"));
     }
     let is_diverse = is_diverse?.unwrap_or(relay? == Relay::Carbon);
-    let hosts: HashSet<_> = stores.iter().map(|store| &store.endpoint.host).collect();
-    if replicas > stores.len() {
+    let hosts: HashSet<_> = shards.iter().map(|shard| &shard.endpoint.host).collect();
+    if replicas > shards.len() {
         return Err(at.fault_at("replicas", "is more than the ring has stores", "lower it, or add stores"));
     }
     if is_diverse && replicas > hosts.len() {
         let fix = "lower it, or allow replicas on one host with `diverse_replicas: false`";
         return Err(at.fault_at("replicas", "is more than the ring has hosts", fix));
     }
-    Ok(Arc::new(Ring::new(stores, replicas, hash?, relay?, is_diverse).hashing_as(hash_as)))
+    Ok(Arc::new(Ring::new(shards, replicas, hash?, relay?, is_diverse).hashing_as(hash_as)))
 }
 
 fn hash_as(at: &Value<'_>) -> Checked<Vec<Rule>> {
@@ -123,36 +123,36 @@ fn relay(section: &Section<'_>, hash: Checked<RingHash>) -> Checked<Relay> {
     Ok(relay?.unwrap_or(if hash? == RingHash::JumpFnv1a { Relay::C } else { Relay::Carbon }))
 }
 
-fn stores(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Store>> {
+fn shards(at: &Value<'_>, hash: RingHash, relay: Relay) -> Checked<Vec<Shard>> {
     let items = at.items(RING_FIX)?;
-    if items.len() > Ring::STORES_MAX {
+    if items.len() > Ring::SHARDS_MAX {
         return Err(
-            at.fault(format!("has more than {} stores", Ring::STORES_MAX), "split the cluster with `match`")
+            at.fault(format!("has more than {} stores", Ring::SHARDS_MAX), "split the cluster with `match`")
         );
     }
-    let stores = every(items.iter().map(|item| item.parse(store)))?;
-    for (number, (store, item)) in stores.iter().zip(&items).enumerate() {
-        let earlier = || stores[..number].iter();
-        if earlier().any(|other| other.endpoint == store.endpoint) {
+    let shards = every(items.iter().map(|item| item.parse(shard)))?;
+    for (number, (shard, item)) in shards.iter().zip(&items).enumerate() {
+        let earlier = || shards[..number].iter();
+        if earlier().any(|other| other.endpoint == shard.endpoint) {
             return Err(item.fault(
-                format!("{} is in the ring twice", store.endpoint),
+                format!("{} is in the ring twice", shard.endpoint),
                 "give each cache its own line port",
             ));
         }
-        if let Some(other) = earlier().find(|other| other.key(hash, relay, 0) == store.key(hash, relay, 0)) {
+        if let Some(other) = earlier().find(|other| other.key(hash, relay, 0) == shard.key(hash, relay, 0)) {
             let message = format!("has the same place on the ring as {other}");
             let mut fix = "give it an instance of its own, as in HOST:PORT:b".to_owned();
-            if (hash, relay, &store.instance) == (RingHash::Fnv1a, Relay::Carbon, &None) {
+            if (hash, relay, &shard.instance) == (RingHash::Fnv1a, Relay::Carbon, &None) {
                 fix += ", or add `relay: carbon-c-relay`";
             }
             return Err(item.fault(message, fix));
         }
     }
-    Ok(stores)
+    Ok(shards)
 }
 
 /// Parses `HOST`, `HOST:PORT` or `HOST:PORT:INSTANCE`.
-fn store(text: &str) -> Parsed<Store> {
+fn shard(text: &str) -> Parsed<Shard> {
     if let Some((address, instance)) = text.split_once('=') {
         let fix = format!("write {}:{}", plain(address), plain(instance));
         return refused("names its instance as carbon-c-relay does", fix);
@@ -168,7 +168,7 @@ fn store(text: &str) -> Parsed<Store> {
         return wrong(text, "is no carbon-cache", fix);
     }
     let endpoint = addresses::graphite(&text[..second_colon.unwrap_or(text.len())])?;
-    Ok(Store { endpoint, instance: instance.map(str::to_owned) })
+    Ok(Shard { endpoint, instance: instance.map(str::to_owned) })
 }
 
 #[cfg(test)]
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn each_store_has_a_link() {
+    fn each_shard_has_a_link() {
         let mesh =
             Topology::parse(&text("{ graphite: { ring: [a, b:2103:x, '[::1]:2203:y'] }, max_rate: 5/s }"))
                 .unwrap();

@@ -47,24 +47,24 @@ impl<'s> Cluster<'s> {
             Some(word) => draft.missing(at, format!("the link writes plain lines over TCP, without `{word}`; name such a port, or run an agent at the far end")),
             None => {}
         }
-        let (mut stores, replicas) = self.members(draft, host);
+        let (mut shards, replicas) = self.members(draft, host);
         let target = match kind {
             _ if self.is_ring() => {
-                self.remove_hidden(draft, &mut stores);
+                self.remove_hidden(draft, &mut shards);
                 let hash_as = String::from_iter(hash_as.map(|rule| format!(", hash_as: [{{ {rule} }}]")));
                 draft.ring(
                     at,
                     name,
-                    &stores,
+                    &shards,
                     &format!("hash: {kind}, replicas: {replicas}, relay: carbon-c-relay{hash_as}"),
                 )
             }
-            "any_of" if stores.len() > 1 => draft.spread(at, name, &stores, "by_name"),
-            "failover" if stores.len() > 1 => draft.spread(at, name, &stores, "failover"),
-            "forward" | "any_of" | "failover" if !stores.is_empty() => {
-                return stores
+            "any_of" if shards.len() > 1 => draft.spread(at, name, &shards, "by_name"),
+            "failover" if shards.len() > 1 => draft.spread(at, name, &shards, "failover"),
+            "forward" | "any_of" | "failover" if !shards.is_empty() => {
+                return shards
                     .iter()
-                    .filter_map(|store| draft.graphite(at, name, store, stores.len()))
+                    .filter_map(|shard| draft.graphite(at, name, shard, shards.len()))
                     .collect();
             }
             _ => {
@@ -83,17 +83,17 @@ impl<'s> Cluster<'s> {
 
     /// Each `HOST:PORT[:INSTANCE]`, and the number of replicas.
     fn members(&self, draft: &mut Draft, host: &dyn Host) -> (Vec<String>, usize) {
-        let (mut stores, mut replicas, mut rest) = (Vec::<String>::new(), 1, self.words.iter().copied());
+        let (mut shards, mut replicas, mut rest) = (Vec::<String>::new(), 1, self.words.iter().copied());
         while let Some(word) = rest.next() {
             match word {
                 "replication" => replicas = rest.next().and_then(|count| count.parse().ok()).unwrap_or(0),
                 "=" => {
-                    let Some((store, instance)) = stores.last_mut().zip(rest.next()) else { continue };
+                    let Some((shard, instance)) = shards.last_mut().zip(rest.next()) else { continue };
                     // Digits without quotes are a number, so `01` is the instance 1. It wraps as an `int` does.
                     #[expect(clippy::cast_possible_truncation, reason = "`atoi` does the same")]
                     match instance.parse::<u64>() {
-                        Ok(number) => *store += &format!(":{}", number as i32),
-                        Err(_) => *store += &format!(":{}", bare(instance)),
+                        Ok(number) => *shard += &format!(":{}", number as i32),
+                        Err(_) => *shard += &format!(":{}", bare(instance)),
                     }
                 }
                 "proto" | "type" | "transport" => _ = rest.next(),
@@ -103,21 +103,21 @@ impl<'s> Cluster<'s> {
                     self.at,
                     "no other store stands in for one that is away; its metrics wait, so give the spool room",
                 ),
-                _ if split_destination(word).1.is_empty() => stores.push(format!("{}:2003", bare(word))),
-                _ => stores.push(bare(word).to_owned()),
+                _ if split_destination(word).1.is_empty() => shards.push(format!("{}:2003", bare(word))),
+                _ => shards.push(bare(word).to_owned()),
             }
         }
         if self.words.contains(&"useall") {
-            stores = stores.into_iter().flat_map(|store| self.all_addresses(draft, host, store)).collect();
+            shards = shards.into_iter().flat_map(|shard| self.all_addresses(draft, host, shard)).collect();
         }
-        (stores, replicas)
+        (shards, replicas)
     }
 
     /// The relay looks a name up once, at its start. An unknown name stays one member.
-    fn all_addresses(&self, draft: &mut Draft, host: &dyn Host, store: String) -> Vec<String> {
-        let (name, port, _) = split_destination(&store);
+    fn all_addresses(&self, draft: &mut Draft, host: &dyn Host, shard: String) -> Vec<String> {
+        let (name, port, _) = split_destination(&shard);
         let (Ok(port), Err(_)) = (port.parse(), format!("{name}:{port}").parse::<SocketAddr>()) else {
-            return vec![store];
+            return vec![shard];
         };
         let found =
             Vec::from_iter(host.addresses(name).into_iter().map(|ip| SocketAddr::new(ip, port).to_string()));
@@ -129,7 +129,7 @@ impl<'s> Cluster<'s> {
                     plain(name)
                 ),
             );
-            return vec![store];
+            return vec![shard];
         }
         draft.check(
             self.at,
@@ -142,9 +142,9 @@ impl<'s> Cluster<'s> {
     }
 
     /// Stores can have the same points on the ring. The lowest address then gets all their metrics.
-    fn remove_hidden(&self, draft: &mut Draft, stores: &mut Vec<String>) {
-        let places = Vec::from_iter(stores.iter().enumerate().map(|(number, store)| {
-            match (self.kind, split_destination(store)) {
+    fn remove_hidden(&self, draft: &mut Draft, shards: &mut Vec<String>) {
+        let places = Vec::from_iter(shards.iter().enumerate().map(|(number, shard)| {
+            match (self.kind, split_destination(shard)) {
                 ("carbon_ch", (host, _, instance)) => {
                     (format!("{host}{instance}"), (String::new(), None, number))
                 }
@@ -157,8 +157,8 @@ impl<'s> Cluster<'s> {
         let mut hidden = places
             .iter()
             .map(|(place, rank)| places.iter().any(|other| other.0 == *place && other.1 < *rank));
-        for store in stores.extract_if(.., |_| hidden.next() == Some(true)) {
-            draft.check(self.at, format!("the relay sends nothing to {}, because another member has its place on the ring; it is left out", plain(&store)));
+        for shard in shards.extract_if(.., |_| hidden.next() == Some(true)) {
+            draft.check(self.at, format!("the relay sends nothing to {}, because another member has its place on the ring; it is left out", plain(&shard)));
         }
     }
 }

@@ -51,8 +51,8 @@ impl Program {
                     .iter()
                     .fold(ask(PYTHONS[0]), |done, python| done.or_else(|_| ask(python)))?;
                 let places = |line: &str| {
-                    let (name, stores) = line.split_once(' ').unwrap_or_default();
-                    stores
+                    let (name, shards) = line.split_once(' ').unwrap_or_default();
+                    shards
                         .split_whitespace()
                         .map(|it| place(line_ports.get(it).map_or(it, String::as_str), name))
                         .collect()
@@ -89,11 +89,11 @@ fn c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<Places>, S
         for line in answer.lines() {
             if line.starts_with("    into(") {
                 name = line.rsplit(" -> ").next().unwrap_or_default();
-            } else if let Some(store) = line
+            } else if let Some(shard) = line
                 .strip_prefix("        ")
                 .filter(|it| !it.contains(' ') && !["match", "/dev/null"].contains(it))
             {
-                places.insert(place(store, &format!("{name}{tags}")));
+                places.insert(place(shard, &format!("{name}{tags}")));
             }
         }
         places

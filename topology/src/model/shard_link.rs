@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 /// The parts of `RING:HOST:PORT` or `RING:HOST:PORT:INSTANCE`. The name of no other link has a colon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoreLink<'n> {
+pub struct ShardLink<'n> {
     ring: &'n str,
     host: &'n str,
     port: u16,
     instance: &'n str,
 }
 
-impl<'n> StoreLink<'n> {
+impl<'n> ShardLink<'n> {
     /// Reads the name of a link or of one of its backlogs, which may end in its queue. `None` if the link leads to no store.
     pub fn parse(name: &'n str) -> Option<Self> {
-        let (ring, store) = name.split(":/").next()?.split_once(':')?;
-        let host_end = store.find("]:").map(|bracket| bracket + 1).or(store.find(':'))?;
-        let (host, rest) = (&store[..host_end], &store[host_end + 1..]);
+        let (ring, shard) = name.split(":/").next()?.split_once(':')?;
+        let host_end = shard.find("]:").map(|bracket| bracket + 1).or(shard.find(':'))?;
+        let (host, rest) = (&shard[..host_end], &shard[host_end + 1..]);
         let (port, instance) = rest.split_once(':').unwrap_or((rest, ""));
         Some(Self { ring, host, port: port.parse().ok()?, instance })
     }
@@ -38,11 +38,11 @@ impl<'n> StoreLink<'n> {
 /// Finds the `new` stores that take over the backlogs of the `gone` ones. Each link comes with an id and its name, and all carry one
 /// queue. Returns the ids in pairs, the old one first. A store never shares a backlog with another kind of link, which has other
 /// metrics.
-pub fn heirs_of_stores<'n, Id: Copy>(
+pub fn heirs_of_shards<'n, Id: Copy>(
     gone: impl Iterator<Item = (Id, &'n str)>,
     new: impl Iterator<Item = (Id, &'n str)>,
 ) -> Vec<(Id, Id)> {
-    let likenesses: [fn(StoreLink<'_>, StoreLink<'_>) -> bool; 3] = [
+    let likenesses: [fn(ShardLink<'_>, ShardLink<'_>) -> bool; 3] = [
         // The ring has a new name.
         |old, new| (old.host, old.port, old.instance) == (new.host, new.port, new.instance),
         // The store has a new port.
@@ -50,15 +50,15 @@ pub fn heirs_of_stores<'n, Id: Copy>(
         // One store takes the place of another.
         |old, new| old.ring == new.ring,
     ];
-    let store = |(id, name)| Some((id, StoreLink::parse(name)?));
+    let shard = |(id, name)| Some((id, ShardLink::parse(name)?));
     let (mut gone, mut new): (Vec<_>, Vec<_>) =
-        (gone.filter_map(store).collect(), new.filter_map(store).collect());
+        (gone.filter_map(shard).collect(), new.filter_map(shard).collect());
     let mut pairs = Vec::new();
     for is_like in likenesses {
-        let clear_pair = |gone: &[(Id, StoreLink<'_>)], new: &[(Id, StoreLink<'_>)]| {
+        let clear_pair = |gone: &[(Id, ShardLink<'_>)], new: &[(Id, ShardLink<'_>)]| {
             (0..gone.len()).find_map(|old| {
-                let heir = only(new, |store| is_like(gone[old].1, store))?;
-                only(gone, |store| is_like(store, new[heir].1)).map(|_| (old, heir))
+                let heir = only(new, |shard| is_like(gone[old].1, shard))?;
+                only(gone, |shard| is_like(shard, new[heir].1)).map(|_| (old, heir))
             })
         };
         while let Some((old, heir)) = clear_pair(&gone, &new) {
@@ -69,8 +69,8 @@ pub fn heirs_of_stores<'n, Id: Copy>(
 }
 
 /// The place of the store that `fits`, if there is exactly one.
-fn only<Id>(stores: &[(Id, StoreLink<'_>)], fits: impl Fn(StoreLink<'_>) -> bool) -> Option<usize> {
-    let mut places = (0..stores.len()).filter(|&place| fits(stores[place].1));
+fn only<Id>(shards: &[(Id, ShardLink<'_>)], fits: impl Fn(ShardLink<'_>) -> bool) -> Option<usize> {
+    let mut places = (0..shards.len()).filter(|&place| fits(shards[place].1));
     places.next().filter(|_| places.next().is_none())
 }
 
@@ -79,18 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_name_of_a_store_has_an_address() {
-        let store = |ring, host, port, instance| Some(StoreLink { ring, host, port, instance });
-        assert_eq!(StoreLink::parse("g:a:2003"), store("g", "a", 2003, ""));
-        assert_eq!(StoreLink::parse("g:[::1]:7:b:8:/queue/x"), store("g", "[::1]", 7, "b:8"));
+    fn only_the_name_of_a_shard_has_an_address() {
+        let shard = |ring, host, port, instance| Some(ShardLink { ring, host, port, instance });
+        assert_eq!(ShardLink::parse("g:a:2003"), shard("g", "a", 2003, ""));
+        assert_eq!(ShardLink::parse("g:[::1]:7:b:8:/queue/x"), shard("g", "[::1]", 7, "b:8"));
         for name in ["eu", "eu:/queue/a:1", "subscribers:/queue/graphite"] {
-            assert_eq!(StoreLink::parse(name), None);
+            assert_eq!(ShardLink::parse(name), None);
         }
     }
 
     #[test]
     fn the_name_of_a_ring_keeps_the_queue() {
-        let rings = ["g:a:2003:b", "g:[::1]:7:/queue/x", "eu:/queue/x"].map(StoreLink::ring_of);
+        let rings = ["g:a:2003:b", "g:[::1]:7:/queue/x", "eu:/queue/x"].map(ShardLink::ring_of);
         assert_eq!(rings.each_ref().map(Option::as_deref), [Some("g"), Some("g:/queue/x"), None]);
     }
 }

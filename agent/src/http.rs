@@ -21,7 +21,7 @@ pub(crate) use server::serve;
 
 use crate::http::shared_page::SharedPage;
 use crate::metrics::CONTENT_TYPE;
-use crate::spool::Currency;
+use crate::spool::ReadConsistency;
 use crate::status::monitor::{Monitor, ShowError};
 use crate::survey::Surveyor;
 
@@ -79,7 +79,7 @@ async fn status(State(shown): State<Arc<Shown>>, request: HeaderMap) -> Result<R
 }
 
 async fn status_json(monitor: &Monitor) -> Result<Bytes, ShowError> {
-    Ok(serde_json::to_vec_pretty(&monitor.status(Currency::Exact).await?)?.into())
+    Ok(serde_json::to_vec_pretty(&monitor.status(ReadConsistency::Exact).await?)?.into())
 }
 
 /// How old the answer may be. The page at `/` accepts what another browser got a moment ago, so that many open
@@ -92,7 +92,7 @@ fn max_age(request: &HeaderMap) -> Duration {
 
 async fn mesh(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {
     let surveyor = Arc::clone(&shown.surveyor.borrow());
-    Ok(json(surveyor.page(shown.monitor.status(Currency::Exact)).await?))
+    Ok(json(surveyor.page(shown.monitor.status(ReadConsistency::Exact)).await?))
 }
 
 async fn numbers(State(shown): State<Arc<Shown>>) -> Result<Response, ShowError> {

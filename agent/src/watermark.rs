@@ -376,12 +376,12 @@ impl WatermarkTracker {
     }
 
     /// Notes the present origins, their progress, and the holes that have opened or were filled.
-    pub(crate) fn end_round(&self, now: Wall) {
+    pub(crate) fn flush_group(&self, now: Wall) {
         let complete = self.shown(now);
         let State { plan, origins, planned_at, gaps, progress, .. } = &mut *self.0.lock();
         gaps.note(&complete, now);
 
-        progress.end_round(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
+        progress.flush_group(complete.into_iter().map(|it| ((it.origin, it.database), it.until_ms)), now);
         planned_at.retain(|site, _| plan.sites.contains(site));
         planned_at.extend(origins.iter().map(|origin| (origin.clone(), now)));
     }

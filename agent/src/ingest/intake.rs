@@ -28,8 +28,8 @@ use crate::clients::producers::Producers;
 use crate::clients::troubled_clients::TroubledClients;
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::dead_letters::DeadLetterLimit;
+use crate::ingest::group_commit::{FlushDelay, GroupCommit};
 use crate::ingest::open_batch::{Incoming, OpenBatch};
-use crate::ingest::pace::{Patience, Rounds};
 use crate::ingest::requests::{RoutedPiece, Sorter, Taken};
 use crate::ingest::route::{Piece, Router};
 use crate::ingest::rules::Rules;
@@ -74,9 +74,9 @@ struct Routes {
     shared_batches: Vec<SharedBatch>,
     /// It numbers the links as the router does.
     spool: SpoolHandle,
-    patience: Patience,
+    patience: FlushDelay,
     /// They go on through a reload, because sessions doze until the end of the present one.
-    rounds: Arc<Mutex<Rounds>>,
+    group_commit: Arc<Mutex<GroupCommit>>,
 }
 
 /// The right to route lines into one queue. A reload waits until it is dropped.
@@ -451,11 +451,11 @@ impl Routes {
         router: Router,
         spool: SpoolHandle,
         commit_interval: Option<Duration>,
-        rounds: Arc<Mutex<Rounds>>,
+        group_commit: Arc<Mutex<GroupCommit>>,
     ) -> Arc<Self> {
         let shared_batches = (0..router.link_sets().len()).map(SharedBatch::new).collect();
-        let patience = Patience::new(commit_interval);
-        Arc::new(Self { router, shared_batches, spool, patience, rounds })
+        let patience = FlushDelay::new(commit_interval);
+        Arc::new(Self { router, shared_batches, spool, patience, group_commit })
     }
 }
 
@@ -469,8 +469,8 @@ impl Routing<'_> {
 impl Paused<'_> {
     /// Lets the callers go on with the routes of another topology. `spool` has the links of that topology.
     pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
-        let rounds = Arc::clone(&self.intake.routes().rounds);
-        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval, rounds));
+        let group_commit = Arc::clone(&self.intake.routes().group_commit);
+        self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval, group_commit));
     }
 }
 

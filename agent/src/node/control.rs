@@ -29,7 +29,7 @@ use crate::ingest::intake::Intake;
 use crate::ingest::taps::{TAPS_MAX, Tap};
 use crate::node::listeners::Sockets;
 use crate::node::steering::{Order, Orders, covers};
-use crate::spool::{CONTROL_SOCKET, Change, Currency, SpoolHandle, Touched};
+use crate::spool::{CONTROL_SOCKET, Change, ReadConsistency, SpoolHandle, Touched};
 use crate::status::monitor::Monitor;
 
 /// The limit on the size of a request. Real requests are far shorter.
@@ -182,7 +182,7 @@ async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>
         }
         Request::Steer(order) => serde_json::to_value(steer(&order, agent).await?),
         Request::Status => serde_json::to_value(
-            agent.monitor.status(Currency::Exact).await.map_err(|error| error.to_string())?,
+            agent.monitor.status(ReadConsistency::Exact).await.map_err(|error| error.to_string())?,
         ),
         Request::Tap => {
             let opened = agent.intake.taps().open();

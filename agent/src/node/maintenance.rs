@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fingerprint::FileFingerprint;
 use crate::node::systemd;
-use crate::spool::{Currency, SpoolError, SpoolHandle};
+use crate::spool::{ReadConsistency, SpoolError, SpoolHandle};
 use crate::status::monitor::Monitor;
 
 /// The time between two runs of the spool's upkeep. The forecasts get a new report as often.
@@ -77,7 +77,7 @@ pub(super) async fn tell_problems(monitor: Monitor, stop: CancellationToken) {
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(tick.tick()).await.is_some() {
         // Every request for a page gets the error as its answer.
-        let Ok(status) = monitor.status(Currency::Recent).await else { continue };
+        let Ok(status) = monitor.status(ReadConsistency::Recent).await else { continue };
         monitor.tell_problems(&status);
         line.show(&status);
     }

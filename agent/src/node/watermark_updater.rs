@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use topology::model::TlsClient;
 
 use crate::number_set::NumberSet;
-use crate::spool::{Currency, Spool, SpoolError, SpoolHandle, Unsent};
+use crate::spool::{ReadConsistency, Spool, SpoolError, SpoolHandle, Unsent};
 use crate::survey::asker::{Asker, Place};
 use crate::survey::fetch::{Cause, Fetcher, NoAnswer};
 use crate::survey::{PAGE_BYTES_MAX, PATIENCE};
@@ -130,7 +130,7 @@ impl WatermarkUpdater {
         }
         let now = self.clock.read();
         self.watermark_tracker.follow_clock(now);
-        self.watermark_tracker.end_round(now.wall);
+        self.watermark_tracker.flush_group(now.wall);
     }
 
     /// Lists messages of `sender` as lost. Returns false if that has to be tried again.
@@ -198,7 +198,7 @@ impl WatermarkUpdater {
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Option<T> {
-        self.spool.read_at(Currency::Recent, read).await.ok()?.ok()
+        self.spool.read_at(ReadConsistency::Recent, read).await.ok()?.ok()
     }
 }
 

@@ -85,7 +85,7 @@ pub struct Entry {
     /// A message whose ACK waits for its record.
     pub(super) done: Option<Box<Numbers>>,
     /// Why it comes now.
-    pub occasion: Occasion,
+    pub trigger: CommitTrigger,
 }
 
 impl From<Numbers> for Entry {
@@ -96,14 +96,14 @@ impl From<Numbers> for Entry {
 
 /// Why an [`Entry`] is handed to the spool now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Occasion {
+pub enum CommitTrigger {
     /// It has one sender, who waits, and who sends it again after a refusal.
     #[default]
     Request,
     /// A batch that all senders share is full, or one of them waits.
     Urgent,
     /// The time is over in which lines wait for others. The batches of other links and the pending acks share the commit.
-    EndOfRound,
+    FlushInterval,
 }
 
 impl From<Vec<Sealed>> for Entry {
@@ -131,7 +131,7 @@ impl Entry {
         self.sealed.iter().chain(self.peer_batches.iter().flat_map(PeerBatch::sealed))
     }
 
-    /// Whether it has batches or numbers of another node that may wait for [`SpoolHandle::end_round`].
+    /// Whether it has batches or numbers of another node that may wait for [`SpoolHandle::flush_group`].
     pub(crate) fn may_wait(&self) -> bool {
         self.done.as_ref().is_some_and(|done| done.label.is_unawaited)
             || self.sealed.is_empty() && self.appends() && self.all_sealed().all(|sealed| sealed.is_unawaited)
@@ -181,7 +181,7 @@ type Work = Box<dyn FnOnce(&mut Spool) -> Result<(), SpoolError> + Send>;
 
 /// Which confirmations of the next hops a read sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Currency {
+pub enum ReadConsistency {
     /// All of them. That may cost a commit.
     Exact,
     /// Those of the last moment may be missing. This is for reads that the node repeats by itself.
@@ -197,8 +197,8 @@ enum Command {
     /// Wakes the thread, because there are acks to write or a lease request can be answered.
     Nudge,
     /// Entries may not wait for others any longer.
-    EndRound,
-    Work(Work, Currency),
+    Flush,
+    Work(Work, ReadConsistency),
     /// Time for the upkeep of the file.
     Tick,
     /// Take no further commands.
@@ -327,9 +327,9 @@ impl SpoolHandle {
     }
 
     /// Lets the spool commit the entries that wait for others.
-    pub(crate) async fn end_round(&self) {
+    pub(crate) async fn flush_group(&self) {
         // If the thread has ended, their senders know it already.
-        self.send(Command::EndRound).await.ok();
+        self.send(Command::Flush).await.ok();
     }
 
     /// Commits all entries, and gives the links without a backlog a moment to take their fresh batches.
@@ -378,18 +378,18 @@ impl SpoolHandle {
         &self,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<Result<T, SpoolError>, SpoolClosed> {
-        self.read_at(Currency::Exact, read).await
+        self.read_at(ReadConsistency::Exact, read).await
     }
 
     /// Does the same as [`Self::read`], at a chosen `currency`.
     pub async fn read_at<T: Send + 'static>(
         &self,
-        currency: Currency,
+        consistency: ReadConsistency,
         read: impl Fn(&mut Spool) -> Result<T, SpoolError> + Clone + Send + 'static,
     ) -> Result<Result<T, SpoolError>, SpoolClosed> {
         loop {
             let read = read.clone();
-            let read = self.attempt_at(currency, move |spool| match read(spool) {
+            let read = self.attempt_at(consistency, move |spool| match read(spool) {
                 Err(corrupt @ SpoolError::Corrupt(_)) => Err(corrupt),
                 read => Ok(read),
             });
@@ -406,17 +406,17 @@ impl SpoolHandle {
         &self,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<Option<T>, SpoolClosed> {
-        self.attempt_at(Currency::Exact, work).await
+        self.attempt_at(ReadConsistency::Exact, work).await
     }
 
     async fn attempt_at<T: Send + 'static>(
         &self,
-        currency: Currency,
+        consistency: ReadConsistency,
         work: impl FnOnce(&mut Spool) -> Result<T, SpoolError> + Send + 'static,
     ) -> Result<Option<T>, SpoolClosed> {
         let (reply, answer) = oneshot::channel();
         let work = Box::new(move |spool: &mut Spool| work(spool).map(|done| drop(reply.send(done))));
-        self.send(Command::Work(work, currency)).await?;
+        self.send(Command::Work(work, consistency)).await?;
         Ok(answer.await.ok())
     }
 

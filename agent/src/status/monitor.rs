@@ -20,7 +20,8 @@ use crate::line::Input;
 use crate::metrics::MetricsError;
 use crate::spool::stamps::Stamps;
 use crate::spool::{
-    Currency, Inspection, NumberAccount, OpenError, Report, Spool, SpoolClosed, SpoolError, SpoolHandle,
+    Inspection, NumberAccount, OpenError, ReadConsistency, Report, Spool, SpoolClosed, SpoolError,
+    SpoolHandle,
 };
 use crate::status::forecast::Forecast;
 use crate::status::gauges::{Lasting, Moment};
@@ -237,7 +238,7 @@ impl Monitor {
         let read =
             move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
         // A read error is not logged here. Every request for a page gets it as its answer.
-        let Ok((mut report, losses, dir)) = self.0.spool.read_at(Currency::Recent, read).await? else {
+        let Ok((mut report, losses, dir)) = self.0.spool.read_at(ReadConsistency::Recent, read).await? else {
             return Ok(());
         };
         let now = self.correct(&mut report);
@@ -406,12 +407,12 @@ impl Monitor {
     }
 
     /// Everything that the node knows about itself, with its problems.
-    pub(crate) async fn status(&self, currency: Currency) -> Result<Status, ShowError> {
+    pub(crate) async fn status(&self, consistency: ReadConsistency) -> Result<Status, ShowError> {
         let read = |spool: &mut Spool| {
             let (report, losses, outages) = (spool.report()?, spool.losses(Wall::MIN)?, spool.outages()?);
             Ok((report, losses, outages, spool.dir().to_owned()))
         };
-        let (mut spool, losses, outages, spool_dir) = self.0.spool.read_at(currency, read).await??;
+        let (mut spool, losses, outages, spool_dir) = self.0.spool.read_at(consistency, read).await??;
         let now = self.correct(&mut spool);
         let node = self.watched().node.clone();
         let forecast = ForecastShown::of(&self.recent().forecast, &spool, now);

@@ -150,7 +150,7 @@ impl Progress {
     }
 
     /// Takes the `watermarks` by origin and database.
-    pub(super) fn end_round(
+    pub(super) fn flush_group(
         &mut self,
         sites: impl Iterator<Item = ((String, String), Option<Wall>)>,
         now: Wall,

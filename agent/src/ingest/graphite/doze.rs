@@ -25,10 +25,10 @@ pub(super) struct Doze {
 
 impl Doze {
     /// Notes a read of so many `bytes`. Returns until when the connection may doze, if more is likely to come in this round.
-    pub(super) fn after(&mut self, bytes: usize, now: Instant, end_of_round: Instant) -> Option<Instant> {
-        let goes_on = self.round.replace(end_of_round) == Some(end_of_round) || bytes >= PIECE_BYTES;
-        (goes_on && !self.has_timeless && bytes < WAKING_BYTES && now + BEFORE_THE_END < end_of_round)
-            .then(|| end_of_round - BEFORE_THE_END)
+    pub(super) fn after(&mut self, bytes: usize, now: Instant, flush_deadline: Instant) -> Option<Instant> {
+        let goes_on = self.round.replace(flush_deadline) == Some(flush_deadline) || bytes >= PIECE_BYTES;
+        (goes_on && !self.has_timeless && bytes < WAKING_BYTES && now + BEFORE_THE_END < flush_deadline)
+            .then(|| flush_deadline - BEFORE_THE_END)
     }
 }
 

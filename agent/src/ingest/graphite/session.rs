@@ -196,7 +196,7 @@ impl<W: Wire> Session<W> {
     fn doze_after(&mut self, bytes: usize) {
         if self.alarm.is_none()
             && !self.shared.stop.is_cancelled()
-            && let Some(until) = self.doze.after(bytes, Instant::now(), self.shared.intake.end_of_round())
+            && let Some(until) = self.doze.after(bytes, Instant::now(), self.shared.intake.flush_deadline())
             && self.wire.wake_at(WAKING_BYTES)
         {
             self.alarm = Some(Box::pin(sleep_until(until)));

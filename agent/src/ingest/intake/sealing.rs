@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Intake, Routes};
+use crate::ingest::group_commit::{CommitPace, FlushDelay};
 use crate::ingest::open_batch::{Incoming, OpenBatch};
-use crate::ingest::pace::{CommitPace, Patience};
-use crate::spool::{Commit, CommitChain, Entry, NewDeadLetter, Occasion, RawBatch};
+use crate::spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, RawBatch};
 
 /// The time between two checks whether batches still wait for their links.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -54,7 +54,7 @@ impl Intake {
             }
             if rest.lines.is_empty() {
                 if is_full {
-                    self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
+                    self.seal_if_open(shared_batch, &commit, CommitTrigger::Urgent).await;
                 }
                 break;
             }
@@ -75,26 +75,26 @@ impl Intake {
                 stop.run_until_cancelled(changes.changed()).await;
                 end.cancel();
             };
-            let rounds = end.run_until_cancelled(self.keep_ending_rounds());
-            tokio::join!(futures_util::future::join_all(sealers), rounds, replaced);
-            self.0.spool.end_round().await;
+            let group_commit = end.run_until_cancelled(self.flush_periodically());
+            tokio::join!(futures_util::future::join_all(sealers), group_commit, replaced);
+            self.0.spool.flush_group().await;
         }
         self.pause().await;
     }
 
     /// Ends the rounds in which the spool has got batches of other nodes.
-    async fn keep_ending_rounds(&self) {
+    async fn flush_periodically(&self) {
         loop {
             self.0.deferred.notified().await;
-            sleep_until(self.end_of_round()).await;
-            self.0.spool.end_round().await;
+            sleep_until(self.flush_deadline()).await;
+            self.0.spool.flush_group().await;
         }
     }
 
     /// When lines that come now are committed, if nobody waits for them.
-    pub(crate) fn end_of_round(&self) -> Instant {
+    pub(crate) fn flush_deadline(&self) -> Instant {
         let routes = self.0.routes.borrow();
-        routes.rounds.lock().join(Instant::now(), routes.patience.unawaited)
+        routes.group_commit.lock().join(Instant::now(), routes.patience.unawaited)
     }
 
     async fn keep_sealing_batch(
@@ -113,7 +113,7 @@ impl Intake {
                 biased;
                 () = stop.cancelled() => break,
                 () = shared_batch.started.notified() => {}
-                (occasion, commit) = due => self.seal_if_open(shared_batch, &commit, occasion).await,
+                (trigger, commit) = due => self.seal_if_open(shared_batch, &commit, trigger).await,
             }
         }
         self.seal_waiting(shared_batch).await;
@@ -122,7 +122,7 @@ impl Intake {
     /// Seals the open batch of `shared_batch` if it has anything.
     pub(super) async fn seal_waiting(&self, shared_batch: &SharedBatch) {
         if let Some((_, commit)) = shared_batch.waiting() {
-            self.seal_if_open(shared_batch, &commit, Occasion::Urgent).await;
+            self.seal_if_open(shared_batch, &commit, CommitTrigger::Urgent).await;
         }
     }
 
@@ -139,12 +139,12 @@ impl Intake {
         let Some(batch) = shared_batch.take_if_open(&filled.commit) else { return fill() };
         // Fill the new batch before the old one is compressed. Others could fill it meanwhile.
         let next = fill();
-        self.0.spool.append(self.entry(batch, shared_batch, Occasion::Urgent), filled.commit, slot);
+        self.0.spool.append(self.entry(batch, shared_batch, CommitTrigger::Urgent), filled.commit, slot);
         next
     }
 
     /// Seals the open batch of `shared_batch` if `commit` is still its commit.
-    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>, occasion: Occasion) {
+    async fn seal_if_open(&self, shared_batch: &SharedBatch, commit: &Arc<Commit>, trigger: CommitTrigger) {
         if !shared_batch.is_open(commit) {
             return;
         }
@@ -155,16 +155,16 @@ impl Intake {
         }
         let slot = self.0.spool.slot().await;
         if let Some(batch) = shared_batch.take_if_open(commit) {
-            self.0.spool.append(self.entry(batch, shared_batch, occasion), Arc::clone(commit), slot);
+            self.0.spool.append(self.entry(batch, shared_batch, trigger), Arc::clone(commit), slot);
         }
     }
 
     /// Seals a `batch` that was the open one of `shared_batch`.
-    fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, occasion: Occasion) -> Entry {
+    fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, trigger: CommitTrigger) -> Entry {
         let mut sealed = self.0.spool.seal(batch, shared_batch.link_set);
-        sealed.is_unawaited = occasion == Occasion::EndOfRound;
+        sealed.is_unawaited = trigger == CommitTrigger::FlushInterval;
         let mut entry = Entry::from(vec![sealed]);
-        entry.occasion = occasion;
+        entry.trigger = trigger;
         entry
     }
 }
@@ -177,19 +177,21 @@ impl Routes {
         since: Instant,
         commit: &Commit,
         pace: &mut CommitPace,
-    ) -> Occasion {
-        let Patience { unawaited, in_a_backlog } = self.patience;
-        let end_of_round = self.rounds.lock().join(since, unawaited);
-        let occasion = tokio::select! {
+    ) -> CommitTrigger {
+        let FlushDelay { unawaited, in_a_backlog } = self.patience;
+        let flush_deadline = self.group_commit.lock().join(since, unawaited);
+        let trigger = tokio::select! {
             biased;
-            () = commit.hurried() => Occasion::Urgent,
-            () = sleep_until(end_of_round) => Occasion::EndOfRound,
+            () = commit.hurried() => CommitTrigger::Urgent,
+            () = sleep_until(flush_deadline) => CommitTrigger::FlushInterval,
         };
-        match occasion {
-            Occasion::Request | Occasion::Urgent => sleep_until(pace.next_commit(Instant::now())).await,
+        match trigger {
+            CommitTrigger::Request | CommitTrigger::Urgent => {
+                sleep_until(pace.next_commit(Instant::now())).await
+            }
             // A batch that has joined its round late does not miss the commit of the others.
-            Occasion::EndOfRound if in_a_backlog <= unawaited => return occasion,
-            Occasion::EndOfRound => {}
+            CommitTrigger::FlushInterval if in_a_backlog <= unawaited => return trigger,
+            CommitTrigger::FlushInterval => {}
         }
         // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
         // again before it treats them as a backlog.
@@ -197,7 +199,7 @@ impl Routes {
         while self.spool.is_behind(shared_batch.link_set) && Instant::now() < latest {
             sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
         }
-        occasion
+        trigger
     }
 }
 

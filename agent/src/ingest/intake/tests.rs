@@ -12,8 +12,8 @@ use crate::ingest::route::{LinkFilter, QueueLink};
 use crate::line;
 use crate::line::Input;
 use crate::spool::{
-    Currency, LinkConfig, NewDeadLetter, QueueConfig, SUBSCRIBER_RESTS, Spool, SpoolConfig, SpoolSource,
-    SpoolThread, Subscribers,
+    LinkConfig, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_RESTS, Spool, SpoolConfig,
+    SpoolSource, SpoolThread, Subscribers,
 };
 
 const LIMIT: Duration = Duration::from_secs(20);
@@ -213,7 +213,11 @@ async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                     if number % 100 == 99 {
                         spool.tick().await.unwrap();
-                        spool.read_at(Currency::Recent, |spool| spool.report()).await.unwrap().unwrap();
+                        spool
+                            .read_at(ReadConsistency::Recent, |spool| spool.report())
+                            .await
+                            .unwrap()
+                            .unwrap();
                     }
                 }
             };
@@ -231,7 +235,7 @@ async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
 #[tokio::test(start_paused = true)]
 async fn a_reload_begins_no_new_round() {
     commits_of("a", None, async |intake, spool| {
-        let end = intake.end_of_round();
+        let end = intake.flush_deadline();
         intake.pause().await.resume(Router::to_one_link(), spool.clone(), None);
         tokio::time::sleep(Duration::from_millis(230)).await;
         assert_eq!(send(intake, 'a').await.settled().await, Ok(()));

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::pending::{ACKS_ALONE_MAX, ACKS_WITH_LINES, Ack, InputLoss, LeaseRequest, Pending, joined};
-use super::{Command, CommitGuard, Currency, Entry, FullQueues, Occasion, Uncommitted};
+use super::{Command, CommitGuard, CommitTrigger, Entry, FullQueues, ReadConsistency, Uncommitted};
 use crate::line::Input;
 use crate::metrics::Metrics;
 use crate::spool::{
@@ -177,7 +177,7 @@ impl SpoolThread {
     /// waits.
     fn gather(&mut self, group: &mut Group) {
         let in_stream = self.committed_at.filter(|last| last.elapsed() < STREAM_QUIET);
-        let others_follow = group.ends_a_round() && self.spool.config.link_sets.len() > 1;
+        let others_follow = group.is_flush() && self.spool.config.link_sets.len() > 1;
         let Some(since) = in_stream.or(others_follow.then(Instant::now)) else { return };
         let mut before = 0;
         while group.appends.len() > before
@@ -206,7 +206,7 @@ impl SpoolThread {
             self.left_over = std::mem::take(&mut group.acks);
         }
         if !group.appends.is_empty() {
-            let bytes = if group.ends_a_round() { group.raw_bytes() } else { usize::MAX };
+            let bytes = if group.is_flush() { group.raw_bytes() } else { usize::MAX };
             self.trickle_bytes = self.trickle_bytes.saturating_add(bytes);
         }
         if !group.appends.is_empty() || !group.acks.is_empty() {
@@ -217,7 +217,7 @@ impl SpoolThread {
             self.write_pending_losses()?;
         }
         for command in group.after {
-            if matches!(command, Command::Tick | Command::Work(_, Currency::Exact)) {
+            if matches!(command, Command::Tick | Command::Work(_, ReadConsistency::Exact)) {
                 self.trickle_bytes = 0;
             }
             let done = match command {
@@ -235,7 +235,7 @@ impl SpoolThread {
                     self.inbox.close();
                     Ok(())
                 }
-                Command::Append { .. } | Command::Nudge | Command::EndRound => Ok(()),
+                Command::Append { .. } | Command::Nudge | Command::Flush => Ok(()),
             };
             if let Err(error) = done {
                 self.recover(error)?;
@@ -251,11 +251,11 @@ impl SpoolThread {
     /// Whether the acks of `group` must be written now.
     fn are_acks_due(&self, group: &Group) -> bool {
         let is_read = group.after.iter().any(|command| match command {
-            Command::Work(_, Currency::Exact) => true,
-            Command::Tick | Command::Work(_, Currency::Recent) => {
+            Command::Work(_, ReadConsistency::Exact) => true,
+            Command::Tick | Command::Work(_, ReadConsistency::Recent) => {
                 self.acked_at.is_none_or(|last| last.elapsed() >= ACKS_ALONE_AFTER)
             }
-            Command::Append { .. } | Command::Nudge | Command::EndRound | Command::Close => false,
+            Command::Append { .. } | Command::Nudge | Command::Flush | Command::Close => false,
         });
         let enough = if group.appends.is_empty() { ACKS_ALONE_MAX } else { ACKS_WITH_LINES };
         // If room is scarce, delivered batches are deleted first.
@@ -264,7 +264,7 @@ impl SpoolThread {
             link.number().is_some_and(|link| self.spool.config.links[link].refuses_repeats)
         };
         is_read
-            || group.ends_a_round()
+            || group.is_flush()
             || wants_room
             || group.acks.len() >= enough
             || group.acks.iter().any(is_urgent)
@@ -326,7 +326,7 @@ impl SpoolThread {
     /// reserve. They are few, because no listener reads while the disk is full.
     fn refuse_requests(&self, group: &mut Group, refusal: &CommitError) {
         let is_spared = |(entry, ..): &mut (Entry, _, _)| {
-            entry.occasion != Occasion::Request && entry.sealed.iter().any(|sealed| sealed.lines > 0)
+            entry.trigger != CommitTrigger::Request && entry.sealed.iter().any(|sealed| sealed.lines > 0)
         };
         let spared: Vec<_> = group.appends.extract_if(.., is_spared).collect();
         self.refuse(group, refusal);
@@ -339,8 +339,8 @@ impl SpoolThread {
             for sealed in entry.all_sealed() {
                 let unawaited: u32 =
                     MOSTLY_UNAWAITED.iter().map(|&input| sealed.inputs[input as usize]).sum();
-                let lines = u64::from(match entry.occasion {
-                    Occasion::Request => 0,
+                let lines = u64::from(match entry.trigger {
+                    CommitTrigger::Request => 0,
                     // The inputs of copies are unknown.
                     _ if owed.0.is_awaited() => unawaited + sealed.lines - sealed.originals,
                     _ => sealed.lines,
@@ -491,8 +491,8 @@ impl Drop for SpoolThread {
 #[derive(Default)]
 struct Group {
     appends: Vec<Append>,
-    /// Whether it has got [`Command::EndRound`].
-    is_round_over: bool,
+    /// Whether it has got [`Command::Flush`].
+    is_flush_due: bool,
     acks: Vec<Ack>,
     /// Commands that run after the commit, so that they see its result.
     after: Vec<Command>,
@@ -504,19 +504,19 @@ impl Group {
         self.after.len() < AFTER_MAX
     }
 
-    fn ends_a_round(&self) -> bool {
+    fn is_flush(&self) -> bool {
         !self.appends.is_empty()
             && self
                 .appends
                 .iter()
-                .all(|(entry, ..)| entry.occasion == Occasion::EndOfRound || entry.may_wait())
+                .all(|(entry, ..)| entry.trigger == CommitTrigger::FlushInterval || entry.may_wait())
     }
 
     /// Whether its entries may wait for a later commit. A command that must see all of them ends the wait.
     fn may_wait(&self) -> bool {
         let is_routine =
-            |command: &Command| matches!(command, Command::Tick | Command::Work(_, Currency::Recent));
-        !self.is_round_over
+            |command: &Command| matches!(command, Command::Tick | Command::Work(_, ReadConsistency::Recent));
+        !self.is_flush_due
             && self.appends.iter().all(|(entry, ..)| entry.may_wait())
             && self.appends.len() < DEFERRED_MAX
             && self.raw_bytes() + self.appends.len() * BATCH_OVERHEAD_BYTES < DEFERRED_WEIGHT_MAX
@@ -541,7 +541,7 @@ impl Group {
             Command::Append { entry, owed, uncommitted } => self.appends.push((entry, owed, uncommitted)),
             // A nudge carries no data. Pending acks and lease requests are read once the group is complete.
             Command::Nudge => {}
-            Command::EndRound => self.is_round_over = true,
+            Command::Flush => self.is_flush_due = true,
             later => self.after.push(later),
         }
     }

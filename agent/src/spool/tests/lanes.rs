@@ -469,7 +469,7 @@ async fn a_shard_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
         let mut leases = Vec::new();
         let mut leased = async || {
             for _ in 0..2 {
-                handle.read_at(Currency::Recent, |_| Ok(())).await.unwrap().unwrap();
+                handle.read_at(ReadConsistency::Recent, |_| Ok(())).await.unwrap().unwrap();
             }
             sources.each_mut().map(|source| {
                 let new = Vec::from_iter(std::iter::from_fn(|| source.lease().now_or_never()?.ok()));
@@ -481,7 +481,7 @@ async fn a_shard_gets_a_trickle_with_the_tick_and_awaited_lines_at_once() {
         let trickle = async |lines: &str| {
             let (mut entry, commit) =
                 (Entry::from(vec![handle.seal(raw(lines), 0)]), Arc::<Commit>::default());
-            entry.occasion = Occasion::EndOfRound;
+            entry.trigger = CommitTrigger::FlushInterval;
             handle.append(entry, Arc::clone(&commit), handle.slot().await);
             commit.settled().await.unwrap();
         };

@@ -2,17 +2,17 @@
 //!
 //! | the lines | are committed |
 //! |---|---|
-//! | nobody waits for them | with the next [`Rounds`], because each commit wears the disk |
+//! | nobody waits for them | with the next [`GroupCommit`], because each commit wears the disk |
 //! | they come from another node, and nobody waited for them there | the same, so that a hub commits as seldom as one site |
 //! | a sender waits | at once, at the [`CommitPace`] |
-//! | a backlog waits | not before they are [`Patience::in_a_backlog`] old |
+//! | a backlog waits | not before they are [`FlushDelay::in_a_backlog`] old |
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 /// The longest round. A crash loses the lines of the present one.
-const ROUND: Duration = Duration::from_millis(250);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 const COMMITS_PER_SECOND: f64 = 300.0;
 /// How many commits may start at once after a quiet time.
 const BURST: f64 = 20.0;
@@ -20,16 +20,16 @@ const APART: Duration = Duration::from_millis(3);
 
 /// How long lines may wait for others to share their commit.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct FlushDelay {
     pub(super) unawaited: Duration,
     pub(super) in_a_backlog: Duration,
 }
 
-impl Patience {
+impl FlushDelay {
     /// No line waits longer than a `commit_interval` that is set.
     pub(super) fn new(commit_interval: Option<Duration>) -> Self {
         Self {
-            unawaited: commit_interval.map_or(ROUND, |interval| interval.min(ROUND)),
+            unawaited: commit_interval.map_or(FLUSH_INTERVAL, |interval| interval.min(FLUSH_INTERVAL)),
             in_a_backlog: commit_interval.unwrap_or(Duration::from_millis(20)),
         }
     }
@@ -37,11 +37,11 @@ impl Patience {
 
 /// Gives the open batches of all links one deadline, so that a ring of many stores commits no more often than one link.
 #[derive(Debug, Default)]
-pub(super) struct Rounds {
+pub(super) struct GroupCommit {
     end: Option<Instant>,
 }
 
-impl Rounds {
+impl GroupCommit {
     /// Returns the end of the round for a batch that began at `since`, and may wait for `patience`.
     pub(super) fn join(&mut self, since: Instant, patience: Duration) -> Instant {
         let end = self.end.filter(|&end| end > since).unwrap_or(since + patience);

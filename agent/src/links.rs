@@ -7,6 +7,6 @@ pub(crate) mod consume;
 mod consumer_figures;
 mod failover;
 pub(crate) mod inspector;
-mod series;
+mod sequences;
 pub(crate) mod uplink;
 pub(crate) mod written;

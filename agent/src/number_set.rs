@@ -71,7 +71,7 @@ impl NumberSet {
 
     /// The numbers that one of `others` has too. It reads only the epochs of this set.
     pub(crate) fn found_in<'a>(&self, others: impl IntoIterator<Item = &'a Self>) -> Self {
-        others.into_iter().fold(Self::default(), |found, other| found.and(&self.common(other)))
+        others.into_iter().fold(Self::default(), |found, other| found.union(&self.intersection(other)))
     }
 
     /// The numbers of the wanted epochs.
@@ -80,7 +80,7 @@ impl NumberSet {
     }
 
     /// The numbers of both sets.
-    pub(crate) fn and(&self, other: &Self) -> Self {
+    pub(crate) fn union(&self, other: &Self) -> Self {
         let mut all = self.0.clone();
         for (epoch, ranges) in &other.0 {
             let known = all.entry(epoch.clone()).or_default();
@@ -90,7 +90,7 @@ impl NumberSet {
     }
 
     /// The numbers that are not in `other`.
-    pub(crate) fn without(&self, other: &Self) -> Self {
+    pub(crate) fn difference(&self, other: &Self) -> Self {
         let none = Vec::new();
         let rest = |(epoch, ranges): (&String, &Vec<_>)| {
             let rest = subtract(ranges, other.0.get(epoch).unwrap_or(&none));
@@ -100,15 +100,15 @@ impl NumberSet {
     }
 
     /// The numbers that are also in `other`.
-    pub(crate) fn common(&self, other: &Self) -> Self {
-        self.without(&self.without(other))
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        self.difference(&self.difference(other))
     }
 
     /// The numbers that lie between two numbers of an epoch and are not in the set.
     pub(crate) fn gaps(&self) -> Self {
         let span = |ranges: &Vec<(u64, u64)>| Some((ranges.first()?.0, ranges.last()?.1));
         let spans = self.0.iter().filter_map(|(epoch, ranges)| Some((epoch.clone(), vec![span(ranges)?])));
-        Self(spans.collect()).without(self)
+        Self(spans.collect()).difference(self)
     }
 
     /// The numbers that are lower than all those of their epoch in `other`.
@@ -116,7 +116,7 @@ impl NumberSet {
         let from_first = |(epoch, ranges): (&String, &Vec<(u64, u64)>)| {
             Some((epoch.clone(), vec![(ranges.first()?.0, u64::MAX - 1)]))
         };
-        self.without(&Self(other.0.iter().filter_map(from_first).collect()))
+        self.difference(&Self(other.0.iter().filter_map(from_first).collect()))
     }
 
     /// The number of batches.
@@ -210,8 +210,8 @@ mod tests {
         ) {
             let (first, second) = (set(&one), set(&other));
             prop_assert_eq!(first.count(), one.len() as u64);
-            prop_assert_eq!(first.without(&second), set(&one.difference(&other).copied().collect()));
-            prop_assert_eq!(first.common(&second), set(&one.intersection(&other).copied().collect()));
+            prop_assert_eq!(first.difference(&second), set(&one.difference(&other).copied().collect()));
+            prop_assert_eq!(first.intersection(&second), set(&one.intersection(&other).copied().collect()));
             let between = one.first().copied().unwrap_or(1)..one.last().copied().unwrap_or(1);
             prop_assert_eq!(first.gaps(), set(&between.filter(|number| !one.contains(number)).collect()));
         }

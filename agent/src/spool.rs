@@ -103,7 +103,7 @@ pub use tables::outages::Outage;
 pub use tables::refusals::Refusal;
 use tables::schema::Names;
 pub(crate) use tables::schema::file_bytes_of;
-pub use tables::seen::Blocks;
+pub use tables::seen::Chunks;
 pub(crate) use tables::seen::Record;
 use tables::seen::SeenBatches;
 use tables::{losses, outages};

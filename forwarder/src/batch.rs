@@ -44,8 +44,8 @@ impl Epoch {
 
     /// Derives the epoch of `series` from this one, which is that of series 0.
     #[must_use]
-    pub fn of_series(mut self, series: u8) -> Self {
-        self.0[15] ^= series;
+    pub fn of_sequence(mut self, sequence: u8) -> Self {
+        self.0[15] ^= sequence;
         self
     }
 }
@@ -66,7 +66,7 @@ impl Encoding {
     pub fn of(body: &[u8]) -> Self {
         match body {
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
-            [remote_write::MARK, ..] => Self::Request,
+            [remote_write::MAGIC, ..] => Self::Request,
             _ => Self::Plain,
         }
     }
@@ -74,7 +74,7 @@ impl Encoding {
     /// The encoding and the body of `content`, which zstd has compressed to `frame`.
     pub fn pack(content: &[u8], frame: &[u8]) -> (Self, Bytes) {
         if remote_write::is_request(content) {
-            (Self::Request, [&[remote_write::MARK], frame].concat().into())
+            (Self::Request, [&[remote_write::MAGIC], frame].concat().into())
         } else {
             (Self::Zstd, Bytes::copy_from_slice(frame))
         }

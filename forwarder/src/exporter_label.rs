@@ -16,7 +16,7 @@ use topology::text::is_invisible;
 
 /// The first character of a value that holds a label. Nodes that do not know this form write the smaller of two values
 /// into Prometheus. This character is larger than letters and digits.
-const MARK: char = '|';
+const MARKER: char = '|';
 
 /// Adds a tag for a label. With `keep`, the label travels beside it if they differ.
 pub fn write_tag(tag: &str, (label, value): (&str, &str), keep: bool, line: &mut String) {
@@ -54,7 +54,7 @@ fn is_plain(value: &str) -> bool {
 /// Adds a label to a tagged name. The `tag` that Graphite gets in its place must follow.
 fn write(tag: &str, (label, value): (&str, &str), name: &mut String) {
     // Writing into a String cannot fail.
-    _ = write!(name, ";{tag}={MARK}{label}=");
+    _ = write!(name, ";{tag}={MARKER}{label}=");
     match is_plain(value) {
         true => name.push_str(value),
         false => escape(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name),
@@ -131,7 +131,7 @@ pub(crate) fn is_like_name(name: &str) -> bool {
 /// The label that a tag holds, if the `next` tag is for Graphite.
 fn label_in<'a>(tag: &'a str, next: Option<&&str>) -> Option<(&'a str, &'a str)> {
     let (name, value) = tag.split_once('=')?;
-    let label = value.strip_prefix(MARK)?.split_once('=')?;
+    let label = value.strip_prefix(MARKER)?.split_once('=')?;
     next?.strip_prefix(name)?.starts_with('=').then_some(label)
 }
 

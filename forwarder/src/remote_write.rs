@@ -33,7 +33,7 @@ pub use self::series::{Label, NAME, Point, Series};
 pub(crate) use self::writer::Writer;
 
 /// The first byte of a piece, and of its compressed form.
-pub(crate) const MARK: u8 = 0;
+pub(crate) const MAGIC: u8 = 0;
 /// The headers that name a tenant: for Mimir and Cortex, for Thanos, and for VictoriaMetrics.
 pub const TENANT_HEADERS: [&str; 4] = ["x-scope-orgid", "thanos-tenant", "accountid", "projectid"];
 /// The longest value of such a header. Mimir allows 150 bytes for one tenant.
@@ -100,12 +100,12 @@ impl Sender {
 
     /// The beginning of each of its pieces.
     pub(crate) fn head(&self) -> Vec<u8> {
-        [&[MARK][..], &self.encode_length_delimited_to_vec()].concat()
+        [&[MAGIC][..], &self.encode_length_delimited_to_vec()].concat()
     }
 
     /// Splits a piece into its sender and its message.
     pub fn of(piece: &[u8]) -> Result<(Self, &[u8]), Malformed> {
-        let mut rest = piece.strip_prefix(&[MARK]).ok_or(Malformed)?;
+        let mut rest = piece.strip_prefix(&[MAGIC]).ok_or(Malformed)?;
         let sender = Self::decode_length_delimited(&mut rest).map_err(|_| Malformed)?;
         let fits_header =
             |text: &Vec<u8>| text.len() <= TENANT_BYTES_MAX && HeaderValue::from_bytes(text).is_ok();
@@ -124,7 +124,7 @@ impl Sender {
 
 /// Whether the decoded `content` of a batch is a piece of a request, and not lines.
 pub fn is_request(content: &[u8]) -> bool {
-    content.first() == Some(&MARK)
+    content.first() == Some(&MAGIC)
 }
 
 /// The parts of requests that no line can carry.

@@ -97,7 +97,7 @@ fn mesh(root: &Value<'_>) -> Checked<Mesh> {
         consumers,
         queues: queues?,
     };
-    crate::roads::keep_order(&mut mesh);
+    crate::remote_write_paths::keep_order(&mut mesh);
     Ok(mesh)
 }
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use crate::Fault;
 use crate::model::{Feeds, Machine, Mesh, Node, Protocol};
-use crate::roads::Roads;
+use crate::remote_write_paths::RemoteWritePaths;
 
 /// The pairs of nodes in which the first one asks the second one for its watermarks.
 pub(crate) fn asking_pairs(mesh: &Mesh) -> Vec<(Node<'_>, Node<'_>)> {
@@ -53,9 +53,9 @@ pub(crate) fn warnings(mesh: &Mesh) -> Vec<Fault> {
             faults.push(Fault::of_key(asked.path(), message, fix));
         }
     }
-    let roads = Roads::of(mesh);
+    let write_paths = RemoteWritePaths::of(mesh);
     for (from, mut readers) in Feeds::of(mesh).competing() {
-        readers.retain(|reader| roads.leads_to_prometheus(reader.name));
+        readers.retain(|reader| write_paths.leads_to_prometheus(reader.name));
         if let [first, second, ..] = readers[..] {
             let message = format!(
                 "it shares a queue of `{from}` with `{}`, so Prometheus rejects much of a backlog as out of order",

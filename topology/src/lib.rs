@@ -70,7 +70,7 @@ pub mod model;
 mod names;
 pub mod plan;
 pub mod redact;
-mod roads;
+mod remote_write_paths;
 pub mod route;
 pub mod schema;
 pub mod targets;

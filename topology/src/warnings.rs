@@ -4,7 +4,7 @@
 use crate::model::{
     Agent, Broker, Database, Encoding, GraphiteConfirm, GraphiteUpstream, Link, Mesh, Pacing, Paths,
 };
-use crate::roads::Roads;
+use crate::remote_write_paths::RemoteWritePaths;
 use crate::{Fault, competing};
 
 const QUEUE_TYPE: &str = "x-queue-type";
@@ -28,7 +28,7 @@ impl Mesh {
         self.brokers
             .iter()
             .flat_map(|broker| classic_queue(broker).into_iter().chain(dropping(broker)))
-            .chain(lossy_roads(self))
+            .chain(lossy_write_paths(self))
             .chain(pickle_ports(self))
             .chain(unordered_receipts(self))
             .chain(competing::warnings(self))
@@ -38,7 +38,7 @@ impl Mesh {
     /// The hints of `packetboat topology check`: the links that send plain lines to a broker only by default, although
     /// all known readers take zstd. A link that carries requests gets a warning instead, which names another encoding.
     pub fn hints(&self) -> Vec<Fault> {
-        let (roads, paths) = (Roads::of(self), Paths::of(self));
+        let (write_paths, paths) = (RemoteWritePaths::of(self), Paths::of(self));
         let has_own_readers = |link: &Link| {
             link.to
                 .iter()
@@ -47,7 +47,7 @@ impl Mesh {
         let links = self.agents.iter().flat_map(|agent| agent.forward.iter().map(move |link| (agent, link)));
         links
             .filter(|(_, link)| link.upstream.is_broker() && !link.is_encoding_given)
-            .filter(|(agent, link)| !carries_requests(&roads, agent, link) && has_own_readers(link))
+            .filter(|(agent, link)| !carries_requests(&write_paths, agent, link) && has_own_readers(link))
             .map(|(agent, link)| {
                 Fault::of_key(
                     format!("agents.{}.forward", agent.name),
@@ -59,8 +59,8 @@ impl Mesh {
     }
 }
 
-fn carries_requests(roads: &Roads, agent: &Agent, link: &Link) -> bool {
-    link.to.iter().any(|to| roads.carries_requests(&agent.name, to))
+fn carries_requests(write_paths: &RemoteWritePaths, agent: &Agent, link: &Link) -> bool {
+    link.to.iter().any(|to| write_paths.carries_requests(&agent.name, to))
 }
 
 /// The Graphites of all links and consumers, each with the path of its key and its pacing.
@@ -108,8 +108,8 @@ fn pickle_ports(mesh: &Mesh) -> impl Iterator<Item = Fault> {
 }
 
 /// The links between a listener for remote write and its database that would lose samples.
-fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
-    let roads = Roads::of(mesh);
+fn lossy_write_paths(mesh: &Mesh) -> Vec<Fault> {
+    let write_paths = RemoteWritePaths::of(mesh);
     let mut faults = Vec::new();
     for agent in &mesh.agents {
         let path = |key: &str| format!("agents.{}.{key}", agent.name);
@@ -119,8 +119,8 @@ fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
             );
             Fault::of_key(path(key), message, "remove `fresh_first`")
         };
-        let is_on_road = |link: &&Link| carries_requests(&roads, agent, link);
-        for Link { name, pacing, encoding, upstream, .. } in agent.forward.iter().filter(is_on_road) {
+        let is_on_write_path = |link: &&Link| carries_requests(&write_paths, agent, link);
+        for Link { name, pacing, encoding, upstream, .. } in agent.forward.iter().filter(is_on_write_path) {
             faults.extend(pacing.fresh_first.then(|| overtakes("forward", name)));
             if *encoding == Encoding::Plain || *encoding == Encoding::Zstd && !upstream.is_agent() {
                 let message =
@@ -129,7 +129,7 @@ fn lossy_roads(mesh: &Mesh) -> Vec<Fault> {
                 faults.push(Fault::of_key(path("forward"), message, fix));
             }
         }
-        for collect in agent.collect.iter().filter(|it| roads.carries_requests(&it.from, &agent.name)) {
+        for collect in agent.collect.iter().filter(|it| write_paths.carries_requests(&it.from, &agent.name)) {
             faults.extend(collect.pacing.fresh_first.then(|| overtakes("collect", &collect.name)));
         }
     }

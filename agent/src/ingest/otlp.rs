@@ -1,4 +1,4 @@
-//! Takes the metrics of OpenTelemetry, by gRPC and by HTTP. They become series of remote write, and take its [`Road`].
+//! Takes the metrics of OpenTelemetry, by gRPC and by HTTP. They become series of remote write, and take its [`RequestPipeline`].
 //!
 //! ```text
 //! body --transport--> JSON --json--> protobuf --translation--> series --road--> pieces in the spool
@@ -33,7 +33,9 @@ use self::series::SeriesWriter;
 use self::translation::{Part, Translation, TranslationError};
 use self::transport::Transport;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest};
-use super::remote_write::road::{BODY_BYTES_MAX, Cutting, Road, RoadError, at_length, tenant};
+use super::remote_write::pipeline::{
+    BODY_BYTES_MAX, Cutting, PipelineError, RequestPipeline, at_length, tenant,
+};
 use crate::clients::Clients;
 use crate::line::Input;
 
@@ -68,19 +70,19 @@ enum OtlpError {
     #[error(transparent)]
     Translation(#[from] TranslationError),
     #[error(transparent)]
-    Road(RoadError),
+    RequestPipeline(PipelineError),
 }
 
-impl From<RoadError> for OtlpError {
-    fn from(error: RoadError) -> Self {
+impl From<PipelineError> for OtlpError {
+    fn from(error: PipelineError) -> Self {
         match error {
-            RoadError::Post(PostError::Anonymous) => Self::Anonymous,
+            PipelineError::Post(PostError::Anonymous) => Self::Anonymous,
             // The errors of the connection have the kind `Other`, and those of gzip do not.
-            RoadError::Post(PostError::Body(error)) if error.kind() != std::io::ErrorKind::Other => {
+            PipelineError::Post(PostError::Body(error)) if error.kind() != std::io::ErrorKind::Other => {
                 Self::Damaged(error.to_string())
             }
-            RoadError::TooLarge => Self::TooLarge,
-            error => Self::Road(error),
+            PipelineError::TooLarge => Self::TooLarge,
+            error => Self::RequestPipeline(error),
         }
     }
 }
@@ -90,7 +92,7 @@ impl OtlpError {
     fn is_trouble(&self) -> bool {
         match self {
             Self::Method | Self::Signal => false,
-            Self::Road(error) => error.is_trouble(),
+            Self::RequestPipeline(error) => error.is_trouble(),
             _ => true,
         }
     }
@@ -103,36 +105,36 @@ impl OtlpError {
             Self::ContentType | Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::Damaged(_) | Self::Translation(TranslationError::Malformed) => StatusCode::BAD_REQUEST,
             Self::TooLarge | Self::Translation(_) => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::Road(error) => error.status(),
+            Self::RequestPipeline(error) => error.status(),
         }
     }
 }
 
 /// The service behind the listener.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
-    Router::new().fallback(answer).with_state(Road::new(Input::Otlp, backend, clients, PATIENCE))
+    Router::new().fallback(answer).with_state(RequestPipeline::new(Input::Otlp, backend, clients, PATIENCE))
 }
 
 async fn answer(
-    State(road): State<Road>,
+    State(pipeline): State<RequestPipeline>,
     Extension(client): Extension<HttpClient>,
     request: Request,
 ) -> Response {
     let (head, mut body) = post::head_and_body(request);
     let address = client.address;
-    let error = match take(&road, client, &head, &mut body).await {
+    let error = match take(&pipeline, client, &head, &mut body).await {
         Ok(receipt) => return receipt,
         Err(error) => error,
     };
     if error.is_trouble() {
-        road.note_trouble(address, &format!("OTLP: {error}"));
+        pipeline.note_trouble(address, &format!("OTLP: {error}"));
     }
     drop(timeout(PATIENCE / 2, post::read_on(&head, &mut body)).await);
     Transport::of(&head).unwrap_or(Transport::Protobuf).refusal(&error)
 }
 
 async fn take(
-    road: &Road,
+    pipeline: &RequestPipeline,
     client: HttpClient,
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin),
@@ -142,19 +144,19 @@ async fn take(
     let tenant = tenant(&head.headers)?;
     let queue = head.headers.get(QUEUE).map_or("/".into(), |it| String::from_utf8_lossy(it.as_bytes()));
     let address = client.address;
-    let mut post = road.open(client, &queue, &head.headers).await?;
-    let (mut message, _body_memory) = transport.read(road, address, &head.headers, body).await?;
+    let mut post = pipeline.open(client, &queue, &head.headers).await?;
+    let (mut message, _body_memory) = transport.read(pipeline, address, &head.headers, body).await?;
 
     let of_json = if transport == Transport::Json { json::memory_for(message.len()) } else { 0 };
-    let memory = road.memory(address, of_json + translation::memory_for(message.len())).await?;
+    let memory = pipeline.memory(address, of_json + translation::memory_for(message.len())).await?;
     if transport == Transport::Json {
         message = at_length(message.len() > QUICK_BYTES, || json::to_protobuf(&message))?;
     }
     let intake = post.intake.clone();
-    let routing = road.routing(&mut post, &intake).await?;
-    let hash = road.hash((address, &post.queue, post.rights().login(), &tenant, &message));
+    let routing = pipeline.routing(&mut post, &intake).await?;
+    let hash = pipeline.hash((address, &post.queue, post.rights().login(), &tenant, &message));
     let mut cutting = Cutting::new(&post, &routing, Sender::of_otlp(tenant), memory, message.len());
-    let names = road.backend().otlp_names;
+    let names = pipeline.backend().otlp_names;
     let machine = rustix::system::uname();
     let host = if address.to_canonical().is_loopback() {
         machine.nodename().to_string_lossy()
@@ -166,7 +168,7 @@ async fn take(
     let cut = cutting.finish()?;
     drop(message);
     let receipt = transport.receipt(rejected, &cut.refusals());
-    road.commit(&mut post, routing, hash, cut).await?;
+    pipeline.commit(&mut post, routing, hash, cut).await?;
     Ok(receipt)
 }
 
@@ -211,7 +213,7 @@ struct Gathered {
 impl Gathered {
     fn give_to(&mut self, cutting: &mut Cutting<'_>) -> Result<(), OtlpError> {
         let Self { series, ends, rejected } = self;
-        cutting.add_all(Message::new(series, Version::One).map_err(RoadError::from)?, |bytes_left| {
+        cutting.add_all(Message::new(series, Version::One).map_err(PipelineError::from)?, |bytes_left| {
             let part = ends.partition_point(|&(end, _)| end < series.len() - bytes_left);
             *rejected += u64::from(std::mem::take(&mut ends[part].1));
         })?;

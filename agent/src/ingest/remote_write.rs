@@ -2,8 +2,8 @@
 //! stay requests; see [`forwarder::remote_write`]. Logins, queues and reloads are those of [`post`](super::post).
 
 mod head;
+pub(super) mod pipeline;
 mod repeats;
-pub(super) mod road;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::watch;
 
 use self::head::{Compression, Head};
-use self::road::{BODY_BYTES_MAX, Cut, Cutting, Road, RoadError, at_length};
+use self::pipeline::{BODY_BYTES_MAX, Cut, Cutting, PipelineError, RequestPipeline, at_length};
 use super::intake::Routing;
 use super::post::{self, Backend, HttpClient, PostError, PostRequest};
 use crate::clients::Clients;
@@ -55,15 +55,15 @@ enum WriteError {
     #[error("the body is not in snappy's block format; metric lines belong to the listener `post`")]
     Snappy,
     #[error(transparent)]
-    Road(RoadError),
+    RequestPipeline(PipelineError),
 }
 
-impl From<RoadError> for WriteError {
-    fn from(error: RoadError) -> Self {
+impl From<PipelineError> for WriteError {
+    fn from(error: PipelineError) -> Self {
         match error {
-            RoadError::Post(PostError::NoQueue(..)) => Self::Path,
-            RoadError::Post(PostError::Anonymous) => Self::Anonymous,
-            error => Self::Road(error),
+            PipelineError::Post(PostError::NoQueue(..)) => Self::Path,
+            PipelineError::Post(PostError::Anonymous) => Self::Anonymous,
+            error => Self::RequestPipeline(error),
         }
     }
 }
@@ -73,7 +73,7 @@ impl WriteError {
     fn is_trouble(&self) -> bool {
         match self {
             Self::Method => false,
-            Self::Road(error) => error.is_trouble(),
+            Self::RequestPipeline(error) => error.is_trouble(),
             _ => true,
         }
     }
@@ -85,7 +85,7 @@ impl WriteError {
             Self::Anonymous => StatusCode::UNAUTHORIZED,
             Self::ContentType | Self::Encoding => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Self::Snappy | Self::Zstd | Self::ExtraLabel => StatusCode::BAD_REQUEST,
-            Self::Road(error) => error.status(),
+            Self::RequestPipeline(error) => error.status(),
         }
     }
 }
@@ -98,20 +98,25 @@ impl IntoResponse for WriteError {
 
 /// The service behind the listener.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
-    Router::new().fallback(answer).with_state(Road::new(Input::RemoteWrite, backend, clients, PATIENCE))
+    Router::new().fallback(answer).with_state(RequestPipeline::new(
+        Input::RemoteWrite,
+        backend,
+        clients,
+        PATIENCE,
+    ))
 }
 
 async fn answer(
-    State(road): State<Road>,
+    State(pipeline): State<RequestPipeline>,
     Extension(client): Extension<HttpClient>,
     request: Request,
 ) -> Result<Response, WriteError> {
     let (head, mut body) = post::head_and_body(request);
     let address = client.address;
-    let taken = take(&road, client, &head, &mut body).await;
+    let taken = take(&pipeline, client, &head, &mut body).await;
     if let Err(error) = &taken {
         if error.is_trouble() {
-            road.note_trouble(address, &format!("remote write: {error}"));
+            pipeline.note_trouble(address, &format!("remote write: {error}"));
         }
         post::read_on(&head, &mut body).await;
     }
@@ -119,7 +124,7 @@ async fn answer(
 }
 
 async fn take(
-    road: &Road,
+    pipeline: &RequestPipeline,
     client: HttpClient,
     head: &Parts,
     body: &mut (impl AsyncRead + Unpin),
@@ -130,28 +135,29 @@ async fn take(
     let said = Head::read(head)?;
     let queue = head.uri.path().strip_prefix(PATH).map(|rest| if rest.is_empty() { "/" } else { rest });
     let address = client.address;
-    let mut post = road.open(client, queue.unwrap_or(head.uri.path()), &head.headers).await?;
-    let (message, memory) = read_message(road, address, said.compression, body).await?;
+    let mut post = pipeline.open(client, queue.unwrap_or(head.uri.path()), &head.headers).await?;
+    let (message, memory) = read_message(pipeline, address, said.compression, body).await?;
     let intake = post.intake.clone();
-    let routing = road.routing(&mut post, &intake).await?;
-    let sender = road.hash((address, head.headers.get(header::USER_AGENT), post.rights().login()));
+    let routing = pipeline.routing(&mut post, &intake).await?;
+    let sender = pipeline.hash((address, head.headers.get(header::USER_AGENT), post.rights().login()));
     let cut = at_length(message.len() > QUICK_BYTES, || {
-        cut(road, (&post, &routing), &said, sender, &message, memory)
+        cut(pipeline, (&post, &routing), &said, sender, &message, memory)
     })?;
-    let hash = road.hash((sender, head.uri.path_and_query().map(|it| it.as_str()), &said.tenant, message));
+    let hash =
+        pipeline.hash((sender, head.uri.path_and_query().map(|it| it.as_str()), &said.tenant, message));
     let answer = receipt(&cut);
-    road.commit(&mut post, routing, hash, cut).await?;
+    pipeline.commit(&mut post, routing, hash, cut).await?;
     Ok(answer)
 }
 
 /// Reads the body, and decompresses it. Returns the message and its memory.
 async fn read_message(
-    road: &Road,
+    pipeline: &RequestPipeline,
     client: IpAddr,
     compression: Compression,
     body: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Vec<u8>, Share), WriteError> {
-    let (compressed, _body_memory) = road.read_whole(client, body).await?;
+    let (compressed, _body_memory) = pipeline.read_whole(client, body).await?;
     let bytes = match compression {
         Compression::Snappy => snap::raw::decompress_len(&compressed).map_err(|_| WriteError::Snappy)?,
         Compression::Zstd => {
@@ -162,9 +168,9 @@ async fn read_message(
         }
     };
     if bytes > BODY_BYTES_MAX {
-        return Err(RoadError::TooLarge.into());
+        return Err(PipelineError::TooLarge.into());
     }
-    let memory = road.memory(client, memory_for(bytes)).await?;
+    let memory = pipeline.memory(client, memory_for(bytes)).await?;
     let message = at_length(bytes > QUICK_BYTES, || match compression {
         Compression::Snappy => {
             snap::raw::Decoder::new().decompress_vec(&compressed).map_err(|_| WriteError::Snappy)
@@ -181,18 +187,18 @@ fn memory_for(bytes: usize) -> usize {
 
 /// Checks a `message`, and cuts it into compressed pieces.
 fn cut(
-    road: &Road,
+    pipeline: &RequestPipeline,
     (post, routing): (&PostRequest, &Routing<'_>),
     head: &Head,
     sender: u64,
     message: &[u8],
     memory: Share,
-) -> Result<Cut, RoadError> {
+) -> Result<Cut, PipelineError> {
     let mut items = Message::new(message, head.version)?;
     let mut next = items.next_item()?;
     let replica =
         if let Some(Item::Series(first)) = &next { head::replica(&first.labels) } else { Vec::new() };
-    let (id, is_version_2) = (road.hash((sender, replica)), head.version == Version::Two);
+    let (id, is_version_2) = (pipeline.hash((sender, replica)), head.version == Version::Two);
     let sender = Sender { id, is_version_2, tenant: head.tenant.clone() };
     let mut cutting = Cutting::new(post, routing, sender, memory, message.len());
     while let Some(mut item) = next {

@@ -6,7 +6,7 @@ use topology::model::{
 };
 
 use crate::ingest::route::{LinkFilter, QueueLink, Router};
-use crate::links::series;
+use crate::links::sequences;
 use crate::spool::{BacklogName, LinkConfig, QueueConfig, SpoolConfig};
 use crate::watermark::{FarEnd, Outlet};
 
@@ -61,7 +61,7 @@ impl Backlogs {
                     link: LinkConfig {
                         name: backlog_name(&link.name, &declared.name, &mesh.queues[0].name),
                         leads_to: link.to.join(","),
-                        series: 0,
+                        sequence: 0,
                         takes: link.takes.clone(),
                         ring: link.ring.clone(),
                         max_size_bytes: least(link.max_size_bytes, of_queue),
@@ -91,25 +91,25 @@ impl Backlogs {
             }
         }
         let mut backlogs = Self { all, router: Router::new(&ways) };
-        backlogs.choose_series(&agent.forward);
+        backlogs.choose_sequences(&agent.forward);
         backlogs
     }
 
-    fn choose_series(&mut self, forward: &[Link]) {
+    fn choose_sequences(&mut self, forward: &[Link]) {
         // The subscribers count as one further link.
         let link_of = |backlog: &Backlog| match backlog.drained_by {
             DrainedBy::Link { link, .. } => link,
             DrainedBy::Subscribers => forward.len(),
         };
         let far_ends = forward.iter().map(|link| match link.ring {
-            Some(_) => series::FarEnd::Shard,
-            None if link.upstream.is_broker() => series::FarEnd::Broker,
-            None => series::FarEnd::Other,
+            Some(_) => sequences::FarEnd::Shard,
+            None if link.upstream.is_broker() => sequences::FarEnd::Broker,
+            None => sequences::FarEnd::Other,
         });
         let sets = self.router.link_sets().iter();
         let sets = sets.map(|set| set.links.iter().map(|&backlog| link_of(&self.all[backlog])).collect());
-        let series = series::of_links(&Vec::from_iter(far_ends.chain([series::FarEnd::Other])), sets);
-        self.all.iter_mut().for_each(|backlog| backlog.link.series = series[link_of(backlog)]);
+        let sequence = sequences::of_links(&Vec::from_iter(far_ends.chain([sequences::FarEnd::Other])), sets);
+        self.all.iter_mut().for_each(|backlog| backlog.link.sequence = sequence[link_of(backlog)]);
     }
 
     /// The backlogs that lead to a database, or to a node that needs their marks.

@@ -112,7 +112,7 @@ pub struct LinkConfig {
     /// The nodes that may take its batches, joined by commas; empty for a database.
     pub leads_to: String,
     /// The series from which its batches get their numbers. It is the same for all links of a set.
-    pub series: u8,
+    pub sequence: u8,
     /// The metrics that it takes. Subscribers have the default.
     pub takes: LinkFilter,
     /// Its store, if it belongs to a ring.

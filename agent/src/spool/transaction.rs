@@ -198,9 +198,9 @@ impl<'a> SpoolTransaction<'a> {
         }
         self.tallies.write(self.tx)?;
         let Records { names, next_seqs, .. } = &mut *self.records;
-        for (series, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
+        for (sequence, (&first, &next)) in next_seqs.iter().zip(&self.written.next_seqs).enumerate() {
             if first < next {
-                let OriginEpoch { origin, epoch } = names.identity(self.tx, names.own[series])?;
+                let OriginEpoch { origin, epoch } = names.identity(self.tx, names.own[sequence])?;
                 self.ends.add(Record::Numbered(&origin), epoch, first..next);
             }
         }
@@ -314,10 +314,10 @@ impl<'a> SpoolTransaction<'a> {
     /// Takes the next number of this node for a batch of `link_set`.
     fn next_label(&mut self, link_set: usize) -> Result<RowLabel<'static>, rusqlite::Error> {
         let link = self.config.link_sets[link_set].links.first();
-        let series = link.map_or(0, |&link| usize::from(self.config.links[link].series));
-        let (identity, seq) = (self.records.names.own[series], self.written.next_seqs[series]);
+        let sequence = link.map_or(0, |&link| usize::from(self.config.links[link].sequence));
+        let (identity, seq) = (self.records.names.own[sequence], self.written.next_seqs[sequence]);
         let OriginEpoch { origin, epoch } = self.records.names.identity(self.tx, identity)?;
-        self.written.next_seqs[series] += 1;
+        self.written.next_seqs[sequence] += 1;
         Ok(RowLabel { identity, origin, epoch, seq, hops: None, part_of: None, lane: Lane::Fresh })
     }
 

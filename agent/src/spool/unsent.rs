@@ -101,7 +101,7 @@ impl Spool {
             let send_seqs =
                 NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, 0, usize::MAX)?).last(room);
             room -= send_seqs.range_count();
-            issued = issued.and(&send_seqs);
+            issued = issued.union(&send_seqs);
         }
         Ok(issued)
     }
@@ -116,7 +116,7 @@ impl Spool {
         let (record, mut redeemed) = (Record::Redeemed(sender).to_string(), NumberSet::default());
         for (run, from) in wanted.firsts().filter_map(|(run, from)| Some((Epoch::parse(run)?, from))) {
             redeemed = redeemed
-                .and(&NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, from, ranges_max)?));
+                .union(&NumberSet::of_epoch(run, seen::ranges(&self.db, &record, run, from, ranges_max)?));
         }
         Ok(redeemed)
     }

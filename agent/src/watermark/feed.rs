@@ -172,7 +172,7 @@ impl FeedState {
         let waiting = &mut self.proof.waiting;
         let claim = waiting.entry(told).or_default();
         advance(&mut claim.times, times, Wall::MAX);
-        claim.send_seqs = bounded(claim.send_seqs.and(&send_seqs), self.ranges_max, &send_seqs);
+        claim.send_seqs = bounded(claim.send_seqs.union(&send_seqs), self.ranges_max, &send_seqs);
         let all = Vec::from_iter(waiting.keys().copied());
         let nearest = all.windows(3).min_by_key(|three| three[2].since(three[0]));
         if let Some(&[_, middle, next]) = nearest.filter(|_| all.len() > WAITING_MAX)
@@ -184,36 +184,36 @@ impl FeedState {
 
     /// Notes that `tickets` are done.
     pub(super) fn redeem(&mut self, send_seqs: &NumberSet) {
-        let needed = self.wanted().and(&self.proof.listed);
-        self.proof.done = bounded(self.proof.done.and(send_seqs), self.ranges_max, &needed);
+        let needed = self.wanted().union(&self.proof.listed);
+        self.proof.done = bounded(self.proof.done.union(send_seqs), self.ranges_max, &needed);
     }
 
     /// Lets the oldest marks count whose tickets are all done.
     pub(super) fn settle(&mut self, now: Wall) {
         while let Some(oldest) = self.proof.waiting.first_entry()
-            && oldest.get().send_seqs.without(&self.proof.done).is_empty()
+            && oldest.get().send_seqs.difference(&self.proof.done).is_empty()
         {
             let (told, Claim { times, send_seqs }) = oldest.remove_entry();
             // Each cut of the link leaves a gap. No later mark lists those before this one's tickets.
             let earlier = send_seqs.firsts().map(|(run, first)| (run.to_owned(), vec![(0, first)]));
-            self.proof.done = self.proof.done.and(&earlier.collect());
+            self.proof.done = self.proof.done.union(&earlier.collect());
             self.count(Some(told), times, now);
         }
     }
 
     fn wanted(&self) -> NumberSet {
-        self.proof.waiting.values().fold(NumberSet::default(), |all, claim| all.and(&claim.send_seqs))
+        self.proof.waiting.values().fold(NumberSet::default(), |all, claim| all.union(&claim.send_seqs))
     }
 
     /// The tickets that marks wait for.
     pub(super) fn missing(&self) -> NumberSet {
-        self.wanted().without(&self.proof.done)
+        self.wanted().difference(&self.proof.done)
     }
 
     /// Whether most of many marks lack messages of their own, as when another subscriber takes its share.
     pub(super) fn keeps_missing(&self) -> bool {
         let Proof { done, waiting, .. } = &self.proof;
-        let counts = Vec::from_iter(waiting.values().map(|claim| claim.send_seqs.without(done).count()));
+        let counts = Vec::from_iter(waiting.values().map(|claim| claim.send_seqs.difference(done).count()));
         counts.windows(2).filter(|two| two[0] < two[1]).count() > WAITING_MAX / 2
     }
 
@@ -226,7 +226,7 @@ impl FeedState {
         }
         let mut overdue = None;
         for (&told, claim) in waiting {
-            let send_seqs = claim.send_seqs.without(done);
+            let send_seqs = claim.send_seqs.difference(done);
             let unchanged = earlier.get(&told).filter(|(count, _)| *count <= send_seqs.count());
             let (_, since) =
                 *self.stuck.entry(told).or_insert(*unchanged.unwrap_or(&(send_seqs.count(), now.steady())));
@@ -238,9 +238,9 @@ impl FeedState {
             }
         }
         // Giving these up is no sign that the others are coming.
-        let given_up = done.and(&overdue.as_ref()?.send_seqs);
+        let given_up = done.union(&overdue.as_ref()?.send_seqs);
         for ((count, _), claim) in self.stuck.values_mut().zip(waiting.values()) {
-            *count = claim.send_seqs.without(&given_up).count();
+            *count = claim.send_seqs.difference(&given_up).count();
         }
         overdue
     }
@@ -263,7 +263,7 @@ impl FeedState {
     pub(super) fn waits_for(&self, origin: &str, unasked: &HashMap<String, Unasked>, now: Wall) -> String {
         let sender = &self.feed.sender;
         let missing =
-            self.proof.waiting.values().next().map(|it| it.send_seqs.without(&self.proof.done).count());
+            self.proof.waiting.values().next().map(|it| it.send_seqs.difference(&self.proof.done).count());
         let age = self.proof.told_ms.map(|told| now.since(told));
         match (
             self.feed.competitors.iter().find_map(|competitor| unasked.get_key_value(competitor)),

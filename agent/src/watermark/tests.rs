@@ -143,7 +143,7 @@ fn many_origins_need_several_watermarks() {
     let times = Times::from_iter((0..600).map(|number| (format!("{number:0>60}"), at(1_800_000_000))));
     let run =
         |run| NumberSet::of_epoch(Epoch([run; 16]), (1..=6).map(|it| (it << 40, (it << 40) + 5)).collect());
-    let send_seqs = (0..8).fold(NumberSet::default(), |all, number| all.and(&run(number)));
+    let send_seqs = (0..8).fold(NumberSet::default(), |all, number| all.union(&run(number)));
     let watermarks = Watermark::write([&name; 3], Some(at(1_800_000_000)), &times, &send_seqs, at(5));
     assert!(watermarks.iter().all(|watermark| watermark.len() <= forwarder::wire::WATERMARK_BYTES_MAX));
     assert_eq!(
@@ -166,14 +166,14 @@ fn no_message_before_the_time_is_missing_whatever_the_broker_does() {
             let (now, is_calm) = (at(second), second > 280);
             // The message of each second has the ticket of its number. Without a receipt it is none of the broker's.
             if rng.u8(..10) > 0 {
-                issued = issued.and(&send_seqs([second.unsigned_abs()]));
+                issued = issued.union(&send_seqs([second.unsigned_abs()]));
                 queue.push(second);
             }
             watermarks.extend(rng.bool().then(|| us.round(&issued, now)));
             while !queue.is_empty() && (is_calm || rng.bool()) {
                 let consumer = &mut consumers[rng.usize(..3)];
                 let taken = queue.swap_remove(rng.usize(..queue.len()));
-                consumer.redeemed = consumer.redeemed.and(&send_seqs([taken.unsigned_abs()]));
+                consumer.redeemed = consumer.redeemed.union(&send_seqs([taken.unsigned_abs()]));
             }
             if let Some(watermark) = if is_calm { watermarks.last() } else { rng.choice(&watermarks) } {
                 consumers[rng.usize(..3)].fetch(watermark, now);
@@ -212,7 +212,7 @@ fn lose_at_broker(lost: &[u64], is_competitor_asked: bool, backlog: Duration) ->
     ));
     for number in 1..=LOST_AFTER.as_secs() / 10 + 20 {
         let told = at(10 * number.cast_signed());
-        c1.redeemed = c1.redeemed.and(&send_seqs([number]).without(&send_seqs(lost.iter().copied())));
+        c1.redeemed = c1.redeemed.union(&send_seqs([number]).difference(&send_seqs(lost.iter().copied())));
         c1.fetch(&us.round(&send_seqs(1..=number), told), told + backlog);
         c1.complete(told + backlog);
     }
@@ -222,7 +222,7 @@ fn lose_at_broker(lost: &[u64], is_competitor_asked: bool, backlog: Duration) ->
 #[test]
 fn messages_that_a_broker_has_lost_are_listed_before_the_time_goes_on() {
     let mut c1 = lose_at_broker(&[5, 6], true, Duration::ZERO);
-    let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.and(&it.send_seqs));
+    let lost = c1.lost.iter().fold(NumberSet::default(), |all, it| all.union(&it.send_seqs));
     assert_eq!(lost, send_seqs([5, 6]));
     assert_eq!((c1.lost[0].accepted_at.first, c1.lost[0].is_lost), (at(39), true));
     assert_eq!(c1.complete(at(1400)).until_ms, Some(at(1399)));
@@ -326,7 +326,7 @@ fn listed_beside_another_subscriber(text: &str, is_old_competitor: bool) -> u64 
         let (now, is_shared) = (at(10 * number.cast_signed()), (10..190).contains(&number));
         let old = ("c2".to_owned(), Unasked { why: "404".to_owned(), keeps_no_records: true });
         c1.watermark_tracker.set_unasked(HashMap::from_iter((is_old_competitor && is_shared).then_some(old)));
-        c1.redeemed = c1.redeemed.and(&send_seqs((!is_shared || number % 2 == 0).then_some(number)));
+        c1.redeemed = c1.redeemed.union(&send_seqs((!is_shared || number % 2 == 0).then_some(number)));
         c1.fetch(&us.round(&send_seqs(1..=number), now), now);
         c1.complete(now);
     }

@@ -4,7 +4,7 @@
 //! guess costs only bytes.
 
 use super::number::Number;
-use crate::remote_write::MARK;
+use crate::remote_write::MAGIC;
 use crate::remote_write::protobuf::{put_fixed64, put_varint, varint};
 
 /// The longest record. A longer line is cut.
@@ -64,7 +64,7 @@ impl<'a> Iterator for Records<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let front = &self.rest[..self.rest.len().min(RECORD_BYTES_MAX)];
         let (&first, mut rest) = front.split_first()?;
-        let (record, metric) = if matches!(first, MARK | FIRST_FIELD | THIRD_FIELD)
+        let (record, metric) = if matches!(first, MAGIC | FIRST_FIELD | THIRD_FIELD)
             && let Some(content) = nested(&mut rest)
         {
             (&front[..front.len() - rest.len()], if first == FIRST_FIELD { entry(content) } else { None })

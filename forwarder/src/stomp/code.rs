@@ -20,7 +20,7 @@ use crate::batch::{BATCH_LINES_MAX, BATCH_RAW_BYTES_MAX};
 use crate::series_code::{Decoder, Encoder, SeriesError, put_length, put_text, take_length, take_text};
 
 /// The first byte of a coded frame.
-const MARK: u8 = 0xc5;
+const MAGIC: u8 = 0xc5;
 /// A frame with a longer head, or with a longer body than a batch has, is not coded.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// No coded frame is longer, even if the code enlarges each byte.
@@ -40,7 +40,7 @@ const BATCH_TABLE_BYTES: usize = 2 * BATCH_RAW_BYTES_MAX;
 
 /// Whether `bytes` begin with a coded frame.
 pub fn is_coded(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&MARK)
+    bytes.first() == Some(&MAGIC)
 }
 
 /// An ordinary frame that came as a coded one.
@@ -108,7 +108,7 @@ impl FrameCode {
             self.encoder.put(body, &mut code);
             self.encoder.flush(&mut code);
         }
-        out.push(MARK);
+        out.push(MAGIC);
         put_text(&code, out);
     }
 

@@ -45,101 +45,101 @@ fn metrics_arrive_over_artemis() {
 }
 
 fn every_metric_arrives(kind: Kind) {
-    let mut road = Road::over(kind);
-    the_consumers_are_away(&mut road);
-    two_consumers_share_the_work(&mut road);
-    the_queue_is_deleted_and_made_anew(&mut road);
+    let mut chain = Chain::over(kind);
+    the_consumers_are_away(&mut chain);
+    two_consumers_share_the_work(&mut chain);
+    the_queue_is_deleted_and_made_anew(&mut chain);
     if kind == Kind::RabbitMq {
-        the_queue_is_deleted_under_load(&mut road);
-        a_quorum_queue_replaces_the_classic_one(&mut road);
+        the_queue_is_deleted_under_load(&mut chain);
+        a_quorum_queue_replaces_the_classic_one(&mut chain);
     }
-    the_broker_restarts(&mut road);
-    the_database_fails(&mut road);
+    the_broker_restarts(&mut chain);
+    the_database_fails(&mut chain);
 }
 
-fn the_consumers_are_away(road: &mut Road) {
-    road.send();
-    road.handed_over();
-    road.start_consumers();
-    road.all_arrived();
+fn the_consumers_are_away(chain: &mut Chain) {
+    chain.send();
+    chain.handed_over();
+    chain.start_consumers();
+    chain.all_arrived();
 }
 
-fn two_consumers_share_the_work(road: &mut Road) {
-    let before = road.delivered();
-    road.send();
-    road.all_arrived();
+fn two_consumers_share_the_work(chain: &mut Chain) {
+    let before = chain.delivered();
+    chain.send();
+    chain.all_arrived();
     until(LIMIT, "each metric at one consumer", || {
         let shares: Vec<usize> =
-            road.delivered().iter().zip(&before).map(|(now, before)| now - before).collect();
+            chain.delivered().iter().zip(&before).map(|(now, before)| now - before).collect();
         let is_shared = shares.iter().sum::<usize>() == STEP && shares.iter().all(|share| *share > 0);
         when(is_shared, format!("{shares:?} of {STEP}"))
     });
 }
 
 /// The link stays connected meanwhile. RabbitMQ before 4.4 confirms metrics although it has no queue.
-fn the_queue_is_deleted_and_made_anew(road: &mut Road) {
-    road.stop_consumers();
-    road.broker.delete_queue(&road.queue);
-    road.send();
-    road.handed_over();
-    road.start_consumers();
-    road.all_arrived();
+fn the_queue_is_deleted_and_made_anew(chain: &mut Chain) {
+    chain.stop_consumers();
+    chain.broker.delete_queue(&chain.queue);
+    chain.send();
+    chain.handed_over();
+    chain.start_consumers();
+    chain.all_arrived();
 }
 
 /// The queue is back at once, so RabbitMQ 3 may stop delivering to the consumers without telling them. The load itself
 /// does not count, because the deletion takes what is in the queue.
-fn the_queue_is_deleted_under_load(road: &mut Road) {
+fn the_queue_is_deleted_under_load(chain: &mut Chain) {
     let load = Points::new("load", 1, 1);
     std::thread::scope(|scope| {
-        let deletion = scope.spawn(|| road.broker.delete_queue(&road.queue));
+        let deletion = scope.spawn(|| chain.broker.delete_queue(&chain.queue));
         while !deletion.is_finished() {
-            plaintext(road.agent.graphite(), &load, load.all()).unwrap();
+            plaintext(chain.agent.graphite(), &load, load.all()).unwrap();
         }
     });
-    road.send();
-    road.all_arrived();
+    chain.send();
+    chain.all_arrived();
 }
 
 /// The steps of the manual: first the agent asks for a queue of another type, so its metrics wait.
-fn a_quorum_queue_replaces_the_classic_one(road: &mut Road) {
-    road.agent_wants_queue_with("x-queue-type: quorum");
-    road.send();
+fn a_quorum_queue_replaces_the_classic_one(chain: &mut Chain) {
+    chain.agent_wants_queue_with("x-queue-type: quorum");
+    chain.send();
     until(LIMIT, "a link that the broker refuses", || {
-        let link = road.edge.status()["links"][0].clone();
-        when(link["state"] != "up" && road.edge.backlog("mq") > 0, link)
+        let link = chain.edge.status()["links"][0].clone();
+        when(link["state"] != "up" && chain.edge.backlog("mq") > 0, link)
     });
-    the_queue_is_deleted_and_made_anew(road);
+    the_queue_is_deleted_and_made_anew(chain);
 }
 
-fn the_broker_restarts(road: &mut Road) {
-    road.stop_consumers();
-    road.send();
-    road.handed_over();
-    road.broker.stop();
-    road.send();
-    road.broker.restart();
-    road.start_consumers();
-    road.all_arrived();
+fn the_broker_restarts(chain: &mut Chain) {
+    chain.stop_consumers();
+    chain.send();
+    chain.handed_over();
+    chain.broker.stop();
+    chain.send();
+    chain.broker.restart();
+    chain.start_consumers();
+    chain.all_arrived();
 }
 
 /// RabbitMQ 4 drops a message that came back 20 times, and Artemis one that came back 10 times.
-fn the_database_fails(road: &mut Road) {
-    if road.broker.kind() == Kind::RabbitMq4 {
+fn the_database_fails(chain: &mut Chain) {
+    if chain.broker.kind() == Kind::RabbitMq4 {
         let returns = short_or_full(r#"{"delivery-limit":3}"#, r#"{"delivery-limit":20}"#);
-        road.broker.control(&["set_policy", "returns", ".*", returns, "--apply-to", "queues"]);
+        chain.broker.control(&["set_policy", "returns", ".*", returns, "--apply-to", "queues"]);
     }
-    road.database.fail();
-    road.send();
+    chain.database.fail();
+    chain.send();
     let requests = short_or_full(10, 100);
     until(short_or_full(LIMIT, 10 * LIMIT), "many refused requests", || {
-        when(road.database.refused() >= requests, road.database.refused())
+        when(chain.database.refused() >= requests, chain.database.refused())
     });
-    road.database.start_again();
-    road.all_arrived();
+    chain.database.start_again();
+    chain.all_arrived();
 }
 
 /// An agent, a broker, two consumers and a database. Fields are dropped in order.
-struct Road {
+struct Chain {
     consumers: [Packetboat; 2],
     edge: Packetboat,
     agent: MeshAgentFixture,
@@ -153,7 +153,7 @@ struct Road {
     _scratch: Scratch,
 }
 
-impl Road {
+impl Chain {
     /// The consumers do not run yet.
     fn over(kind: Kind) -> Self {
         let scratch = Scratch::new(&format!("receipts-{kind}"));

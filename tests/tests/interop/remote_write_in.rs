@@ -1,9 +1,9 @@
 //! An agent takes remote write: from real senders, and in requests that the tests make themselves.
 
+mod chain;
 mod message;
 mod real_senders;
 mod requests;
-mod road;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -9,7 +9,7 @@ use topology::model::{Agent, Mesh, Paths};
 
 use crate::figures::grouped;
 use crate::number_set::NumberSet;
-use crate::spool::{Blocks, EpochNumbers, NumberAccount, Record};
+use crate::spool::{Chunks, EpochNumbers, NumberAccount, Record};
 
 /// The accounts of the agents that could be reached, by name.
 pub(super) type Accounts = BTreeMap<String, NumberAccount>;
@@ -124,9 +124,9 @@ impl<'a> Comparison<'a> {
         }
         let (receivers, are_all) = self.receivers(agent, &takers);
         let taken = confirmed.found_in(receivers.iter().map(|receiver| &receiver.taken));
-        let missing = confirmed.without(&taken);
+        let missing = confirmed.difference(&taken);
         let too_old = too_old(&missing, account, &receivers);
-        let missing = missing.without(&too_old);
+        let missing = missing.difference(&too_old);
         // A consumer of an earlier release kept records only while it had a ring.
         let has_ring = to.split(',').any(|name| self.paths.agent(name).is_some_and(|it| it.is_consumer));
         let before_ring = if has_ring { missing.before(&taken) } else { NumberSet::default() };
@@ -140,11 +140,11 @@ impl<'a> Comparison<'a> {
         } else {
             (
                 "not provable any more",
-                missing.found_in(receivers.iter().map(|it| &it.forgotten)).and(&before_ring),
+                missing.found_in(receivers.iter().map(|it| &it.forgotten)).union(&before_ring),
             )
         };
         (finding.not_provable, finding.unexplained) =
-            (missing.common(&forgotten), missing.without(&forgotten));
+            (missing.intersection(&forgotten), missing.difference(&forgotten));
         let parts = [
             (&taken, "taken"),
             (&too_old, "older than the records there"),
@@ -229,23 +229,24 @@ fn of_agent(name: &str, account: &NumberAccount) -> Finding {
         [Kind::Taken, Kind::Numbered, Kind::Left].map(|kind| numbers(records(account, kind)));
     let kept = numbers([&account.kept]);
     // A batch may wait longer than the records remember its epoch.
-    let came = taken.and(&numbered).and(&kept);
+    let came = taken.union(&numbered).union(&kept);
     let dropped = numbers(
         [Record::Dropped, Record::Lost].iter().filter_map(|record| account.records.get(&record.to_string())),
     );
-    let joined =
-        numbered.common(&numbers(account.records.get(&Record::Renumbered.to_string()))).without(&dropped);
-    let missing = came.without(&kept).without(&left);
+    let joined = numbered
+        .intersection(&numbers(account.records.get(&Record::Renumbered.to_string())))
+        .difference(&dropped);
+    let missing = came.difference(&kept).difference(&left);
     let (why, forgotten) = match account.is_salvaging {
         true => ("not provable until its damaged file is copied", missing.clone()),
         false => ("not provable any more", numbers(forgotten(account, Kind::Left))),
     };
-    let (not_provable, unexplained) = (missing.common(&forgotten), missing.without(&forgotten));
+    let (not_provable, unexplained) = (missing.intersection(&forgotten), missing.difference(&forgotten));
     let parts = [
-        (&came.common(&left).without(&dropped).without(&kept).without(&joined), "sent on"),
-        (&joined.without(&kept), "joined with others"),
-        (&came.common(&kept), "in its spool"),
-        (&came.common(&dropped).without(&kept), "dropped, as `packetboat outages` shows"),
+        (&came.intersection(&left).difference(&dropped).difference(&kept).difference(&joined), "sent on"),
+        (&joined.difference(&kept), "joined with others"),
+        (&came.intersection(&kept), "in its spool"),
+        (&came.intersection(&dropped).difference(&kept), "dropped, as `packetboat outages` shows"),
         (&not_provable, why),
         (&unexplained, "UNEXPLAINED"),
     ];
@@ -266,8 +267,8 @@ pub(super) fn origins<'a>(accounts: impl IntoIterator<Item = &'a NumberAccount>)
 
 /// All numbers of several records.
 fn numbers<'a>(records: impl IntoIterator<Item = &'a EpochNumbers>) -> NumberSet {
-    let ranges = |blocks: &[Blocks]| blocks.iter().flat_map(Blocks::ranges).collect();
-    records.into_iter().flatten().map(|(epoch, blocks)| (epoch.clone(), ranges(blocks))).collect()
+    let ranges = |chunks: &[Chunks]| chunks.iter().flat_map(Chunks::ranges).collect();
+    records.into_iter().flatten().map(|(epoch, chunks)| (epoch.clone(), ranges(chunks))).collect()
 }
 
 fn kind(record: &str) -> Option<Kind> {

@@ -1,7 +1,7 @@
 //! The series that an agent has taken lately, and their form in a file. Pure.
 //!
 //! The file is a sequence of parts. Each has its length and its CRC32C in four bytes each, then its content. The first part begins
-//! with four numbers of eight bytes: [`MARK`], the two halves of the key, and the day. All other content is records of series: the
+//! with four numbers of eight bytes: [`MAGIC`], the two halves of the key, and the day. All other content is records of series: the
 //! fingerprint, and one byte with the age in days. Numbers are in little-endian order. New series are appended as a part.
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -10,7 +10,7 @@ use forwarder::crc::crc32c;
 
 use crate::ingest::name_list::{Fingerprint, NAMES_MAX, NameList};
 
-const MARK: [u8; 8] = *b"PKTBSER1";
+const MAGIC: [u8; 8] = *b"PKTBSER1";
 const PART_HEAD_BYTES: usize = 8;
 const HEAD_BYTES: usize = 32;
 const RECORD_BYTES: usize = 9;
@@ -63,7 +63,7 @@ impl KnownSeries {
     /// Reads a file. `None` if it is damaged.
     pub(super) fn read(mut file: &[u8]) -> Option<Self> {
         let (head, mut records) = take_part(&mut file)?.split_at_checked(HEAD_BYTES)?;
-        let &[MARK, one, other, day] = head.as_chunks().0 else { return None };
+        let &[MAGIC, one, other, day] = head.as_chunks().0 else { return None };
         let mut known = Self {
             key: [one, other].map(u64::from_le_bytes),
             day: i64::from_le_bytes(day),
@@ -152,7 +152,8 @@ impl KnownSeries {
         if saved.is_none() {
             self.has_stale_ages = false;
             part.extend(
-                [MARK, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()].concat(),
+                [MAGIC, self.key[0].to_le_bytes(), self.key[1].to_le_bytes(), self.day.to_le_bytes()]
+                    .concat(),
             );
         }
         for (name, &age) in self.names.names()[first..].iter().zip(&self.ages[first..]) {

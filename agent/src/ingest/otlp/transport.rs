@@ -22,7 +22,7 @@ use tokio::io::{AsyncBufRead, AsyncReadExt as _};
 use super::{OtlpError, PATIENCE};
 use crate::clients::budget::Share;
 use crate::ingest::post::{self, GZIP_BYTES};
-use crate::ingest::remote_write::road::{BODY_BYTES_MAX, Road};
+use crate::ingest::remote_write::pipeline::{BODY_BYTES_MAX, RequestPipeline};
 
 const GRPC_SERVICES: &str = "/opentelemetry.proto.collector.";
 const GRPC_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -65,7 +65,7 @@ impl Transport {
     /// Reads the message of a request, without its compression. Also returns its memory.
     pub(super) async fn read(
         self,
-        road: &Road,
+        pipeline: &RequestPipeline,
         client: IpAddr,
         headers: &HeaderMap,
         body: &mut (impl AsyncBufRead + Unpin),
@@ -73,7 +73,7 @@ impl Transport {
         if self != Self::Grpc {
             let length = headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
             return read_message(
-                road,
+                pipeline,
                 client,
                 (length.unwrap_or(0), headers.get(header::CONTENT_ENCODING)),
                 body,
@@ -81,7 +81,7 @@ impl Transport {
             .await;
         }
         let no_call = || OtlpError::Damaged("it is not one message of gRPC".to_owned());
-        let (front, _) = road.read_whole(client, &mut body.take(5)).await?;
+        let (front, _) = pipeline.read_whole(client, &mut body.take(5)).await?;
         let Ok([is_compressed @ (0 | 1), length @ ..]) = <[u8; 5]>::try_from(front) else {
             return Err(no_call());
         };
@@ -89,7 +89,7 @@ impl Transport {
         let encoding = headers.get("grpc-encoding").filter(|_| is_compressed == 1);
         // One byte more shows a second message.
         let mut rest = body.take(length + 1);
-        let read = read_message(road, client, (length, encoding), &mut rest).await?;
+        let read = read_message(pipeline, client, (length, encoding), &mut rest).await?;
         if rest.limit() == 1 { Ok(read) } else { Err(no_call()) }
     }
 
@@ -141,19 +141,19 @@ impl Transport {
 }
 
 async fn read_message(
-    road: &Road,
+    pipeline: &RequestPipeline,
     client: IpAddr,
     (length, encoding): (u64, Option<&HeaderValue>),
     body: &mut (impl AsyncBufRead + Unpin),
 ) -> Result<(Vec<u8>, Share), OtlpError> {
     match encoding.map(|it| it.as_bytes().to_ascii_lowercase()).as_deref() {
         _ if length > BODY_BYTES_MAX as u64 => Err(OtlpError::TooLarge),
-        None | Some(b"" | b"identity") => Ok(road.read_whole(client, body).await?),
+        None | Some(b"" | b"identity") => Ok(pipeline.read_whole(client, body).await?),
         Some(b"gzip") => {
-            let _memory = road.memory(client, GZIP_BYTES).await?;
+            let _memory = pipeline.memory(client, GZIP_BYTES).await?;
             let mut decoder = GzipDecoder::new(body);
             decoder.multiple_members(true);
-            Ok(road.read_whole(client, &mut decoder).await?)
+            Ok(pipeline.read_whole(client, &mut decoder).await?)
         }
         Some(_) => Err(OtlpError::Encoding),
     }

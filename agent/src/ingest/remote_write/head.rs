@@ -36,7 +36,7 @@ impl Head {
             Some(b"zstd") => Compression::Zstd,
             Some(_) => return Err(WriteError::Encoding),
         };
-        let tenant = super::road::tenant(headers)?;
+        let tenant = super::pipeline::tenant(headers)?;
         let extra =
             uri.query().unwrap_or_default().split('&').filter_map(|it| it.strip_prefix("extra_label="));
         let extra_labels = extra.map(extra_label).collect::<Option<_>>().ok_or(WriteError::ExtraLabel)?;

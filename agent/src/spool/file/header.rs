@@ -37,7 +37,7 @@ pub(crate) fn read(path: &Path, options: &OpenOptions) -> Result<Header, OpenErr
     }
     let number = |at: usize| start.get(at..at + 4)?.try_into().ok().map(i32::from_be_bytes);
     if number(68) != Some(schema::APPLICATION_ID) {
-        let is_marked = start.windows(schema::MARK.len()).any(|bytes| bytes == schema::MARK);
+        let is_marked = start.windows(schema::MAGIC.len()).any(|bytes| bytes == schema::MAGIC);
         return if is_marked { Ok(Header::Spool) } else { Err(OpenError::NotOurs { path: path.to_owned() }) };
     }
     match number(60) {

@@ -76,8 +76,8 @@ impl OpenedSpool {
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         // Read every page of the tallies, so that damage is found while the file can still be replaced.
         tx.query_row("SELECT total(batches + lines + bytes) FROM tally", [], |_| Ok(()))?;
-        let last_series = config.links.iter().map(|link| link.series).max().unwrap_or(0);
-        let epochs = (0..=last_series).map(|series| epoch.of_series(series));
+        let last_sequence = config.links.iter().map(|link| link.sequence).max().unwrap_or(0);
+        let epochs = (0..=last_sequence).map(|sequence| epoch.of_sequence(sequence));
         let names =
             Names::start(&tx, config.queues.iter().map(|queue| queue.name.as_str()), &config.node, epochs)?;
         let rows = LinkRows::declare(&tx, config)?;

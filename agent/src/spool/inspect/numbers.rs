@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::spool::sqlite::optional_time;
-use crate::spool::tables::seen::{self, Blocks, Record};
+use crate::spool::tables::seen::{self, Chunks, Record};
 use crate::spool::{Inspection, Number, OpenError};
 use crate::watermark::Unverified;
 
@@ -55,7 +55,7 @@ impl NumberAccount {
 }
 
 /// Batch numbers by the public name of their epoch.
-pub type EpochNumbers = BTreeMap<String, Vec<Blocks>>;
+pub type EpochNumbers = BTreeMap<String, Vec<Chunks>>;
 
 /// The public name of an epoch. Whoever knows the epoch itself may forge the numbers of that node, so that its real
 /// batches count as duplicates.
@@ -82,9 +82,9 @@ impl Inspection {
     fn read_numbers(&self) -> Result<NumberAccount, rusqlite::Error> {
         let read = self.db.unchecked_transaction()?;
         let mut records: BTreeMap<String, EpochNumbers> = BTreeMap::new();
-        seen::each_row(&read, |record, epoch, blocks| {
+        seen::each_row(&read, |record, epoch, chunks| {
             let record = records.entry(record).or_default();
-            record.entry(public(epoch)).or_default().push(blocks);
+            record.entry(public(epoch)).or_default().push(chunks);
         })?;
         let sql = "SELECT EXISTS (SELECT 1 FROM salvage)";
         let is_salvaging = read.query_row(sql, [], |row| row.get(0))?;
@@ -118,21 +118,21 @@ impl Inspection {
 /// Collects rows of a key and a number into blocks.
 fn collect<K: rusqlite::types::FromSql + Ord + Copy>(
     mut rows: rusqlite::Rows<'_>,
-) -> Result<BTreeMap<(K, u64), Blocks>, rusqlite::Error> {
-    let mut blocks = BTreeMap::new();
+) -> Result<BTreeMap<(K, u64), Chunks>, rusqlite::Error> {
+    let mut chunks = BTreeMap::new();
     while let Some(row) = rows.next()? {
         let (key, seq) = (row.get(0)?, row.get(1)?);
-        let block = Blocks::of(seq);
-        blocks.entry((key, block)).or_insert_with(|| Blocks::empty(block)).insert(seq);
+        let chunk = Chunks::of(seq);
+        chunks.entry((key, chunk)).or_insert_with(|| Chunks::empty(chunk)).insert(seq);
     }
-    Ok(blocks)
+    Ok(chunks)
 }
 
-fn by_epoch<K>(blocks: BTreeMap<(K, u64), Blocks>, epoch: impl Fn(K) -> Option<Epoch>) -> EpochNumbers {
+fn by_epoch<K>(chunks: BTreeMap<(K, u64), Chunks>, epoch: impl Fn(K) -> Option<Epoch>) -> EpochNumbers {
     let mut numbers = EpochNumbers::new();
-    for ((key, _), blocks) in blocks {
+    for ((key, _), chunks) in chunks {
         if let Some(epoch) = epoch(key) {
-            numbers.entry(public(epoch)).or_default().push(blocks);
+            numbers.entry(public(epoch)).or_default().push(chunks);
         }
     }
     numbers

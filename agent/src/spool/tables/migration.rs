@@ -9,7 +9,7 @@ mod records;
 use rusqlite::{Connection, TransactionBehavior, ffi};
 
 use crate::spool::file::durable::checkpoint;
-use crate::spool::tables::schema::{APPLICATION_ID, MARK, VERSION, corrupt};
+use crate::spool::tables::schema::{APPLICATION_ID, MAGIC, VERSION, corrupt};
 
 /// A list of tables that a release has written. Version 1 has two of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -204,7 +204,7 @@ fn make_early_tables(db: &Connection, names: &[&str]) -> Result<(), rusqlite::Er
 
 /// Fills the temporary tables `link` and `owner`. A salvage needs the first steps most, so these read the fewest pages.
 fn fill_early_tables(db: &Connection) -> Result<(), rusqlite::Error> {
-    db.execute("INSERT INTO temp.owner VALUES (?1, '', 0)", [MARK])?;
+    db.execute("INSERT INTO temp.owner VALUES (?1, '', 0)", [MAGIC])?;
     [EARLY_LINKS, EARLY_QUEUES, EARLY_OWNER].into_iter().try_for_each(|sql| db.execute_batch(sql))
 }
 

@@ -9,8 +9,8 @@
 //! Each epoch belongs to a source: its origin, or `via NODE` if the topology does not place the origin behind the sender.
 //! The sources share a bounded room, and each forgets its oldest rows (`bounds`). A duplicate of those passes.
 
-mod blocks;
 mod bounds;
+mod chunks;
 mod contents;
 mod record;
 mod sources;
@@ -20,8 +20,8 @@ use forwarder::{Epoch, Period};
 use rusqlite::{Connection, OptionalExtension, Row, params};
 
 use crate::spool::Number;
-pub use blocks::Blocks;
 pub(crate) use bounds::{epochs_max, latest_possible, note_forgotten};
+pub use chunks::Chunks;
 pub(crate) use contents::each_batch;
 pub(crate) use record::Record;
 use sources::Sources;
@@ -119,36 +119,36 @@ impl SeenBatches {
         accepted_at: Option<Period>,
     ) -> Result<(), rusqlite::Error> {
         self.sources.meet(tx, epoch, Record::source_of(record), accepted_at)?;
-        for seqs in seqs.chunk_by(|one, next| Blocks::of(*one) == Blocks::of(*next)) {
-            let block = Blocks::of(seqs[0]);
-            let (mut blocks, mut replaced_bytes) =
-                find(tx, record, epoch, block)?.unwrap_or_else(|| (Blocks::empty(block), 0));
-            if seqs.iter().filter(|seq| blocks.insert(**seq)).count() == 0 {
+        for seqs in seqs.chunk_by(|one, next| Chunks::of(*one) == Chunks::of(*next)) {
+            let chunk = Chunks::of(seqs[0]);
+            let (mut chunks, mut replaced_bytes) =
+                find(tx, record, epoch, chunk)?.unwrap_or_else(|| (Chunks::empty(chunk), 0));
+            if seqs.iter().filter(|seq| chunks.insert(**seq)).count() == 0 {
                 continue;
             }
-            if blocks.is_complete() {
-                let (joined, bytes) = join(tx, record, epoch, block)?;
-                (blocks, replaced_bytes) = (joined, replaced_bytes + bytes);
+            if chunks.is_complete() {
+                let (joined, bytes) = join(tx, record, epoch, chunk)?;
+                (chunks, replaced_bytes) = (joined, replaced_bytes + bytes);
             }
-            self.write(tx, record, epoch, &blocks, replaced_bytes)?;
+            self.write(tx, record, epoch, &chunks, replaced_bytes)?;
         }
         Ok(())
     }
 
     /// Adds whole blocks of one epoch to `record`.
-    pub(crate) fn add_blocks(
+    pub(crate) fn add_chunks(
         &mut self,
         tx: &Connection,
         record: &str,
         epoch: Epoch,
-        blocks: &Blocks,
+        chunks: &Chunks,
         accepted_at: Period,
     ) -> Result<(), rusqlite::Error> {
-        if blocks.is_complete() {
+        if chunks.is_complete() {
             self.sources.meet(tx, epoch, Record::source_of(record), Some(accepted_at))?;
-            return self.write(tx, record, epoch, blocks, 0);
+            return self.write(tx, record, epoch, chunks, 0);
         }
-        let seqs: Vec<u64> = blocks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
+        let seqs: Vec<u64> = chunks.ranges().into_iter().flat_map(|(first, last)| first..=last).collect();
         self.add(tx, record, epoch, &seqs, Some(accepted_at))
     }
 
@@ -158,7 +158,7 @@ impl SeenBatches {
         tx: &Connection,
         record: &str,
         epoch: Epoch,
-        blocks: &Blocks,
+        chunks: &Chunks,
         replaced_bytes: u64,
     ) -> Result<(), rusqlite::Error> {
         let Some(facts) = self.sources.facts_mut(epoch) else { return Ok(()) };
@@ -166,15 +166,15 @@ impl SeenBatches {
         if record == &*facts.source {
             facts.taken = self.last_growth;
         }
-        let (bits, checksum) = blocks.to_row();
+        let (bits, checksum) = chunks.to_row();
         tx.prepare_cached(
             "INSERT OR REPLACE INTO seen VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11)",
         )?
         .execute(params![
             epoch.0,
             record,
-            blocks.first,
-            blocks.last,
+            chunks.first,
+            chunks.last,
             bits,
             checksum,
             self.last_growth,
@@ -217,8 +217,8 @@ fn row_bytes(length: usize) -> u64 {
 }
 
 /// Reads `first`, `last`, `bits` and `checksum` from the beginning of a row. Returns `None` if they are damaged.
-pub(crate) fn read_blocks(row: &Row<'_>) -> Result<Option<Blocks>, rusqlite::Error> {
-    Ok(Blocks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
+pub(crate) fn read_chunks(row: &Row<'_>) -> Result<Option<Chunks>, rusqlite::Error> {
+    Ok(Chunks::from_row(row.get(0)?, row.get(1)?, row.get_ref(2)?.as_blob()?, row.get(3)?))
 }
 
 /// The row that has `block` and its size, unless it is damaged.
@@ -226,31 +226,31 @@ fn find(
     db: &Connection,
     record: &str,
     epoch: Epoch,
-    block: u64,
-) -> Result<Option<(Blocks, u64)>, rusqlite::Error> {
+    chunk: u64,
+) -> Result<Option<(Chunks, u64)>, rusqlite::Error> {
     let found = db
         .prepare_cached(
             "SELECT first, last, bits, checksum, length(record) + length(bits) + length(source) FROM seen
              WHERE record = ?1 AND epoch = ?2 AND first <= ?3 ORDER BY first DESC LIMIT 1",
         )?
-        .query_row(params![record, epoch.0, block], |row| {
-            Ok(read_blocks(row)?.zip(Some(row_bytes(row.get(4)?))))
+        .query_row(params![record, epoch.0, chunk], |row| {
+            Ok(read_chunks(row)?.zip(Some(row_bytes(row.get(4)?))))
         })
         .optional()?;
-    Ok(found.flatten().filter(|(blocks, _)| blocks.last >= block))
+    Ok(found.flatten().filter(|(chunks, _)| chunks.last >= chunk))
 }
 
 /// Joins a complete block with complete ones before and after it, and deletes their rows. Also returns the size of these.
-fn join(tx: &Connection, record: &str, epoch: Epoch, block: u64) -> Result<(Blocks, u64), rusqlite::Error> {
-    let (mut first, mut last, mut bytes) = (block, block, 0);
-    for next in [block.saturating_sub(1), block + 1] {
+fn join(tx: &Connection, record: &str, epoch: Epoch, chunk: u64) -> Result<(Chunks, u64), rusqlite::Error> {
+    let (mut first, mut last, mut bytes) = (chunk, chunk, 0);
+    for next in [chunk.saturating_sub(1), chunk + 1] {
         if let Some((next, size)) = find(tx, record, epoch, next)?.filter(|(next, _)| next.is_complete()) {
             (first, last, bytes) = (first.min(next.first), last.max(next.last), bytes + size);
         }
     }
     tx.prepare_cached("DELETE FROM seen WHERE record = ?1 AND epoch = ?2 AND first > ?3 AND first <= ?4")?
         .execute(params![record, epoch.0, first, last])?;
-    Ok((Blocks::complete(first, last), bytes))
+    Ok((Chunks::complete(first, last), bytes))
 }
 
 /// The numbers of an epoch in `record`, in ascending order. It begins with the row that has `from`, and ends with the one that
@@ -263,7 +263,7 @@ pub(crate) fn ranges(
     ranges_max: usize,
 ) -> Result<Vec<(u64, u64)>, rusqlite::Error> {
     let first =
-        find(db, record, epoch, Blocks::of(from))?.map_or(Blocks::of(from), |(blocks, _)| blocks.first);
+        find(db, record, epoch, Chunks::of(from))?.map_or(Chunks::of(from), |(chunks, _)| chunks.first);
     let mut rows = db.prepare_cached(
         "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 AND first >= ?3 ORDER BY first",
     )?;
@@ -271,7 +271,7 @@ pub(crate) fn ranges(
     while ranges.len() < ranges_max
         && let Some(row) = rows.next()?
     {
-        ranges.extend(read_blocks(row)?.iter().flat_map(Blocks::ranges).filter(|(_, last)| *last >= from));
+        ranges.extend(read_chunks(row)?.iter().flat_map(Chunks::ranges).filter(|(_, last)| *last >= from));
     }
     Ok(ranges)
 }
@@ -279,23 +279,23 @@ pub(crate) fn ranges(
 /// Calls `show` with the record, the epoch and the blocks of each row with batch numbers that is not damaged.
 pub(crate) fn each_row(
     db: &Connection,
-    mut show: impl FnMut(String, Epoch, Blocks),
+    mut show: impl FnMut(String, Epoch, Chunks),
 ) -> Result<(), rusqlite::Error> {
     let mut rows =
         db.prepare("SELECT first, last, bits, checksum, record, epoch, source FROM seen WHERE record <> ?1")?;
     let mut rows = rows.query([Record::Unchecked.to_string()])?;
     while let Some(row) = rows.next()? {
         let has_send_seqs = Record::of(row.get_ref(6)?.as_str()?).has_send_seqs();
-        if let Some(blocks) = read_blocks(row)?.filter(|_| !has_send_seqs) {
-            show(row.get(4)?, Epoch(row.get(5)?), blocks);
+        if let Some(chunks) = read_chunks(row)?.filter(|_| !has_send_seqs) {
+            show(row.get(4)?, Epoch(row.get(5)?), chunks);
         }
     }
     Ok(())
 }
 
 fn is_in(db: &Connection, record: &str, number: &Number) -> Result<bool, rusqlite::Error> {
-    let found = find(db, record, number.epoch, Blocks::of(number.seq))?;
-    Ok(found.is_some_and(|(blocks, _)| blocks.contains(number.seq)))
+    let found = find(db, record, number.epoch, Chunks::of(number.seq))?;
+    Ok(found.is_some_and(|(chunks, _)| chunks.contains(number.seq)))
 }
 
 /// Notes that a damaged file has lost a batch. The spool takes the batch if it comes again.
@@ -315,8 +315,8 @@ fn gaps(db: &Connection, record: &str, epoch: Epoch) -> Result<u64, rusqlite::Er
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2 ORDER BY first";
     let mut rows = db.prepare_cached(sql)?;
     let (mut gaps, mut end) = (0_u64, None);
-    for blocks in rows.query_map(params![record, epoch.0], read_blocks)? {
-        for (first, last) in blocks?.iter().flat_map(Blocks::ranges) {
+    for chunks in rows.query_map(params![record, epoch.0], read_chunks)? {
+        for (first, last) in chunks?.iter().flat_map(Chunks::ranges) {
             gaps = gaps.saturating_add(end.map_or(0, |end: u64| first.saturating_sub(end + 1)));
             end = Some(last);
         }

@@ -57,7 +57,7 @@ fn a_shard_keeps_one_batch_for_ten_seconds() {
     assert_eq!(rows, [(164, 0, 10_000, 0, 40), (164, 10_250, 20_250, 41, 81), (72, 20_500, 24_750, 82, 99)]);
     assert_eq!(spool.unsent("eu").unwrap().map(|unsent| (unsent.accepted, unsent.ended)), Some((400, 0)));
     let records = Inspection::open(dir.path()).unwrap().numbers().unwrap().records;
-    let renumbered = records[&Record::Renumbered.to_string()].values().flatten().flat_map(Blocks::ranges);
+    let renumbered = records[&Record::Renumbered.to_string()].values().flatten().flat_map(Chunks::ranges);
     assert_eq!(renumbered.flat_map(|(first, last)| first..=last).count(), 200 - 6);
     verify(dir.path());
     (0..2).for_each(|shard| assert_eq!(deliver(&mut spool, shard, Lane::Backlog, 0), sent));

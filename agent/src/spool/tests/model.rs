@@ -385,7 +385,7 @@ impl Model {
                 &mut explained
             };
             for (epoch, blocks) in epochs {
-                let seqs = blocks.iter().flat_map(Blocks::ranges).flat_map(|(first, last)| first..=last);
+                let seqs = blocks.iter().flat_map(Chunks::ranges).flat_map(|(first, last)| first..=last);
                 of_record.extend(seqs.map(|seq| (epoch.clone(), seq)));
             }
         }

@@ -2,7 +2,7 @@ use topology::Topology;
 
 use super::*;
 use crate::links::backlogs::Backlogs;
-use crate::spool::{Blocks, EpochTimes};
+use crate::spool::{Chunks, EpochTimes};
 
 /// `us` leads to `eu`, which leads to `hub` and to a broker.
 const MESH: &str = "mesh: m
@@ -13,15 +13,15 @@ agents:
   hub: { host: hub, open: true, listen: { stomp: 0.0.0.0:1 } }";
 
 /// The numbers of one epoch, which is called like its origin.
-fn numbers(epoch: &str, seqs: impl IntoIterator<Item = u64>) -> (String, Vec<Blocks>) {
-    let mut blocks = Blocks::empty(1);
-    seqs.into_iter().for_each(|seq| assert!(blocks.insert(seq)));
-    (epoch.to_owned(), vec![blocks])
+fn numbers(epoch: &str, seqs: impl IntoIterator<Item = u64>) -> (String, Vec<Chunks>) {
+    let mut chunks = Chunks::empty(1);
+    seqs.into_iter().for_each(|seq| assert!(chunks.insert(seq)));
+    (epoch.to_owned(), vec![chunks])
 }
 
 fn account<const N: usize>(
-    kept: (String, Vec<Blocks>),
-    records: [(&str, (String, Vec<Blocks>)); N],
+    kept: (String, Vec<Chunks>),
+    records: [(&str, (String, Vec<Chunks>)); N],
 ) -> NumberAccount {
     let records = records.map(|(record, numbers)| (record.to_owned(), [numbers].into()));
     NumberAccount { kept: [kept].into(), records: records.into(), ..NumberAccount::default() }

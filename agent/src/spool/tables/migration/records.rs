@@ -8,7 +8,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, params, params_from_iter};
 
 use super::Form;
-use crate::spool::tables::seen::{self, Blocks, Record, SeenBatches};
+use crate::spool::tables::seen::{self, Chunks, Record, SeenBatches};
 
 /// The old records that have numbers of one epoch.
 #[derive(Default)]
@@ -54,13 +54,13 @@ pub(super) fn convert(old: &Connection, form: Form) -> Result<Connection, rusqli
                 let was_taken = came && !matches!(Record::of(record), Record::Numbered(_));
                 names.extend(was_taken.then(|| Record::Unchecked.to_string()));
                 names.extend((came && lacks_ends).then(|| Record::Forgotten("").to_string()));
-                for blocks in rows(old, form, record, *epoch)? {
+                for chunks in rows(old, form, record, *epoch)? {
                     for name in &names {
-                        seen.add_blocks(
+                        seen.add_chunks(
                             &new,
                             name,
                             *epoch,
-                            &blocks,
+                            &chunks,
                             Period { first: Wall::EPOCH, last: until },
                         )?;
                     }
@@ -95,17 +95,17 @@ fn epochs(old: &Connection, form: Form) -> Result<HashMap<Epoch, OldEpoch>, rusq
 }
 
 /// The numbers that an old record has of one epoch, without damaged rows.
-fn rows(old: &Connection, form: Form, record: &str, epoch: Epoch) -> Result<Vec<Blocks>, rusqlite::Error> {
+fn rows(old: &Connection, form: Form, record: &str, epoch: Epoch) -> Result<Vec<Chunks>, rusqlite::Error> {
     if form == Form::Early1 {
         let mut ranges = old.prepare_cached(
             "SELECT first, last FROM seen WHERE identity = (SELECT id FROM identity WHERE origin = ?1 AND epoch = ?2)",
         )?;
         let ranges = ranges.query_map(params![record, epoch.0], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        return Ok(Blocks::of_ranges(&ranges.collect::<Result<Vec<_>, _>>()?));
+        return Ok(Chunks::of_ranges(&ranges.collect::<Result<Vec<_>, _>>()?));
     }
     let sql = "SELECT first, last, bits, checksum FROM seen WHERE record = ?1 AND epoch = ?2";
     let mut rows = old.prepare_cached(sql)?;
-    rows.query_map(params![record, epoch.0], seen::read_blocks)?.filter_map(Result::transpose).collect()
+    rows.query_map(params![record, epoch.0], seen::read_chunks)?.filter_map(Result::transpose).collect()
 }
 
 /// Copies converted records into the empty tables of `into`.

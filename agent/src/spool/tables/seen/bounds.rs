@@ -13,7 +13,7 @@ use forwarder::{Epoch, Wall};
 use rusqlite::{Connection, params};
 
 use super::sources::{Source, StoredRow, forgotten_until};
-use super::{ANY_ORIGIN, Blocks, Record, SeenBatches, find};
+use super::{ANY_ORIGIN, Chunks, Record, SeenBatches, find};
 
 const MIB: u64 = 1024 * 1024;
 const ROOM_BYTES_MAX: u64 = 64 * MIB;
@@ -169,7 +169,7 @@ impl SeenBatches {
             let note = Record::Forgotten(record).to_string();
             let (before, bytes) =
                 find(tx, &note, epoch, 0)?.map_or((0, 0), |(note, bytes)| (note.last, bytes));
-            self.write(tx, &note, epoch, &Blocks::complete(0, last.max(before)), bytes)?;
+            self.write(tx, &note, epoch, &Chunks::complete(0, last.max(before)), bytes)?;
         }
         Ok(())
     }
@@ -217,7 +217,7 @@ impl SeenBatches {
         let mut last = tx.prepare("SELECT epoch, max(last) FROM seen GROUP BY epoch")?;
         let last = last.query_map([], |row| Ok((Epoch(row.get(0)?), row.get::<_, u64>(1)?)))?;
         for (epoch, last) in last.collect::<Result<Vec<_>, _>>()? {
-            seen.write(tx, &Record::Forgotten("").to_string(), epoch, &Blocks::complete(0, last), 0)?;
+            seen.write(tx, &Record::Forgotten("").to_string(), epoch, &Chunks::complete(0, last), 0)?;
         }
         note_forgotten(tx, ANY_ORIGIN, latest_possible(tx)?)
     }

@@ -65,11 +65,11 @@ fn any_number_is_new_once() {
 }
 
 #[test]
-fn complete_blocks_share_a_row_in_any_order() {
+fn complete_chunks_share_a_row_in_any_order() {
     for order in [[1, 2, 3], [3, 2, 1], [1, 3, 2], [2, 3, 1]] {
         let mut record = Record::new();
-        for block in order {
-            record.add((block - 1) * 4096 + 1..=block * 4096);
+        for chunk in order {
+            record.add((chunk - 1) * 4096 + 1..=chunk * 4096);
         }
         assert_eq!(record.rows("a"), 1, "{order:?}");
         assert!(

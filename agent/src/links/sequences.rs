@@ -7,7 +7,7 @@
 //! The stores of all rings share a series that no other link has. Otherwise a node that gets all metrics would miss their numbers.
 
 /// Every node remembers at least four epochs of an origin: series 0 and these. Further links share them.
-const SERIES_MAX: u8 = 3;
+const SEQUENCE_MAX: u8 = 3;
 
 /// The far end of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,19 +27,19 @@ pub(super) fn of_links(far_ends: &[FarEnd], sets: impl Iterator<Item = Vec<usize
             groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
         }
     }
-    let (mut series, mut last) = (vec![0; groups.len()], 0);
-    let of_brokers = SERIES_MAX - u8::from(far_ends.contains(&FarEnd::Shard));
+    let (mut sequence, mut last) = (vec![0; groups.len()], 0);
+    let of_brokers = SEQUENCE_MAX - u8::from(far_ends.contains(&FarEnd::Shard));
     for (&group, far_end) in groups.iter().zip(far_ends) {
         match far_end {
-            FarEnd::Shard => series[group] = SERIES_MAX,
-            FarEnd::Broker if series[group] == 0 => {
+            FarEnd::Shard => sequence[group] = SEQUENCE_MAX,
+            FarEnd::Broker if sequence[group] == 0 => {
                 last = last % of_brokers + 1;
-                series[group] = last;
+                sequence[group] = last;
             }
             FarEnd::Broker | FarEnd::Other => {}
         }
     }
-    groups.iter().map(|&group| series[group]).collect()
+    groups.iter().map(|&group| sequence[group]).collect()
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     /// Each letter of `links` is a link, `b` leads to a broker, and `s` to a store.
-    fn series(links: &str, sets: &[&[usize]]) -> Vec<u8> {
+    fn sequence(links: &str, sets: &[&[usize]]) -> Vec<u8> {
         let far_end = |letter| match letter {
             'b' => FarEnd::Broker,
             's' => FarEnd::Shard,
@@ -58,11 +58,11 @@ mod tests {
 
     #[test]
     fn a_link_to_a_broker_shares_its_numbers_only_with_links_that_share_its_batches() {
-        assert_eq!(series("bb", &[&[0], &[1]]), [1, 2], "a link with `match`");
-        assert_eq!(series("bb", &[&[0, 1]]), [1, 1], "two links that get everything");
-        assert_eq!(series("bb-", &[&[0, 2], &[1, 2]]), [1, 1, 1], "subscribers get the batches of both");
-        assert_eq!(series("ss-bbb", &[]), [3, 3, 0, 1, 2, 1], "a ring beside other links");
-        assert_eq!(series("b", &[&[0], &[0]]), [1], "two queues");
-        assert_eq!(series("bbbbb", &[&[0], &[1], &[2], &[3], &[4]]), [1, 2, 3, 1, 2], "many brokers");
+        assert_eq!(sequence("bb", &[&[0], &[1]]), [1, 2], "a link with `match`");
+        assert_eq!(sequence("bb", &[&[0, 1]]), [1, 1], "two links that get everything");
+        assert_eq!(sequence("bb-", &[&[0, 2], &[1, 2]]), [1, 1, 1], "subscribers get the batches of both");
+        assert_eq!(sequence("ss-bbb", &[]), [3, 3, 0, 1, 2, 1], "a ring beside other links");
+        assert_eq!(sequence("b", &[&[0], &[0]]), [1], "two queues");
+        assert_eq!(sequence("bbbbb", &[&[0], &[1], &[2], &[3], &[4]]), [1, 2, 3, 1, 2], "many brokers");
     }
 }

@@ -4,7 +4,7 @@ use forwarder::crc::crc32c;
 use serde::{Deserialize, Serialize};
 
 /// Numbers in a block.
-const BLOCK: u64 = 4096;
+const CHUNK: u64 = 4096;
 const WORDS: usize = 64;
 const BITS_BYTES: usize = WORDS * 8;
 
@@ -13,7 +13,7 @@ const BITS_BYTES: usize = WORDS * 8;
 ///
 /// Block 1 begins with the number 1, because a node begins to count there. Block 0 has only the number 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Blocks {
+pub struct Chunks {
     /// The first block.
     pub(crate) first: u64,
     /// The last block.
@@ -22,15 +22,15 @@ pub struct Blocks {
     bits: Vec<u64>,
 }
 
-impl Blocks {
+impl Chunks {
     /// The block to which a number belongs.
     pub(crate) fn of(seq: u64) -> u64 {
-        seq.div_ceil(BLOCK)
+        seq.div_ceil(CHUNK)
     }
 
     /// A block without any number.
-    pub(crate) fn empty(block: u64) -> Self {
-        Self { first: block, last: block, bits: vec![0; WORDS] }
+    pub(crate) fn empty(chunk: u64) -> Self {
+        Self { first: chunk, last: chunk, bits: vec![0; WORDS] }
     }
 
     /// Blocks with all their numbers.
@@ -43,16 +43,16 @@ impl Blocks {
         let mut all: Vec<Self> = Vec::new();
         for &(mut seq, last) in ranges {
             while seq <= last {
-                let block = Self::of(seq);
-                if seq % BLOCK == 1 && block <= last / BLOCK {
-                    all.push(Self::complete(block, last / BLOCK));
-                    seq = last / BLOCK * BLOCK + 1;
+                let chunk = Self::of(seq);
+                if seq % CHUNK == 1 && chunk <= last / CHUNK {
+                    all.push(Self::complete(chunk, last / CHUNK));
+                    seq = last / CHUNK * CHUNK + 1;
                     continue;
                 }
-                let mut blocks =
-                    all.pop_if(|known| known.last == block).unwrap_or_else(|| Self::empty(block));
-                blocks.insert(seq);
-                all.push(blocks);
+                let mut chunks =
+                    all.pop_if(|known| known.last == chunk).unwrap_or_else(|| Self::empty(chunk));
+                chunks.insert(seq);
+                all.push(chunks);
                 seq += 1;
             }
         }
@@ -65,8 +65,8 @@ impl Blocks {
             0 | BITS_BYTES => bytes.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect(),
             _ => bits_of_edges(bytes),
         };
-        let blocks = Self { first, last, bits };
-        (blocks.checksum(bytes) == checksum).then_some(blocks)
+        let chunks = Self { first, last, bits };
+        (chunks.checksum(bytes) == checksum).then_some(chunks)
     }
 
     /// The columns `bits` and `checksum` of its row. It has the edges of the ranges if they are shorter than the bits.
@@ -117,17 +117,17 @@ impl Blocks {
 
     /// The numbers of the set, as ranges in ascending order.
     pub fn ranges(&self) -> Vec<(u64, u64)> {
-        let start = |block: u64| (block * BLOCK + 1).saturating_sub(BLOCK);
+        let start = |chunk: u64| (chunk * CHUNK + 1).saturating_sub(CHUNK);
         if self.bits.is_empty() {
-            return vec![(start(self.first), self.last * BLOCK)];
+            return vec![(start(self.first), self.last * CHUNK)];
         }
-        let number = |place: u64| (self.first * BLOCK + place + 1).saturating_sub(BLOCK);
-        let edges: Vec<u64> = self.edges().map(u64::from).chain([BLOCK]).collect();
+        let number = |place: u64| (self.first * CHUNK + place + 1).saturating_sub(CHUNK);
+        let edges: Vec<u64> = self.edges().map(u64::from).chain([CHUNK]).collect();
         edges.as_chunks().0.iter().map(|&[begin, end]| (number(begin), number(end - 1))).collect()
     }
 }
 
-/// The inverse of [`Blocks::edges`].
+/// The inverse of [`Chunks::edges`].
 fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
     let mut edges = bytes.as_chunks().0.iter().map(|edge| usize::from(u16::from_le_bytes(*edge))).peekable();
     let mut word = 0_u64;
@@ -143,7 +143,7 @@ fn bits_of_edges(bytes: &[u8]) -> Vec<u64> {
 
 /// The word and the bit of a number.
 fn place(seq: u64) -> (usize, u64) {
-    let place = seq.wrapping_sub(1) % BLOCK;
+    let place = seq.wrapping_sub(1) % CHUNK;
     (usize::try_from(place / 64).unwrap_or(0), 1 << (place % 64))
 }
 
@@ -152,24 +152,24 @@ mod tests {
     use super::*;
 
     fn check(seqs: &[u64], expected: &[(u64, u64)]) {
-        let mut blocks = Blocks::empty(Blocks::of(seqs[0]));
+        let mut chunks = Chunks::empty(Chunks::of(seqs[0]));
         for &seq in seqs {
-            assert_eq!(Blocks::of(seq), blocks.first, "{seq}");
-            assert!(!blocks.contains(seq) && blocks.insert(seq) && !blocks.insert(seq), "{seq}");
+            assert_eq!(Chunks::of(seq), chunks.first, "{seq}");
+            assert!(!chunks.contains(seq) && chunks.insert(seq) && !chunks.insert(seq), "{seq}");
         }
-        assert_eq!(blocks.ranges(), expected);
-        let (bits, checksum) = blocks.to_row();
-        assert_eq!(Blocks::from_row(blocks.first, blocks.last, &bits, checksum), Some(blocks));
+        assert_eq!(chunks.ranges(), expected);
+        let (bits, checksum) = chunks.to_row();
+        assert_eq!(Chunks::from_row(chunks.first, chunks.last, &bits, checksum), Some(chunks));
     }
 
     #[test]
-    fn a_block_knows_its_numbers() {
+    fn a_chunk_knows_its_numbers() {
         check(&[0], &[(0, 0)]);
         check(&[1, 2, 4096, 64, 65], &[(1, 2), (64, 65), (4096, 4096)]);
         check(&[4097, 8192], &[(4097, 4097), (8192, 8192)]);
         check(&[i64::MAX.unsigned_abs() - 1], &[(i64::MAX.unsigned_abs() - 1, i64::MAX.unsigned_abs() - 1)]);
-        assert_eq!(Blocks::complete(1, 3).ranges(), [(1, 3 * 4096)]);
-        assert_eq!(Blocks::complete(0, 1).ranges(), [(0, 4096)]);
+        assert_eq!(Chunks::complete(1, 3).ranges(), [(1, 3 * 4096)]);
+        assert_eq!(Chunks::complete(0, 1).ranges(), [(0, 4096)]);
     }
 
     #[test]
@@ -177,14 +177,14 @@ mod tests {
         for (count, bytes) in [(1, 4), (127, 508), (128, 512), (1000, 512)] {
             let ranges: Vec<_> = (1..=count).map(|range| (3 * range, 3 * range + 1)).collect();
             check(&ranges.iter().flat_map(|&(first, last)| first..=last).collect::<Vec<_>>(), &ranges);
-            assert_eq!(Blocks::of_ranges(&ranges)[0].to_row().0.len(), bytes);
+            assert_eq!(Chunks::of_ranges(&ranges)[0].to_row().0.len(), bytes);
         }
     }
 
     #[test]
     fn a_long_range_has_three_rows() {
-        let rows = Blocks::of_ranges(&[(2, 2), (7, (1 << 40) + 5)]);
-        let rows: Vec<_> = rows.iter().map(Blocks::ranges).collect();
+        let rows = Chunks::of_ranges(&[(2, 2), (7, (1 << 40) + 5)]);
+        let rows: Vec<_> = rows.iter().map(Chunks::ranges).collect();
         assert_eq!(
             rows,
             [vec![(2, 2), (7, 4096)], vec![(4097, 1 << 40)], vec![((1 << 40) + 1, (1 << 40) + 5)]]
@@ -193,11 +193,11 @@ mod tests {
 
     #[test]
     fn a_row_with_a_flipped_bit_is_damaged() {
-        let (mut bits, checksum) = Blocks::empty(7).to_row();
-        assert_eq!(Blocks::from_row(7, 8, &bits, checksum), None);
+        let (mut bits, checksum) = Chunks::empty(7).to_row();
+        assert_eq!(Chunks::from_row(7, 8, &bits, checksum), None);
         bits[9] ^= 4;
-        assert_eq!(Blocks::from_row(7, 7, &bits, checksum), None);
-        let (bits, checksum) = Blocks::complete(1, 7).to_row();
-        assert_eq!(Blocks::from_row(1, 7 + 128, &bits, checksum), None);
+        assert_eq!(Chunks::from_row(7, 7, &bits, checksum), None);
+        let (bits, checksum) = Chunks::complete(1, 7).to_row();
+        assert_eq!(Chunks::from_row(1, 7 + 128, &bits, checksum), None);
     }
 }

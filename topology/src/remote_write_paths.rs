@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use crate::model::{Mesh, Protocol};
 
 /// The nodes of a mesh by their places on the roads.
-pub(crate) struct Roads {
+pub(crate) struct RemoteWritePaths {
     /// Nodes that take remote write, or get metrics from one that does.
     after_listener: HashSet<String>,
     /// Nodes whose metrics reach such a database, and nodes whose metrics reach a Graphite.
@@ -16,7 +16,7 @@ pub(crate) struct Roads {
     before_graphite: HashSet<String>,
 }
 
-impl Roads {
+impl RemoteWritePaths {
     pub(crate) fn of(mesh: &Mesh) -> Self {
         let (mut hops, mut listeners, mut writers) = (Vec::new(), Vec::new(), Vec::new());
         for agent in &mesh.agents {
@@ -62,12 +62,15 @@ impl Roads {
 
 /// Lets each link on such a road keep the order, unless its `fresh_first` says otherwise.
 pub(crate) fn keep_order(mesh: &mut Mesh) {
-    let roads = Roads::of(mesh);
+    let write_paths = RemoteWritePaths::of(mesh);
     for agent in &mut mesh.agents {
         let name = &agent.name;
-        let links =
-            agent.forward.iter_mut().filter(|link| link.to.iter().any(|to| roads.needs_order(name, to)));
-        let collects = agent.collect.iter_mut().filter(|collect| roads.needs_order(&collect.from, name));
+        let links = agent
+            .forward
+            .iter_mut()
+            .filter(|link| link.to.iter().any(|to| write_paths.needs_order(name, to)));
+        let collects =
+            agent.collect.iter_mut().filter(|collect| write_paths.needs_order(&collect.from, name));
         for pacing in links.map(|it| &mut it.pacing).chain(collects.map(|it| &mut it.pacing)) {
             pacing.fresh_first &= pacing.is_order_given;
         }

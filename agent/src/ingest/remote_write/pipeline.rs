@@ -38,7 +38,7 @@ const PLAIN_BYTES_MAX: usize = 512 << 10;
 
 /// Everything that the requests of one listener share. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Road {
+pub(crate) struct RequestPipeline {
     input: Input,
     backend: watch::Receiver<Backend>,
     clients: Clients,
@@ -53,7 +53,7 @@ pub(crate) struct Road {
 
 /// Why no sample of a request has a receipt.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RoadError {
+pub(crate) enum PipelineError {
     #[error("the tenant has more than {TENANT_BYTES_MAX} bytes")]
     Tenant,
     #[error("the request has more than {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
@@ -70,7 +70,7 @@ pub(crate) enum RoadError {
     Post(#[from] PostError),
 }
 
-impl RoadError {
+impl PipelineError {
     /// Whether the status should name the sender for it. Senders drop refused samples, and only their own logs tell.
     pub(crate) fn is_trouble(&self) -> bool {
         match self {
@@ -97,7 +97,7 @@ impl RoadError {
     }
 }
 
-impl Road {
+impl RequestPipeline {
     pub(crate) fn new(
         input: Input,
         backend: watch::Receiver<Backend>,
@@ -136,11 +136,11 @@ impl Road {
         client: HttpClient,
         queue: &str,
         headers: &HeaderMap,
-    ) -> Result<PostRequest, RoadError> {
+    ) -> Result<PostRequest, PipelineError> {
         let post =
             PostRequest::open(&self.backend, &self.clients, client, (self.input, queue), headers).await?;
         match post.permit.client_due() {
-            Some(due) if due > Instant::now() + self.patience => return Err(RoadError::TooFast),
+            Some(due) if due > Instant::now() + self.patience => return Err(PipelineError::TooFast),
             Some(due) => sleep_until(due).await,
             None => {}
         }
@@ -152,32 +152,32 @@ impl Road {
         &self,
         client: IpAddr,
         body: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(Vec<u8>, Share), RoadError> {
+    ) -> Result<(Vec<u8>, Share), PipelineError> {
         let mut memory = self.bodies.share(with_a_share(client));
         let (mut whole, deadline) = (Vec::new(), Instant::now() + BODY_TIME);
         loop {
             if whole.capacity() - whole.len() < READ_BYTES {
                 let capacity = (2 * whole.len()).min(BODY_BYTES_MAX) + READ_BYTES;
                 if !memory.resize(capacity) {
-                    return Err(RoadError::NoMemory);
+                    return Err(PipelineError::NoMemory);
                 }
                 whole.reserve_exact(capacity - whole.len());
             }
             if post::read_some(body, &mut whole).await? {
                 return Ok((whole, memory));
             } else if whole.len() > BODY_BYTES_MAX {
-                return Err(RoadError::TooLarge);
+                return Err(PipelineError::TooLarge);
             } else if Instant::now() > deadline {
-                return Err(RoadError::Slow);
+                return Err(PipelineError::Slow);
             }
         }
     }
 
     /// Waits for the memory to work on a message.
-    pub(crate) async fn memory(&self, client: IpAddr, bytes: usize) -> Result<Share, RoadError> {
+    pub(crate) async fn memory(&self, client: IpAddr, bytes: usize) -> Result<Share, PipelineError> {
         timeout(self.patience, self.messages.wait_for(with_a_share(client), bytes))
             .await
-            .map_err(|_| RoadError::NoMemory)
+            .map_err(|_| PipelineError::NoMemory)
     }
 
     /// Waits for room in the spool, and for the right to route into it.
@@ -185,7 +185,7 @@ impl Road {
         &self,
         post: &mut PostRequest,
         intake: &'a Intake,
-    ) -> Result<Routing<'a>, RoadError> {
+    ) -> Result<Routing<'a>, PipelineError> {
         post.room(self.patience).await?;
         Ok(intake.routing(&post.queue).await.map_err(PostError::from)?)
     }
@@ -197,7 +197,7 @@ impl Road {
         routing: Routing<'_>,
         hash: u64,
         cut: Cut,
-    ) -> Result<(), RoadError> {
+    ) -> Result<(), PipelineError> {
         let Cut { pieces, mut taken, _memory } = cut;
         // Metadata comes again and again, and a database forgets it otherwise.
         let earlier =
@@ -253,7 +253,7 @@ impl<'a> Cutting<'a> {
         }
     }
 
-    pub(crate) fn add(&mut self, item: Item<'_>) -> Result<(), RoadError> {
+    pub(crate) fn add(&mut self, item: Item<'_>) -> Result<(), PipelineError> {
         self.sorter.add(item);
         self.seal(false)
     }
@@ -263,7 +263,7 @@ impl<'a> Cutting<'a> {
         &mut self,
         mut message: Message<'_>,
         mut on_refusal: impl FnMut(usize),
-    ) -> Result<(), RoadError> {
+    ) -> Result<(), PipelineError> {
         loop {
             // A series that is copied gives no example of a name.
             if !self.sorter.taken.example.is_empty() {
@@ -283,12 +283,12 @@ impl<'a> Cutting<'a> {
         &mut self.sorter.taken.refused
     }
 
-    pub(crate) fn finish(mut self) -> Result<Cut, RoadError> {
+    pub(crate) fn finish(mut self) -> Result<Cut, PipelineError> {
         self.seal(true)?;
         Ok(Cut { pieces: self.pieces, taken: self.sorter.taken, _memory: self.memory })
     }
 
-    fn seal(&mut self, is_end: bool) -> Result<(), RoadError> {
+    fn seal(&mut self, is_end: bool) -> Result<(), PipelineError> {
         let PostRequest { intake, from, .. } = self.post;
         for routed in self.sorter.pieces(is_end) {
             intake.taps().copy(from, &routed.piece.content);
@@ -298,7 +298,7 @@ impl<'a> Cutting<'a> {
                 .memory
                 .resize(self.memory.amount() + sealed.body_bytes().saturating_sub(self.spare_bytes))
             {
-                return Err(RoadError::NoMemory);
+                return Err(PipelineError::NoMemory);
             }
             self.spare_bytes = self.spare_bytes.saturating_sub(sealed.body_bytes());
             self.pieces.push(sealed);
@@ -317,12 +317,12 @@ impl Cut {
 }
 
 /// See [`Sender::tenant`].
-pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, RoadError> {
+pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError> {
     let value = |name| headers.get(name).map(|value| value.as_bytes().to_vec()).unwrap_or_default();
     let mut tenant = Vec::from(TENANT_HEADERS.map(value));
     while tenant.pop_if(|value| value.is_empty()).is_some() {}
     if tenant.iter().any(|value| value.len() > TENANT_BYTES_MAX) {
-        Err(RoadError::Tenant)
+        Err(PipelineError::Tenant)
     } else {
         Ok(tenant)
     }

@@ -36,7 +36,7 @@ struct Site {
 }
 
 /// Two sites, `east` and `west`, and the node that writes to the database. Fields are dropped in order.
-struct Road {
+struct Chain {
     sites: [Site; 2],
     last: Packetboat,
     topology: PathBuf,
@@ -45,7 +45,7 @@ struct Road {
     scratch: Scratch,
 }
 
-impl Road {
+impl Chain {
     fn start(middle: Middle, database: &str) -> Self {
         Self::of_versions([&packetboat::binary(); 2].map(|it| &**it), middle, database, "")
     }
@@ -142,7 +142,7 @@ fn everything(database: SocketAddr) -> (Vec<Value>, Vec<Value>) {
 /// The Prometheus of each site also writes straight into a second database. One writes version 1.0, and one 2.0.
 fn equals_direct_writing(middle: Middle) {
     let (central, direct) = (central(), central());
-    let road = Road::start(middle, &central.address().to_string());
+    let chain = Chain::start(middle, &central.address().to_string());
     let versions = [("east", "prometheus.WriteRequest"), ("west", "io.prometheus.write.v2.Request")];
     let senders = [0, 1].map(|site| {
         let (name, message) = versions[site];
@@ -152,7 +152,7 @@ fn equals_direct_writing(middle: Middle) {
                  send_exemplars: true, queue_config: {{ batch_send_deadline: 1s }} }}"
             )
         };
-        let writes = [road.sites[site].port.address(), direct.address()].map(write).join(", ");
+        let writes = [chain.sites[site].port.address(), direct.address()].map(write).join(", ");
         Database::start_with(Kind::Prometheus3, &format!("global: {{ external_labels: {{ site: {name} }} }}\nremote_write: [{writes}]"))
     });
     // A Prometheus sends only samples from after its start.
@@ -175,10 +175,10 @@ fn equals_direct_writing(middle: Middle) {
         }
     };
     for outage in short_or_full(vec![8], vec![8, 120]) {
-        road.sites[0].way.cut();
+        chain.sites[0].way.cut();
         (0..outage).for_each(|_| scrape(&[&direct, &central]));
-        assert!(road.sites[0].agent.backlog("hub") > 0);
-        road.sites[0].way.mend();
+        assert!(chain.sites[0].agent.backlog("hub") > 0);
+        chain.sites[0].way.mend();
         (0..3).for_each(|_| scrape(&[&direct, &central]));
     }
     // A site drops the exemplar that comes with the first histogram.
@@ -192,8 +192,8 @@ fn equals_direct_writing(middle: Middle) {
         when(found == [100 * rounds, 2 * rounds, 2 * rounds - 2].map(|it| it as usize), format!("{found:?}"))
             .map(|()| (series, exemplars))
     });
-    until(LIMIT, "the same answers", || when(everything(central.address()) == expected, road.last.status()));
-    assert_eq!(road.last.status()["spool"]["links"][0]["aside"]["lines"], 0);
+    until(LIMIT, "the same answers", || when(everything(central.address()) == expected, chain.last.status()));
+    assert_eq!(chain.last.status()["spool"]["links"][0]["aside"]["lines"], 0);
 }
 
 #[test]
@@ -213,22 +213,22 @@ fn an_outage_changes_nothing_through_rabbitmq() {
 fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() {
     for middle in [Middle::Hub, Middle::Broker("")] {
         let mut central = central();
-        let (road, now_ms) = (Road::start(middle, &central.address().to_string()), now_seconds() * 1000);
+        let (chain, now_ms) = (Chain::start(middle, &central.address().to_string()), now_seconds() * 1000);
         let scrape =
             |name, time_ms| (0..100).map(move |it| series(name, &[("n", &it.to_string())], time_ms, &[1.0]));
-        road.write(1, &[], scrape("west", now_ms));
+        chain.write(1, &[], scrape("west", now_ms));
         has(&central, "west", 100);
         for minutes in (0..18).rev().map(|tens| 10 * tens) {
-            road.write(
+            chain.write(
                 0,
                 &[],
                 (0..10).rev().flat_map(|more| scrape("east", now_ms - (minutes + more) * 60_000)),
             );
         }
-        road.write(1, &[], scrape("west", now_ms + 1000));
+        chain.write(1, &[], scrape("west", now_ms + 1000));
         has(&central, "west", 200);
         let status = until(LIMIT, "every sample in the database or set aside", || {
-            let status = road.last.status();
+            let status = chain.last.status();
             let aside = status["spool"]["links"][0]["refused"][0]["lines"].as_u64().unwrap_or(0);
             when(aside + count(&central, "east") as u64 == 18_000, status.to_string()).map(|()| status)
         });
@@ -238,21 +238,21 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
             problems.contains("metrics of east for") && problems.contains("`out_of_order_time_window` of"),
             "{problems}"
         );
-        let (_, outages) = road.command(&["outages"]);
+        let (_, outages) = chain.command(&["outages"]);
         assert!(outages.lines().any(|line| line.contains("east") && line.contains("too_old")), "{outages}");
         if middle == Middle::Hub {
             until(LIMIT, "only the samples in the database to count as delivered", || {
-                let delivered = road.last.status()["spool"]["links"][0]["delivered"]["lines"].clone();
+                let delivered = chain.last.status()["spool"]["links"][0]["delivered"]["lines"].clone();
                 when(delivered == count(&central, "east") + 200, delivered)
             });
-            let (is_drained, said) = road.command(&["drain"]);
+            let (is_drained, said) = chain.command(&["drain"]);
             assert!(!is_drained && said.contains("the host must stay"), "{said}");
         }
 
         central.reload("storage: { tsdb: { out_of_order_time_window: 5h } }");
         has(&central, "east", 18_000);
         let check = ["topology", "check", "--node", if middle == Middle::Hub { "hub" } else { "db" }];
-        let checked = command(&[&check[..], &[&road.topology.display().to_string()]].concat());
+        let checked = command(&[&check[..], &[&chain.topology.display().to_string()]].concat());
         let said = String::from_utf8([checked.stdout, checked.stderr].concat()).unwrap();
         assert!(said.contains("it takes the backlog of an outage of 5h"), "{said}");
         assert_eq!(said.contains("`encoding: remote_write`"), middle != Middle::Hub, "{said}");
@@ -264,18 +264,18 @@ fn the_backlog_of_three_hours_waits_for_the_window_and_then_arrives_by_itself() 
 fn one_sample_beyond_the_window_holds_up_no_other() {
     let mut central = central();
     central.reload("storage: { tsdb: { out_of_order_time_window: 30m } }");
-    let (road, now_ms) = (Road::start(Middle::Hub, &central.address().to_string()), now_seconds() * 1000);
-    road.write(0, &[], [series("late", &[], now_ms, &[1.0])]);
+    let (chain, now_ms) = (Chain::start(Middle::Hub, &central.address().to_string()), now_seconds() * 1000);
+    chain.write(0, &[], [series("late", &[], now_ms, &[1.0])]);
     has(&central, "late", 1);
-    road.write(
+    chain.write(
         0,
         &[],
         [series("late", &[], now_ms - 35 * 60_000, &[1.0]), series("good", &[], now_ms, &[1.0; 9])],
     );
-    road.write(1, &[], [series("good", &[("site", "west")], now_ms, &[1.0])]);
+    chain.write(1, &[], [series("good", &[("site", "west")], now_ms, &[1.0])]);
     has(&central, "good", 10);
     until(LIMIT, "the late sample to be set aside", || {
-        let refused = road.last.status()["spool"]["links"][0]["refused"].clone();
+        let refused = chain.last.status()["spool"]["links"][0]["refused"].clone();
         when(refused[0]["lines"] == 1 && refused[0]["first_ms"] == now_ms - 35 * 60_000, refused)
     });
 }
@@ -287,22 +287,22 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
         let mimir = Mimir::start(usize::MAX);
         let way = Proxy::before(mimir.address());
         way.cut();
-        let (road, now_ms) =
-            (Road::start(middle, &format!("{}/api/v1/push", way.address())), now_seconds() * 1000);
+        let (chain, now_ms) =
+            (Chain::start(middle, &format!("{}/api/v1/push", way.address())), now_seconds() * 1000);
         for second in 0..5 {
             for (tenant, replica) in [("red", "a"), ("red", "b"), ("blue", "a")] {
                 let labels = [("__replica__", replica), ("cluster", "c")];
-                road.write(
+                chain.write(
                     0,
                     &[("X-Scope-OrgID", tenant)],
                     [series("up", &labels, now_ms + second * 1000, &[1.0])],
                 );
             }
         }
-        drained(&road.sites[0].agent, "hub");
+        drained(&chain.sites[0].agent, "hub");
         way.mend();
         until(LIMIT, "a receipt for each sample", || {
-            let confirmed = road.last.status()["links"][0]["confirmed_lines"].clone();
+            let confirmed = chain.last.status()["links"][0]["confirmed_lines"].clone();
             when(confirmed == 15, confirmed)
         });
         let found = Vec::from_iter(
@@ -322,20 +322,20 @@ fn a_node_of_the_last_release_gets_and_gives_every_float() {
         .flat_map(|it| [(it, Middle::Hub), (it, Middle::Broker(""))])
     {
         let central = central();
-        let road =
-            Road::of_versions(binaries, middle, &central.address().to_string(), ", fresh_first: false");
+        let chain =
+            Chain::of_versions(binaries, middle, &central.address().to_string(), ", fresh_first: false");
         let now_ms = now_seconds() * 1000;
         if binaries[0] == today {
-            road.write(0, &[], [Series::histogram("latency", now_ms, 1)]);
+            chain.write(0, &[], [Series::histogram("latency", now_ms, 1)]);
         }
-        road.write(0, &[], [series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])]);
+        chain.write(0, &[], [series("a b", &[("name", "c d")], now_ms - 5000, &[f64::INFINITY; 3])]);
         has(&central, "a b;name=c d", 3);
         if binaries[0] == today {
             until(LIMIT, "the status to name the histogram", || {
-                let problems = road.sites[0].agent.status()["problems"].to_string();
+                let problems = chain.sites[0].agent.status()["problems"].to_string();
                 when(problems.contains("has left out 1 native histograms"), problems)
             });
         }
-        assert_eq!(road.last.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
+        assert_eq!(chain.last.metrics().sum("packetboat_rejected_metrics_total"), Some(0.0));
     }
 }

@@ -1,6 +1,7 @@
 //! The command line, with a file for each command, or for a few that belong together. Errors go to standard error. The exit code is 0 for success,
 //! 1 for a failure, 2 for wrong usage and 78 for a wrong topology.
 
+mod admin;
 mod audit;
 mod completions;
 #[cfg(feature = "demo")]
@@ -15,7 +16,6 @@ mod reach;
 mod sink;
 mod spool;
 mod status;
-mod steer;
 mod support;
 mod tap;
 mod tls;
@@ -71,11 +71,11 @@ enum Command {
     #[command(subcommand)]
     Spool(spool::SpoolCommand),
     /// Let the agent on this host take no new metrics and send what waits; says when the host may go
-    Drain(steer::DrainArguments),
+    Drain(admin::DrainArguments),
     /// Pause a link of the agent on this host; its metrics wait in the spool
-    Pause(steer::LinkArguments),
+    Pause(admin::LinkArguments),
     /// Let a paused link run again
-    Resume(steer::LinkArguments),
+    Resume(admin::LinkArguments),
     /// Show what is wrong with a node or a whole mesh, and what helps
     Status(status::StatusArguments),
     /// List when links were down or late, when producers were refused, and every loss of metrics
@@ -215,9 +215,9 @@ pub fn main() -> ExitCode {
         Command::Topology(command) => ignore_broken_pipe(topology::run(&command)),
         Command::Spool(command) => ignore_broken_pipe(spool::run(&command)),
         // A closed pipe must not look like a drained agent.
-        Command::Drain(arguments) => steer::drain(&arguments),
-        Command::Pause(arguments) => steer::pause(&arguments),
-        Command::Resume(arguments) => steer::resume(&arguments),
+        Command::Drain(arguments) => admin::drain(&arguments),
+        Command::Pause(arguments) => admin::pause(&arguments),
+        Command::Resume(arguments) => admin::resume(&arguments),
         Command::Status(arguments) if arguments.check => return status::check(&arguments).print(),
         Command::Tap(arguments) => ignore_broken_pipe(tap::run(&arguments)),
         Command::Support(arguments) => support::run(&arguments),

@@ -11,9 +11,9 @@ pub mod cli;
 pub mod clients;
 #[cfg(feature = "demo")]
 mod demo;
-mod figures;
 mod fingerprint;
 mod http;
+mod humanize;
 pub mod ingest;
 pub mod line;
 mod links;

@@ -25,10 +25,10 @@
 mod checked;
 pub(crate) mod datagrams;
 mod hint;
+mod malformed;
 mod scan;
 mod secrets;
 mod sender;
-mod slips;
 pub(crate) mod unfinished;
 
 use std::borrow::Cow;
@@ -166,7 +166,7 @@ pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
 /// Whether a line without a line end is certain to be complete.
 fn is_whole(line: &[u8]) -> bool {
     let has_time = fields(line).nth(2).is_some_and(|time| digits(time) == TIMESTAMP_DIGITS || time == b"-1");
-    has_time || slips::without_marks(line).trim_ascii().is_empty()
+    has_time || malformed::without_marks(line).trim_ascii().is_empty()
 }
 
 /// How many fields a line has.
@@ -204,13 +204,13 @@ fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked)
         return into.refuse_text(Reason::TooLong, line);
     }
     let content = line.strip_suffix(b"\r").unwrap_or(line);
-    let content = if author == Author::Producer { slips::without_marks(content) } else { content };
+    let content = if author == Author::Producer { malformed::without_marks(content) } else { content };
     let mut fields = fields(content);
     let Some(name) = fields.next() else { return };
     let (value, timestamp) = (fields.next(), fields.next());
     match parse(name, value, timestamp, fields.next().is_some(), now_seconds) {
         Ok(good) if author == Author::Node => store(&good, content, into),
-        Ok(good) => match slips::find(&good, timestamp.is_none(), content, now_seconds) {
+        Ok(good) => match malformed::find(&good, timestamp.is_none(), content, now_seconds) {
             None => store(&good, content, into),
             Some(reason) => into.refuse_text(reason, content),
         },

@@ -4,7 +4,7 @@ pub(crate) mod backlog_sender;
 pub(crate) mod backlogs;
 pub(crate) mod collect;
 pub(crate) mod consume;
-mod consumer_figures;
+mod consumer_self_metrics;
 mod failover;
 pub(crate) mod inspector;
 mod sequences;

@@ -6,6 +6,7 @@
 //!
 //! Every task is in a `TaskGroup`. If one ends early, the node ends with its name and its error, and systemd starts it again.
 
+pub(crate) mod admin;
 pub(crate) mod control;
 mod heap;
 mod jobs;
@@ -13,7 +14,6 @@ mod listeners;
 mod maintenance;
 pub(crate) mod reload;
 pub(crate) mod setup;
-pub(crate) mod steering;
 mod systemd;
 pub(crate) mod task_group;
 pub(crate) mod watermark_updater;
@@ -28,12 +28,12 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use topology::Mesh;
 
+use self::admin::Orders;
 use self::control::Controlled;
 use self::jobs::{Jobs, Parts};
 use self::listeners::{Backends, Guards, Listening, Sockets};
 use self::reload::{Outcome, Reloads};
 use self::setup::Setup;
-use self::steering::Orders;
 use self::task_group::TaskGroup;
 use self::watermark_updater::{Asking, WatermarkUpdater};
 use crate::clients::Clients;
@@ -244,7 +244,7 @@ impl Node {
                 listen: self.setup.listen.clone(),
                 clock,
                 changing: Mutex::default(),
-                steering: Mutex::default(),
+                admin: Mutex::default(),
             };
             // Commands must reach the agent as soon as its pages say that it is ready.
             let control = control::serve(self.setup.spool.dir.clone(), agent);

@@ -7,7 +7,7 @@ use forwarder::Epoch;
 use forwarder::wire::SEND_SEQ_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::figures::grouped;
+use crate::humanize::grouped;
 
 /// Ranges that the text form shows for each epoch.
 const RANGES_SHOWN: usize = 20;

@@ -79,7 +79,7 @@ pub use handle::commit::{Commit, CommitChain, CommitError};
 pub use handle::full_queues::{DEFAULT_QUEUE, FullQueues};
 pub use handle::prefetch::{Prefetch, PrefetchWindow, Prefetched};
 pub use handle::source::SpoolSource;
-pub use handle::subscribers::{Delivery, SUBSCRIBER_RESTS, SubscriberGuard, Subscribers};
+pub use handle::subscribers::{Delivery, SUBSCRIBER_BACKOFF, SubscriberGuard, Subscribers};
 pub use handle::{CommitTrigger, Entry, ReadConsistency, Slot, SpoolClosed, SpoolHandle, SpoolThread};
 pub use inspect::{
     BatchFilter, DeadLetter, EpochNumbers, EpochTimes, HeldTime, Inspection, NumberAccount, RestingBatch,

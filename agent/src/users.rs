@@ -1,7 +1,7 @@
 //! The users of an agent: who may log in, and what they may do. This module does not know STOMP.
 //!
 //! At CONNECT a session shows a [`Claim`]: a login with a passcode, or the client certificate of a user.
-//! [`Users::admit`] returns its [`Rights`], which the session checks at each SEND and SUBSCRIBE. [`Peers`]
+//! [`Users::admit`] returns its [`Permissions`], which the session checks at each SEND and SUBSCRIBE. [`Peers`]
 //! decides whether its `packetboat-*` headers count.
 //!
 //! A passcode is stored as an argon2 hash (`stored_hash`, `hash_file`), which is slow to check on purpose.
@@ -16,8 +16,8 @@ mod hash_file;
 mod keyed;
 mod peers;
 mod penalties;
+mod permissions;
 mod remembered;
-mod rights;
 mod stored_hash;
 
 use std::fmt;
@@ -35,7 +35,7 @@ pub use denied::Denied;
 pub(crate) use hash_file::{LockedOutUser, check_hash_file};
 pub(crate) use peers::own_metrics;
 pub use peers::{OtherNode, Peers, TrustedPeer};
-pub use rights::Rights;
+pub use permissions::Permissions;
 pub(crate) use stored_hash::make as hash_passcode;
 #[cfg(test)]
 pub(crate) use stored_hash::tests::quick as quick_hash;
@@ -71,7 +71,7 @@ struct KnownUser {
     login: String,
     certificate: Option<String>,
     passcode: UserPasscode,
-    rights: Rights,
+    permissions: Permissions,
     remembered: Arc<Remembered>,
 }
 
@@ -111,7 +111,7 @@ pub struct Credentials {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admission {
     /// The rights of the session.
-    pub rights: Rights,
+    pub permissions: Permissions,
     /// The stored hash that its passcode fits. `None` if it did not need a passcode.
     passcode: Option<Arc<StoredHash>>,
 }
@@ -210,7 +210,7 @@ impl Users {
     /// and an attempt after a failed one is delayed. Cancel-safe.
     pub async fn admit(&self, claim: Claim<'_>) -> Result<Admission, Denied> {
         let Some(rules) = &self.0 else {
-            return Ok(Admission { rights: Rights::of_everybody(), passcode: None });
+            return Ok(Admission { permissions: Permissions::of_everybody(), passcode: None });
         };
         let login = claim.login.filter(|login| !login.is_empty());
         if let Some(user) = rules.by_certificate(login, claim.certificate_names) {
@@ -231,9 +231,13 @@ impl Users {
     ) -> Result<Admission, Denied> {
         let Some(rules) = &self.0 else {
             // The session belongs to a user who is gone.
-            return if before.rights.login().is_none() { Ok(before.clone()) } else { Err(Denied::Changed) };
+            return if before.permissions.login().is_none() {
+                Ok(before.clone())
+            } else {
+                Err(Denied::Changed)
+            };
         };
-        let login = before.rights.login().ok_or(Denied::Anonymous)?;
+        let login = before.permissions.login().ok_or(Denied::Anonymous)?;
         let user = rules.users.iter().find(|user| user.login == login).ok_or(Denied::Changed)?;
         let is_same = match &before.passcode {
             Some(passcode) => user.hash().await.as_ref() == Some(passcode),
@@ -327,11 +331,17 @@ impl KnownUser {
             }
         };
         let certificate = user.certificate.clone();
-        Ok(Self { login, certificate, passcode, rights: Rights::of(user), remembered: Arc::default() })
+        Ok(Self {
+            login,
+            certificate,
+            passcode,
+            permissions: Permissions::of(user),
+            remembered: Arc::default(),
+        })
     }
 
     fn admitted(&self, passcode: Option<Arc<StoredHash>>) -> Admission {
-        Admission { rights: self.rights.clone(), passcode }
+        Admission { permissions: self.permissions.clone(), passcode }
     }
 
     fn has_certificate(&self, names: &[String]) -> bool {

@@ -34,4 +34,4 @@ pub use log_throttle::LogThrottle;
 pub use pump::{Blame, Pace, Paced, Retry, keep_fetching, keep_pumping, pump};
 pub use pump::{Connect, End, LinkObserver, LinkState, LinkStatus, LinkWatch};
 pub use sink::{Event, Sink, SinkEnd};
-pub use source::{RestRule, Resting, Source, SourceEnd};
+pub use source::{BackoffPolicy, RetryQueue, Source, SourceEnd};

@@ -10,7 +10,7 @@ mod flight;
 #[cfg(test)]
 pub(crate) mod model;
 mod pace;
-mod redial;
+mod reconnect;
 mod retry;
 #[cfg(test)]
 mod tests;
@@ -31,7 +31,7 @@ use crate::source::{Source, SourceEnd};
 pub use blame::Blame;
 use flight::Flight;
 pub use pace::{Pace, Paced};
-pub use redial::{Connect, keep_fetching, keep_pumping};
+pub use reconnect::{Connect, keep_fetching, keep_pumping};
 pub use retry::Retry;
 use watch::SentBatch;
 pub use watch::{LinkObserver, LinkState, LinkStatus, LinkWatch};
@@ -221,7 +221,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), End> {
         self.flight.remove(&lease.key());
         if !self.blame.refused_by_name(lease.key()) {
-            self.source.rest(lease);
+            self.source.back_off(lease);
             let text = format!("the next hop refuses every batch; last reason: {reason}");
             return Err(SinkEnd::Error(text, FaultKind::Other).into());
         }
@@ -235,7 +235,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
         keys.iter().for_each(|key| _ = self.flight.remove(key));
         if may_be_at_fault && self.blame.lost(&keys) {
-            leases.into_iter().for_each(|lease| self.source.rest(lease));
+            leases.into_iter().for_each(|lease| self.source.back_off(lease));
         }
     }
 
@@ -244,7 +244,7 @@ impl<S: Source, K: Sink> Session<'_, S, K> {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
         if self.blame.session_ended(end, &keys, self.flight.len_of_lane()) {
-            leases.into_iter().for_each(|lease| self.source.rest(lease));
+            leases.into_iter().for_each(|lease| self.source.back_off(lease));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The source of a pump: the spool of an agent, or a STOMP subscription. It does
 //! not know where its batches go.
 
-mod resting;
+mod retry_queue;
 pub mod subscription;
 
 use std::future::Future;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::batch::{Lease, Receipt};
 use crate::fault::{Fault, FaultKind, LinkFault};
-pub use resting::{RestRule, Resting};
+pub use retry_queue::{BackoffPolicy, RetryQueue};
 
 /// Why a source leases no more batches.
 #[derive(Debug, thiserror::Error)]
@@ -66,8 +66,8 @@ pub trait Source: Send {
     }
 
     /// Takes the batch back because it may be at fault. The source leases it again after
-    /// a rest; see [`Resting`].
-    fn rest(&mut self, lease: Lease);
+    /// a rest; see [`RetryQueue`].
+    fn back_off(&mut self, lease: Lease);
 
     /// Sets the batch aside with the reason, so that later batches can go on.
     fn set_aside(&mut self, lease: Lease, reason: &str)
@@ -76,7 +76,7 @@ pub trait Source: Send {
     /// Keeps the batch for later, because the next hop takes only a part of it now. A source that cannot set the batch
     /// aside without losing it lets it rest.
     fn put_off(&mut self, lease: Lease, _reason: &str) -> impl Future<Output = Result<(), SourceEnd>> + Send {
-        self.rest(lease);
+        self.back_off(lease);
         std::future::ready(Ok(()))
     }
 }

@@ -116,7 +116,7 @@ impl Image {
     }
 
     /// Switches the power on, and ends every fault.
-    pub fn mend(&self) {
+    pub fn restore(&self) {
         self.command("mend");
     }
 
@@ -182,7 +182,7 @@ impl FaultyDisk {
         // Other tests make mount namespaces, which have copies of this mount. The copies go with the folder.
         std::fs::remove_dir(&self.mount).expect("the folder is empty");
         until(LIMIT, "a free loop device", || when(!self.has_loop_device(), "the image is in use"));
-        self.image.mend();
+        self.image.restore();
         self.mount();
     }
 

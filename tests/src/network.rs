@@ -66,7 +66,7 @@ impl Network {
         self.router.nft("add rule inet firewall forward jump packetboat");
     }
 
-    /// Drops every packet between these two hosts without a notice, until [`Network::mend`].
+    /// Drops every packet between these two hosts without a notice, until [`Network::restore`].
     pub fn blackhole(&self, one: &Host, other: &Host) {
         let (one, other) = (one.ip(), other.ip());
         self.router.nft(&format!(
@@ -95,7 +95,7 @@ impl Network {
     }
 
     /// Ends the black hole.
-    pub fn mend(&self) {
+    pub fn restore(&self) {
         self.router.nft("delete table inet hole");
     }
 }

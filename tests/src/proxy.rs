@@ -110,7 +110,7 @@ impl Proxy {
         self.port.address()
     }
 
-    /// Resets all connections, and each new one at once, until [`Proxy::mend`].
+    /// Resets all connections, and each new one at once, until [`Proxy::restore`].
     pub fn cut(&self) {
         self.line.cut();
     }
@@ -130,7 +130,7 @@ impl Proxy {
         self.line.refuses.load(Ordering::SeqCst)
     }
 
-    /// Stops reading and forwarding until [`Proxy::mend`]. All connections stay open.
+    /// Stops reading and forwarding until [`Proxy::restore`]. All connections stay open.
     pub fn hold(&self) {
         self.line.hold();
     }
@@ -150,12 +150,12 @@ impl Proxy {
         self.line.is_held()
     }
 
-    /// Keeps the existing connections and resets each new one, until [`Proxy::mend`].
+    /// Keeps the existing connections and resets each new one, until [`Proxy::restore`].
     pub fn refuse(&self) {
         self.line.refuses.store(true, Ordering::SeqCst);
     }
 
-    /// Behaves like a server after kill -9, until [`Proxy::mend`]. When this returns, all connections have
+    /// Behaves like a server after kill -9, until [`Proxy::restore`]. When this returns, all connections have
     /// been reset and nobody listens.
     pub fn leave(&self) {
         self.line.absent.store(true, Ordering::SeqCst);
@@ -185,7 +185,7 @@ impl Proxy {
     }
 
     /// Ends a [`Proxy::cut`], a [`Proxy::hold`], a [`Proxy::refuse`] and a [`Proxy::leave`].
-    pub fn mend(&self) {
+    pub fn restore(&self) {
         let mut fuse = self.line.fuse();
         *fuse = None;
         self.line.refuses.store(false, Ordering::SeqCst);
@@ -335,7 +335,7 @@ impl Line {
         }
     }
 
-    /// Runs the action of the fuse, if no bytes are left. The fuse stays in place until [`Proxy::mend`], so
+    /// Runs the action of the fuse, if no bytes are left. The fuse stays in place until [`Proxy::restore`], so
     /// that no byte passes on a connection that was opened in between.
     fn blow(&self) {
         let fuse = self.fuse();

@@ -171,10 +171,10 @@ impl<'m> Hops<'m> {
     /// nothing.
     pub(crate) fn is_same_from(&self, stop: &Stop<'m>, other: &Self) -> bool {
         let is_same = |(own, theirs): (&Hop<'m>, &Hop<'m>)| {
-            let rights = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
+            let permissions = |hops: &Self, hop, to| hops.user(hop, to).map(|user| &user.prefixes);
             (&own.to, own.takes(), discriminant(&own.way))
                 == (&theirs.to, theirs.takes(), discriminant(&theirs.way))
-                && own.to.iter().all(|to| rights(self, own, to) == rights(other, theirs, to))
+                && own.to.iter().all(|to| permissions(self, own, to) == permissions(other, theirs, to))
         };
         let (own, theirs) = (self.all_from(stop), other.all_from(stop));
         own.len() == theirs.len() && own.iter().zip(theirs).all(is_same)

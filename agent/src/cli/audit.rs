@@ -14,7 +14,7 @@ use crate::cli::one_line::OneLine;
 use crate::cli::reach::{self, Options, parse_timeout, parse_url};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, TOPOLOGY, load};
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::number_set::NumberSet;
 use crate::status::losses::unverified_range;
 use crate::survey::fetch::Patience;

@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{Failure, status};
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::spool::{Inspection, LinkReport, Loss, Refusal};
 use crate::status::losses::{accepted, began, cause, count, day, minute, range, unverified_range};
 use crate::status::{OutageShown, Status};

@@ -9,10 +9,10 @@ use forwarder::remote_write::{Item, Message, Sender, Version, is_request};
 use topology::model::Pattern;
 
 use crate::cli::Failure;
+use crate::cli::admin::AgentArguments;
 use crate::cli::one_line::OneLine;
 use crate::cli::spool::answer_of;
-use crate::cli::steer::AgentArguments;
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::ingest::taps::CopyHead;
 use crate::node::control::{self, Request};
 

@@ -33,7 +33,7 @@ struct Known {
     hint: Option<String>,
     refusals: Rhythm,
     /// Whether a session of the client has begun since the last refusal.
-    is_mended: bool,
+    is_restored: bool,
 }
 
 /// A client, and what was refused.
@@ -85,7 +85,7 @@ impl TroubledClients {
     /// Notes that `client` has got a session. That ends its trouble with sessions, unless another one is refused.
     pub(crate) fn session_began(&self, client: impl Into<Peer>) {
         if let Some(known) = self.known.lock().get_mut(&(client.into().to_string(), Trouble::Sessions)) {
-            known.is_mended = true;
+            known.is_restored = true;
         }
     }
 
@@ -137,7 +137,7 @@ impl TroubledClients {
                 reason: reason.to_owned(),
                 hint: hint.map(str::to_owned),
                 refusals,
-                is_mended: false,
+                is_restored: false,
             },
         );
     }
@@ -145,7 +145,7 @@ impl TroubledClients {
 
 impl Known {
     fn lasts(&self, now: Steady) -> bool {
-        !self.is_mended && !self.refusals.has_stopped(SHOWN_MIN, now)
+        !self.is_restored && !self.refusals.has_stopped(SHOWN_MIN, now)
     }
 }
 

@@ -38,7 +38,7 @@ impl DemoLink {
         self.cut.send_replace(true);
     }
 
-    pub(crate) fn mend(&self) {
+    pub(crate) fn restore(&self) {
         self.cut.send_replace(false);
     }
 
@@ -185,7 +185,7 @@ mod tests {
             let mut client = TcpStream::connect(near).await.unwrap();
             client.write_all(b"x").await.unwrap();
             assert!(far.accept().now_or_never().is_none());
-            link.mend();
+            link.restore();
             let (mut upstream, _) = far.accept().await.unwrap();
             assert_eq!(upstream.read_u8().await.unwrap(), b'x');
         })

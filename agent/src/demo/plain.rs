@@ -15,7 +15,7 @@ use crate::demo::verdict::DemoVerdict;
 /// The times at which the link is cut and mended and the producers stop, as parts of the whole time. The rest
 /// is for metrics in transit.
 const CUT_AT: f64 = 0.2;
-const MEND_AT: f64 = 0.5;
+const RESTORE_AT: f64 = 0.5;
 const STOP_AT: f64 = 0.8;
 /// A backlog counts as drained if its oldest metric is younger than this.
 const FRESH: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ impl Printer<'_> {
 
 async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mut Printer<'_>) -> Result<()> {
     let at = |part: f64| printer.started + length.mul_f64(part);
-    let (cut_at, mend_at, stop_at) = (at(CUT_AT), at(MEND_AT), at(STOP_AT));
+    let (cut_at, restore_at, stop_at) = (at(CUT_AT), at(RESTORE_AT), at(STOP_AT));
     let in_dmz = rate / DMZ_PART;
     printer.tell(&format!(
         "{} metrics a second go to us-east, which forwards to eu, and {in_dmz} to dmz-web, where eu collects",
@@ -69,7 +69,7 @@ async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mu
     let arrived = controls.seen.borrow().graphite.metrics;
     printer.tell(&format!("the link from us-east to eu is cut; {arrived} metrics are in Graphite"))?;
 
-    sleep_until(mend_at).await;
+    sleep_until(restore_at).await;
     let seen = controls.seen.borrow().clone();
     let (oldest, spool) = (seen.us.oldest.as_secs_f64(), size(seen.us.spool_bytes));
     printer.tell(&format!(
@@ -79,7 +79,7 @@ async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mu
     let came = seen.graphite.metrics - arrived;
     printer
         .tell(&format!("{came} metrics came to Graphite meanwhile: eu goes on collecting from dmz-web"))?;
-    controls.link.mend();
+    controls.link.restore();
     printer.tell("the link is mended")?;
 
     drain(controls, stop_at + length, printer).await?;
@@ -109,7 +109,7 @@ async fn drain(controls: &mut Controls, deadline: Instant, printer: &mut Printer
 
 /// Stops the producers, and waits until every metric has arrived or none is in transit any more.
 async fn finish(controls: &mut Controls, printer: &mut Printer<'_>) -> Result<()> {
-    controls.link.mend();
+    controls.link.restore();
     controls.enough.cancel();
     printer.tell("the producers stop")?;
     wait(controls, DemoSnapshot::is_settled).await?;

@@ -41,7 +41,7 @@ use crate::spool::{
     Commit, CommitChain, CommitError, Delivery, DropReason, Entry, FullQueues, Number, PeerBatch, RawBatch,
     Sealed, SpoolHandle, StoredAs,
 };
-use crate::users::{Rights, TrustedPeer};
+use crate::users::{Permissions, TrustedPeer};
 
 pub use self::pending_commit::PendingCommit;
 pub use crate::spool::DEFAULT_QUEUE;
@@ -341,7 +341,7 @@ impl Intake {
 
     /// Applies the rules to a `piece` of a request that goes to only one link.
     pub(crate) fn sort(&self, piece: &[u8]) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
-        Sorter::sort(&self.routes().router, 0, &Rights::of_everybody(), piece)
+        Sorter::sort(&self.routes().router, 0, &Permissions::of_everybody(), piece)
     }
 
     /// Compresses a piece of a request that a sender has written now.
@@ -461,8 +461,12 @@ impl Routes {
 
 impl Routing<'_> {
     /// A sorter for a request of `sender`.
-    pub(crate) fn sorter<'a>(&'a self, rights: &'a Rights, sender: remote_write::Sender) -> Sorter<'a> {
-        Sorter::new(&self.routes.router, self.queue, rights, sender)
+    pub(crate) fn sorter<'a>(
+        &'a self,
+        permissions: &'a Permissions,
+        sender: remote_write::Sender,
+    ) -> Sorter<'a> {
+        Sorter::new(&self.routes.router, self.queue, permissions, sender)
     }
 }
 

@@ -154,7 +154,7 @@ async fn take(
     }
     let intake = post.intake.clone();
     let routing = pipeline.routing(&mut post, &intake).await?;
-    let hash = pipeline.hash((address, &post.queue, post.rights().login(), &tenant, &message));
+    let hash = pipeline.hash((address, &post.queue, post.permissions().login(), &tenant, &message));
     let mut cutting = Cutting::new(&post, &routing, Sender::of_otlp(tenant), memory, message.len());
     let names = pipeline.backend().otlp_names;
     let machine = rustix::system::uname();
@@ -183,7 +183,7 @@ fn cut(
     let take = |part: Part<'_>| {
         match part {
             // The sender has not asked for that series, so it is no fault to lack the right.
-            Part::TargetInfo(_) if !post.rights().allows_name(TARGET_INFO.as_bytes()) => {}
+            Part::TargetInfo(_) if !post.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
             Part::Point(series) | Part::TargetInfo(series) => {
                 gathered.series.extend_from_slice(series);
                 gathered.ends.push((gathered.series.len(), matches!(part, Part::Point(_))));

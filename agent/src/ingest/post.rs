@@ -41,7 +41,7 @@ use crate::line::unfinished::Unfinished;
 use crate::line::{Checked, Refused};
 use crate::line::{Input, Sender};
 use crate::spool::CommitError;
-use crate::users::{Admission, Claim, Denied, Rights, Users};
+use crate::users::{Admission, Claim, Denied, Permissions, Users};
 
 /// How long a client may send nothing inside a body.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -329,7 +329,7 @@ impl PostRequest {
             }
             PostError::from(denied)
         })?;
-        let queue = backend.queue(path, &admission.rights)?;
+        let queue = backend.queue(path, &admission.permissions)?;
         if backend.intake.full().has(&queue) {
             return Err(PostError::Full);
         }
@@ -348,8 +348,8 @@ impl PostRequest {
         })
     }
 
-    pub(super) fn rights(&self) -> &Rights {
-        &self.admission.rights
+    pub(super) fn permissions(&self) -> &Permissions {
+        &self.admission.permissions
     }
 
     /// Counts metrics against the rate of its client.
@@ -376,7 +376,7 @@ impl PostRequest {
         if self.current.has_changed().unwrap_or_default() {
             let backend = self.current.borrow_and_update().clone();
             self.admission = backend.users.admit_again(&self.admission, &self.client.names).await?;
-            self.queue = backend.queue(&self.path, &self.admission.rights)?;
+            self.queue = backend.queue(&self.path, &self.admission.permissions)?;
         }
         room.map_err(|_| PostError::Full)
     }
@@ -384,7 +384,7 @@ impl PostRequest {
     /// Hands lines to the intake once there is room.
     async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
         self.room(FULL_MAX).await?;
-        self.admission.rights.refuse_names(checked, 0);
+        self.admission.permissions.refuse_names(checked, 0);
         self.posted.note(checked);
         self.posted.pending.add(self.intake.take(&self.from, &self.queue, checked).await);
         Ok(())
@@ -393,7 +393,7 @@ impl PostRequest {
 
 impl Backend {
     /// The queue that `path` names, if the agent takes metrics and these rights allow it.
-    fn queue(&self, path: &str, rights: &Rights) -> Result<String, PostError> {
+    fn queue(&self, path: &str, permissions: &Permissions) -> Result<String, PostError> {
         if self.is_draining {
             return Err(PostError::Drained);
         }
@@ -407,10 +407,10 @@ impl Backend {
                 self.queues.iter().map(|queue| format!("/{}", queue.strip_prefix('/').unwrap_or(queue)));
             PostError::NoQueue(Visible(&name).to_string(), paths.collect::<Vec<_>>().join(", "))
         })?;
-        if rights.may_send(queue) {
+        if permissions.may_send(queue) {
             return Ok(queue.clone());
         }
-        let login = rights.login().unwrap_or_default().to_owned();
+        let login = permissions.login().unwrap_or_default().to_owned();
         Err(PostError::NotAllowed(login, queue.clone()))
     }
 }

@@ -139,7 +139,7 @@ async fn take(
     let (message, memory) = read_message(pipeline, address, said.compression, body).await?;
     let intake = post.intake.clone();
     let routing = pipeline.routing(&mut post, &intake).await?;
-    let sender = pipeline.hash((address, head.headers.get(header::USER_AGENT), post.rights().login()));
+    let sender = pipeline.hash((address, head.headers.get(header::USER_AGENT), post.permissions().login()));
     let cut = at_length(message.len() > QUICK_BYTES, || {
         cut(pipeline, (&post, &routing), &said, sender, &message, memory)
     })?;

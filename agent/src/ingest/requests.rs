@@ -14,7 +14,7 @@ use topology::model::Ruling;
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::route::Router;
 use crate::line::{self, Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
-use crate::users::Rights;
+use crate::users::Permissions;
 
 /// The most bytes of all labels of a series.
 const LABELS_BYTES_MAX: usize = 16 * 1024;
@@ -47,7 +47,7 @@ pub(crate) struct RoutedPiece {
 pub(crate) struct Sorter<'a> {
     router: &'a Router,
     queue: usize,
-    rights: &'a Rights,
+    permissions: &'a Permissions,
     sender: Sender,
     /// Only the first agent counts the series, for the producer that has sent them.
     cardinality: Option<(&'a CardinalityTracker, &'a line::Sender)>,
@@ -59,11 +59,16 @@ pub(crate) struct Sorter<'a> {
 }
 
 impl<'a> Sorter<'a> {
-    pub(crate) fn new(router: &'a Router, queue: usize, rights: &'a Rights, sender: Sender) -> Self {
+    pub(crate) fn new(
+        router: &'a Router,
+        queue: usize,
+        permissions: &'a Permissions,
+        sender: Sender,
+    ) -> Self {
         Self {
             router,
             queue,
-            rights,
+            permissions,
             sender,
             cardinality: None,
             key: Vec::new(),
@@ -81,12 +86,12 @@ impl<'a> Sorter<'a> {
     pub(crate) fn sort(
         router: &'a Router,
         queue: usize,
-        rights: &'a Rights,
+        permissions: &'a Permissions,
         piece: &[u8],
     ) -> Result<(Vec<RoutedPiece>, Taken), MessageError> {
         let (sender, message) = Sender::of(piece)?;
         let (mut sorter, mut message) =
-            (Self::new(router, queue, rights, sender), Message::new(message, Version::One)?);
+            (Self::new(router, queue, permissions, sender), Message::new(message, Version::One)?);
         while let Some(item) = message.next_item()? {
             sorter.add(item);
             sorter.copy_from(&mut message);
@@ -98,7 +103,9 @@ impl<'a> Sorter<'a> {
         match item {
             Item::Series(series) => self.add_series(series),
             Item::Family { name, bytes } => {
-                if self.rights.allows_name(name) && self.router.rules().rule_on(name, 0) != Ruling::Dropped {
+                if self.permissions.allows_name(name)
+                    && self.router.rules().rule_on(name, 0) != Ruling::Dropped
+                {
                     self.router
                         .sets_for(self.queue, name, 0)
                         .into_iter()
@@ -111,7 +118,7 @@ impl<'a> Sorter<'a> {
     /// Adds the next series of `message` that can be copied, unless rights, rules, routes or the census need their names.
     pub(crate) fn copy_from(&mut self, message: &mut Message<'_>) {
         if let Some(link_set) = self.router.set_for_all(self.queue)
-            && self.rights.prefixes().is_none()
+            && self.permissions.prefixes().is_none()
         {
             let mut counter = self.cardinality.map(|(cardinality, from)| cardinality.of(from));
             let is_plain = |key: &[u8], time_ms| {
@@ -129,7 +136,7 @@ impl<'a> Sorter<'a> {
         let Some(name) = series.name() else {
             return self.refuse(Reason::Name, &quote(&series.labels), &series.points);
         };
-        if !self.rights.allows_name(name.as_bytes()) {
+        if !self.permissions.allows_name(name.as_bytes()) {
             return self.refuse(Reason::NotAllowed, &name, &series.points);
         }
         let timeless = Vec::from_iter(series.points.extract_if(.., |it| !has_time(it.time_ms)));
@@ -265,8 +272,8 @@ mod tests {
             panic!()
         };
         series.labels = labels.into();
-        let (router, rights) = (Router::to_one_link(), Rights::of_everybody());
-        let mut sorter = Sorter::new(&router, 0, &rights, Sender::default());
+        let (router, permissions) = (Router::to_one_link(), Permissions::of_everybody());
+        let mut sorter = Sorter::new(&router, 0, &permissions, Sender::default());
         sorter.add(Item::Series(series));
         assert_eq!(sorter.pieces(true).len() + sorter.taken.refused.refused.len(), 1);
         sorter.taken.refused.refused.iter().map(|it| it.reason).collect()

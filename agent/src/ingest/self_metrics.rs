@@ -13,7 +13,7 @@ use forwarder::{Clock, Wall};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::figures::path_of;
+use crate::humanize::path_of;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 use crate::line;
 use crate::line::Checked;

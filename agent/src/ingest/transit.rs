@@ -126,7 +126,7 @@ impl Transit<'_> {
             return self.sort_request(part, content, checked);
         }
         line::check_accepted(content, now_seconds, checked);
-        self.peer.rights().refuse_names(checked, 0);
+        self.peer.permissions().refuse_names(checked, 0);
         self.router.rules().apply(checked);
         self.taps.copy(self.from, &checked.lines);
         let timestamps = checked.timestamps.unwrap_or_default();
@@ -151,7 +151,8 @@ impl Transit<'_> {
     }
 
     fn sort_request(&self, part: &Part, content: &[u8], checked: &mut Checked) -> Sorted {
-        let Ok((pieces, taken)) = Sorter::sort(self.router, self.queue, self.peer.rights(), content) else {
+        let Ok((pieces, taken)) = Sorter::sort(self.router, self.queue, self.peer.permissions(), content)
+        else {
             checked.refuse(Reason::Fields, content);
             return Sorted::Changed(Vec::new());
         };

@@ -2,8 +2,8 @@
 
 use topology::text::is_utf16;
 
+use super::malformed::{MARK_IN_LATIN1, has_invisible};
 use super::secrets::HIDDEN;
-use super::slips::{MARK_IN_LATIN1, has_invisible};
 use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 
 /// The cause, and its remedy. `reason` is the word of a [`Reason`], as a dead letter has it.

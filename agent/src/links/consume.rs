@@ -20,7 +20,7 @@ use topology::model::{Consumer, Database, ListedDatabase, WhenFull};
 use crate::clients::neighbours::Neighbours;
 use crate::ingest::intake::Intake;
 use crate::line::Input;
-use crate::links::consumer_figures;
+use crate::links::consumer_self_metrics;
 use crate::links::inspector::Inspector;
 use crate::links::uplink::{
     Consume, DatabaseConnector, PREFETCH, PREFETCH_MAX, PrometheusUplink, Subscriber,
@@ -67,7 +67,8 @@ impl Consuming {
             Ok(())
         };
         let Self { consumer, neighbours, clock, .. } = self;
-        let figures = consumer_figures::keep_writing(consumer, neighbours.watermark_tracker(), watch, clock);
+        let figures =
+            consumer_self_metrics::keep_writing(consumer, neighbours.watermark_tracker(), watch, clock);
         tokio::try_join!(lanes, self.send_refused(spool, stop), stop.run_until_cancelled(figures).map(Ok))
             .map(drop)
     }

@@ -27,8 +27,8 @@ use topology::model::{Listen, UNIX_PATH_BYTES_MAX};
 
 use crate::ingest::intake::Intake;
 use crate::ingest::taps::{TAPS_MAX, Tap};
+use crate::node::admin::{AdminCommand, Orders, covers};
 use crate::node::listeners::Sockets;
-use crate::node::steering::{Order, Orders, covers};
 use crate::spool::{CONTROL_SOCKET, Change, ReadConsistency, SpoolHandle, Touched};
 use crate::status::monitor::Monitor;
 
@@ -53,7 +53,7 @@ pub(crate) enum Request {
     Resting,
     /// Drain the agent, or pause a link. The answer is `None`, or why a restart would forget the order. The status shows when it
     /// is in force.
-    Steer(Order),
+    Steer(AdminCommand),
     /// The answer is the [`crate::status::Status`].
     Status,
     /// The stream of a [tap](crate::ingest::taps) follows the empty answer.
@@ -71,7 +71,7 @@ pub(super) struct Controlled {
     /// Locked while a command changes the spool.
     pub(super) changing: Mutex<()>,
     /// Locked while a command pauses, resumes or drains.
-    pub(super) steering: Mutex<()>,
+    pub(super) admin: Mutex<()>,
 }
 
 /// Opens the socket in `dir` at once. The future answers its requests for ever.
@@ -193,11 +193,11 @@ async fn carry_out(request: &str, agent: &Controlled, tap: &mut Option<Arc<Tap>>
     answer.map_err(|error| error.to_string())
 }
 
-async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, String> {
-    let _turn = agent.steering.lock().await;
+async fn steer(order: &AdminCommand, agent: &Controlled) -> Result<Option<String>, String> {
+    let _turn = agent.admin.lock().await;
     let watched = agent.monitor.watched();
     let links: Vec<&str> = watched.links.iter().map(|link| link.watch.name()).collect();
-    if let Order::Pause(link) | Order::Resume(link) = order
+    if let AdminCommand::Pause(link) | AdminCommand::Resume(link) = order
         && !links.iter().any(|known| covers(link, known))
     {
         let known = if links.is_empty() { "none".to_owned() } else { links.join(", ") };
@@ -205,12 +205,12 @@ async fn steer(order: &Order, agent: &Controlled) -> Result<Option<String>, Stri
     }
     let wanted = agent.orders.wanted().borrow().clone();
     match order {
-        Order::CancelDrain if wanted.is_draining() && watched.draining_since_ms.is_some() => {
+        AdminCommand::CancelDrain if wanted.is_draining() && watched.draining_since_ms.is_some() => {
             Sockets::bind_closed(&agent.listen)
                 .await
                 .map_err(|error| format!("the drain goes on: {error:#}"))?;
         }
-        Order::Resume(link) => {
+        AdminCommand::Resume(link) => {
             if let Some(whole) = wanted.paused_around(link) {
                 return Err(format!(
                     "`{link}` is a part of `{whole}`, which is paused as a whole: resume `{whole}`"

@@ -23,11 +23,11 @@ use crate::links::collect::Collector;
 use crate::links::consume::Consuming;
 use crate::links::written::WrittenBatches;
 use crate::metrics::Metrics;
+use crate::node::admin::{Orders, unless_paused};
 use crate::node::listeners::Guards;
 use crate::node::setup::{Job, Setup};
-use crate::node::steering::{Orders, unless_paused};
 use crate::node::task_group::TaskGroup;
-use crate::spool::{Report, SUBSCRIBER_RESTS, SpoolHandle, Subscribers};
+use crate::spool::{Report, SUBSCRIBER_BACKOFF, SpoolHandle, Subscribers};
 use crate::status::monitor::WatchedLink;
 use crate::status::next_hop::NextHop;
 use crate::tls;
@@ -167,7 +167,7 @@ impl Jobs {
                 let observer = metrics.link_observer(backlog, &setup.node.kind.to_string());
                 observer.link_up(false);
                 let subscribers =
-                    Subscribers::new(spool, start.number(backlog), SUBSCRIBER_RESTS, observer, clock);
+                    Subscribers::new(spool, start.number(backlog), SUBSCRIBER_BACKOFF, observer, clock);
                 self.subscribers.insert(backlog.clone(), subscribers);
             }
             Job::Collect { from, origins } => {

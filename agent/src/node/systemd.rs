@@ -4,7 +4,7 @@
 
 use sd_notify::NotifyState;
 
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::status::Status;
 
 /// The node works, after its start or after a reload.

@@ -34,7 +34,7 @@ use crate::links::uplink::{GraphiteUplink, Subscriber};
 use crate::metrics::Metrics;
 use crate::node::setup::Setup;
 use crate::node::watermark_updater::{ROUND, WatermarkUpdater};
-use crate::spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_RESTS, Spool, SpoolHandle, Subscribers};
+use crate::spool::{Commit, LinkReport, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolHandle, Subscribers};
 use crate::stomp::{self, Backend};
 use crate::users::{Peers, Users};
 use crate::watermark::WatermarkTracker;
@@ -308,7 +308,7 @@ impl Agent {
                     subscribers.push(Subscribers::new(
                         spool.clone(),
                         number,
-                        SUBSCRIBER_RESTS,
+                        SUBSCRIBER_BACKOFF,
                         observer,
                         clock.clone(),
                     ));

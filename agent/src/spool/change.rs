@@ -13,7 +13,7 @@ use rusqlite::{Connection, params};
 use serde::{Deserialize, Serialize};
 use topology::model::{PatternError, ShardLink};
 
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::spool::tables::bodies::BodyReader;
 use crate::spool::tables::schema::{self, ASIDE, HELD, Names, StoredLink, WAITING};
 use crate::spool::{DropReason, LinkConfig, Spool, SpoolClosed, SpoolError, sqlite};

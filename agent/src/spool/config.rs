@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use topology::model::{Hold, LinkFilter, RingPlace, ShardLink, WhenFull};
 
-use crate::figures::ShellWord;
+use crate::humanize::ShellWord;
 
 /// The configuration of a spool. Its names come from a checked topology.
 #[derive(Debug, Clone, PartialEq)]

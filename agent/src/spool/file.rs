@@ -355,7 +355,7 @@ impl SpoolFile {
         let aside = names.find(|name| !self.dir.join(name).exists()).unwrap_or_default();
         let new = self.create()?;
         if !salvage::has_tables(&path).map_err(|cause| OpenError::sqlite(&path, cause))? {
-            header::mend(&path, &new).map_err(|cause| OpenError::io(&path, cause))?;
+            header::restore(&path, &new).map_err(|cause| OpenError::io(&path, cause))?;
         }
         let begun =
             Connection::open(&new).and_then(|mut db| salvage::begin(&path, &mut db, &aside, last, now));

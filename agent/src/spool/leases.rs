@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 
-use forwarder::{Batch, Lane, LeaseKey, LeaseOwner, RestRule, Resting, Wall};
+use forwarder::{BackoffPolicy, Batch, Lane, LeaseKey, LeaseOwner, RetryQueue, Wall};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -108,7 +108,11 @@ impl LinkLeases {
             out: BTreeMap::new(),
             ended: BTreeMap::new(),
             given_back: Default::default(),
-            resting: Resting::new(if border.is_some() { RestRule::LINK } else { RestRule::IN_ORDER }),
+            resting: RetryQueue::new(if border.is_some() {
+                BackoffPolicy::LINK
+            } else {
+                BackoffPolicy::IN_ORDER
+            }),
             passing: Passing::default(),
         };
         table.stop_passing(1, last_committed);
@@ -220,7 +224,7 @@ impl LinkLeases {
         } else if let Some((key, rows)) =
             table.resting.take(|key, rows| (row_of(key)..=rows.last).contains(&id))
         {
-            self.end_rest(&mut table, key, rows);
+            self.end_backoff(&mut table, key, rows);
         }
         !table.is_out(id)
     }
@@ -330,17 +334,17 @@ impl LinkLeases {
     }
 
     /// Sets the rule by which batches rest. Call it before the first one rests.
-    pub(super) fn rest_by(&self, rule: RestRule) {
-        self.table.lock().resting = Resting::new(rule);
+    pub(super) fn set_backoff_policy(&self, rule: BackoffPolicy) {
+        self.table.lock().resting = RetryQueue::new(rule);
     }
 
     /// Ends a lease without an answer from the next hop. The batch may be at fault, so it rests.
-    pub(super) fn rest(&self, key: LeaseKey) {
+    pub(super) fn back_off(&self, key: LeaseKey) {
         let first = row_of(key);
         let mut table = self.table.lock();
         let Some(rows) = table.out.remove(&first) else { return };
         table.stop_passing(first, self.last_committed());
-        if let Err(rows) = table.resting.rest(key, rows, Instant::now()) {
+        if let Err(rows) = table.resting.back_off(key, rows, Instant::now()) {
             table.give_back(first, rows);
         }
         self.wake();
@@ -348,7 +352,7 @@ impl LinkLeases {
 
     /// Makes a lease available whose rest is over. It may join many batches, of which one is at fault. So each
     /// batch of a link now goes alone.
-    fn end_rest(&self, table: &mut LeaseTable, key: LeaseKey, rows: LeasedRows) {
+    fn end_backoff(&self, table: &mut LeaseTable, key: LeaseKey, rows: LeasedRows) {
         let first = row_of(key);
         if table.resting.is_of_link() {
             (first..=rows.last).for_each(|row| table.give_back(row, LeasedRows { last: row, ..rows }));
@@ -362,28 +366,28 @@ impl LinkLeases {
     pub(super) fn wake_rested(&self) -> Option<Instant> {
         let (mut table, now) = (self.table.lock(), Instant::now());
         while let Some((key, rows)) = table.resting.take_due(now) {
-            self.end_rest(&mut table, key, rows);
+            self.end_backoff(&mut table, key, rows);
         }
         table.resting.next_due()
     }
 
     /// Makes all resting batches available.
-    pub(super) fn end_rests(&self) {
+    pub(super) fn end_backoffs(&self) {
         let mut table = self.table.lock();
         while let Some((key, rows)) = table.resting.take(|_, _| true) {
-            self.end_rest(&mut table, key, rows);
+            self.end_backoff(&mut table, key, rows);
         }
     }
 
     /// If nothing waits in either lane, ends the rest of one batch early that is not to blame; see
-    /// [`Resting::take_blameless`].
+    /// [`RetryQueue::take_blameless`].
     pub(super) fn wake_blameless(&self) {
         if Lane::ALL.into_iter().any(|lane| self.has_more(lane)) {
             return;
         }
         let mut table = self.table.lock();
         if let Some((key, rows)) = table.resting.take_blameless() {
-            self.end_rest(&mut table, key, rows);
+            self.end_backoff(&mut table, key, rows);
         }
     }
 
@@ -613,10 +617,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn batches_that_rested_together_go_apart() {
         let leases = LinkLeases::new(3, None);
-        leases.rest_by(RestRule::LINK);
+        leases.set_backoff_policy(BackoffPolicy::LINK);
         leases.table.lock().out.insert(1, LeasedRows { last: 3, lane: Lane::Backlog });
         leases.table.lock().cursors = [0, 3];
-        leases.rest(key_of(1));
+        leases.back_off(key_of(1));
         assert!(!leases.has_waiting(Lane::Backlog));
         advance(Duration::from_secs(60)).await;
         leases.wake_rested();

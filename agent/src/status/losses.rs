@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use forwarder::{Steady, Wall};
 
-use crate::figures::{ShellWord, grouped};
+use crate::humanize::{ShellWord, grouped};
 use crate::spool::{DropReason, Loss};
 use crate::watermark::Unverified;
 

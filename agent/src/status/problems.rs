@@ -3,6 +3,7 @@
 //!
 //! A remedy is a sentence, often with a command between backticks that can be copied.
 
+mod admin;
 mod certificates;
 mod clients;
 mod databases;
@@ -12,7 +13,6 @@ mod node;
 mod producers;
 pub(crate) mod sites;
 mod spool;
-mod steering;
 mod topologies;
 mod untrusted;
 
@@ -22,7 +22,7 @@ use std::fmt;
 use forwarder::{Rounded, Wall};
 use serde::{Deserialize, Serialize};
 
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::status::{Status, as_word, cut};
 
 pub(crate) use node::wrong_clock;
@@ -159,7 +159,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems.extend(topologies::all(status));
     problems.extend(node::wrong_clocks(status));
     problems.extend(clients::locked_out_users(status));
-    problems.extend(steering::all(status));
+    problems.extend(admin::all(status));
     problems.extend(spool::filling(status));
     problems.extend(links::backlogs(status));
     problems.extend(databases::databases(status));

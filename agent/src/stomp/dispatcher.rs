@@ -178,7 +178,7 @@ mod tests {
     use super::*;
     use crate::metrics::Metrics;
     use crate::spool::{
-        Commit, LinkConfig, LinkSet, RawBatch, SUBSCRIBER_RESTS, Spool, SpoolConfig, SpoolHandle,
+        Commit, LinkConfig, LinkSet, RawBatch, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle,
     };
 
     const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -205,7 +205,7 @@ mod tests {
 
         fn subscribers(&self, link: usize) -> Subscribers {
             let observer = self.metrics.link_observer("test", "agent");
-            Subscribers::new(self.spool.clone(), link, SUBSCRIBER_RESTS, observer, Clock::system())
+            Subscribers::new(self.spool.clone(), link, SUBSCRIBER_BACKOFF, observer, Clock::system())
         }
 
         /// Commits `count` batches to the second backlog. They are too large to be joined.

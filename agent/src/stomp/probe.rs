@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::users::Rights;
+use crate::users::Permissions;
 
 use super::Settings;
 use super::decode::{Decoded, Decoder};
@@ -50,7 +50,7 @@ impl Probe {
         while let Ok(Decoded::Frame(frame, bytes)) = self.decoder.decode(self.session.version(), rest) {
             rest = &rest[bytes..];
             if let Action::Admit(_) = self.session.frame(&frame, context) {
-                self.session.admitted(Rights::of_everybody());
+                self.session.admitted(Permissions::of_everybody());
                 self.decoder.open(None);
             }
         }

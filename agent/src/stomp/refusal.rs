@@ -125,7 +125,7 @@ pub(crate) enum Refusal {
     #[error("a reload has removed a queue that the open transaction {0:?} sends to: send its metrics again")]
     TransactionQueue(String),
     #[error("a reload has changed the rights of this user: send the metrics of open transactions again")]
-    TransactionRights,
+    TransactionPermissions,
     #[error("the agent is stopping: connect again later, and send again what has no receipt")]
     Stopping,
     #[error("{DRAINED}: connect to another agent, and send again what has no receipt")]

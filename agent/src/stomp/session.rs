@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::line;
 use crate::line::Checked;
 use crate::spool::Delivery;
-use crate::users::{Credentials, OtherNode, Peers, Rights, TrustedPeer};
+use crate::users::{Credentials, OtherNode, Peers, Permissions, TrustedPeer};
 
 use super::frame::{Command, Frame, quoted};
 use super::negotiate::{self, Beats};
@@ -37,7 +37,7 @@ pub(super) struct Session {
     connected: bool,
     /// The result of the CONNECT, until the client is admitted.
     negotiated: Option<(Version, Beats)>,
-    rights: Rights,
+    permissions: Permissions,
     version: Version,
     transactions: Transactions,
     subscriptions: Subscriptions<Delivery>,
@@ -181,7 +181,7 @@ impl Session {
             number,
             connected: false,
             negotiated: None,
-            rights: Rights::of_everybody(),
+            permissions: Permissions::of_everybody(),
             // STOMP 1.0 has no escapes, and there are none before CONNECT has been answered.
             version: Version::V1_0,
             transactions,
@@ -296,11 +296,11 @@ impl Session {
     }
 
     /// Opens the session of a client that was admitted with these rights.
-    pub(super) fn admitted(&mut self, rights: Rights) -> Action {
+    pub(super) fn admitted(&mut self, permissions: Permissions) -> Action {
         let Some((version, beats)) = self.negotiated.take() else { return Action::GoOn };
         self.version = version;
         self.connected = true;
-        if let Err(other) = self.identify(rights) {
+        if let Err(other) = self.identify(permissions) {
             return self.refuse(other.into(), None);
         }
         self.knows.series &= self.is_node;
@@ -329,14 +329,14 @@ impl Session {
     }
 
     /// Finds out whether the client is a node, and what it may do.
-    fn identify(&mut self, rights: Rights) -> Result<(), OtherNode> {
+    fn identify(&mut self, permissions: Permissions) -> Result<(), OtherNode> {
         let node = self.node.as_deref();
-        self.is_node = Peers::is_node(&rights, node);
-        self.peer = self.settings.peers.trusted(&rights, node)?;
+        self.is_node = Peers::is_node(&permissions, node);
+        self.peer = self.settings.peers.trusted(&permissions, node)?;
         let is_client = |hop: &&String| self.peer.is_none() && node == Some(hop.as_bytes());
         self.next_hop = self.settings.next_hops.iter().find(is_client).cloned();
         // A node has more rights than its user: it may always report itself.
-        self.rights = self.peer.as_ref().map_or(rights, |peer| peer.rights().clone());
+        self.permissions = self.peer.as_ref().map_or(permissions, |peer| peer.permissions().clone());
         Ok(())
     }
 
@@ -345,7 +345,7 @@ impl Session {
     pub(super) fn reloaded(
         &mut self,
         settings: Arc<Settings>,
-        rights: Option<Rights>,
+        permissions: Option<Permissions>,
     ) -> Result<(), Refusal> {
         let before = std::mem::replace(&mut self.settings, settings);
         let queues = &self.settings.destinations;
@@ -353,15 +353,15 @@ impl Session {
         self.transactions.renumber(&numbers.collect::<Vec<_>>())?;
         self.gathered = Gathered::new(queues.len());
         self.news = self.settings.neighbours.news();
-        let before = self.rights.clone();
+        let before = self.permissions.clone();
         let was_peer = self.is_peer();
-        rights.map_or(Ok(()), |rights| self.identify(rights))?;
-        if self.subscriptions.any_open() && (self.rights != before || self.is_peer() != was_peer) {
+        permissions.map_or(Ok(()), |permissions| self.identify(permissions))?;
+        if self.subscriptions.any_open() && (self.permissions != before || self.is_peer() != was_peer) {
             return Err(Refusal::Reloaded);
         }
         // An open transaction may hold lines that are forbidden now.
-        if self.transactions.any_open() && self.rights != before {
-            return Err(Refusal::TransactionRights);
+        if self.transactions.any_open() && self.permissions != before {
+            return Err(Refusal::TransactionPermissions);
         }
         Ok(())
     }
@@ -389,7 +389,7 @@ impl Session {
     fn send(&mut self, frame: &Frame<'_>, context: FrameContext<'_>) -> Result<Action, Refusal> {
         let queue = self.queue(frame)?;
         let destination = &self.settings.destinations[queue];
-        if !self.rights.may_send(destination) {
+        if !self.permissions.may_send(destination) {
             return Err(self.not_allowed("SEND to", destination));
         }
         if let Some(watermark) = self.watermark(frame) {
@@ -439,7 +439,8 @@ impl Session {
 
     /// Checks and gathers the lines that a producer has sent in `frame`.
     fn gather(&mut self, lines: &[u8], queue: usize, frame: &Frame<'_>, context: FrameContext<'_>) -> Action {
-        let refused = check(lines, self.rule(), context, &self.rights, &mut self.gathered.checked[queue]);
+        let refused =
+            check(lines, self.rule(), context, &self.permissions, &mut self.gathered.checked[queue]);
         self.gathered.receipts.add(self.version, frame, refused);
         Action::GoOn
     }
@@ -457,7 +458,7 @@ impl Session {
         context: FrameContext<'_>,
     ) -> Result<Action, Refusal> {
         let rule = self.rule();
-        let check = |checked: &mut Checked| check(frame.body, rule, context, &self.rights, checked);
+        let check = |checked: &mut Checked| check(frame.body, rule, context, &self.permissions, checked);
         let refused = self.transactions.add(name, queue, frame.body.len(), check)?;
         self.reply(frame, Some(BUFFERED), refused);
         Ok(Action::GoOn)
@@ -494,11 +495,11 @@ impl Session {
     /// node keeps the batch until the user has it.
     fn permit(&self, lines: &[u8]) -> Result<(), Refusal> {
         let of_request =
-            (self.rights.has_prefixes() && is_request(lines)).then(|| to_lines(lines).ok()).flatten();
-        if !self.rights.allows_none(of_request.as_ref().map_or(lines, |(lines, _)| lines)) {
+            (self.permissions.has_prefixes() && is_request(lines)).then(|| to_lines(lines).ok()).flatten();
+        if !self.permissions.allows_none(of_request.as_ref().map_or(lines, |(lines, _)| lines)) {
             return Ok(());
         }
-        let login = self.rights.login().unwrap_or_default();
+        let login = self.permissions.login().unwrap_or_default();
         Err(Refusal::Batch(format!("the `prefixes` of user `{login}` allow none of its metrics")))
     }
 
@@ -516,7 +517,7 @@ impl Session {
     }
 
     fn not_allowed(&self, what: &'static str, destination: &str) -> Refusal {
-        let login = self.rights.login().unwrap_or_default().to_owned();
+        let login = self.permissions.login().unwrap_or_default().to_owned();
         Refusal::NotAllowed { login, what, destination: destination.to_owned() }
     }
 
@@ -597,11 +598,17 @@ impl Receipts {
 type Rule = fn(&[u8], i64, &mut Checked);
 
 /// Checks the lines of a body, and their names against the sender's rights. Returns how many are refused.
-fn check(body: &[u8], rule: Rule, context: FrameContext<'_>, rights: &Rights, checked: &mut Checked) -> u64 {
+fn check(
+    body: &[u8],
+    rule: Rule,
+    context: FrameContext<'_>,
+    permissions: &Permissions,
+    checked: &mut Checked,
+) -> u64 {
     let refused = checked.refused_count();
     let passed = checked.count();
     rule(body, context.now_seconds, checked);
-    rights.refuse_names(checked, passed);
+    permissions.refuse_names(checked, passed);
     checked.refused_count() - refused
 }
 

@@ -197,8 +197,8 @@ impl<R: Reader> SessionReader<R> {
         }
         // The queue of a frame that waits may have another number now.
         self.awaited_queue = None;
-        let rights = self.admission.as_ref().map(|admission| admission.rights.clone());
-        self.session.reloaded(Arc::clone(&self.backend.settings), rights)
+        let permissions = self.admission.as_ref().map(|admission| admission.permissions.clone());
+        self.session.reloaded(Arc::clone(&self.backend.settings), permissions)
     }
 
     /// Drops everything but the reader and the permit that counts the connection.
@@ -345,9 +345,9 @@ impl<R: Reader> SessionReader<R> {
         let claim = credentials.claim(&self.client.names, self.client.address);
         match self.backend.users.admit(claim).await {
             Ok(admission) => {
-                let rights = admission.rights.clone();
+                let permissions = admission.permissions.clone();
                 self.admission = Some(admission);
-                self.session.admitted(rights)
+                self.session.admitted(permissions)
             }
             Err(denied) => self.session.refuse(denied.into(), None),
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use topology::model::Peer;
 
-use crate::users::Rights;
+use crate::users::Permissions;
 
 /// The nodes with a declared link to this agent. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -17,7 +17,7 @@ pub struct Peers(Arc<[Arc<Declared>]>);
 #[derive(Debug, Clone)]
 pub struct TrustedPeer {
     declared: Arc<Declared>,
-    rights: Rights,
+    permissions: Permissions,
 }
 
 #[derive(Debug)]
@@ -50,16 +50,20 @@ impl Peers {
     /// If the agent has users, a claim proves nothing. Only the user's own node counts, and the claim may
     /// repeat it. Without users, nothing proves an identity. Then the claim counts if the topology declares a
     /// link from that node.
-    pub fn trusted(&self, rights: &Rights, claimed: Option<&[u8]>) -> Result<Option<TrustedPeer>, OtherNode> {
-        let Some(login) = rights.login() else {
-            return Ok(claimed.and_then(|claimed| self.find(claimed, rights)));
+    pub fn trusted(
+        &self,
+        permissions: &Permissions,
+        claimed: Option<&[u8]>,
+    ) -> Result<Option<TrustedPeer>, OtherNode> {
+        let Some(login) = permissions.login() else {
+            return Ok(claimed.and_then(|claimed| self.find(claimed, permissions)));
         };
-        let Some(node) = rights.node() else { return Ok(None) };
+        let Some(node) = permissions.node() else { return Ok(None) };
         match claimed {
             Some(claimed) if claimed != node.as_bytes() => {
                 Err(OtherNode { login: login.to_owned(), node: node.to_owned(), claimed: beginning(claimed) })
             }
-            _ => Ok(self.find(node.as_bytes(), rights)),
+            _ => Ok(self.find(node.as_bytes(), permissions)),
         }
     }
 
@@ -67,14 +71,15 @@ impl Peers {
     /// never take. Its link need not be declared, because the topology files of the two nodes may have
     /// different ages. A node also needs the number of a batch to detect that the batch comes round in a
     /// loop.
-    pub fn is_node(rights: &Rights, claimed: Option<&[u8]>) -> bool {
-        if rights.login().is_none() { claimed.is_some() } else { rights.node().is_some() }
+    pub fn is_node(permissions: &Permissions, claimed: Option<&[u8]>) -> bool {
+        if permissions.login().is_none() { claimed.is_some() } else { permissions.node().is_some() }
     }
 
-    fn find(&self, name: &[u8], rights: &Rights) -> Option<TrustedPeer> {
+    fn find(&self, name: &[u8], permissions: &Permissions) -> Option<TrustedPeer> {
         let declared = self.0.iter().find(|declared| declared.name.as_bytes() == name)?;
-        let rights = rights.with_own_metrics(declared.origins.iter().map(|origin| own_metrics(origin)));
-        Some(TrustedPeer { declared: Arc::clone(declared), rights })
+        let permissions =
+            permissions.with_own_metrics(declared.origins.iter().map(|origin| own_metrics(origin)));
+        Some(TrustedPeer { declared: Arc::clone(declared), permissions })
     }
 }
 
@@ -94,7 +99,7 @@ impl Declared {
 impl TrustedPeer {
     /// Returns a peer that this node dials to collect from it.
     pub fn dialled(peer: &Peer) -> Self {
-        Self { declared: Declared::new(peer), rights: Rights::of_everybody() }
+        Self { declared: Declared::new(peer), permissions: Permissions::of_everybody() }
     }
 
     /// The node's name in the topology.
@@ -103,8 +108,8 @@ impl TrustedPeer {
     }
 
     /// The rights of this node: what it may send.
-    pub fn rights(&self) -> &Rights {
-        &self.rights
+    pub fn permissions(&self) -> &Permissions {
+        &self.permissions
     }
 
     /// Whether the topology places `origin` behind this node. The two nodes may have topologies of different
@@ -134,18 +139,18 @@ mod tests {
         Peers::new(&[peer("eu-edge", &["eu-edge", "dmz-web"]), peer("us-east", &["us-east"])])
     }
 
-    fn node_user(node: &str) -> Rights {
-        Rights::of(&User { node: Some(node.into()), ..user("link") })
+    fn node_user(node: &str) -> Permissions {
+        Permissions::of(&User { node: Some(node.into()), ..user("link") })
     }
 
-    fn check(rights: &Rights, claimed: Option<&str>, expected: Option<&str>) {
-        let peer = peers().trusted(rights, claimed.map(str::as_bytes)).unwrap();
+    fn check(permissions: &Permissions, claimed: Option<&str>, expected: Option<&str>) {
+        let peer = peers().trusted(permissions, claimed.map(str::as_bytes)).unwrap();
         assert_eq!(peer.as_ref().map(|peer| &**peer.name()), expected, "{claimed:?}");
     }
 
     #[test]
     fn without_users_a_client_may_claim_to_be_any_node_that_links_here() {
-        let everybody = Rights::of_everybody();
+        let everybody = Permissions::of_everybody();
         check(&everybody, Some("eu-edge"), Some("eu-edge"));
         check(&everybody, Some("us-east"), Some("us-east"));
         for claimed in [None, Some(""), Some("eu"), Some("eu-edge "), Some("EU-EDGE"), Some("dmz-web")] {
@@ -158,7 +163,7 @@ mod tests {
         check(&node_user("eu-edge"), Some("eu-edge"), Some("eu-edge"));
         check(&node_user("eu-edge"), None, Some("eu-edge"));
         check(&node_user("unlinked"), Some("unlinked"), None);
-        let producer = Rights::of(&user("web"));
+        let producer = Permissions::of(&user("web"));
         check(&producer, Some("eu-edge"), None);
         check(&producer, None, None);
     }
@@ -175,15 +180,15 @@ mod tests {
 
     #[test]
     fn a_subscriber_is_a_node_by_its_claim_or_by_its_user() {
-        let producer = Rights::of(&user("web"));
-        for (rights, claimed, expected) in [
-            (&Rights::of_everybody(), Some("unlinked"), true),
-            (&Rights::of_everybody(), None, false),
+        let producer = Permissions::of(&user("web"));
+        for (permissions, claimed, expected) in [
+            (&Permissions::of_everybody(), Some("unlinked"), true),
+            (&Permissions::of_everybody(), None, false),
             (&node_user("unlinked"), None, true),
             (&producer, Some("eu-edge"), false),
             (&producer, None, false),
         ] {
-            assert_eq!(Peers::is_node(rights, claimed.map(str::as_bytes)), expected, "{claimed:?}");
+            assert_eq!(Peers::is_node(permissions, claimed.map(str::as_bytes)), expected, "{claimed:?}");
         }
     }
 
@@ -192,8 +197,8 @@ mod tests {
         let allows = |prefixes: &[&str], node: &str| {
             let prefixes = prefixes.iter().map(|&prefix| prefix.into()).collect();
             let user = User { node: Some("eu-edge".into()), prefixes, ..user("link") };
-            let peer = peers().trusted(&Rights::of(&user), None).unwrap().unwrap();
-            peer.rights().allows_name(format!("carbon.packetboat.{node}.backlog").as_bytes())
+            let peer = peers().trusted(&Permissions::of(&user), None).unwrap().unwrap();
+            peer.permissions().allows_name(format!("carbon.packetboat.{node}.backlog").as_bytes())
         };
         assert!(allows(&["dmz."], "eu-edge") && allows(&["dmz."], "dmz-web"));
         assert!(!allows(&["dmz."], "us-east") && !allows(&["dmz."], "eu-edge2"));

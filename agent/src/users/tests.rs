@@ -54,7 +54,7 @@ fn claim<'a>(login: &'a str, passcode: &'a str) -> Claim<'a> {
 
 /// Returns the login of the user who is admitted.
 async fn admitted(users: &Users, claim: Claim<'_>) -> Result<Option<String>, Denied> {
-    Ok(users.admit(claim).await?.rights.login().map(str::to_owned))
+    Ok(users.admit(claim).await?.permissions.login().map(str::to_owned))
 }
 
 fn name(login: &str) -> Result<Option<String>, Denied> {

@@ -17,7 +17,7 @@ use topology::model::Feed;
 use super::message::{Claim, Times, Watermark, advance};
 use super::unverified::Gaps;
 use super::{LATE_AFTER, Unasked};
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::number_set::NumberSet;
 
 /// The most marks that wait for tickets.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::feed::FeedState;
 use super::{FarEnd, LATE_AFTER, Outlet, SiteState, State, Times, WatermarkTracker};
-use crate::figures::path_of;
+use crate::humanize::path_of;
 
 /// The time of one origin in one database, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use crate::batch::{Batch, Encoding, Lease, LeaseKey, LeaseOwner, Part, Receipt};
 use crate::clock::Clock;
 use crate::pump::{Connect, LinkObserver, LinkWatch};
 use crate::sink::{Event, Sink, SinkEnd};
-use crate::source::{RestRule, Resting, Source, SourceEnd};
+use crate::source::{BackoffPolicy, RetryQueue, Source, SourceEnd};
 
 /// The upstream answers after this long, so that the pump can fill its window meanwhile.
 const ROUND_TRIP: Duration = Duration::from_millis(1);
@@ -24,7 +24,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(1);
 pub(crate) struct BatchStates {
     pub(crate) waiting: BTreeMap<LeaseKey, Batch>,
     pub(crate) leased: BTreeMap<LeaseKey, Batch>,
-    pub(crate) resting: Resting<Batch>,
+    pub(crate) resting: RetryQueue<Batch>,
     /// Batches that the upstream has taken, in order and with repeats.
     pub(crate) taken: Vec<LeaseKey>,
     pub(crate) confirmed: Vec<LeaseKey>,
@@ -40,7 +40,7 @@ impl Default for BatchStates {
         Self {
             waiting: BTreeMap::new(),
             leased: BTreeMap::new(),
-            resting: Resting::new(RestRule::LINK),
+            resting: RetryQueue::new(BackoffPolicy::LINK),
             taken: Vec::new(),
             confirmed: Vec::new(),
             set_aside: Vec::new(),
@@ -145,11 +145,11 @@ impl Source for Model {
         Ok(())
     }
 
-    fn rest(&mut self, lease: Lease) {
+    fn back_off(&mut self, lease: Lease) {
         let mut batches = self.batches();
         let key = lease.end();
         let batch = batches.leased.remove(&key).expect("a resting batch was leased");
-        if let Err(batch) = batches.resting.rest(key, batch, Instant::now()) {
+        if let Err(batch) = batches.resting.back_off(key, batch, Instant::now()) {
             batches.waiting.insert(key, batch);
         }
         self.0.changed.notify_one();

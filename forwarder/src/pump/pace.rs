@@ -185,8 +185,8 @@ impl<S: Source> Source for Paced<S> {
         self.source.confirm(lease, receipt).await
     }
 
-    fn rest(&mut self, lease: Lease) {
-        self.source.rest(lease);
+    fn back_off(&mut self, lease: Lease) {
+        self.source.back_off(lease);
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {

@@ -352,8 +352,8 @@ impl<I: Inspect> Source for Subscription<I> {
         self.shared.is_full.load(Ordering::Relaxed) || self.has_given_back()
     }
 
-    fn rest(&mut self, lease: Lease) {
-        self.batches.rest(lease, Instant::now());
+    fn back_off(&mut self, lease: Lease) {
+        self.batches.back_off(lease, Instant::now());
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {

@@ -173,7 +173,7 @@ fn acknowledgements_are_cut(kind: Kind) {
         way.cut_after(cut_after);
         plaintext(mesh.us.graphite(), &points, round * 2_000..(round + 1) * 2_000).unwrap();
         until(LIMIT, "the cut", || when(way.is_cut(), way.bytes_up()));
-        way.mend();
+        way.restore();
         drained(&us, "hub");
     }
     // The last point queues behind the redeliveries.

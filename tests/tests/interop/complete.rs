@@ -133,8 +133,8 @@ fn the_time_holds_through_rabbitmq_and_two_consumers() {
         if fault == 6 {
             nodes[rng.usize(..2)].kill();
         }
-        link.mend();
-        sinks[0].proxy().mend();
+        link.restore();
+        sinks[0].proxy().restore();
         for node in &mut nodes {
             if !node.is_running() {
                 node.restart();
@@ -182,7 +182,7 @@ fn the_time_holds_through_a_dmz_a_failover_and_a_ring() {
     site.runs_for(2);
     let died = now_ms();
     nodes[1].kill();
-    sinks[1].proxy().mend();
+    sinks[1].proxy().restore();
     until(LIMIT, "the second hub to be complete", || {
         site.send();
         assert!(site.complete_until() < Some(died));

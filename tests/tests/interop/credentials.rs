@@ -127,7 +127,7 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
         let stale = eu.metrics().sum("packetboat_certificate_stale");
         when(stale == Some(0.0) && days() > before + 5.0, format!("{stale:?}, {} days", days()))
     });
-    pair.sink.proxy().mend();
+    pair.sink.proxy().restore();
     pair.has_arrived(&points);
     pair.arrives(&Points::new("doors.b", 100, 1_000));
     assert_eq!(us.metrics().get("packetboat_link_reconnects_total{to=\"eu\"}"), Some(0.0));

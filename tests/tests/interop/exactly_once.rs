@@ -167,7 +167,7 @@ impl TestMesh {
         let directions = [Direction::Up, Direction::Down];
         self.fill(points);
         let before = directions.map(|direction| self.link.bytes(direction));
-        self.link.mend();
+        self.link.restore();
         self.crosses();
         let after = directions.map(|direction| self.link.bytes(direction));
         self.arrives(points);
@@ -178,7 +178,7 @@ impl TestMesh {
     /// crossing. If not, the round has proved nothing.
     fn round(&mut self, points: &Points, failing: FailingPart, direction: Direction, moment: u64) -> bool {
         self.fill(points);
-        self.link.mend();
+        self.link.restore();
         match failing {
             FailingPart::Link => self.link.cut_after_bytes(direction, moment),
             FailingPart::Sender | FailingPart::Receiver => self.link.hold_after_bytes(direction, moment),
@@ -199,7 +199,7 @@ impl TestMesh {
             dead.restart();
             dead.ready();
         }
-        self.link.mend();
+        self.link.restore();
         self.crosses();
         self.arrives(points);
         in_time
@@ -232,7 +232,7 @@ impl TestMesh {
     /// points are at the sink. None may be there twice, and no point of an earlier round may come again.
     fn arrives(&self, points: &Points) {
         self.check_the_receiver(points);
-        self.upstream.mend();
+        self.upstream.restore();
         let compare = || self.sink.ledger().compare(points, points.all());
         until(LIMIT, "all lines at the end", || {
             when(self.sink.ledger().distinct() >= points.count(), self.receiver.backlog("eu"))

@@ -69,7 +69,7 @@ impl Pair {
 
     /// Brings the sink back, and waits until both agents are drained.
     fn deliver(&self) {
-        self.sink.proxy().mend();
+        self.sink.proxy().restore();
         drained(&self.a, "sink");
         drained(&self.b, "sink");
     }

@@ -56,7 +56,7 @@ fn fresh_metrics_of_every_agent_pass_the_backlogs_of_all_others() {
         agent.restart();
     }
     fleet.iter_mut().for_each(Packetboat::ready);
-    way.mend();
+    way.restore();
     // An agent may wait longer for its next dial than the consumer needs for the backlogs of all others.
     for agent in &fleet {
         until(LIMIT, "a link that is up", || {

@@ -153,7 +153,7 @@ fn the_metrics_of_an_exporter_wait_for_graphite() {
     until(LIMIT, "the first scrape", || when(scraped() > 3.0, scraped()));
     let first = scraped();
     until(LIMIT, "the second scrape", || when(scraped() >= 2.0 * first, scraped()));
-    line.mend();
+    line.restore();
 
     let whisper = carbon.whisper();
     until(LIMIT, "both scrapes in whisper", || {

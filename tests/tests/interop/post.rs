@@ -83,7 +83,7 @@ fn posted_lines_are_on_disk_once_they_are_answered() {
     assert_eq!(fixture.curl("/queue/graphite", &["-H", "Content-Encoding: zstd"], &zstd), accepted(100_000));
     fixture.edge.signal(Signal::KILL);
     fixture.edge.wait(LIMIT);
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.edge.restart();
     fixture.edge.ready();
     drained(&fixture.edge, "graphite");

@@ -91,10 +91,10 @@ fn every_sample_reaches_each_database_through_cuts_and_restarts() {
                 edge.ready();
             }
             9 => databases[random.usize(..lines.len())].restart(),
-            _ => line.mend(),
+            _ => line.restore(),
         }
     }
-    lines.iter().for_each(Proxy::mend);
+    lines.iter().for_each(Proxy::restore);
     databases.iter().for_each(|database| arrived(database, &expected));
     if !was_killed {
         none_refused(&edge);
@@ -150,7 +150,7 @@ fn scrapes_during_an_outage_reach_the_databases() {
         let waited = edge.metrics().get("packetboat_backlog_oldest_age_seconds{to=\"prometheus\"}");
         when(waited > Some(10.0 * f64::from(scrapes)), format!("{waited:?}"))
     });
-    lines.iter().for_each(Proxy::mend);
+    lines.iter().for_each(Proxy::restore);
     for database in &databases {
         until(LIMIT, "every scrape", || {
             let samples = database.samples();
@@ -305,26 +305,26 @@ fn cuts_during_a_catch_up_through_a_broker_cost_no_sample() {
         });
     }
     let cut = |link: &Proxy, direction, bytes| {
-        link.mend();
+        link.restore();
         link.cut_after_bytes(direction, bytes);
         until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
     };
     wan.delay(Duration::from_millis(50));
     (0..2).for_each(|_| cut(&wan, Direction::Up, 500_000));
-    wan.mend();
+    wan.restore();
     drained(&agent, "eu");
 
     lan.refuse();
     let mut consumer = Packetboat::consumer("db", &topology("db.yaml", &lan), http.address(), &scratch);
     // These cuts lose ACKs.
     (0..2).for_each(|_| cut(&lan, Direction::Up, 700));
-    lan.mend();
+    lan.restore();
     lan.hold_after_bytes(Direction::Up, 700);
     until(LIMIT, "lost ACKs", || when(lan.is_held(), lan.bytes_up()));
     assert_eq!(refused(&consumer, "out_of_order"), 0.0);
     assert!(consumer.terminate(LIMIT).success());
     lan.reset_all();
-    lan.mend();
+    lan.restore();
     consumer.restart();
     consumer.answers();
     send(site.graphite(), &format!("last 1 {begin}\n"));

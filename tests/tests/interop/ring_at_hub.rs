@@ -45,7 +45,7 @@ fn batches_that_come_twice_reach_their_shards_once() {
         (0..ROUNDS).for_each(|_| round());
         rounds += ROUNDS;
         until(LIMIT, "the cut", || when(proxy.is_cut(), "not yet"));
-        proxy.mend();
+        proxy.restore();
         drained(&at_edge, "hub");
         assert!(rounds < 10 * ROUNDS, "no batch has come twice");
     }

@@ -46,7 +46,7 @@ fn an_agent_writes_into_carbon_and_keeps_lines_while_carbon_is_down() {
         let link = edge.agent.status()["links"][0].clone();
         when(link["state"] == "down", link)
     });
-    sink.proxy().mend();
+    sink.proxy().restore();
     plaintext(edge.graphite(), &points, last).expect("the agent takes lines before carbon reads them");
     edge.drained();
 
@@ -73,7 +73,7 @@ fn lines_in_flight_are_sent_again_after_a_short_outage() {
     sink.proxy().leave();
     plaintext(edge.graphite(), &points, 2_500..5_000)
         .expect("the producer does not notice that Graphite is down");
-    sink.proxy().mend();
+    sink.proxy().restore();
 
     edge.drained();
     let comparison = sink.ledger().compare(&points, points.all());
@@ -98,6 +98,6 @@ fn dead_graphites_in_a_list_are_named_until_they_return() {
         [false, true, true]
     );
     assert_eq!(agent.metrics().sum("packetboat_link_endpoint_down"), Some(2.0));
-    sinks.iter().for_each(|sink| sink.proxy().mend());
+    sinks.iter().for_each(|sink| sink.proxy().restore());
     until(2 * LIMIT, "its end", || when(!problems().contains("endpoints down"), problems()));
 }

@@ -93,12 +93,12 @@ fn outage(length: Duration) {
 /// receipt, and lines whose receipt came so late that the agent may not have deleted them yet.
 fn kill_the_agent_with_a_window_in_flight(mesh: &mut WholeMesh) -> u64 {
     let before = mesh.flight.ended().len();
-    mesh.link.mend();
+    mesh.link.restore();
     mesh.link.hold_after(200_000);
     until(LIMIT, "a window in flight", || when(mesh.link.is_held(), mesh.link.bytes_up()));
     mesh.agent.kill();
     // Data that the proxy held back still reaches the broker.
-    mesh.link.mend();
+    mesh.link.restore();
     let ended = ended_sessions(mesh).split_off(before);
     mesh.agent.restart();
     mesh.agent.ready();
@@ -123,7 +123,7 @@ fn kill_a_consumer_with_its_prefetch_in_flight(mesh: &mut WholeMesh, points: &Po
     mesh.consumers[0].kill();
     let unconfirmed = mesh.ways[0].unconfirmed_lines();
     mesh.ways[0].reset_all();
-    mesh.ways[0].mend();
+    mesh.ways[0].restore();
     mesh.consumers[0].restart();
     mesh.consumers[0].answers();
     unconfirmed

@@ -134,7 +134,7 @@ impl<'a> Deployment<'a> {
     }
 
     pub(crate) fn restore_links(&self) {
-        self.network.mend();
+        self.network.restore();
     }
 
     /// Sends a `metric` to an agent.

@@ -47,7 +47,7 @@ fn on_a_full_disk_an_agent_refuses_lines_drains_and_recovers() {
         refuses(&agent);
 
         let backlog = load.taken();
-        fixture.sink.proxy().mend();
+        fixture.sink.proxy().restore();
         // The agent may take metrics again as it drains, so the backlog need not become empty.
         until(LIMIT, "the backlog", || when(fixture.sink.ledger().distinct() >= backlog, backlog));
         assert!(disk.free_bytes() < 2 * RESERVE_BYTES, "{} bytes are free", disk.free_bytes());
@@ -92,7 +92,7 @@ fn check_sender_without_receipts(lines_at_once: usize) {
     });
     send();
     disk.clear();
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     until(LIMIT, "every line", || {
         let missing = fixture.sink.ledger().compare(&points, 0..sent).missing;
         when(missing.is_empty(), format!("{missing:?} are missing"))
@@ -119,7 +119,7 @@ fn an_agent_survives_a_disk_that_another_process_keeps_full() {
             }
         });
         refuses(&agent);
-        fixture.sink.proxy().mend();
+        fixture.sink.proxy().restore();
         fixture.drained(&agent);
         assert!(agent.is_running());
         assert_eq!(agent.get("/readyz").unwrap().0, 503);
@@ -151,7 +151,7 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     agent.restart();
     agent.answers();
     assert!(agent.backlog(LINK) > 0);
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
     assert_eq!(agent.link_status(LINK)["dropped_corrupt"]["lines"], 0);
@@ -181,7 +181,7 @@ fn an_agent_starts_and_drains_on_a_full_disk() {
     disk.fill();
     agent.restart();
     agent.answers();
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
 
@@ -222,7 +222,7 @@ fn with_backlog(fixture: &AgentFixture, spool: &str, points: &Points) -> Packetb
 }
 
 fn delivers(fixture: &AgentFixture, agent: &Packetboat, points: &Points) {
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     until(LIMIT, "all metrics", || {
         let missing = fixture.sink.ledger().compare(points, points.all()).missing.len();
         when(missing == 0, missing)
@@ -379,7 +379,7 @@ fn an_agent_that_has_filled_its_disk_takes_metrics_again_as_it_drains() {
         let producer = scope.spawn(move || firsts.find(is_end));
         refuses(&agent);
         stopped.store(true, Ordering::SeqCst);
-        fixture.sink.proxy().mend();
+        fixture.sink.proxy().restore();
         producer.join().unwrap().unwrap()
     });
     fixture.drained(&agent);

@@ -26,7 +26,7 @@ const NOTICE_LIMIT: Duration = Duration::from_secs(35);
 /// The link cannot notice sooner: it has agreed on heart-beats of 10 s, and one may be late.
 const NOTICE_MIN: Duration = Duration::from_secs(10);
 /// The longest delay between two dials, and the longest dial.
-const REDIAL_LIMIT: Duration = Duration::from_secs(60);
+const RECONNECT_LIMIT: Duration = Duration::from_secs(60);
 const DIAL_LIMIT: Duration = Duration::from_secs(1);
 const STOMP: u16 = 61613;
 const GRAPHITE: u16 = 2003;
@@ -226,8 +226,8 @@ fn goes_through_a_black_hole(
         assert!(dialler.link_up(link) == 0.0 && sender.backlog(backlog) > 0);
         when(begun.elapsed() >= lasts, format!("{:?}", begun.elapsed()))
     });
-    mesh.network.mend();
-    dialler.wait_for_link(link, true, REDIAL_LIMIT);
+    mesh.network.restore();
+    dialler.wait_for_link(link, true, RECONNECT_LIMIT);
     mesh.wait_for_points(points.count() + beside.count());
     sender.drained(backlog);
     mesh.check(&points);

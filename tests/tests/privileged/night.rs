@@ -166,7 +166,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
     mesh.tells("Graphite frozen", CONSUMER, ["confirms nothing", "carbon-cache", "PacketboatLinkStalled"]);
     mesh.carbon.thaw();
 
-    mesh.broker_line.mend();
+    mesh.broker_line.restore();
     until(LIMIT, "the link", || when(mesh.edge.backlog("far") == 0, "still waits"));
     // With the batches of the freeze, a slow Graphite would confirm nothing in time, and count as stalled.
     until(LIMIT, "the consumer to catch up", || {
@@ -188,7 +188,7 @@ fn every_trouble_is_named_with_its_remedy_and_its_alert() {
 
     mesh.broker.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]);
     mesh.scratch.write("edge.passcode", "the old one");
-    mesh.broker_line.mend();
+    mesh.broker_line.restore();
     mesh.broker_line.reset_all();
     mesh.tells(
         "broker full",

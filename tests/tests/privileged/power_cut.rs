@@ -51,7 +51,7 @@ fn cut_under_load(site: &mut Site, round: usize, random: &mut Rng) {
     if round % 4 < 2 {
         site.next_hop.link.cut();
     } else {
-        site.next_hop.link.mend();
+        site.next_hop.link.restore();
     }
     // Some cuts meet the start, which creates the spool or recovers its log. The others meet the load.
     let meets_start = round.is_multiple_of(5);
@@ -90,7 +90,7 @@ fn no_receipted_line_is_missing_after_power_cuts_while_packing() {
                         spool.clone(),
                     )
                 });
-                site.next_hop.link.mend();
+                site.next_hop.link.restore();
             }
             site.disk.image.cut_power_after(random.u64(1..6), forget, random.u64(..));
             until(LIMIT, "the power cut", || when(!site.disk.image.has_power(), "power"));
@@ -159,7 +159,7 @@ fn after_failed_writes(endings: &[Ending], fail: impl Fn(&mut Site) -> Option<Co
             let mut site = Site::on(file_system);
             site.next_hop.link.cut();
             let reader = fail(&mut site);
-            site.disk.image.mend();
+            site.disk.image.restore();
             let mut agent = site.start();
             assert!(site.send(random.usize(100..300)));
             if let Ending::PowerCut = ending {
@@ -235,7 +235,7 @@ fn a_power_cut_forgets_none_half_or_all_of_the_unflushed_blocks() {
         blocks.fill(b'n');
         file.write_all_at(&blocks, 0).unwrap();
         assert!(image.has_power() && file.sync_all().is_err() && !image.has_power());
-        image.mend();
+        image.restore();
         file.read_exact_at(&mut blocks, 0).unwrap();
         let old = blocks.chunks(BLOCK_BYTES).filter(|block| block[0] == b'o').count();
         assert!(expected.contains(&old), "{forget:?}: {old}");
@@ -338,7 +338,7 @@ impl Site {
 
     /// Drains the spool. Every receipted line must arrive, and the agent must have found no damage.
     fn check(self) {
-        self.next_hop.link.mend();
+        self.next_hop.link.restore();
         let mut agent = self.start();
         self.fixture.drained(&agent);
         let ledger = self.next_hop.fixture.sink.ledger();

@@ -100,7 +100,7 @@ impl Agents {
                 until(LIMIT, "the cut", || when(link.is_cut(), link.bytes(direction)));
             }
         }
-        link.mend();
+        link.restore();
     }
 
     /// Whether everything is explained, and what the command prints.

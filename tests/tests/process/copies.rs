@@ -59,13 +59,13 @@ fn a_copy_that_is_away_is_stored_once_and_holds_nobody_up() {
         ["shop", "web"].iter().for_each(|name| drop(send(&agent, &format!("{name}{rounds}"))));
         if rounds == 1 {
             assert_eq!(agent.stored().lines().count(), 1800);
-            main.proxy().mend();
+            main.proxy().restore();
         }
         until(LIMIT, "the main store", || when(main.ledger().confirmed_count() == 1800 * rounds, rounds));
     }
     assert_eq!(main.ledger().lines(), 1800 * rounds as u64);
     agent.process.kill();
-    copy.proxy().mend();
+    copy.proxy().restore();
     agent.process.restart();
     agent.process.ready();
     drained(&agent.process, "copy");
@@ -79,7 +79,7 @@ fn the_first_graphite_that_works_gets_all_metrics() {
     assert_eq!(shares(&agent, &sinks, "before"), [900, 0, 0]);
     sinks[0].proxy().leave();
     assert_eq!(shares(&agent, &sinks, "meanwhile"), [0, 900, 0]);
-    sinks[0].proxy().mend();
+    sinks[0].proxy().restore();
     returns_to_the_first(&agent, &sinks);
 }
 
@@ -97,7 +97,7 @@ fn two_graphites_that_hang_give_way_to_the_third_until_they_answer() {
     let (agent, sinks) = list::<3>("failover");
     sinks[..2].iter().for_each(|sink| sink.proxy().hold());
     assert_eq!(["first", "next"].map(|prefix| shares(&agent, &sinks, prefix)), [[0, 0, 900]; 2]);
-    sinks[0].proxy().mend();
+    sinks[0].proxy().restore();
     returns_to_the_first(&agent, &sinks);
 }
 

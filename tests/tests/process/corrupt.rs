@@ -46,7 +46,7 @@ fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
     fill_uncompacted(&fixture, &mut agent, &points);
 
     damage(&fixture, 1000..1008);
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     let comparison = fixture.sink.ledger().compare(&points, points.all());
     let (missing, copies) = (comparison.missing.len(), comparison.duplicates);
@@ -74,7 +74,7 @@ fn damage_before_a_start_loses_only_the_damaged_batches() {
         assert!(agent.terminate(LIMIT).success());
 
         damage(&fixture, pages);
-        fixture.sink.proxy().mend();
+        fixture.sink.proxy().restore();
         agent.restart();
         agent.ready();
         fixture.drained(&agent);
@@ -108,7 +108,7 @@ fn a_batch_with_damaged_bytes_is_a_loss_and_no_fault_of_the_next_hop() {
         file.query_row("SELECT sum(lines) FROM batch WHERE id IN (2, 4)", [], |row| row.get(0)).unwrap();
     drop(file);
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     agent.restart();
     agent.ready();
     fixture.drained(&agent);
@@ -144,7 +144,7 @@ fn heavy_damage_under_a_running_agent_is_listed_as_a_loss() {
     fill_uncompacted(&fixture, &mut agent, &points);
 
     damage(&fixture, 0..1500);
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     until(LIMIT, "the end of the salvage", || when(agent.log().contains("was corrupt"), agent.log()));
     let shown =
         |name| String::from_utf8(command(&[name, "--url", &fixture.http().to_string()]).stdout).unwrap();
@@ -178,7 +178,7 @@ fn a_repeatedly_killed_salvage_loses_no_batches() {
     }
     agent.restart();
     agent.ready();
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     let comparison = fixture.sink.ledger().compare(&points, points.all());
     assert_eq!((comparison.missing.len(), comparison.altered.len(), comparison.strangers), (0, 0, 0));

@@ -40,7 +40,7 @@ fn no_receipted_line_is_missing_after_kill_9() {
         if round % 2 == 0 {
             sink.proxy().cut()
         } else {
-            sink.proxy().mend()
+            sink.proxy().restore()
         }
         let numbers = round * POINTS_A_ROUND..(round + 1) * POINTS_A_ROUND;
         let taken = kill_under_load(&mut agent, &stomp, &points, numbers, kill_at(round));
@@ -49,7 +49,7 @@ fn no_receipted_line_is_missing_after_kill_9() {
         agent.restart();
         agent.ready();
     }
-    sink.proxy().mend();
+    sink.proxy().restore();
     drain(&agent);
     check(&sink, &points, &receipted);
 

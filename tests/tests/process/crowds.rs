@@ -38,7 +38,7 @@ fn silent_clients_leave_files_for_links_pages_and_producers() {
     let _crowd: Vec<_> =
         ports.iter().flat_map(|port| (0..1300).map(move |_| TcpStream::connect(port))).collect();
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     for number in 0..35 {
         let mut producer = TcpStream::connect(fixture.graphite()).unwrap();
         producer.write_all(format!("m{number} 1\n").as_bytes()).unwrap();

@@ -31,7 +31,7 @@ fn fresh_metrics_do_not_wait_for_the_backlog() {
     assert!(agent.terminate(LIMIT).success());
     agent.restart();
     way.throttle(BYTES_PER_SECOND);
-    way.mend();
+    way.restore();
     until(LIMIT, "a part of the backlog", || {
         let lines = upstream.ledger().distinct();
         when(lines > 0, lines)

@@ -113,7 +113,7 @@ fn a_proxy_can_be_cut_in_the_middle_of_a_line_and_mended() {
     });
 
     assert_ne!(dial_and_read(&link).ok(), Some(1), "a cut link passes no bytes");
-    link.mend();
+    link.restore();
     plaintext(link.address(), &points, points.all()).unwrap();
     assert_eq!(sink.ledger().compare(&points, points.all()).duplicates, 500);
     assert_eq!(link.accepted(), 2);
@@ -131,7 +131,7 @@ fn a_held_proxy_keeps_its_connections() {
     client.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::WouldBlock);
     assert_eq!((sink.ledger().lines(), link.standing()), (1, 1));
-    link.mend();
+    link.restore();
     until(LIMIT, "the second line", || when(sink.ledger().lines() == 2, sink.ledger().lines()));
 }
 
@@ -147,7 +147,7 @@ fn a_proxy_can_hold_a_connection_with_bytes_in_flight() {
         until(LIMIT, "the hold", || when(link.is_held(), link.bytes_up()));
         assert_eq!(link.bytes_up(), some);
         assert!(!receipt.is_finished());
-        link.mend();
+        link.restore();
         receipt.join().unwrap().unwrap();
     });
     assert_eq!(sink.ledger().compare(&points, points.all()), Comparison::default());
@@ -176,7 +176,7 @@ fn a_proxy_that_left_refuses_connections_until_it_is_mended() {
     link.leave();
     assert_eq!(standing.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert_eq!(TcpStream::connect(link.address()).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-    link.mend();
+    link.restore();
     plaintext(link.address(), &Points::new("instruments.left", 1, 1), 0..1).unwrap();
 }
 

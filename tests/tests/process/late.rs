@@ -100,7 +100,7 @@ fn thousands_of_late_batches_are_taken_once() {
     let sender = start(&mesh.topology("after.yaml", &through, "hub"));
     until(LIMIT, "receipts that do not arrive", || when(mesh.link.is_held(), mesh.link.bytes_down()));
     mesh.link.reset_all();
-    mesh.link.mend();
+    mesh.link.restore();
     waits(&sender, "late", 0);
 
     assert!(

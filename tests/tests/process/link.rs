@@ -92,7 +92,7 @@ fn a_stalled_link_is_dialled_again() {
     plaintext(fixture.graphite(), &points, 1_000..2_000).unwrap();
     wait_for_link(&agent, "down", "");
     assert_eq!(agent.backlog(LINK), 1_000);
-    way.mend();
+    way.restore();
     wait_for_drained(&agent);
     check(&upstream, &points);
     assert!(link(&agent)["reconnects"].as_u64().unwrap() >= 1);
@@ -159,7 +159,7 @@ fn a_frame_that_is_cut_in_the_middle_is_sent_again_whole() {
         way.cut_after(cut_after);
         plaintext(fixture.graphite(), &points, part * 1_000..(part + 1) * 1_000).unwrap();
         until(LIMIT, "the cut", || when(way.is_cut() || agent.backlog(LINK) == 0, way.bytes_up()));
-        way.mend();
+        way.restore();
         wait_for_drained(&agent);
     }
     check(&upstream, &points);
@@ -323,7 +323,7 @@ fn each_dial_tries_the_failover_list_in_order() {
 
     // The first endpoint is back, but the agent keeps its open session. It returns to the first one only when
     // the third one fails.
-    to_first.mend();
+    to_first.restore();
     plaintext(fixture.graphite(), &points, 2_000..2_500).unwrap();
     wait_for_lines(&third, 1_500);
     third.follow(|_| Answer::Close);

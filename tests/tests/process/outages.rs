@@ -60,7 +60,7 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     let still = problem(&agent, &subject, "down for ");
     assert_eq!(still["since_ms"], began["began_ms"], "the restart does not begin a new outage");
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     let drained = outage(&agent, "down", "drained_ms");
     assert_eq!(drained["began_ms"], began["began_ms"]);
@@ -87,7 +87,7 @@ fn a_link_that_swallows_everything_is_named_with_a_remedy() {
     let stalled = problem(&agent, &format!("link {LINK}"), "confirms nothing for ");
     assert!(stalled["remedy"].as_str().unwrap().contains("`nc -vz "), "{stalled}");
     outage(&agent, "stalled", "began_ms");
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     outage(&agent, "stalled", "drained_ms");
     assert!(agent.terminate(LIMIT).success());

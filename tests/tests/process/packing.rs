@@ -33,7 +33,7 @@ fn the_backlog_of_an_outage_shrinks_survives_a_kill_and_arrives_whole() {
     agent.restart();
     agent.ready();
     assert_eq!(agent.backlog(LINK), 100_000);
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     let ledger = fixture.sink.ledger();
     until(LIMIT, "all metrics in Graphite", || when(ledger.distinct() == points.count(), ledger.distinct()));

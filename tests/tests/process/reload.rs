@@ -313,7 +313,7 @@ fn an_agent_that_is_told_to_stop_during_a_reload_stops_without_losses() {
     agent.signal(Signal::HUP);
     assert_eq!(agent.terminate(LIMIT).code(), Some(0));
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     agent.restart();
     agent.ready();
     fixture.drained(&agent);
@@ -333,7 +333,7 @@ fn a_reload_keeps_the_backlog_of_a_deleted_spool_file() {
         std::fs::remove_file(fixture.spool().join(file)).unwrap();
     }
     reload(&mut agent, RELOADED);
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     let comparison = fixture.sink.ledger().compare(&points, points.all());
     assert_eq!((comparison.missing, comparison.strangers), (Vec::new(), 0));

@@ -140,7 +140,7 @@ fn a_link_that_is_cut_within_a_frame_begins_a_new_table() {
                 pair.report(20, turns.next().unwrap());
                 when(pair.way.is_cut(), pair.way.bytes(pair.direction))
             });
-            pair.way.mend();
+            pair.way.restore();
             drained(&pair.edge, pair.link);
         }
         pair.check();

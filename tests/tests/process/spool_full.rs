@@ -52,7 +52,7 @@ fn a_full_spool_makes_tcp_clients_wait_and_counts_lost_datagrams() {
         counts_udp(&fixture, &agent);
         assert!(!producer.is_finished(), "the connection of the producer stays open");
 
-        fixture.sink.proxy().mend();
+        fixture.sink.proxy().restore();
         producer.join().unwrap().unwrap();
         session
     });
@@ -118,7 +118,7 @@ fn with_drop_oldest_all_producers_are_served_and_the_counters_balance() {
     assert_eq!(agent.metrics().get(&counter), Some(dropped as f64));
     check_that_the_loss_is_shown(&fixture, &agent, dropped);
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(check_counters(&agent), dropped, "no more lines are dropped");
     let comparison = fixture.sink.ledger().compare(&points, points.all());
@@ -219,7 +219,7 @@ fn a_reader_of_the_spool_file_causes_refusals_and_no_drops() {
     });
     agent.ready();
     assert_eq!(check_counters(&agent), 0, "no lines are dropped");
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     fixture.drained(&agent);
     assert_eq!(fixture.sink.ledger().compare(&points, points.all()).missing, [0; 0]);
     assert!(agent.terminate(LIMIT).success());

@@ -101,7 +101,7 @@ fn a_drain_refuses_new_metrics_and_ends_once_graphite_has_all_others() {
     agent.restart();
     agent.answers();
     check_refused(&mesh, &agent);
-    mesh.sink.proxy().mend();
+    mesh.sink.proxy().restore();
     let said = mesh.run("drain").unwrap();
     assert!(said.ends_with("and the host of a may go\n"), "{said}");
     assert_eq!(mesh.missing(&points, receipts.into_inner()), 0);

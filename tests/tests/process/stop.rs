@@ -143,7 +143,7 @@ fn a_second_signal_ends_an_agent_at_once_without_losses() {
     assert_eq!(agent.wait(SOON).code(), Some(1));
     assert!(agent.log().contains("stopped at once by a second signal"), "{}", agent.log());
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     agent.restart();
     agent.ready();
     check(&fixture, &mut agent, &points, &points.all().collect());
@@ -161,7 +161,7 @@ fn an_agent_that_is_killed_while_it_stops_loses_no_lines() {
     until(LIMIT, "the agent to be stopping", || when(agent.log().contains("stopping"), "it is not"));
     agent.kill();
 
-    fixture.sink.proxy().mend();
+    fixture.sink.proxy().restore();
     agent.restart();
     agent.ready();
     check(&fixture, &mut agent, &points, &points.all().collect());

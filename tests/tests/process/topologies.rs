@@ -82,7 +82,7 @@ impl AgentChain {
     /// on the way.
     fn arrives_once(&self, sender: &Packetboat, hub: &Packetboat, points: &Points) {
         until(LIMIT, "the cut", || when(self.link.is_cut(), self.link.bytes_up()));
-        self.link.mend();
+        self.link.restore();
         until(LIMIT, "all lines on the other side", || {
             let backlog = sender.backlog("hub");
             when(backlog == 0, backlog)

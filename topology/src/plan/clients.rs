@@ -93,8 +93,9 @@ fn losses(before: &User, now: Option<&User>, mut loses: impl FnMut(&str)) {
     if let Some(name) = before.certificate.as_ref().filter(|_| before.certificate != now.certificate) {
         loses(&format!("no longer gets in with the certificate of {name}"));
     }
-    let rights = [("send to", &before.send, &now.send), ("subscribe to", &before.subscribe, &now.subscribe)];
-    for (verb, old, new) in rights {
+    let permissions =
+        [("send to", &before.send, &now.send), ("subscribe to", &before.subscribe, &now.subscribe)];
+    for (verb, old, new) in permissions {
         for queue in old.iter().filter(|queue| !new.contains(queue)) {
             loses(&format!("may no longer {verb} {queue}"));
         }

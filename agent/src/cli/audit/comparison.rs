@@ -7,7 +7,7 @@ use forwarder::Wall;
 use serde::Serialize;
 use topology::model::{Agent, Mesh, Paths};
 
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::number_set::NumberSet;
 use crate::spool::{Chunks, EpochNumbers, NumberAccount, Record};
 

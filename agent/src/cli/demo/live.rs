@@ -49,8 +49,8 @@ async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log:
             () = quit.cancelled(), if !view.is_finishing => KeyCommand::Quit,
         };
         match command {
-            KeyCommand::CutOrMend if link.is_cut() || view.is_finishing => link.mend(),
-            KeyCommand::CutOrMend => link.cut(),
+            KeyCommand::CutOrRestore if link.is_cut() || view.is_finishing => link.restore(),
+            KeyCommand::CutOrRestore => link.cut(),
             KeyCommand::Quit if view.is_finishing => {
                 bail!("stopped before all metrics had arrived, so there is no result")
             }
@@ -58,7 +58,7 @@ async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log:
             KeyCommand::Quit => {
                 view.is_finishing = true;
                 enough.cancel();
-                link.mend();
+                link.restore();
             }
         }
         view.link_is_cut = link.is_cut();

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use crate::cli::Failure;
 use crate::cli::reach::block_on;
 use crate::cli::spool::SpoolArguments;
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::metrics::Metrics;
 use crate::node::control;
 use crate::node::control::Request;

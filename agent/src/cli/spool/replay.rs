@@ -11,7 +11,7 @@ use topology::model::Pattern;
 use crate::cli::Failure;
 use crate::cli::spool::SpoolArguments;
 use crate::cli::spool::change::{ask, change_any};
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::spool::{Change, ChangeAction, Inspection, Selection};
 use crate::status::losses::{day, range};
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::node_page::{complete_until, problem_paragraphs, seconds_shown};
 use super::screen::{Cell, Screen, Tone};
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::status::losses::minute;
 use crate::status::{NodeKind, Status};
 use crate::survey::overview::{Level, NodeShown, Overview};

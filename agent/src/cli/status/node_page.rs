@@ -10,7 +10,7 @@ use super::screen::{Cell, Screen, Tone};
 use crate::cli::one_line::OneLine;
 use crate::clients::neighbours::NeighbourShown;
 use crate::clients::producers::ProducerShown;
-use crate::figures::{ShellWord, grouped, size};
+use crate::humanize::{ShellWord, grouped, size};
 use crate::ingest::cardinality::TallyShown;
 use crate::ingest::rules::RULES_SHOWN;
 use crate::spool::LinkReport;

@@ -12,7 +12,7 @@ use crate::ingest::route::{LinkFilter, QueueLink};
 use crate::line;
 use crate::line::Input;
 use crate::spool::{
-    LinkConfig, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_RESTS, Spool, SpoolConfig,
+    LinkConfig, NewDeadLetter, QueueConfig, ReadConsistency, SUBSCRIBER_BACKOFF, Spool, SpoolConfig,
     SpoolSource, SpoolThread, Subscribers,
 };
 
@@ -201,7 +201,8 @@ async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
     for links in ["a", "abcdefghijkl"] {
         let commits = commits_of(links, None, async |intake, spool| {
             let observer = intake.metrics().link_observer("a", "agent");
-            let subscribers = Subscribers::new(spool.clone(), 0, SUBSCRIBER_RESTS, observer, Clock::system());
+            let subscribers =
+                Subscribers::new(spool.clone(), 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
             let link = async {
                 loop {
                     subscribers.lease().await.unwrap().0.answered().confirm().unwrap();

@@ -242,7 +242,8 @@ impl<'a> Cutting<'a> {
         memory: Share,
         message_bytes: usize,
     ) -> Self {
-        let sorter = routing.sorter(post.rights(), sender).counted_in(post.intake.cardinality(), &post.from);
+        let sorter =
+            routing.sorter(post.permissions(), sender).counted_in(post.intake.cardinality(), &post.from);
         Self {
             post,
             sorter,

@@ -71,7 +71,7 @@ fn beginning(file: &File) -> io::Result<Vec<u8>> {
 
 /// Copies the first page of the spool `new` over that of the spool `damaged`. The first page holds the list of
 /// tables, and the tables begin at the same pages in every spool.
-pub(crate) fn mend(damaged: &Path, new: &Path) -> io::Result<()> {
+pub(crate) fn restore(damaged: &Path, new: &Path) -> io::Result<()> {
     let mut page = Vec::new();
     File::open(new)?.take(PAGE_BYTES).read_to_end(&mut page)?;
     // The number of pages. If it is 0, SQLite asks the file system.

@@ -27,7 +27,7 @@ impl SpoolSource {
     /// any longer, because an operator who resumes a link has usually mended something.
     pub fn new(handle: SpoolHandle, link: usize, lane: Lane) -> Self {
         let leases = handle.leases(link);
-        leases.end_rests();
+        leases.end_backoffs();
         Self { handle, link, lane, leases, asked: None, queue_at_broker: Arc::default() }
     }
 
@@ -95,8 +95,8 @@ impl Source for SpoolSource {
         self.lane != self.leases.newest_lane() && !self.leases.has_more(self.lane)
     }
 
-    fn rest(&mut self, lease: Lease) {
-        self.leases.rest(lease.end());
+    fn back_off(&mut self, lease: Lease) {
+        self.leases.back_off(lease.end());
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use forwarder::log_throttle::Summary;
 use forwarder::{
-    Batch, Clock, Lane, Lease, LeaseKey, LeaseOwner as _, LinkObserver, LogThrottle, RestRule, Source,
+    BackoffPolicy, Batch, Clock, Lane, Lease, LeaseKey, LeaseOwner as _, LinkObserver, LogThrottle, Source,
     SourceEnd, Wall,
 };
 use parking_lot::Mutex;
@@ -25,11 +25,11 @@ use crate::spool::leases::LinkLeases;
 use crate::spool::{Prefetched, SpoolHandle, SpoolSource, Verdict};
 
 /// How a batch rests if subscribers do not acknowledge it.
-pub const SUBSCRIBER_RESTS: RestRule = RestRule {
+pub const SUBSCRIBER_BACKOFF: BackoffPolicy = BackoffPolicy {
     first: Duration::from_millis(100),
     longest: Duration::from_secs(30),
     always: true,
-    ..RestRule::IN_ORDER
+    ..BackoffPolicy::IN_ORDER
 };
 
 /// The subscribers of one queue. Clones share their state.
@@ -96,12 +96,12 @@ impl Subscribers {
     pub fn new(
         handle: SpoolHandle,
         link: usize,
-        rests: RestRule,
+        rests: BackoffPolicy,
         observer: Arc<dyn LinkObserver>,
         clock: Clock,
     ) -> Self {
         let leases = handle.leases(link);
-        leases.rest_by(rests);
+        leases.set_backoff_policy(rests);
         let shared = Arc::new(Shared {
             leases,
             sources: Lane::ALL.map(|lane| SpoolSource::new(handle.clone(), link, lane).into()),
@@ -281,7 +281,7 @@ impl Drop for Delivery {
         let leases = &self.of.shared.leases;
         match (self.has_ended, self.is_delivered) {
             (true, _) => {}
-            (false, true) => leases.rest(self.key),
+            (false, true) => leases.back_off(self.key),
             (false, false) => leases.release(self.key),
         }
     }
@@ -328,7 +328,7 @@ mod tests {
 
         let confirmed = Arc::<Confirmed>::default();
         let observer = Arc::clone(&confirmed) as Arc<dyn LinkObserver>;
-        let subscribers = Subscribers::new(handle, 0, SUBSCRIBER_RESTS, observer, Clock::system());
+        let subscribers = Subscribers::new(handle, 0, SUBSCRIBER_BACKOFF, observer, Clock::system());
         for committed in [false, true] {
             let (mut delivery, _) = subscribers.lease().await.unwrap();
             assert!(!delivery.is_redelivered(), "an acknowledged batch is not redelivered");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::{Batch, Lane, Resting};
+use forwarder::{Batch, Lane, RetryQueue};
 
 use super::passing::Passing;
 use super::row_of;
@@ -40,7 +40,7 @@ pub(super) struct LeaseTable {
     /// By the lane in which they go out again.
     pub(super) given_back: [BTreeMap<i64, LeasedRows>; Lane::ALL.len()],
     /// Leases that were given back and are not leased again before their rest is over.
-    pub(super) resting: Resting<LeasedRows>,
+    pub(super) resting: RetryQueue<LeasedRows>,
     pub(super) passing: Passing,
 }
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::sink::prometheus::SampleFault;
-use forwarder::{Lane, RestRule, Wall};
+use forwarder::{BackoffPolicy, Lane, Wall};
 use rusqlite::{OptionalExtension, params};
 use tokio::time::Instant;
 
@@ -16,15 +16,15 @@ use crate::spool::transaction::AsideChange;
 use crate::spool::{LeasedBatch, Spool, SpoolError, SpoolLink, tables::schema};
 
 /// How long a set-aside batch waits before it is sent again. The waits grow as the rests of a batch do.
-const WAITS: RestRule = RestRule {
+const WAITS: BackoffPolicy = BackoffPolicy {
     first: Duration::from_secs(10 * 60),
     longest: Duration::from_secs(24 * 3600),
-    ..RestRule::LINK
+    ..BackoffPolicy::LINK
 };
 
 /// The same if a database has refused it. The operator changes a setting there, and expects the samples to arrive.
-const DATABASE_WAITS: RestRule =
-    RestRule { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..RestRule::LINK };
+const DATABASE_WAITS: BackoffPolicy =
+    BackoffPolicy { first: Duration::from_secs(5), longest: Duration::from_secs(30), ..BackoffPolicy::LINK };
 /// Set-aside batches that one transaction returns to the backlog.
 const RETRIED_AT_ONCE: usize = 1000;
 
@@ -49,7 +49,7 @@ struct ReasonRetry {
     tries: u32,
 }
 
-fn waits(reason: &str) -> RestRule {
+fn waits(reason: &str) -> BackoffPolicy {
     if SampleFault::of_reason(reason).is_some() { DATABASE_WAITS } else { WAITS }
 }
 

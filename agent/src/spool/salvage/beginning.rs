@@ -45,7 +45,7 @@ pub(in crate::spool) fn begin(
 ) -> Result<(), rusqlite::Error> {
     // A mended table no longer shows that it lacks rows.
     let has_all_rows = open(corrupt)?.query_row("SELECT total(lines) FROM batch", [], |_| Ok(())).is_ok();
-    if let Err(error) = inner_pages::mend(corrupt) {
+    if let Err(error) = inner_pages::rebuild(corrupt) {
         tracing::warn!(%error, "the corrupt file cannot be mended, so fewer of its batches may be readable");
     }
     let from = open(corrupt)?;

@@ -47,13 +47,13 @@ struct Pages {
 }
 
 /// Mends the file at `path`, which SQLite must not have open. A mended page leaves out its damaged children.
-pub(super) fn mend(path: &Path) -> io::Result<()> {
+pub(super) fn rebuild(path: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let count = u32::try_from(file.metadata()?.len() / PAGE_BYTES).unwrap_or(u32::MAX);
     let mut pages = Pages { file, count, orphans: BTreeMap::new() };
     pages.find_orphans();
     while let Some(&number) = pages.orphans.keys().next() {
-        pages.mend(number, LEVELS_MAX)?;
+        pages.rebuild(number, LEVELS_MAX)?;
     }
     pages.file.sync_all()
 }
@@ -102,7 +102,7 @@ impl Pages {
     }
 
     /// Writes page `number` again if it is damaged.
-    fn mend(&mut self, number: u32, levels: u8) -> io::Result<()> {
+    fn rebuild(&mut self, number: u32, levels: u8) -> io::Result<()> {
         let mut children = Vec::new();
         for number in self.orphans.remove(&number).unwrap_or_default() {
             children.extend(self.last_id(number, levels)?.map(|last_id| Child { number, last_id }));
@@ -114,7 +114,7 @@ impl Pages {
     /// The highest id that can be read in page `number` or below it. Mends the pages on the way.
     fn last_id(&mut self, number: u32, levels: u8) -> io::Result<Option<u64>> {
         let Some(levels) = levels.checked_sub(1) else { return Ok(None) };
-        self.mend(number, levels)?;
+        self.rebuild(number, levels)?;
         let page = self.read(number);
         Ok(match self.last_children(&page) {
             Some((before, last)) => self.last_id(last, levels)?.max(Some(before.last_id)),
@@ -214,7 +214,7 @@ mod tests {
         for number in inner.split(',') {
             file.write_all_at(&[0xa5; PAGE_LEN], offset(number.parse().unwrap())).unwrap();
         }
-        mend(&path).unwrap();
+        rebuild(&path).unwrap();
         assert_eq!(read("PRAGMA integrity_check"), "ok");
         assert_eq!(read("SELECT group_concat(id) FROM body"), before);
     }

@@ -1,6 +1,6 @@
 //! Changes that commands make to a spool.
 
-use forwarder::RestRule;
+use forwarder::BackoffPolicy;
 use forwarder::remote_write::{self, Cutter, Item, Message, Version};
 
 use super::faults::two_links;
@@ -137,7 +137,7 @@ fn only_links_that_the_spool_knows_can_be_changed() {
 fn batches_are_shown_by_their_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_links(dir.path()), Wall(0)).unwrap();
-    spool.links[0].leases.rest_by(RestRule::LINK);
+    spool.links[0].leases.set_backoff_policy(BackoffPolicy::LINK);
     for number in 0..3 {
         append_many(&mut spool, number..number + 1, 0);
         let leased = spool.lease(0, Lane::Backlog, 1).unwrap().remove(0);
@@ -147,7 +147,7 @@ fn batches_are_shown_by_their_state() {
                 let refused = Verdict::SetAside("loop".to_owned());
                 spool.transact(|transaction| transaction.settle(0, rows, &refused)).unwrap();
             }
-            1 => spool.links[0].leases.rest(key_of(leased.first)),
+            1 => spool.links[0].leases.back_off(key_of(leased.first)),
             _ => spool.take_back(0, &[leased]),
         }
     }
@@ -205,12 +205,12 @@ async fn a_command_reaches_every_batch_that_has_not_left() {
     for action in [ChangeAction::Discard, ChangeAction::MoveTo("archive".to_owned())] {
         let dir = tempfile::tempdir().unwrap();
         let spool = interleaved(two_links(dir.path()), 50);
-        spool.links[0].leases.rest_by(RestRule { always: true, ..RestRule::LINK });
+        spool.links[0].leases.set_backoff_policy(BackoffPolicy { always: true, ..BackoffPolicy::LINK });
         with_spool_thread(spool, async |handle| {
             let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
             let _left = source.lease().await.unwrap();
             let resting = source.lease().await.unwrap();
-            source.rest(resting);
+            source.back_off(resting);
             drop(source.lease().await.unwrap());
             assert_eq!(handle.change(all_of("eu", action), Wall(0)).await.unwrap()[0].lines, 50);
             append(&handle, "new 1 1\n").await;

@@ -94,7 +94,7 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
         let keys = first.each_ref().map(Lease::key);
         let [one, two] = first;
         drop(two);
-        source.rest(one);
+        source.back_off(one);
         let again = [source.lease().await.unwrap(), source.lease().await.unwrap()];
         assert_eq!(again.each_ref().map(Lease::key), keys);
     })
@@ -105,11 +105,11 @@ async fn in_strict_order_a_batch_that_came_back_goes_first() {
 async fn a_link_that_is_resumed_sends_its_resting_batches_at_once() {
     let dir = tempfile::tempdir().unwrap();
     with_spool_thread(Spool::open(config(dir.path()), Wall(0)).unwrap(), async |handle| {
-        handle.leases(0).rest_by(forwarder::RestRule::LINK);
+        handle.leases(0).set_backoff_policy(forwarder::BackoffPolicy::LINK);
         append(&handle, &line(1)).await;
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         let lease = source.lease().await.unwrap();
-        source.rest(lease);
+        source.back_off(lease);
         assert_eq!(handle.leases(0).resting().len(), 1);
         let mut source = SpoolSource::new(handle.clone(), 0, Lane::Backlog);
         assert_eq!(handle.leases(0).resting(), []);
@@ -234,7 +234,7 @@ enum Operation {
     Lease(Lane),
     Confirm(usize),
     GiveBack(usize),
-    Rest(usize),
+    BackOff(usize),
     SetAside(usize),
     /// Everything that is set aside waits again.
     Retry,
@@ -257,7 +257,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         4 => lane.prop_map(Operation::Lease),
         2 => (0..4_usize).prop_map(Operation::Confirm),
         2 => (0..4_usize).prop_map(Operation::GiveBack),
-        1 => (0..4_usize).prop_map(Operation::Rest),
+        1 => (0..4_usize).prop_map(Operation::BackOff),
         2 => (0.0..1.0).prop_map(Operation::GrowOld),
         2 => (0..2_usize).prop_map(Operation::SetAside),
         2 => Just(Operation::Retry),
@@ -342,9 +342,9 @@ proptest! {
                     spool.links[0].leases.release(key_of(first));
                     waiting.extend(lines.split_inclusive('\n').map(str::to_owned));
                 }
-                Operation::Rest(nth) if nth < out.len() => {
+                Operation::BackOff(nth) if nth < out.len() => {
                     let (first, lines) = out.remove(nth);
-                    spool.links[0].leases.rest(key_of(first));
+                    spool.links[0].leases.back_off(key_of(first));
                     spool.links[0].leases.wake_blameless();
                     waiting.extend(lines.split_inclusive('\n').map(str::to_owned));
                 }

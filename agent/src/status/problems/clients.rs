@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Problem, Severity, Subject, age, foreign, some_of};
 use crate::clients::troubled_clients::{Trouble, TroubledClient};
-use crate::figures::{ShellWord, grouped};
+use crate::humanize::{ShellWord, grouped};
 use crate::line::{Input, Reason};
 use crate::status::Status;
 use crate::status::inputs::InputShown;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use forwarder::sink::prometheus::SampleFault;
 
 use super::{Problem, Severity, Subject, metrics, some_of};
-use crate::figures::{ShellWord, grouped};
+use crate::humanize::{ShellWord, grouped};
 use crate::spool::{LinkReport, Refusal};
 use crate::status::losses::{day, range};
 use crate::status::next_hop::NextHopKind;

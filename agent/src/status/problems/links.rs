@@ -7,7 +7,7 @@ use forwarder::{LinkState, Rounded};
 
 use super::far_end::FarEnd;
 use super::{Problem, Severity, Subject, Tense, age, foreign, metrics};
-use crate::figures::ShellWord;
+use crate::humanize::ShellWord;
 use crate::spool::{BacklogName, LinkReport};
 use crate::status::{LinkShown, NodeKind, Status};
 

@@ -7,7 +7,7 @@ use forwarder::Offset;
 use super::node::ahead;
 use super::{Problem, Severity, Subject, age, foreign, metrics, some_of};
 use crate::clients::habits::OddProducer;
-use crate::figures::{ShellWord, grouped};
+use crate::humanize::{ShellWord, grouped};
 use crate::ingest::cardinality::TallyShown;
 use crate::status::Status;
 

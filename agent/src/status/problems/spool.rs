@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::{LinkState, Rounded};
 
 use super::{Problem, Severity, Subject, Tense};
-use crate::figures::{ShellWord, size};
+use crate::humanize::{ShellWord, size};
 use crate::spool::{DropReason, Loss};
 use crate::status::Status;
 use crate::status::losses::{accepted, cause, count, day, reason, remedy};

@@ -1,7 +1,7 @@
 //! The problems of a node that runs another topology than its file has, or than its neighbours run.
 
 use super::{Problem, Severity, Subject, foreign, some_of};
-use crate::figures::ShellWord;
+use crate::humanize::ShellWord;
 use crate::status::Status;
 use crate::status::health::Health;
 use crate::status::topology_file::ROLLOUT;

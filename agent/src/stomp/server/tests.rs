@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::sync_channel;
 
-use forwarder::RestRule;
+use forwarder::BackoffPolicy;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
@@ -11,7 +11,7 @@ use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::route::Router;
 use crate::line::{Input, Sender};
 use crate::metrics::Metrics;
-use crate::spool::{Report, SUBSCRIBER_RESTS, Spool, SpoolConfig, SpoolHandle, Verdict};
+use crate::spool::{Report, SUBSCRIBER_BACKOFF, Spool, SpoolConfig, SpoolHandle, Verdict};
 use crate::stomp::SessionLimits;
 
 mod limits;
@@ -117,7 +117,7 @@ async fn with_server_that<F: Future<Output = ()>>(
     let (spool, worker) = SpoolHandle::new(spool, Arc::clone(&metrics), Clock::system());
     let observer = metrics.link_observer("eu", "agent");
     let (first, longest) = (Duration::from_millis(1), Duration::from_millis(50));
-    let rest = RestRule { first, longest, ..SUBSCRIBER_RESTS };
+    let rest = BackoffPolicy { first, longest, ..SUBSCRIBER_BACKOFF };
     let subscribers = Subscribers::new(spool.clone(), 0, rest, observer, Clock::system());
     // The thread ends, with or without an error, once every `SpoolHandle` is dropped.
     std::thread::spawn(|| worker.run());

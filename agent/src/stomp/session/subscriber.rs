@@ -21,7 +21,7 @@ impl Session {
     pub(super) fn subscribe(&mut self, frame: &Frame<'_>) -> Result<Action, Refusal> {
         let queue = self.queue(frame)?;
         let destination = &self.settings.destinations[queue];
-        if !self.rights.may_subscribe(destination) {
+        if !self.permissions.may_subscribe(destination) {
             return Err(self.not_allowed("SUBSCRIBE to", destination));
         }
         if !self.settings.serves {

@@ -52,7 +52,7 @@ impl TestClient {
             input = &input[bytes..];
             match self.session.frame(&frame, self.context) {
                 Action::GoOn => {}
-                Action::Admit(_) => match self.session.admitted(Rights::of_everybody()) {
+                Action::Admit(_) => match self.session.admitted(Permissions::of_everybody()) {
                     Action::Open(beats) => {
                         self.decoder.open(None);
                         self.beats = Some(beats);
@@ -492,7 +492,7 @@ fn an_open_transaction_outlives_a_reload_unless_its_queue_is_gone() {
             "CONNECT\naccept-version:1.2\nhost:h\n\n\0BEGIN\ntransaction:t\n\n\0\
              SEND\ndestination:/queue/b\ntransaction:t\n\na 1 1700000001\0",
         );
-        let reloaded = client.session.reloaded(Arc::new(queues(&[left])), Some(Rights::of_everybody()));
+        let reloaded = client.session.reloaded(Arc::new(queues(&[left])), Some(Permissions::of_everybody()));
         assert_eq!(reloaded, expected);
         client.hears("COMMIT\ntransaction:t\n\n\0");
         assert_eq!(client.committed.as_deref(), Some(if expected.is_ok() { "a 1 1700000001\n" } else { "" }));

@@ -7,7 +7,7 @@ use topology::model::{ListedBroker, Member};
 
 use super::members::{host, unit};
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named};
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::status::problems::{Severity, foreign};
 use crate::status::{NodeKind, cut};
 use crate::survey::digest::LinkFigures;

@@ -9,7 +9,7 @@ use topology::model::Member;
 use super::blame::Blame;
 use super::{Level, MeshProblem, NAMED_MAX, NodeShown, NodeState, Reach, named, rounded};
 use crate::clients::neighbours::SILENT_AFTER;
-use crate::figures::grouped;
+use crate::humanize::grouped;
 use crate::status::NodeKind;
 use crate::status::problems::{Problem, Severity, Subject, foreign};
 use crate::survey::digest::Digest;

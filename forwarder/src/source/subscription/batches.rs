@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::MessageKey;
 use crate::batch::{Batch, FRESH_PER_BACKLOG, Lane, Lease, LeaseKey, LeaseOwner};
-use crate::source::{RestRule, Resting};
+use crate::source::{BackoffPolicy, RetryQueue};
 
 /// A batch, and where it belongs.
 struct Unanswered {
@@ -31,7 +31,7 @@ pub(super) struct Batches {
     /// Batches that are leased or rest. They are boxed, so that the empty places of the map are small.
     leased: HashMap<LeaseKey, Box<Unanswered>>,
     /// Batches that may be at fault.
-    resting: Resting<()>,
+    resting: RetryQueue<()>,
     /// Fresh lines since the last batch of the backlog.
     fresh_lines: u64,
     next_key: u64,
@@ -54,12 +54,12 @@ impl LeaseOwner for ReturnedLeases {
 
 impl Batches {
     pub(super) fn new(fresh_first: bool) -> Self {
-        let rule = if fresh_first { RestRule::LINK } else { RestRule::IN_ORDER };
+        let rule = if fresh_first { BackoffPolicy::LINK } else { BackoffPolicy::IN_ORDER };
         Self {
             fresh_first,
             waiting: Default::default(),
             leased: HashMap::new(),
-            resting: Resting::new(rule),
+            resting: RetryQueue::new(rule),
             fresh_lines: 0,
             next_key: 0,
             returned: Arc::default(),
@@ -107,9 +107,9 @@ impl Batches {
     }
 
     /// Lets a leased batch rest. If too many rest already, it is leased again at once.
-    pub(super) fn rest(&mut self, lease: Lease, now: Instant) {
+    pub(super) fn back_off(&mut self, lease: Lease, now: Instant) {
         let key = lease.end();
-        if self.resting.rest(key, (), now).is_err() {
+        if self.resting.back_off(key, (), now).is_err() {
             self.wait_again(key);
         }
     }

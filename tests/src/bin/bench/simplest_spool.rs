@@ -33,7 +33,7 @@ const BLOB_RAW_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// After this time without a new blob, the writer deletes confirmed ones.
 const IDLE: Duration = Duration::from_millis(20);
 const PAGES_GIVEN_BACK: &str = "PRAGMA incremental_vacuum(2000)";
-const REDIAL: Duration = Duration::from_millis(100);
+const RECONNECT: Duration = Duration::from_millis(100);
 
 /// The addresses and the database of the process.
 #[derive(Debug, clap::Args)]
@@ -229,7 +229,7 @@ fn forward(upstream: SocketAddr, database: &Connection, progress: &'static Progr
         if let Ok(connection) = TcpStream::connect(upstream) {
             send(connection, database, progress)?;
         }
-        thread::sleep(REDIAL);
+        thread::sleep(RECONNECT);
     }
 }
 

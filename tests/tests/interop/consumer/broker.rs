@@ -67,7 +67,7 @@ fn messages_in_flight_when_the_broker_dies_are_redelivered(kind: Kind) {
         let link = consumer.link();
         when(link["state"] == "down", link)
     });
-    consumer.sink.proxy().mend();
+    consumer.sink.proxy().restore();
     drain.broker.restart();
 
     consumer.all_arrived(&points);

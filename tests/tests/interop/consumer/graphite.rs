@@ -48,7 +48,7 @@ fn without_graphite_messages_go_to_other_consumers(kind: Kind, ends: fn(&Proxy))
     assert_eq!(down.delivered(), 0);
     check_each_cause_is_logged_once_a_minute(&down.process.log(), since);
 
-    down.sink.proxy().mend();
+    down.sink.proxy().restore();
     down.subscribed();
     drain.fill(&points, POINTS..2 * POINTS);
     until(LIMIT, "the rest at both", || {
@@ -95,7 +95,7 @@ fn a_slow_graphite_does_not_end_the_session(kind: Kind) {
     assert_eq!((consumer.delivered(), consumer.reconnects()), (0, 0));
     assert_ne!(consumer.link()["state"], "down");
 
-    consumer.sink.proxy().mend();
+    consumer.sink.proxy().restore();
     consumer.all_arrived(&points);
     until(LIMIT, "a receipt for every line", || {
         let delivered = consumer.delivered();

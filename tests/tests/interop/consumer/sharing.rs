@@ -61,7 +61,7 @@ fn the_broker_redelivers_the_messages_of_a_killed_consumer(kind: Kind) {
     until(LIMIT, "lines in flight", || when(consumer.sink.proxy().is_held(), "not yet"));
     let before = consumer.delivered();
     consumer.process.kill();
-    consumer.sink.proxy().mend();
+    consumer.sink.proxy().restore();
     consumer.process.restart();
     consumer.process.answers();
 

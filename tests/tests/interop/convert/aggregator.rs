@@ -46,7 +46,7 @@ match ^web\. send to store stop;"
 
     drop(relay);
     agent.kill();
-    sink.proxy().mend();
+    sink.proxy().restore();
     agent.restart();
     until(LIMIT, "all points", || when(sink.ledger().confirmed_count() == 101, sink.ledger().lines()));
     assert!(sink.ledger().has_metric("all.hits"));

@@ -107,7 +107,7 @@ impl Chain {
         }
         for (link, _) in &self.links {
             link.reset_all();
-            link.mend();
+            link.restore();
         }
     }
 

@@ -178,7 +178,7 @@ fn equals_direct_writing(middle: Middle) {
         chain.sites[0].way.cut();
         (0..outage).for_each(|_| scrape(&[&direct, &central]));
         assert!(chain.sites[0].agent.backlog("hub") > 0);
-        chain.sites[0].way.mend();
+        chain.sites[0].way.restore();
         (0..3).for_each(|_| scrape(&[&direct, &central]));
     }
     // A site drops the exemplar that comes with the first histogram.
@@ -300,7 +300,7 @@ fn tenants_and_the_replicas_of_a_pair_stay_apart() {
             }
         }
         drained(&chain.sites[0].agent, "hub");
-        way.mend();
+        way.restore();
         until(LIMIT, "a receipt for each sample", || {
             let confirmed = chain.last.status()["links"][0]["confirmed_lines"].clone();
             when(confirmed == 15, confirmed)

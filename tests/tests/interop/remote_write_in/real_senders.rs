@@ -193,7 +193,7 @@ fn every_sample_and_stale_marker_passes_two_agents_and_a_cut() {
     assert!(edge.backlog("hub") > 0, "the samples wait at the edge");
     // The senders try again until the agent is back.
     assert!(edge.terminate(LIMIT).success());
-    way.mend();
+    way.restore();
     edge.restart();
     scrape(&sites, 2);
 

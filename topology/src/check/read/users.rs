@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_for_unknown_queues_are_faults() {
+    fn permissions_for_unknown_queues_are_faults() {
         check_agent(
             &format!("users: {{ web: {{ passcode_hash: {HASH}, send: /queue/x }} }}"),
             "line 4: agents.a.users.web.send: `/queue/x` is not a queue of the mesh; name one of `/queue/graphite`, or add it \

@@ -77,12 +77,12 @@ fn check_user(at: &Value<'_>, node: &str, agent: &str, user: &User, link_use: Li
             format!("`{node}` logs in as user `{login}` of agent `{agent}`, which has no `role: node`");
         at.fault(message, format!("add {role} to `{login}` there"));
     }
-    let (verb, key, rights, queues) = match link_use {
+    let (verb, key, permissions, queues) = match link_use {
         LinkUse::Send(link, queues) => ("send to", "send", &user.send, link.destinations(queues).collect()),
         LinkUse::Subscribe(queue) => ("subscribe to", "subscribe", &user.subscribe, vec![queue]),
     };
-    let rights: HashSet<&str> = rights.iter().map(String::as_str).collect();
-    for queue in queues.iter().filter(|queue| !rights.contains(*queue)).map(|queue| plain(queue)) {
+    let permissions: HashSet<&str> = permissions.iter().map(String::as_str).collect();
+    for queue in queues.iter().filter(|queue| !permissions.contains(*queue)).map(|queue| plain(queue)) {
         let message =
             format!("user `{login}` of agent `{agent}` may not {verb} `{queue}`, as this link would");
         at.fault(message, format!("add the queue to its `{key}` there"));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_without_the_rights_that_it_needs_is_a_fault() {
+    fn a_link_without_the_permissions_that_it_needs_is_a_fault() {
         check_dial(
             "collect: { from: a, login: us, passcode_file: /p }",
             "line 5: agents.b.collect.from: user `us` of agent `a` may not subscribe to `/queue/graphite`, as this link \

@@ -5,7 +5,7 @@ use crate::cli::status::screen::{Cell, Screen, Tone};
 use crate::demo::link::ONE_WAY;
 use crate::demo::poller::{DemoSnapshot, NodeSnapshot};
 use crate::demo::size::size;
-use crate::figures::grouped;
+use crate::humanize::grouped;
 
 /// The height of the graph of the backlog, in rows.
 const GRAPH_ROWS: usize = 3;

@@ -21,7 +21,7 @@ pub(super) struct Terminal(Termios);
 /// The command that a key stands for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyCommand {
-    CutOrMend,
+    CutOrRestore,
     Quit,
 }
 
@@ -89,7 +89,7 @@ fn key_commands(mut typed: &[u8]) -> Vec<KeyCommand> {
     while let [key, after @ ..] = typed {
         typed = after;
         match key {
-            b'c' | b'C' => commands.push(KeyCommand::CutOrMend),
+            b'c' | b'C' => commands.push(KeyCommand::CutOrRestore),
             0x1b if !after.is_empty() => {
                 let end = after.iter().skip(1).position(|byte| byte.is_ascii_alphabetic() || *byte == b'~');
                 typed = end.map_or(&[], |end| &after[end + 2..]);
@@ -109,12 +109,12 @@ mod tests {
     #[test]
     fn control_c_quits_and_c_cuts() {
         let check = |typed: &[u8], expected: &[KeyCommand]| assert_eq!(key_commands(typed), expected);
-        check(b"c", &[KeyCommand::CutOrMend]);
+        check(b"c", &[KeyCommand::CutOrRestore]);
         check(b"\x03", &[KeyCommand::Quit]);
         check(b"\x1b", &[KeyCommand::Quit]);
-        check(b"Cxq", &[KeyCommand::CutOrMend, KeyCommand::Quit]);
+        check(b"Cxq", &[KeyCommand::CutOrRestore, KeyCommand::Quit]);
         check(b"\x1b[C", &[]);
-        check(b"x\x1b[A\x1bOC\x1b[1;5C\x1b[3~c", &[KeyCommand::CutOrMend]);
+        check(b"x\x1b[A\x1bOC\x1b[1;5C\x1b[3~c", &[KeyCommand::CutOrRestore]);
         check(b"", &[]);
     }
 }

@@ -10,7 +10,7 @@ use ::topology::plan::{Bound, Effect, Limit};
 use anyhow::Result;
 use forwarder::Wall;
 
-use crate::figures::{grouped, size};
+use crate::humanize::{grouped, size};
 use crate::spool::{
     Amount, Change, ChangeAction, Inspection, LinkReport, OpenError, Selection, close_at_bytes, file_bytes_of,
 };

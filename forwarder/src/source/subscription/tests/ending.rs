@@ -113,7 +113,7 @@ async fn if_only_a_suspected_message_went_back_the_source_is_closed_at_once() {
     let pump = async {
         let end = loop {
             match subscription.lease().await {
-                Ok(lease) => subscription.rest(lease),
+                Ok(lease) => subscription.back_off(lease),
                 Err(end) => break end.to_string(),
             }
         };

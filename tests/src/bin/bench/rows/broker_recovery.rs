@@ -69,7 +69,7 @@ fn pass(
     );
     let topology = scratch.write("topology.yaml", &consumer);
     let _consumer = Packetboat::consumer("graphite", &topology, http.address(), &scratch);
-    way.mend();
+    way.restore();
     until(LIMIT, "a part of the backlog", || when(passed.load(Ordering::SeqCst) > 0, "none"));
 
     let departures = lines.send(agent.graphite())?;

@@ -99,7 +99,7 @@ fn interrupt(bench: &Bench, edge: &Subject, way: &Proxy, outage: Duration) -> Re
     while way.bytes_up() == bytes {
         ensure!(began.elapsed() < outage + LIMIT, "the link did not come back");
         if began.elapsed() >= outage && way.is_cut() {
-            way.mend();
+            way.restore();
         }
         producer::plaintext(edge.graphite(), &step, LINES_OF_STEP)?;
         due += STEP;

@@ -50,7 +50,7 @@ impl Recovery {
         let mut edge = Subject::before_hub(way.address());
         let backlog = edge.fill(bench.plaintext(), bench.count(backlog))?;
         way.throttle(bytes_per_second);
-        way.mend();
+        way.restore();
         until(LIMIT, "a part of the backlog", || when(hub.accepted() > 0.0, "none"));
         Ok(Self { edge, hub, way, backlog, _stub: stub, _port: port })
     }

@@ -33,7 +33,7 @@ pub(super) fn measure(bench: &Bench, report: &mut Report) -> Result<()> {
     way.cut();
     let edge = Subject::before_hub(way.address());
     producer::plaintext(edge.graphite(), bench.plaintext(), bench.count(LINES))?;
-    way.mend();
+    way.restore();
     until(LIMIT, "the first bytes", || when(way.bytes_up() > line / 20, way.bytes_up()));
 
     let time = bench.time(TIME).max(TIME_MIN);

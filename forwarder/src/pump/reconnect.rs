@@ -51,13 +51,13 @@ pub trait Connect: Send {
 }
 
 /// A connector with its retry delays.
-struct Redial<C> {
+struct Reconnect<C> {
     connect: C,
     retry: Retry,
     failed: bool,
 }
 
-impl<C: Connect> Redial<C> {
+impl<C: Connect> Reconnect<C> {
     fn new(connect: C, retry: Retry) -> Self {
         Self { connect, retry, failed: false }
     }
@@ -94,7 +94,7 @@ pub async fn keep_pumping<S: Source, C: Connect<Session: Sink>>(
     watch: &LinkWatch,
     stop: &CancellationToken,
 ) -> Result<(), SourceEnd> {
-    let mut upstream = Redial::new(connect, retry);
+    let mut upstream = Reconnect::new(connect, retry);
     while let Some(mut sink) = stop.run_until_cancelled(upstream.session(watch)).await {
         watch.stands(blame.is_refused());
         let leave = stop.child_token();
@@ -155,13 +155,13 @@ pub async fn keep_fetching<O, C, S, F>(
     F: Future<Output: Into<SourceEnd>> + Send,
 {
     let mut sinks = Sinks {
-        redial: Redial::new(open_sink, sink_retry),
+        reconnect: Reconnect::new(open_sink, sink_retry),
         watch,
         handed_over_at: None,
         stay: HAND_OVER_AFTER,
     };
-    let mut sources = Redial::new(subscribe, subscribe_retry);
-    while let Some(mut sink) = stop.run_until_cancelled(sinks.redial.session(watch)).await {
+    let mut sources = Reconnect::new(subscribe, subscribe_retry);
+    while let Some(mut sink) = stop.run_until_cancelled(sinks.reconnect.session(watch)).await {
         let subscribed = tokio::select! {
             biased;
             subscription = sources.session(watch) => Ok(subscription),
@@ -175,7 +175,7 @@ pub async fn keep_fetching<O, C, S, F>(
                 let consuming = consume(sinks.pump(source, sink, &mut blame, &leave), driver, watch, &leave);
                 let end = leaving_for_better(consuming, &mut sources.connect, &leave).await;
                 if blame.has_confirmed() {
-                    sinks.redial.retry.confirmed();
+                    sinks.reconnect.retry.confirmed();
                     sources.retry.confirmed();
                     sources.connect.worked();
                 }
@@ -187,7 +187,7 @@ pub async fn keep_fetching<O, C, S, F>(
             End::Stopped if stop.is_cancelled() => break,
             End::Stopped | End::Source(SourceEnd::Closed) => continue,
             End::Source(_) => sources.failed = true,
-            End::Sink(_) => sinks.redial.failed = true,
+            End::Sink(_) => sinks.reconnect.failed = true,
         }
         watch.failed(&end, false);
     }
@@ -212,7 +212,7 @@ async fn leaving_for_better<T, C: Connect>(
 
 /// The sinks of one consumer, which follow each other.
 struct Sinks<'a, O> {
-    redial: Redial<O>,
+    reconnect: Reconnect<O>,
     watch: &'a LinkWatch,
     /// When messages last went to other consumers because no sink took them.
     handed_over_at: Option<Instant>,
@@ -239,17 +239,17 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
             }
             let leave = stop.child_token();
             let pumping = pump(&mut source, &mut sink, blame, self.watch, &leave);
-            let end = leaving_for_better(pumping, &mut self.redial.connect, &leave).await;
+            let end = leaving_for_better(pumping, &mut self.reconnect.connect, &leave).await;
             // This returns its leases to the subscription.
             drop(sink);
             if !matches!(end, End::Sink(_)) {
                 return end;
             }
             if blame.has_confirmed() {
-                self.redial.retry.confirmed();
+                self.reconnect.retry.confirmed();
                 stuck_since = None;
             }
-            self.redial.failed = true;
+            self.reconnect.failed = true;
             self.watch.failed(&end, blame.is_refused());
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
             let holding = has_session.then_some(&mut source);
@@ -265,7 +265,7 @@ impl<O: Connect<Session: Sink>> Sinks<'_, O> {
     async fn next<S: Source>(&mut self, source: Option<&mut S>, stuck_since: Instant) -> O::Session {
         let soonest = stuck_since + HAND_OVER_AFTER;
         let hands_over_at = self.handed_over_at.map_or(soonest, |at| soonest.max(at + self.stay));
-        let mut next = pin!(self.redial.session(self.watch));
+        let mut next = pin!(self.reconnect.session(self.watch));
         let Some(source) = source else { return next.await };
         tokio::select! {
             biased;

@@ -8,7 +8,7 @@ use crate::line::{Checked, Reason, Revision};
 
 /// The rights of a session, from its CONNECT to its end. Cheap to clone. They hold no secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rights(
+pub struct Permissions(
     /// `None` if the agent has no users. Then every client may do everything, except be a node by its login.
     Option<Arc<Granted>>,
 );
@@ -22,7 +22,7 @@ struct Granted {
     own_metrics: Vec<String>,
 }
 
-impl Rights {
+impl Permissions {
     /// The rights of every client if the agent has no users.
     pub fn of_everybody() -> Self {
         Self(None)
@@ -116,8 +116,8 @@ mod tests {
     use super::*;
     use crate::users::tests::user;
 
-    fn web() -> Rights {
-        Rights::of(&User {
+    fn web() -> Permissions {
+        Permissions::of(&User {
             send: vec!["/queue/graphite".into()],
             prefixes: vec!["dmz.web.".into(), "dmz.w\u{e4}b".into()],
             ..user("web")
@@ -125,26 +125,26 @@ mod tests {
     }
 
     #[test]
-    fn without_users_everybody_has_all_rights_except_those_of_a_node() {
-        let rights = Rights::of_everybody();
-        assert!(rights.may_send("/queue/a") && rights.may_subscribe("/queue/a"));
-        assert!(rights.allows_name(b"a.b"));
-        assert!(!rights.allows_none(b"a.b 1 1700000002\n"));
-        assert_eq!((rights.login(), rights.node()), (None, None));
+    fn without_users_everybody_has_all_permissions_except_those_of_a_node() {
+        let permissions = Permissions::of_everybody();
+        assert!(permissions.may_send("/queue/a") && permissions.may_subscribe("/queue/a"));
+        assert!(permissions.allows_name(b"a.b"));
+        assert!(!permissions.allows_none(b"a.b 1 1700000002\n"));
+        assert_eq!((permissions.login(), permissions.node()), (None, None));
     }
 
     #[test]
-    fn rights_apply_only_for_the_named_queues() {
-        let rights = web();
-        assert!(rights.may_send("/queue/graphite"));
+    fn permissions_apply_only_for_the_named_queues() {
+        let permissions = web();
+        assert!(permissions.may_send("/queue/graphite"));
         for queue in ["/queue/graphite2", "/queue/", "", "/queue/GRAPHITE"] {
-            assert!(!rights.may_send(queue), "{queue}");
+            assert!(!permissions.may_send(queue), "{queue}");
         }
         assert!(
-            !rights.may_subscribe("/queue/graphite"),
+            !permissions.may_subscribe("/queue/graphite"),
             "the right to send does not include the right to subscribe"
         );
-        let reader = Rights::of(&User { subscribe: vec!["/queue/graphite".into()], ..user("reader") });
+        let reader = Permissions::of(&User { subscribe: vec!["/queue/graphite".into()], ..user("reader") });
         assert!(reader.may_subscribe("/queue/graphite") && !reader.may_subscribe("/queue/other"));
         assert!(
             !reader.may_send("/queue/graphite"),
@@ -164,7 +164,7 @@ mod tests {
         check(b"", false);
         check(b"dmz.w\xc3\xa4b", true);
         check(b"dmz.w\xc3", false);
-        let any = Rights::of(&user("any"));
+        let any = Permissions::of(&user("any"));
         assert!(any.allows_name(b"a") && any.allows_name(b""));
     }
 
@@ -181,7 +181,7 @@ mod tests {
         check(b"eu.a 1 1700000002\n", true);
         check(b"\n", false);
         assert!(node.allows_name(b"carbon.packetboat.edge.backlog"));
-        assert!(!Rights::of(&user("any")).allows_none(b"eu.a 1 1700000002\n"));
+        assert!(!Permissions::of(&user("any")).allows_none(b"eu.a 1 1700000002\n"));
     }
 
     #[test]

@@ -16,9 +16,9 @@ use crate::cli::spool::ask_agent;
 use crate::cli::status::node_page::problem_paragraphs;
 use crate::cli::status::screen::Screen;
 use crate::cli::{Failure, TOPOLOGY, load};
-use crate::figures::{ShellWord, grouped};
+use crate::humanize::{ShellWord, grouped};
+use crate::node::admin::{AdminCommand, covers};
 use crate::node::control::Request;
-use crate::node::steering::{Order, covers};
 use crate::spool::{DropReason, Loss, is_owned};
 use crate::status::Status;
 use crate::status::losses;
@@ -68,10 +68,10 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
     let dir = agent.dir()?;
     run(async {
         if *cancel {
-            let (status, _) = agent.steer(&dir, Order::CancelDrain).await?;
+            let (status, _) = agent.steer(&dir, AdminCommand::CancelDrain).await?;
             return Ok(writeln!(io::stdout(), "agent {} takes metrics again", status.name)?);
         }
-        let (status, lasts) = agent.steer(&dir, Order::Drain).await?;
+        let (status, lasts) = agent.steer(&dir, AdminCommand::Drain).await?;
         let undo = format!("packetboat drain --cancel --dir {}", ShellWord::path(&dir));
         writeln!(io::stdout(), "agent {} takes no new metrics, {lasts}; `{undo}` undoes that", status.name)?;
         let status = wait_until_empty(&dir, status, *timeout).await?;
@@ -82,7 +82,7 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
 pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        let (Status { name, .. }, lasts) = agent.steer(&dir, Order::Pause(link.clone())).await?;
+        let (Status { name, .. }, lasts) = agent.steer(&dir, AdminCommand::Pause(link.clone())).await?;
         let undo = format!("packetboat resume {} --dir {}", ShellWord::of(link), ShellWord::path(&dir));
         Ok(writeln!(io::stdout(), "link {link} of {name} is paused, {lasts}; its metrics wait for `{undo}`")?)
     })
@@ -91,7 +91,7 @@ pub(super) fn pause(LinkArguments { link, agent }: &LinkArguments) -> Result<(),
 pub(super) fn resume(LinkArguments { link, agent }: &LinkArguments) -> Result<(), Failure> {
     let dir = agent.dir()?;
     run(async {
-        let (Status { name, .. }, _) = agent.steer(&dir, Order::Resume(link.clone())).await?;
+        let (Status { name, .. }, _) = agent.steer(&dir, AdminCommand::Resume(link.clone())).await?;
         Ok(writeln!(io::stdout(), "link {link} of {name} runs again")?)
     })
 }
@@ -124,7 +124,7 @@ impl AgentArguments {
     }
 
     /// Gives an order. Returns the status once it is in force, and for how long it is.
-    async fn steer(&self, dir: &Path, order: Order) -> Result<(Status, &'static str)> {
+    async fn steer(&self, dir: &Path, order: AdminCommand) -> Result<(Status, &'static str)> {
         if !may_run(dir) {
             bail!("no agent runs with the spool {}; start it first", dir.display());
         }
@@ -165,16 +165,16 @@ fn may_run(dir: &Path) -> bool {
     is_owned(dir).unwrap_or_else(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-fn is_in_force(order: &Order, status: &Status) -> bool {
+fn is_in_force(order: &AdminCommand, status: &Status) -> bool {
     let all_are = |name: &str, is_paused| {
         let mut links = status.links.iter().filter(|link| covers(name, &link.name));
         links.all(|link| (link.state == LinkState::Paused) == is_paused)
     };
     match order {
-        Order::Drain => status.draining_since_ms.is_some(),
-        Order::CancelDrain => status.draining_since_ms.is_none(),
-        Order::Pause(name) => all_are(name, true),
-        Order::Resume(name) => all_are(name, false),
+        AdminCommand::Drain => status.draining_since_ms.is_some(),
+        AdminCommand::CancelDrain => status.draining_since_ms.is_none(),
+        AdminCommand::Pause(name) => all_are(name, true),
+        AdminCommand::Resume(name) => all_are(name, false),
     }
 }
 

@@ -20,7 +20,7 @@ const FILE: &str = "steering.json";
 /// All orders in force.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Steering {
+pub(super) struct Admin {
     pub(super) draining_since_ms: Option<Wall>,
     /// By the name of the link.
     paused_since_ms: BTreeMap<String, Wall>,
@@ -29,7 +29,7 @@ pub(super) struct Steering {
 /// One order of an operator.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Order {
+pub(crate) enum AdminCommand {
     Drain,
     CancelDrain,
     /// Pause the link with this name.
@@ -41,10 +41,10 @@ pub(crate) enum Order {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Orders {
     file: PathBuf,
-    wanted: watch::Sender<Steering>,
+    wanted: watch::Sender<Admin>,
 }
 
-impl Steering {
+impl Admin {
     pub(super) fn is_draining(&self) -> bool {
         self.draining_since_ms.is_some()
     }
@@ -60,12 +60,12 @@ impl Steering {
     }
 
     /// Applies `order`. An order that is in force already keeps its time.
-    fn apply(&mut self, order: &Order, now_ms: Wall) {
+    fn apply(&mut self, order: &AdminCommand, now_ms: Wall) {
         match order {
-            Order::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
-            Order::CancelDrain => self.draining_since_ms = None,
-            Order::Pause(link) => _ = self.paused_since_ms.entry(link.clone()).or_insert(now_ms),
-            Order::Resume(link) => self.paused_since_ms.retain(|paused, _| !covers(link, paused)),
+            AdminCommand::Drain => _ = self.draining_since_ms.get_or_insert(now_ms),
+            AdminCommand::CancelDrain => self.draining_since_ms = None,
+            AdminCommand::Pause(link) => _ = self.paused_since_ms.entry(link.clone()).or_insert(now_ms),
+            AdminCommand::Resume(link) => self.paused_since_ms.retain(|paused, _| !covers(link, paused)),
         }
     }
 }
@@ -79,7 +79,7 @@ pub(crate) fn covers(named: &str, link: &str) -> bool {
 pub(super) async fn unless_paused<F: Future<Output = anyhow::Result<()>>>(
     link: impl Fn(CancellationToken) -> F,
     watch: &LinkWatch,
-    mut orders: watch::Receiver<Steering>,
+    mut orders: watch::Receiver<Admin>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     while !stop.is_cancelled() {
@@ -116,28 +116,28 @@ impl Orders {
         let kept = match fs::read(&file).await {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
             // A fault of the directory shows when the spool opens.
-            Err(_) if !file.exists() => Ok(Steering::default()),
+            Err(_) if !file.exists() => Ok(Admin::default()),
             Err(error) => Err(error),
         };
-        let steering = kept.unwrap_or_else(|error| {
+        let admin = kept.unwrap_or_else(|error| {
             tracing::warn!(file = %file.display(), %error, "cannot read this file, so the agent forgets a drain and paused links");
-            Steering::default()
+            Admin::default()
         });
-        Self { file, wanted: watch::Sender::new(steering) }
+        Self { file, wanted: watch::Sender::new(admin) }
     }
 
     /// Tells what the operator wants.
-    pub(super) fn wanted(&self) -> watch::Receiver<Steering> {
+    pub(super) fn wanted(&self) -> watch::Receiver<Admin> {
         self.wanted.subscribe()
     }
 
     /// Takes an order. An error means that the file does not keep it. It is in force all the same, because a full disk
     /// must not prevent a drain.
-    pub(super) async fn take(&self, order: &Order, now_ms: Wall) -> io::Result<()> {
-        let mut steering = self.wanted.borrow().clone();
-        steering.apply(order, now_ms);
-        let kept = self.keep(&steering).await;
-        self.wanted.send_replace(steering);
+    pub(super) async fn take(&self, order: &AdminCommand, now_ms: Wall) -> io::Result<()> {
+        let mut admin = self.wanted.borrow().clone();
+        admin.apply(order, now_ms);
+        let kept = self.keep(&admin).await;
+        self.wanted.send_replace(admin);
         kept
     }
 
@@ -153,12 +153,12 @@ impl Orders {
                 "the topology no longer has this paused link; a link that takes over its backlog is not paused"
             );
             // If the file keeps the pause, the next start ends it again.
-            drop(self.take(&Order::Resume(link), Wall::EPOCH).await);
+            drop(self.take(&AdminCommand::Resume(link), Wall::EPOCH).await);
         }
     }
 
-    async fn keep(&self, steering: &Steering) -> io::Result<()> {
-        if *steering == Steering::default() {
+    async fn keep(&self, admin: &Admin) -> io::Result<()> {
+        if *admin == Admin::default() {
             match fs::remove_file(&self.file).await {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -166,7 +166,7 @@ impl Orders {
         } else {
             let new = self.file.with_extension("new");
             let mut file = fs::File::create(&new).await?;
-            file.write_all(&serde_json::to_vec(steering)?).await?;
+            file.write_all(&serde_json::to_vec(admin)?).await?;
             file.flush().await?;
             file.sync_all().await?;
             fs::rename(&new, &self.file).await?;
@@ -184,13 +184,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(dir.path()).await;
         let link = || "eu".to_owned();
-        for (now_ms, order) in (1..).zip([Order::Drain, Order::Pause(link()), Order::Drain]) {
+        for (now_ms, order) in
+            (1..).zip([AdminCommand::Drain, AdminCommand::Pause(link()), AdminCommand::Drain])
+        {
             orders.take(&order, Wall(now_ms)).await.unwrap();
         }
         let expected =
-            Steering { draining_since_ms: Some(Wall(1)), paused_since_ms: [(link(), Wall(2))].into() };
+            Admin { draining_since_ms: Some(Wall(1)), paused_since_ms: [(link(), Wall(2))].into() };
         assert_eq!(*Orders::read(dir.path()).await.wanted().borrow(), expected);
-        for order in [Order::CancelDrain, Order::Resume(link()), Order::CancelDrain] {
+        for order in [AdminCommand::CancelDrain, AdminCommand::Resume(link()), AdminCommand::CancelDrain] {
             orders.take(&order, Wall(9)).await.unwrap();
         }
         assert!(!dir.path().join(FILE).exists());
@@ -200,7 +202,7 @@ mod tests {
     async fn an_order_is_in_force_even_if_the_disk_does_not_keep_it() {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(&dir.path().join("gone")).await;
-        assert!(orders.take(&Order::Drain, Wall(1)).await.is_err());
+        assert!(orders.take(&AdminCommand::Drain, Wall(1)).await.is_err());
         assert!(orders.wanted().borrow().is_draining());
     }
 
@@ -209,11 +211,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let orders = Orders::read(dir.path()).await;
         for link in ["old", "eu", "us:/queue/b"] {
-            orders.take(&Order::Pause(link.to_owned()), Wall(1)).await.unwrap();
+            orders.take(&AdminCommand::Pause(link.to_owned()), Wall(1)).await.unwrap();
         }
         orders.forget_other_links(&["eu", "us", "older"]).await;
-        let steering = Orders::read(dir.path()).await.wanted().borrow().clone();
-        assert_eq!(steering.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
-        assert_eq!((steering.paused_around("eu:/queue/b"), steering.paused_around("eu")), (Some("eu"), None));
+        let admin = Orders::read(dir.path()).await.wanted().borrow().clone();
+        assert_eq!(admin.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
+        assert_eq!((admin.paused_around("eu:/queue/b"), admin.paused_around("eu")), (Some("eu"), None));
     }
 }

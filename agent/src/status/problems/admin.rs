@@ -5,7 +5,7 @@ use std::time::Duration;
 use forwarder::{LinkState, Wall};
 
 use super::{Problem, Severity, Subject, age, links, metrics};
-use crate::figures::ShellWord;
+use crate::humanize::ShellWord;
 use crate::status::{LinkShown, Status};
 
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(4 * 3600);

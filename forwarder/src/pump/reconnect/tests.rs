@@ -112,7 +112,7 @@ impl Source for FailingSource {
         Err(SourceEnd::Lost("disk I/O error".into()))
     }
 
-    fn rest(&mut self, lease: Lease) {
+    fn back_off(&mut self, lease: Lease) {
         drop(lease);
     }
 
@@ -180,8 +180,8 @@ impl Source for Subscription {
         self.model.confirm(lease, receipt).await
     }
 
-    fn rest(&mut self, lease: Lease) {
-        self.model.rest(lease);
+    fn back_off(&mut self, lease: Lease) {
+        self.model.back_off(lease);
     }
 
     async fn set_aside(&mut self, lease: Lease, reason: &str) -> Result<(), SourceEnd> {

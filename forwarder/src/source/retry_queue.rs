@@ -20,7 +20,7 @@ use crate::batch::LeaseKey;
 
 /// How long batches rest, and how many may rest at the same time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RestRule {
+pub struct BackoffPolicy {
     /// The first rest of a batch. Each further one is twice as long.
     pub first: Duration,
     /// The longest rest.
@@ -34,7 +34,7 @@ pub struct RestRule {
     pub always: bool,
 }
 
-impl RestRule {
+impl BackoffPolicy {
     /// The rule for the batches of a link.
     pub const LINK: Self = Self {
         first: Duration::from_secs(60),
@@ -49,15 +49,15 @@ impl RestRule {
     pub const IN_ORDER: Self = Self { at_once: 6, ..Self::LINK };
 
     /// The length of a rest after so many earlier ones.
-    pub fn length(&self, earlier_rests: u32) -> Duration {
-        self.first.saturating_mul(1 << earlier_rests.min(16)).min(self.longest)
+    pub fn length(&self, earlier_backoffs: u32) -> Duration {
+        self.first.saturating_mul(1 << earlier_backoffs.min(16)).min(self.longest)
     }
 }
 
 /// The resting batches of one link. `T` is the data that the owner keeps for each batch.
 #[derive(Debug)]
-pub struct Resting<T> {
-    rule: RestRule,
+pub struct RetryQueue<T> {
+    rule: BackoffPolicy,
     /// Resting batches, in the order in which their rests end.
     asleep: BTreeMap<(Instant, LeaseKey), T>,
     /// Records of the batches that have rested since the next hop last answered for them.
@@ -76,9 +76,9 @@ struct Record {
     is_in_row: bool,
 }
 
-impl<T> Resting<T> {
+impl<T> RetryQueue<T> {
     /// Creates a list without resting batches.
-    pub fn new(rule: RestRule) -> Self {
+    pub fn new(rule: BackoffPolicy) -> Self {
         Self { rule, asleep: BTreeMap::new(), records: HashMap::new(), in_a_row: 0 }
     }
 
@@ -89,7 +89,7 @@ impl<T> Resting<T> {
 
     /// Lets a batch rest. Returns `kept` as the error if too many batches rest already, or if the batch has not come back
     /// often enough. The caller then sends the batch again at once.
-    pub fn rest(&mut self, key: LeaseKey, kept: T, now: Instant) -> Result<(), T> {
+    pub fn back_off(&mut self, key: LeaseKey, kept: T, now: Instant) -> Result<(), T> {
         if self.asleep.len() >= self.rule.count_max {
             return Err(kept);
         }
@@ -193,15 +193,15 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn resting() -> (Resting<()>, Instant) {
-        (Resting::new(RestRule::LINK), Instant::now())
+    fn resting() -> (RetryQueue<()>, Instant) {
+        (RetryQueue::new(BackoffPolicy::LINK), Instant::now())
     }
 
     #[test]
     fn each_rest_of_a_batch_is_twice_as_long_up_to_an_hour() {
         let (mut resting, mut now) = resting();
         for minutes in [1, 2, 4, 8, 16, 32, 60, 60] {
-            resting.rest(LeaseKey(1), (), now).unwrap();
+            resting.back_off(LeaseKey(1), (), now).unwrap();
             let due = now + MINUTE * minutes;
             assert_eq!(resting.next_due(), Some(due));
             assert_eq!(resting.take_due(due - Duration::from_millis(1)), None);
@@ -212,7 +212,7 @@ mod tests {
         }
         resting.answered(LeaseKey(1), now);
         assert!(!resting.has_come_back(LeaseKey(1)));
-        resting.rest(LeaseKey(1), (), now).unwrap();
+        resting.back_off(LeaseKey(1), (), now).unwrap();
         assert_eq!(resting.next_due(), Some(now + MINUTE));
     }
 
@@ -220,28 +220,28 @@ mod tests {
     fn an_outage_does_not_lengthen_the_rest_of_a_batch() {
         let (mut resting, now) = resting();
         for _ in 0..10 {
-            resting.rest(LeaseKey(1), (), now).unwrap();
+            resting.back_off(LeaseKey(1), (), now).unwrap();
             assert!(resting.take_blameless().is_some());
         }
-        resting.rest(LeaseKey(1), (), now).unwrap();
+        resting.back_off(LeaseKey(1), (), now).unwrap();
         resting.answered(LeaseKey(2), now);
         assert_eq!(resting.next_due(), Some(now + MINUTE));
     }
 
     #[test]
     fn in_strict_order_a_batch_rests_only_after_many_attempts() {
-        let (mut resting, now) = (Resting::new(RestRule::IN_ORDER), Instant::now());
-        for _ in 0..RestRule::IN_ORDER.at_once {
-            assert_eq!(resting.rest(LeaseKey(1), (), now), Err(()));
+        let (mut resting, now) = (RetryQueue::new(BackoffPolicy::IN_ORDER), Instant::now());
+        for _ in 0..BackoffPolicy::IN_ORDER.at_once {
+            assert_eq!(resting.back_off(LeaseKey(1), (), now), Err(()));
             assert!(resting.has_come_back(LeaseKey(1)));
         }
-        resting.rest(LeaseKey(1), (), now).unwrap();
+        resting.back_off(LeaseKey(1), (), now).unwrap();
         assert_eq!(resting.next_due(), Some(now + MINUTE));
         // The next hop refuses a second one, too.
-        while resting.rest(LeaseKey(2), (), now).is_err() {}
+        while resting.back_off(LeaseKey(2), (), now).is_err() {}
         resting.answered(LeaseKey(3), now);
         resting.take_due(now + MINUTE).unwrap();
-        resting.rest(LeaseKey(1), (), now).unwrap();
+        resting.back_off(LeaseKey(1), (), now).unwrap();
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
         let (mut resting, now) = resting();
         for round in 0..5 {
             let begin = now + MINUTE * 60 * round;
-            (0..10).for_each(|key| resting.rest(LeaseKey(key), (), begin).unwrap());
+            (0..10).for_each(|key| resting.back_off(LeaseKey(key), (), begin).unwrap());
             while round < 4 && resting.take_due(begin + MINUTE * 60).is_some() {}
         }
         let answered = now + MINUTE * 60 * 4 + MINUTE / 2;
@@ -257,21 +257,21 @@ mod tests {
         assert_eq!(resting.len(), 10);
         while resting.take_due(answered + MINUTE).is_some() {}
         assert!(resting.is_empty());
-        resting.rest(LeaseKey(1), (), answered).unwrap();
+        resting.back_off(LeaseKey(1), (), answered).unwrap();
         assert_eq!(resting.next_due(), Some(answered + MINUTE));
     }
 
     #[test]
     fn the_number_of_resting_and_remembered_batches_is_bounded() {
         let (mut resting, now) = resting();
-        let count_max = RestRule::LINK.count_max;
+        let count_max = BackoffPolicy::LINK.count_max;
         for key in 0..count_max as u64 {
-            resting.rest(LeaseKey(key), (), now).unwrap();
+            resting.back_off(LeaseKey(key), (), now).unwrap();
         }
-        assert_eq!(resting.rest(LeaseKey(u64::MAX), (), now), Err(()));
+        assert_eq!(resting.back_off(LeaseKey(u64::MAX), (), now), Err(()));
         for key in 0..2 * count_max as u64 {
             resting.take_due(now + MINUTE * 60);
-            resting.rest(LeaseKey(10_000 + key), (), now).unwrap();
+            resting.back_off(LeaseKey(10_000 + key), (), now).unwrap();
             assert!(resting.records.len() <= 2 * count_max + 1);
         }
     }
@@ -279,13 +279,13 @@ mod tests {
     #[test]
     fn a_batch_is_suspected_only_if_others_pass() {
         let (mut resting, now) = resting();
-        resting.rest(LeaseKey(1), (), now).unwrap();
+        resting.back_off(LeaseKey(1), (), now).unwrap();
         assert_eq!(resting.take_blameless(), Some((LeaseKey(1), ())));
-        resting.rest(LeaseKey(1), (), now).unwrap();
+        resting.back_off(LeaseKey(1), (), now).unwrap();
         resting.answered(LeaseKey(2), now);
         assert_eq!(resting.take_blameless(), None);
         // The next hop refused other batches, too, so this one is no longer to blame.
-        (3..5).for_each(|key| resting.rest(LeaseKey(key), (), now).unwrap());
+        (3..5).for_each(|key| resting.back_off(LeaseKey(key), (), now).unwrap());
         resting.answered(LeaseKey(9), now);
         assert_eq!(std::iter::from_fn(|| resting.take_blameless()).count(), 3);
         assert!(resting.has_come_back(LeaseKey(1)), "the batch still counts as one that has rested");

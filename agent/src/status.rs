@@ -1,5 +1,5 @@
-//! The content of `/status.json`: everything that a node knows about itself. The node fills it in, `problems`
-//! judges it, and the command line reads it.
+//! The schema of `/status.json`: the complete state of one node. The node fills it in, `problems` diagnoses it, and the
+//! CLI reads it.
 
 mod catch_up;
 pub(crate) mod forecast;
@@ -43,17 +43,17 @@ use crate::watermark::{CompleteShown, Gap, Unverified};
 
 /// The commit that this program was built from.
 pub(crate) const REVISION: &str = env!("PACKETBOAT_REVISION");
-/// The version of this program with its commit, as people read it.
+/// The version and commit of this program, for display.
 pub(crate) const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("PACKETBOAT_REVISION"), ")");
 
-/// A spool fills for real if its oldest metric has waited for this long.
+/// A spool counts as filling once its oldest metric is this old.
 const FILLS_AFTER: Duration = Duration::from_secs(5 * 60);
-/// Younger metrics usually wait only for their receipt. Their number has no trend.
+/// Younger metrics are usually just in flight, so their count shows no trend.
 const DRAINS_AFTER: Duration = Duration::from_secs(10);
-/// A spool that would be full later than this does not fill.
+/// A spool that would take longer than this to fill up does not count as filling.
 const FILLS_WITHIN_SECONDS: u64 = 365 * 24 * 3600;
 
-/// The state of a node at one moment. Another release may have written it, so missing parts are empty.
+/// A snapshot of a node's state. It may come from another release, so missing fields get default values.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Status {
@@ -64,53 +64,53 @@ pub(crate) struct Status {
     #[serde(skip)]
     pub(crate) unit: String,
     pub(crate) version: String,
-    /// The commit that the program was built from. Releases before 0.2.0 do not tell it.
+    /// The commit that the program was built from. Releases before 0.2.0 do not report it.
     pub(crate) revision: Option<String>,
     pub(crate) now_ms: Wall,
-    /// Everything that is wrong, worst first.
+    /// All current problems, worst first.
     pub(crate) problems: Vec<Problem>,
     pub(crate) forecast: ForecastShown,
-    /// All losses that the spool remembers, newest first.
+    /// All losses recorded in the spool, newest first.
     pub(crate) losses: Vec<Loss>,
-    /// All outages of links that the spool remembers, newest first.
+    /// All link outages recorded in the spool, newest first.
     pub(crate) outages: Vec<OutageShown>,
-    /// Up to when each database of the node has the metrics of each origin.
+    /// The watermark of each origin in each database that the node writes to.
     pub(crate) complete: Vec<CompleteShown>,
-    /// The ranges in which these came late, newest first.
+    /// The time ranges whose metrics arrived late, newest first.
     #[serde(rename = "holes")]
     pub(crate) gaps: Vec<Gap>,
     /// The ranges in which metrics from other nodes may be missing, newest first.
     pub(crate) unverified: Vec<Unverified>,
-    /// The links that the node dials.
+    /// The node's outbound connections.
     pub(crate) links: Vec<LinkShown>,
     /// The nodes that send metrics to this one.
     pub(crate) neighbours: Vec<NeighbourShown>,
-    /// The health that these have told in the last minutes.
+    /// The health reports received from peers in the last few minutes.
     pub(crate) neighbours_health: Vec<Health>,
-    /// The clocks of the nodes whose batches come here.
+    /// The clock skew of each node whose batches arrive here.
     pub(crate) clocks: Vec<ClockShown>,
     pub(crate) inputs: Vec<InputShown>,
-    /// The producers that have sent most in the last minutes, the largest first.
+    /// The top producers of the last few minutes, largest first.
     pub(crate) producers: Vec<ProducerShown>,
-    /// The producers that have stopped, or whose timestamps are off. The latest come first.
+    /// The producers that have stopped sending or have skewed timestamps, most recent first.
     pub(crate) odd_producers: Vec<OddProducer>,
     pub(crate) series: CardinalityShown,
-    /// The ten rules that have dropped or renamed most metrics, in their order.
+    /// The ten rules that have dropped or renamed the most metrics, in configuration order.
     pub(crate) rules: Vec<RuleShown>,
-    /// Since when the agent takes no new metrics, because of `packetboat drain`.
+    /// When the agent stopped accepting metrics because of `packetboat drain`.
     pub(crate) draining_since_ms: Option<Wall>,
-    /// `None` for a node without a file, and for releases before 0.2.0.
+    /// `None` for a node without a topology file, and for releases before 0.2.0.
     pub(crate) topology: Option<TopologyShown>,
-    /// Why the node does not use all of its topology file.
+    /// Set if the last reload did not fully apply the topology file.
     pub(crate) stale_topology: Option<StaleTopology>,
     pub(crate) locked_out_users: Vec<LockedOutUser>,
     pub(crate) certificates: Vec<CertificateShown>,
     pub(crate) next_hop_certificates: Vec<NextHopCertificate>,
-    /// The clients whose lines or sessions were refused lately.
+    /// The clients whose lines or sessions were rejected recently.
     pub(crate) troubled_clients: Vec<TroubledClient>,
-    /// The directory of the spool.
+    /// The spool directory.
     pub(crate) spool_dir: PathBuf,
-    /// When an agent's spool was created. `None` if a release before 0.3.0 has created it.
+    /// When an agent's spool was created. `None` if a release before 0.3.0 created it.
     pub(crate) spool_created_ms: Option<Wall>,
     pub(crate) spool: Report,
 }
@@ -123,14 +123,15 @@ pub(crate) enum NodeKind {
     Agent,
     Broker,
     Consumer,
-    /// Another release has told a kind that this one does not know.
+    /// A kind from another release that this release does not support.
     #[default]
     #[serde(other, rename = "node")]
     #[strum(serialize = "node")]
     Unknown,
 }
 
-/// Puts a kind into JSON as the text that people read. Each text is some kind, so that the pages of all releases can be read.
+/// Serializes an enum as its display text. Every string deserializes to some variant, so the responses of any release
+/// can be parsed.
 pub(crate) mod as_word {
     use serde::{Deserialize, Deserializer, Serializer};
 
@@ -152,7 +153,7 @@ pub(crate) struct StaleTopology {
     pub(crate) file: PathBuf,
     /// The time of the reload.
     pub(crate) since_ms: Wall,
-    /// The first reason why the file was refused. `None` if it was taken.
+    /// The first error in a rejected file. `None` if the file was accepted.
     pub(crate) fault: Option<String>,
     /// The changed keys that need a restart.
     pub(crate) after_restart: Vec<String>,
@@ -165,37 +166,37 @@ pub(crate) struct LinkShown {
     pub(crate) name: String,
     pub(crate) state: LinkState,
     pub(crate) since_ms: Wall,
-    /// Whether a few batches pass, although the link is stalled.
+    /// Whether a stalled link still delivers a few batches.
     pub(crate) trickles: bool,
-    /// The nodes at the far end. A consumer has two: its Graphite, and the node that it drains.
+    /// The remote nodes. A consumer has two: its database, and the node that it consumes from.
     pub(crate) next_hops: Vec<NextHop>,
-    /// The Graphites in its list that are down.
+    /// The link's Graphite endpoints that are down.
     pub(crate) failed_endpoints: Vec<FailedEndpoint>,
     pub(crate) in_flight_batches: usize,
     /// When the oldest batch in flight was sent.
     pub(crate) oldest_in_flight_ms: Option<Wall>,
-    /// The age of its batches, if all of them have been late for a while.
+    /// The age of the link's batches, if all of them have been late for a while.
     pub(crate) late_seconds: Option<u64>,
-    /// The samples that it has left out because they have no line, and when it last did so.
+    /// The number of samples skipped because they cannot be written as lines, and when one was last skipped.
     pub(crate) left_out_metrics: u64,
     pub(crate) left_out_ms: Option<Wall>,
-    /// The metrics a second that the next hop takes, if it is slow and more are waiting.
+    /// The next hop's throughput, if it is slow and more metrics are waiting.
     pub(crate) slow_metrics_per_second: Option<u64>,
     pub(crate) last_error: Option<String>,
-    /// The cause of that error. Only the node itself needs it, for its remedies.
+    /// The cause of `last_error`. Only used locally, to choose a remedy.
     #[serde(skip)]
     pub(crate) fault: LinkFault,
     pub(crate) reconnects: u64,
     pub(crate) confirmed_batches: u64,
     pub(crate) confirmed_lines: u64,
-    /// The metrics that the next hop confirms in a second, averaged over about a minute. 0 while none pass.
+    /// Metrics confirmed per second, averaged over about a minute. 0 while nothing is being delivered.
     pub(crate) confirmed_per_second: f64,
-    /// About how long its backlog takes, in seconds: at the present rate, or once the link is up again.
+    /// Estimated time to drain the backlog: at the current rate, or after the link recovers.
     pub(crate) drain_seconds: Option<u64>,
     pub(crate) set_aside_batches: u64,
 }
 
-/// One address of a link that is down.
+/// A link endpoint that is down.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FailedEndpoint {
     pub(crate) address: String,
@@ -208,27 +209,26 @@ pub(crate) struct FailedEndpoint {
 pub(crate) struct OutageShown {
     #[serde(flatten)]
     pub(crate) outage: Outage,
-    /// The metrics that its link lost meanwhile.
+    /// The metrics that the link lost during the outage.
     pub(crate) lost_lines: i64,
 }
 
-/// The forecasts, in seconds. They change with the metrics that come and go.
+/// The spool forecasts, in seconds. They follow the ingest and delivery rates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ForecastShown {
     /// When the spool became full. `None` if it is not full.
     pub(crate) full_since_ms: Option<Wall>,
-    /// The time until the spool is full at the present rate. `None` if it does not fill, or has hardly begun to.
+    /// The time until the spool is full at the current rate. `None` if it is not filling, or has only just started.
     pub(crate) full_seconds: Option<u64>,
-    /// How long an empty spool could keep everything that comes, at the average rate of the last day.
+    /// How long an empty spool could buffer all incoming metrics, at the average rate of the last day.
     pub(crate) holds_seconds: Option<u64>,
-    /// The time until a backlog is gone at the present rate, by link. A backlog that is young or does not shrink is missing.
+    /// The time to drain each link's backlog at the current rate. Omits backlogs that are recent or not shrinking.
     pub(crate) drain_seconds: BTreeMap<String, u64>,
 }
 
 impl LinkShown {
-    /// Adds what is known of the link's backlog and of its earlier outages. An outage may have begun before the last
-    /// restart.
+    /// Adds the drain estimate and the start of the ongoing outage, which may predate the last restart.
     pub(crate) fn with_history(self, spool: &Report, forecast: &ForecastShown, outages: &[Outage]) -> Self {
         let lasting =
             outages.iter().find(|it| it.link == self.name && it.ended_ms.is_none() && !outages::is_lag(it));
@@ -243,7 +243,7 @@ impl LinkShown {
         Self { since_ms: began.unwrap_or(self.since_ms), drain_seconds, ..self }
     }
 
-    /// The state of a link at `now`, which leads to `next_hops`.
+    /// The state at `now` of the link to `next_hops`.
     pub(crate) fn of(watch: &LinkWatch, next_hops: &[NextHop], forecast: &Forecast, now: Wall) -> Self {
         let status = watch.status();
         let failed = |(address, age)| FailedEndpoint { address, since_ms: now - age };
@@ -277,7 +277,7 @@ impl LinkShown {
 }
 
 impl OutageShown {
-    /// Adds the losses to the outages. Both lists have the newest first.
+    /// Attributes the losses to the outages. Both lists are sorted newest first.
     pub(crate) fn all(outages: Vec<Outage>, losses: &[Loss]) -> Vec<Self> {
         let lost = outages::lost_lines(&outages, losses);
         outages.into_iter().zip(lost).map(|(outage, lost_lines)| Self { outage, lost_lines }).collect()
@@ -287,7 +287,7 @@ impl OutageShown {
 impl ForecastShown {
     /// The forecasts for `spool` at `now`.
     pub(crate) fn of(forecast: &Forecast, spool: &Report, now: Reading) -> Self {
-        // The rates of a spool that has just begun to fill change too much for a forecast.
+        // The rates are too volatile for a forecast when a spool has only just started to fill.
         let has_backlog = spool.oldest().is_some_and(|oldest| now.wall.since(oldest) >= FILLS_AFTER);
         let is_filling = has_backlog || forecast::needed_bytes(spool) >= spool.limit_bytes / 10;
         let drain = |name: &str| Some((name.to_owned(), whole(forecast.drain_seconds(name))?));
@@ -303,7 +303,7 @@ impl ForecastShown {
     }
 }
 
-/// The first `chars_max` characters of `text`.
+/// Truncates `text` to `chars_max` characters.
 pub(crate) fn cut(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -311,7 +311,7 @@ pub(crate) fn cut(text: &str, chars_max: usize) -> String {
     }
 }
 
-/// Whole seconds. `None` if they are infinite.
+/// Rounds down to whole seconds. `None` for infinity.
 fn whole(seconds: f64) -> Option<u64> {
     let duration = Duration::try_from_secs_f64(seconds).ok()?;
     Some(duration.as_secs())

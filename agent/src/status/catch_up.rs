@@ -1,6 +1,7 @@
-//! Rates a late site as catching up while the node that holds it up is draining its backlog.
+//! Rates a late site as catching up while the node that blocks it is draining its backlog.
 //!
-//! The watermark alone does not show that progress if the backlog was accepted all at once, as in a replay or an import.
+//! The watermark alone does not show that progress if the backlog was accepted all at once, as in a replay or an
+//! import.
 
 use forwarder::Wall;
 
@@ -9,10 +10,10 @@ use super::{ForecastShown, LinkShown};
 use crate::spool::Report;
 use crate::watermark::{CompleteShown, LATE_AFTER, SiteState};
 
-/// A backlog that takes longer is not catching up.
+/// A backlog that takes longer to drain does not count as catching up.
 const DRAIN_SECONDS_MAX: u64 = 24 * 3600;
 
-/// The time until all old backlogs of a node have drained. `None` if there is none, or if one of them does not shrink.
+/// The time until all old backlogs of a node have drained. `None` if there are none, or if one is not shrinking.
 pub(super) fn drain_seconds(
     spool: &Report,
     forecast: &ForecastShown,
@@ -26,7 +27,7 @@ pub(super) fn drain_seconds(
     longest.filter(|seconds| !is_failing && (1..DRAIN_SECONDS_MAX).contains(seconds))
 }
 
-/// Gives each late site without an ETA the drain time from the health report of the node that holds it up.
+/// Fills in each late site's missing ETA with the drain time from the blocking node's health report.
 pub(super) fn apply(sites: &mut [CompleteShown], reports: &[Health], now: Wall) {
     for site in sites.iter_mut().filter(|it| it.state <= SiteState::Behind && it.eta_seconds.is_none()) {
         let report = reports.iter().find(|it| Some(&it.name) == site.blocked_at.as_ref());

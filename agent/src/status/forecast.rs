@@ -1,5 +1,5 @@
-//! Predicts when a spool will be full, when a backlog will be drained, and how long the spool would last, at the
-//! present rates. Pure: the caller passes in a report about once a second.
+//! Forecasts when a spool will be full, when a backlog will be drained, and how long an outage the spool could buffer,
+//! at the current rates. No I/O: the caller passes in a report about once per second.
 
 mod growth;
 
@@ -11,14 +11,14 @@ use forwarder::{Reading, Steady};
 use crate::spool::{DropReason, Report, close_at_bytes, file_bytes_of};
 use growth::{Growth, Size};
 
-/// The weight of a rate that was measured a minute ago. The rates of links follow a change within about a minute.
+/// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
 const KEPT_AFTER_A_MINUTE: f64 = 0.37;
-/// The weight of metrics that came a day ago, in the average rate.
+/// Decay per day of the exponential moving average of the ingest rate.
 const KEPT_AFTER_A_DAY: f64 = 0.37;
 
 /// How long a spool counts as full after its limit has dropped metrics.
 const DROPPING: Duration = Duration::from_secs(60);
-/// Roughly the bytes that a batch takes in the file besides its lines.
+/// Approximate storage overhead per batch.
 const BATCH_BYTES: f64 = 150.0;
 
 /// Smoothed rates of one spool.
@@ -27,10 +27,10 @@ pub(crate) struct Forecast {
     taken_at: Option<Steady>,
     used_bytes: f64,
     growth: Growth,
-    /// The bytes that the spool may still take: what its limit allows, and what the disk has.
+    /// The remaining capacity, bounded by both the spool limit and the free disk space.
     room_bytes: f64,
-    /// Since when the spool refuses or drops metrics. It refuses slightly below its limit, and when the disk is
-    /// full.
+    /// When the spool started rejecting or dropping metrics. It rejects them slightly below its limit, and when the
+    /// disk is full.
     full_since: Option<Steady>,
     /// Lines that the spool has dropped to stay within its limit, summed over all links.
     dropped_lines: Option<i64>,
@@ -43,14 +43,14 @@ pub(crate) struct Forecast {
     confirmed: HashMap<String, Rate>,
 }
 
-/// An amount, and how much it changes in a second.
+/// A value and its smoothed change per second.
 #[derive(Debug, Clone, Copy, Default)]
 struct Rate {
     amount: f64,
     per_second: f64,
 }
 
-/// The average rate of the last day, or since the start if that was later.
+/// The average rate over the last day, or since startup if that is more recent.
 #[derive(Debug, Clone, Copy, Default)]
 struct DayAverage {
     total: Option<f64>,
@@ -59,8 +59,8 @@ struct DayAverage {
 }
 
 impl Forecast {
-    /// Updates the rates with a report from `now`. `confirmed` has the lines that
-    /// the next hop of each link has confirmed since the start.
+    /// Updates the rates with a report taken at `now`. `confirmed` contains the lines confirmed on each link since
+    /// startup.
     pub(crate) fn take<'a>(
         &mut self,
         report: &Report,
@@ -86,7 +86,7 @@ impl Forecast {
         let accepted = report.accepted;
         self.accepted_bytes.take(accepted.bytes as f64 + accepted.batches as f64 * BATCH_BYTES, seconds);
         for link in &report.links {
-            // A link that is renamed begins with a backlog.
+            // A renamed link starts with a backlog.
             let amount = link.backlog.lines as f64;
             self.backlogs
                 .entry(link.name.clone())
@@ -95,14 +95,14 @@ impl Forecast {
         }
         for (link, lines) in confirmed {
             let (rate, lines) = (self.confirmed.entry(link.to_owned()).or_default(), lines as f64);
-            // The counter starts over at a reload.
+            // A reload resets the counter.
             rate.amount = if lines < rate.amount { 0.0 } else { rate.amount };
             rate.take(lines, seconds);
         }
     }
 
-    /// Whether the spool's limit has dropped metrics within the last minute. With `drop_oldest` each drop
-    /// makes room again, so the size alone does not show it.
+    /// Whether the spool limit caused drops within the last minute. With `drop_oldest` each drop frees space, so the
+    /// size alone does not show it.
     fn is_dropping(&mut self, report: &Report, now: Steady) -> bool {
         let dropped = report.links.iter().map(|link| link.dropped(DropReason::SpoolLimit).lines).sum();
         if self.dropped_lines.replace(dropped).is_some_and(|before| dropped > before) {
@@ -111,12 +111,12 @@ impl Forecast {
         self.dropped_at.is_some_and(|at| now.since(at) < DROPPING)
     }
 
-    /// Since when the spool is full.
+    /// When the spool became full.
     pub(crate) fn full_since(&self) -> Option<Steady> {
         self.full_since
     }
 
-    /// Seconds until the spool is full; infinite if it does not fill.
+    /// Seconds until the spool is full; infinite if it is not filling.
     pub(crate) fn full_seconds(&self) -> f64 {
         match self.growth.bytes_per_second() {
             _ if self.full_since.is_some() || self.taken_at.is_some() && self.room_bytes == 0.0 => 0.0,
@@ -125,8 +125,8 @@ impl Forecast {
         }
     }
 
-    /// Seconds for which an empty spool could keep everything that comes, at the average rate of the last day.
-    /// Infinite if nothing comes.
+    /// Seconds for which an empty spool could buffer all incoming metrics, at the average rate of the last day.
+    /// Infinite if no metrics arrive.
     pub(crate) fn lasts_seconds(&self) -> f64 {
         match self.accepted_bytes.per_second() {
             0.0 => f64::INFINITY,
@@ -134,7 +134,7 @@ impl Forecast {
         }
     }
 
-    /// Seconds until the backlog of `link` is gone; infinite if it does not shrink.
+    /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
     pub(crate) fn drain_seconds(&self, link: &str) -> f64 {
         let backlog = self.backlogs.get(link).copied().unwrap_or_default();
         match backlog.per_second {
@@ -144,14 +144,14 @@ impl Forecast {
         }
     }
 
-    /// The lines that the next hop of `link` confirms in a second.
+    /// Lines confirmed per second on `link`.
     pub(crate) fn confirmed_per_second(&self, link: &str) -> f64 {
         self.confirmed.get(link).map_or(0.0, |rate| rate.per_second)
     }
 }
 
-/// The bytes that the spool cannot free without a loss. It can free held batches, unless another link waits for them.
-/// So if it holds any, this adds up the backlogs. The sum is too high if several links wait for the same batches.
+/// The bytes that the spool cannot free without losing metrics. Held batches can be freed unless another link still
+/// needs them, so if any exist, this sums the backlogs instead. The sum overestimates if links share batches.
 pub(super) fn needed_bytes(report: &Report) -> u64 {
     if report.links.iter().all(|link| link.held.batches == 0) {
         return report.used_bytes;
@@ -162,7 +162,7 @@ pub(super) fn needed_bytes(report: &Report) -> u64 {
 }
 
 impl Rate {
-    /// Sets the amount and updates the rate. `seconds` is the time since the last amount, if there was one.
+    /// Sets the amount and updates the rate. `seconds` is the time since the previous update, if any.
     fn take(&mut self, amount: f64, seconds: Option<f64>) {
         if let Some(seconds) = seconds {
             let kept = KEPT_AFTER_A_MINUTE.powf(seconds / 60.0);
@@ -173,12 +173,12 @@ impl Rate {
 }
 
 impl DayAverage {
-    /// Sets the total. `seconds` is the time since the last one, if there was one.
+    /// Sets the total. `seconds` is the time since the previous update, if any.
     fn take(&mut self, total: f64, seconds: Option<f64>) {
         let before = self.total.replace(total);
         if let (Some(before), Some(seconds)) = (before, seconds) {
             let kept = KEPT_AFTER_A_DAY.powf(seconds / 86_400.0);
-            // The total starts over when a new file replaces a damaged one.
+            // The total resets when a corrupt spool file is replaced.
             self.came = self.came * kept + (total - before).max(0.0);
             self.seconds = self.seconds * kept + seconds;
         }
@@ -207,7 +207,7 @@ mod tests {
         Report { used_bytes, limit_bytes: LIMIT_BYTES, links: vec![link], ..Report::default() }
     }
 
-    /// Feeds one report a second for ten minutes.
+    /// Feeds one report per second for ten minutes.
     fn after_ten_minutes(used: impl Fn(u64) -> u64, backlog: impl Fn(i64) -> i64) -> Forecast {
         let mut forecast = Forecast::default();
         for second in 0..=600_i64 {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_with_less_room_than_the_limit_is_full_earlier() {
+    fn a_disk_with_less_free_space_than_the_limit_is_full_earlier() {
         let mut forecast = Forecast::default();
         for second in 0..=600 {
             let report = Report { disk_room_bytes: Some(50_000), ..report(1000 * second, 0) };
@@ -259,7 +259,7 @@ mod tests {
         let mut forecast = Forecast::default();
         assert_eq!(forecast.lasts_seconds(), f64::INFINITY);
         for second in 0..=600 {
-            // All comes in the first minute.
+            // Everything arrives in the first minute.
             let accepted = Amount { bytes: 1000 * second.min(60), ..Amount::default() };
             forecast.take(&Report { accepted, ..report(0, 0) }, [], at(second * 1000));
         }
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spool_that_refuses_is_full_even_below_its_limit() {
+    fn a_spool_that_rejects_metrics_is_full_even_below_its_limit() {
         let mut forecast = Forecast::default();
         forecast.take(&Report { is_full: true, ..report(900_000, 0) }, [], at(0));
         assert_eq!(forecast.full_seconds(), 0.0);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spool_that_drops_is_full_even_though_each_drop_makes_room() {
+    fn a_spool_that_drops_is_full_even_though_each_drop_frees_space() {
         let mut forecast = Forecast::default();
         let mut full_seconds_after = |dropped_lines, now_ms| {
             let mut report = report(900_000, 0);

@@ -1,4 +1,5 @@
-//! The gauges that are computed when somebody reads the page. Each page has its own, so a series ends with its link or its node.
+//! Gauges that are computed at scrape time. Each scrape uses a new registry, so a series disappears together with its
+//! link or node.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use crate::status::health::{Health, ToldProblem};
 use crate::status::next_hop::NextHopCertificate;
 use crate::watermark::{CompleteShown, SiteState, Unverified};
 
-/// A node at the moment at which its page is read.
+/// A snapshot of a node at scrape time.
 pub(super) struct Moment<'a> {
     pub(super) now: Wall,
-    /// Its mesh, its name and its kind.
+    /// The mesh name, node name and node kind.
     pub(super) names: [&'a str; 3],
     pub(super) spool: &'a Report,
     pub(super) forecast: &'a Forecast,
@@ -31,9 +32,9 @@ pub(super) struct Moment<'a> {
     pub(super) unverified: Vec<Unverified>,
     pub(super) neighbours: Vec<NeighbourShown>,
     pub(super) neighbours_health: Vec<Health>,
-    /// The links that lead to a database, each with its name.
+    /// Link name and database name of each link that writes to a database.
     pub(super) databases: Vec<(&'a str, &'a str)>,
-    /// The fingerprint of its topology.
+    /// The topology fingerprint.
     pub(super) topology: Option<String>,
     pub(super) clocks: Vec<ClockShown>,
     pub(super) clients: &'a Clients,
@@ -50,9 +51,11 @@ type NodeGauge = (&'static str, &'static str, fn(&Moment<'_>) -> f64);
 type GaugeOf<Part, Value = f64> = (&'static str, &'static str, fn(&Part, &Moment<'_>) -> Value);
 
 const OF_THE_NODE: [NodeGauge; 9] = [
-    ("packetboat_known_series", "Series that producers have sent to this agent in the last 35 days.", |it| {
-        it.series.known as f64
-    }),
+    (
+        "packetboat_known_series",
+        "Distinct series that producers sent to this agent in the last 35 days.",
+        |it| it.series.known as f64,
+    ),
     ("packetboat_spool_disk_bytes", "Size of the spool's database file.", |it| it.spool.file_bytes as f64),
     ("packetboat_spool_wal_bytes", "Size of the spool's write-ahead log.", |it| it.spool.wal_bytes as f64),
     ("packetboat_spool_limit_bytes", "Size limit of the spool: used pages plus write-ahead log.", |it| {
@@ -60,8 +63,8 @@ const OF_THE_NODE: [NodeGauge; 9] = [
     }),
     (
         "packetboat_spool_full_seconds",
-        "Time until the spool is full at the present rate; +Inf if it does not fill.",
-        // A spool without links has only dead letters, and they make room for each other.
+        "Time until the spool is full at the current rate; +Inf if it is not filling.",
+        // A spool without links contains only dead letters, and new ones evict old ones.
         |it| {
             if it.spool.links.is_empty() && !it.spool.is_full {
                 f64::INFINITY
@@ -72,29 +75,29 @@ const OF_THE_NODE: [NodeGauge; 9] = [
     ),
     (
         "packetboat_locked_out_users",
-        "Users that cannot log in, because their passcode_hash_file cannot be used.",
+        "Users that cannot log in because their passcode_hash_file is unusable.",
         |it| it.locked_out_users as f64,
     ),
-    ("packetboat_draining", "Whether the agent is being drained, and takes no new metrics.", |it| {
+    ("packetboat_draining", "Whether the agent is draining and not accepting new metrics.", |it| {
         f64::from(it.is_draining)
     }),
     (
         "packetboat_topology_stale",
-        "1 if the node does not run the whole topology file: that has faults, or needs a reload or a restart.",
+        "1 if the topology file is not fully applied: it has errors, or needs a reload or a restart.",
         |it| f64::from(it.is_topology_stale),
     ),
-    ("packetboat_clock_timestamp_seconds", "The time on the clock of this host.", |it| seconds(it.now)),
+    ("packetboat_clock_timestamp_seconds", "Current system time on this host.", |it| seconds(it.now)),
 ];
 
 /// Each has the label `to`.
 const OF_EACH_BACKLOG: [GaugeOf<LinkReport>; 10] = [
-    ("packetboat_backlog_metrics", "Metrics that wait for the next hop's receipt.", |link, _| {
+    ("packetboat_backlog_metrics", "Metrics waiting for the next hop's receipt.", |link, _| {
         link.backlog.lines as f64
     }),
-    ("packetboat_backlog_batches", "Batches that wait for the next hop's receipt.", |link, _| {
+    ("packetboat_backlog_batches", "Batches waiting for the next hop's receipt.", |link, _| {
         link.backlog.batches as f64
     }),
-    ("packetboat_backlog_bytes", "Stored bytes that wait for the next hop's receipt.", |link, _| {
+    ("packetboat_backlog_bytes", "Stored bytes waiting for the next hop's receipt.", |link, _| {
         link.backlog.bytes as f64
     }),
     (
@@ -110,27 +113,27 @@ const OF_EACH_BACKLOG: [GaugeOf<LinkReport>; 10] = [
     ),
     (
         "packetboat_set_aside_metrics",
-        "Metrics that the link's upstream refused and that the spool keeps.",
+        "Metrics that the next hop rejected and that remain in the spool.",
         |link, _| link.aside.lines as f64,
     ),
     (
         "packetboat_held_metrics",
-        "Confirmed metrics that the link keeps for a replay, as its `hold` says.",
+        "Confirmed metrics retained for replay by the link's `hold` setting.",
         |link, _| link.held.lines as f64,
     ),
     (
         "packetboat_orphaned_metrics",
-        "Metrics that wait for a link that the topology no longer has.",
+        "Metrics queued for a link that is no longer in the topology.",
         |link, _| link.orphaned_lines() as f64,
     ),
     (
         "packetboat_resting_batches",
-        "Batches that wait a while because the next hop closed the connection when it got them.",
+        "Batches in retry backoff because the next hop closed the connection on receiving them.",
         |link, _| link.resting_batches as f64,
     ),
     (
         "packetboat_drain_seconds",
-        "Time until the backlog is gone at the present rate; +Inf if it does not shrink.",
+        "Time to drain the backlog at the current rate; +Inf if it is not shrinking.",
         |link, it| it.forecast.drain_seconds(&link.name),
     ),
 ];
@@ -139,24 +142,24 @@ const OF_EACH_BACKLOG: [GaugeOf<LinkReport>; 10] = [
 const OF_EACH_LINK: [GaugeOf<LinkStatus>; 5] = [
     (
         "packetboat_link_stalled",
-        "Whether the next hop takes batches and has confirmed none for 30 s, or each session leaves a larger \
-         backlog; stays 1 until the link moves as much as comes in.",
+        "Whether the next hop receives batches but has confirmed none for 30 s, or the backlog grows with each \
+         session; stays 1 until throughput matches the ingest rate.",
         |link, _| f64::from(link.state == LinkState::Stalled),
     ),
     (
         "packetboat_link_slow",
-        "Whether the link waits for a next hop that takes less than 50,000 metrics a second.",
+        "Whether the link is limited by a next hop that accepts fewer than 50,000 metrics per second.",
         |link, _| f64::from(link.slow_rate.is_some()),
     ),
     ("packetboat_link_paused", "Whether an operator has paused the link.", |link, _| {
         f64::from(link.state == LinkState::Paused)
     }),
-    ("packetboat_in_flight_batches", "Batches sent and not confirmed yet.", |link, _| {
+    ("packetboat_in_flight_batches", "Batches sent but not yet confirmed.", |link, _| {
         link.in_flight_batches as f64
     }),
     (
         "packetboat_oldest_in_flight_seconds",
-        "Time since the oldest batch in flight was sent; 0 without one.",
+        "Time since the oldest in-flight batch was sent; 0 if none is in flight.",
         |link, _| link.oldest_in_flight.map_or(0.0, |age| age.as_secs_f64()),
     ),
 ];
@@ -165,17 +168,17 @@ const OF_EACH_LINK: [GaugeOf<LinkStatus>; 5] = [
 const OF_EACH_NEIGHBOUR: [GaugeOf<NeighbourShown, Option<f64>>; 3] = [
     (
         "packetboat_node_last_seen_timestamp_seconds",
-        "When the node last sent metrics to this one; if it has sent none, when this agent started.",
+        "When the peer last sent metrics to this node; this node's start time if it has sent none.",
         |node, _| (!node.is_indirect).then(|| seconds(node.last_seen_ms)),
     ),
     (
         "packetboat_node_backlog_metrics",
-        "Metrics that wait at the node; absent once it has sent nothing for three minutes.",
+        "Metrics in the peer's backlog; absent once the peer has been silent for three minutes.",
         |node, it| it.backlog_of(node).map(|lines| lines as f64),
     ),
     (
         "packetboat_node_backlog_oldest_age_seconds",
-        "Time since the oldest metric that waits at the node was accepted; 0 without a backlog.",
+        "Time since the oldest metric in the peer's backlog was accepted; 0 without a backlog.",
         |node, it| it.backlog_of(node).map(|_| it.age_seconds(node.backlog_oldest_ms)),
     ),
 ];
@@ -184,23 +187,21 @@ const OF_EACH_NEIGHBOUR: [GaugeOf<NeighbourShown, Option<f64>>; 3] = [
 const OF_EACH_HEALTH: [GaugeOf<Health, Option<f64>>; 3] = [
     (
         "packetboat_node_spool_full_seconds",
-        "Time until the spool of the node is full; +Inf if it does not fill.",
+        "Time until the peer's spool is full; +Inf if it is not filling.",
         |node, _| Some(node.full_seconds.map_or(f64::INFINITY, |seconds| seconds as f64)),
     ),
-    (
-        "packetboat_node_disk_room_bytes",
-        "How far the spool of the node can grow before its disk is full.",
-        |node, _| node.disk_room_bytes.map(|bytes| bytes as f64),
-    ),
+    ("packetboat_node_disk_room_bytes", "Free disk space available to the peer's spool.", |node, _| {
+        node.disk_room_bytes.map(|bytes| bytes as f64)
+    }),
     (
         "packetboat_node_certificate_expiry_seconds",
-        "Time until the first certificate of the node expires.",
+        "Time until the peer's earliest certificate expiry.",
         |node, _| node.certificate_expiry_seconds.map(|seconds| seconds as f64),
     ),
 ];
 
 impl Moment<'_> {
-    /// The gauges of this moment.
+    /// Builds a registry with the gauges of this snapshot.
     pub(super) fn page(&self) -> Result<Registry, MetricsError> {
         let page = Registry::default();
         for (name, help, value) in OF_THE_NODE {
@@ -218,30 +219,25 @@ impl Moment<'_> {
         }
         page.show_each(
             "packetboat_missing_batches",
-            "Gaps in the batch numbers of an origin, in its last two starts; only for origins that send \
+            "Batches missing from an origin's sequence numbers in its last two runs; only for origins that send \
              everything to this agent.",
             "origin",
             self.spool.missing.iter().map(|(origin, &batches)| (&**origin, batches as f64)),
         )?;
         page.show_each(
             "packetboat_node_clock_ahead_seconds",
-            "How far the clock of the node is ahead of this one's; a slow link makes it seem behind.",
+            "Clock skew of the peer, positive if it is ahead of this node; a slow link makes it appear behind.",
             "node",
             self.clocks.iter().map(|clock| (&*clock.node, clock.ahead_ms.0 as f64 / 1000.0)),
         )?;
         let inputs = Input::ALL.into_iter().filter(|input| input.listener().is_some());
         let connections = inputs.map(|input| (input.as_str(), self.clients.connections(input) as f64));
-        page.show_each(
-            "packetboat_connections",
-            "Open connections of clients, by input.",
-            "input",
-            connections,
-        )?;
+        page.show_each("packetboat_connections", "Open client connections, by input.", "input", connections)?;
         let help = "Always 1. The labels name this node, its mesh, and its kind: agent or consumer.";
         page.gauges("packetboat_node_info", help, &["mesh", "node", "kind"])?
             .with_label_values(&self.names)
             .set(1.0);
-        let help = "Metrics that a rule has dropped or renamed. They are no losses.";
+        let help = "Metrics dropped or renamed by a rule. They do not count as lost.";
         let ruled = page.counters("packetboat_rule_metrics_total", help, &["action", "rule"])?;
         self.rules.iter().for_each(|it| ruled.with_label_values(&[&it.action, &it.rule]).inc_by(it.metrics));
         let help = "Always 1. The label `database` names the database that the link writes to.";
@@ -264,7 +260,7 @@ impl Moment<'_> {
     }
 
     fn show_next_hops(&self, page: &Registry) -> Result<(), MetricsError> {
-        let help = "1 for each address in a link's list of Graphites that is down.";
+        let help = "1 for each of a link's Graphite endpoints that is down.";
         let down = page.gauges("packetboat_link_endpoint_down", help, &["to", "address"])?;
         for (to, link) in &self.links {
             link.failed_endpoints
@@ -273,7 +269,7 @@ impl Moment<'_> {
         }
         page.show_each(
             "packetboat_next_hop_certificate_expiry_seconds",
-            "Time until the TLS certificate of a next hop expires; negative afterwards.",
+            "Time until a next hop's TLS certificate expires; negative once expired.",
             "address",
             self.next_hop_certificates.iter().map(|it| (&*it.address, it.expiry_seconds as f64)),
         )
@@ -281,12 +277,13 @@ impl Moment<'_> {
 
     fn show_complete(&self, page: &Registry) -> Result<(), MetricsError> {
         let labels = ["mesh", "origin", "database"];
-        let help = "Everything that the origin accepted before this time, and that this node has to write, is in the database or \
-                    is listed as lost; 0 if unknown.";
+        let help = "Watermark: every metric that the origin accepted before this time, and that this node must write, is in \
+         the database or recorded as lost; 0 if unknown.";
         let until = page.gauges("packetboat_complete_until_timestamp_seconds", help, &labels)?;
-        let help = "Nodes that write metrics of the origin into the database. The earliest of their times holds for it.";
+        let help = "Number of nodes that write the origin's metrics to the database. Their earliest watermark applies.";
         let writers = page.gauges("packetboat_complete_writers", help, &labels)?;
-        let help = "Always 1. `state` rates the watermark of the origin: current, behind, stalled, unverified or unknown. `blocked_at` is the nearest node that holds it up, and `blocked_link` its silent link.";
+        let help = "Always 1. `state` rates the origin's watermark: current, behind, stalled, unverified or unknown. \
+         `blocked_at` is the nearest node that blocks it, and `blocked_link` is that node's silent link.";
         let states = page.gauges(
             "packetboat_site_state",
             help,
@@ -325,9 +322,9 @@ impl Moment<'_> {
             let nodes = self.neighbours_health.iter().filter_map(|it| Some((&*it.name, value(it, self)?)));
             page.show_each(name, help, "node", nodes)?;
         }
-        let help = "Always 1. The labels have the version and the topology that the node has told.";
+        let help = "Always 1. The labels contain the version and topology that the peer reported.";
         let versions = page.gauges("packetboat_node_version_info", help, &["node", "version", "topology"])?;
-        let help = "1 for each problem that the node has told; `subject` is its part that has it.";
+        let help = "1 for each problem that the peer reported; `subject` is the affected component.";
         let problems = page.gauges("packetboat_node_problem", help, &["node", "severity", "subject"])?;
         for Health { name, version, topology, problems: told, .. } in &self.neighbours_health {
             versions.with_label_values(&[&**name, version, topology.as_deref().unwrap_or_default()]).set(1.0);
@@ -343,11 +340,13 @@ impl Moment<'_> {
     fn show_producers(&self, page: &Registry) -> Result<(), MetricsError> {
         for (label, tallies) in [("client", &self.series.clients), ("prefix", &self.series.prefixes)] {
             let help = format!(
-                "Series of today or yesterday, by {label}; only for ten that grow most or are largest."
+                "Series count by {label}, for today or yesterday, whichever is larger; only the ten \
+                 fastest-growing or largest."
             );
             let series = tallies.iter().map(|it| (&*it.name, it.series.into()));
             page.show_each(&format!("packetboat_{label}_series"), &help, label, series)?;
-            let help = "Its new series of the last five to ten minutes. If they are many, `growing` is the beginning of most names.";
+            let help = "New series in the last five to ten minutes. During a cardinality spike, `growing` is the most common \
+             name prefix.";
             let new = page.gauges(&format!("packetboat_{label}_new_series"), help, &[label, "growing"])?;
             for it in tallies {
                 new.with_label_values(&[&it.name, it.growing.as_deref().unwrap_or_default()])
@@ -357,13 +356,14 @@ impl Moment<'_> {
         let stopped = self.odd_producers.iter().filter(|it| it.ahead_seconds.is_none());
         page.show_each(
             "packetboat_client_stopped_seconds",
-            "Time since the last metric of a client that sent regularly and has stopped.",
+            "Time since the last metric from a regular client that has stopped sending.",
             "client",
             stopped.map(|it| (&*it.client, self.age_seconds(Some(it.since_ms)))),
         )?;
         page.show_each(
             "packetboat_client_timestamps_ahead_seconds",
-            "How far the timestamps of a client are ahead of this host's clock; only if they stay about an hour off or more.",
+            "Offset of a client's timestamps, positive if ahead of this host's clock; only for a persistent skew \
+             of about an hour or more.",
             "client",
             self.odd_producers.iter().filter_map(|it| Some((&*it.client, it.ahead_seconds? as f64))),
         )
@@ -373,14 +373,14 @@ impl Moment<'_> {
         oldest.map_or(Duration::ZERO, |oldest| self.now.since(oldest)).as_secs_f64()
     }
 
-    /// The metrics that wait at a neighbour, unless it has been silent since it told them.
+    /// The backlog that a peer last reported, unless the peer has since gone silent.
     fn backlog_of(&self, node: &NeighbourShown) -> Option<i64> {
         node.backlog_metrics.filter(|_| self.now.since(node.last_seen_ms) < SILENT_AFTER)
     }
 }
 
-/// The metrics that depend on earlier pages. A counter must not fall, although a late receipt lowers the number in the spool,
-/// and a new file replaces a corrupt one. A gauge keeps its value while the system does not tell it.
+/// Metrics that persist between scrapes. A counter must not decrease, even when a late receipt lowers the spool's count
+/// or a corrupt file is replaced. A gauge keeps its last value while the OS does not report one.
 #[derive(Debug)]
 pub(super) struct Lasting {
     dropped: IntCounterVec,
@@ -394,19 +394,19 @@ impl Lasting {
         Ok(Self {
             dropped: make.counters(
                 "packetboat_dropped_metrics_total",
-                "Metrics that were lost, by link and reason; without a link, before they were accepted.",
+                "Metrics lost, by link and reason; the link is empty if they were lost before being accepted.",
                 &["to", "reason"],
             )?,
             dead_letters_trimmed: make.counter(
                 "packetboat_dead_letters_trimmed_total",
-                "Dead letters that were deleted because they reached their limit.",
+                "Dead letters deleted to stay within the dead letter limit.",
             )?,
             refused_logins: make.counter(
                 "packetboat_refused_logins_total",
-                "STOMP sessions that were refused because of their login or passcode.",
+                "STOMP sessions rejected because of their login or passcode.",
             )?,
             disk_room: make
-                .gauge("packetboat_disk_room_bytes", "How far the spool can grow before its disk is full.")?,
+                .gauge("packetboat_disk_room_bytes", "Free disk space available to the spool.")?,
         })
     }
 

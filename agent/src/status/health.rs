@@ -1,5 +1,5 @@
-//! A short form of a node's status, which it tells its next agents over the links that exist. So a host that nobody can ask
-//! still has its problems in the view of the mesh, and in the alerts. Pure.
+//! Health reports: a summary of a node's status, sent downstream over its existing links. This way, the problems of a
+//! host that cannot be queried still appear in the mesh view and in alerts. No I/O.
 
 use std::time::Duration;
 
@@ -15,28 +15,28 @@ use crate::status::{Status, cut};
 const PROBLEMS_MAX: usize = 5;
 const NAME_CHARS_MAX: usize = 200;
 const TEXT_CHARS_MAX: usize = 500;
-/// The figures are told this often while the problems stay the same.
+/// The reporting interval while the set of problems is unchanged.
 const TOLD_EVERY: Duration = Duration::from_secs(30);
 
-/// The health of a node, on the wire and in `/status.json` of its next agent.
+/// A node's health report, as sent on the wire and shown in the receiver's `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Health {
     pub(crate) name: String,
     pub(crate) version: String,
-    /// The time on its clock.
+    /// The time on the reporting node's clock.
     pub(crate) now_ms: Wall,
     pub(crate) topology: Option<String>,
-    /// When it has loaded that.
+    /// When the node loaded that topology.
     pub(crate) loaded_ms: Wall,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
     /// The time until its longest backlog has drained.
     pub(crate) drain_seconds: Option<u64>,
     pub(crate) disk_room_bytes: Option<u64>,
-    /// Of the certificate that expires first.
+    /// The time until the earliest certificate expiry.
     pub(crate) certificate_expiry_seconds: Option<i64>,
-    /// The worst ones that need an action.
+    /// The worst problems that require action.
     pub(crate) problems: Vec<ToldProblem>,
 }
 
@@ -44,12 +44,12 @@ pub(crate) struct Health {
 pub(crate) struct ToldProblem {
     #[serde(flatten)]
     pub(crate) problem: Problem,
-    /// The far ends of the link that fails. The problem is over when it arrives at one of them.
+    /// The next hops of the failing link. If the report reaches one of them, the problem is already resolved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     ends_at: Vec<String>,
 }
 
-/// Decides when the health is news.
+/// Decides when to send a health report.
 #[derive(Debug, Default)]
 pub(super) struct HealthTeller {
     told_at: Option<Steady>,
@@ -73,7 +73,7 @@ impl Health {
                 .flat_map(|next_hop| next_hop.name.split(','));
             ToldProblem { problem: problem.clone(), ends_at: ends.map(str::to_owned).collect() }
         };
-        // The next agents know best whether they fetch, and which topology they run.
+        // The receivers know better whether they are consuming, and which topology they run.
         let is_news = |it: &&Problem| {
             !matches!((&it.subject, it.tense), (Subject::Queue(_), Tense::Present) | (Subject::Mesh, _))
         };
@@ -99,7 +99,7 @@ impl Health {
         health.bounded()
     }
 
-    /// Reads what the neighbour `name` has `told` the node `own`.
+    /// Parses the report `told`, which the peer `name` sent to the node `own`.
     pub(super) fn read(name: String, told: &[u8], own: &str) -> Option<Self> {
         let mut health = Self { name, ..serde_json::from_slice(told).ok()? };
         health.problems.retain(|it| !it.ends_at.iter().any(|end| end == own));
@@ -113,7 +113,7 @@ impl Health {
         health
     }
 
-    /// The same with few problems and short texts.
+    /// Limits the number of problems and the length of each text.
     fn bounded(self) -> Self {
         let problem = |it: ToldProblem| ToldProblem { problem: it.problem.cut(TEXT_CHARS_MAX), ..it };
         Self {
@@ -124,7 +124,7 @@ impl Health {
         }
     }
 
-    /// Leaves out the mildest problems until it fits into a header.
+    /// Serializes the report, omitting the least severe problems until it fits in a header.
     fn into_json(mut self) -> Option<Bytes> {
         loop {
             match serde_json::to_vec(&self).ok()? {
@@ -136,7 +136,7 @@ impl Health {
 }
 
 impl HealthTeller {
-    /// The health in `status`, if its problems have changed or its figures are due.
+    /// The health report for `status`, if the problems have changed or the periodic report is due.
     pub(super) fn news(&mut self, status: &Status, now: Steady) -> Option<Bytes> {
         let health = Health::of(status);
         let problems = Vec::from_iter(
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_hears_that_the_way_to_it_is_down() {
+    fn a_node_ignores_reports_that_the_link_to_it_is_down() {
         let status = having(&["link eu", "queue /queue/graphite", "spool"], "bad");
         assert_eq!(subjects_at("eu2", &status), ["spool"]);
         assert_eq!(subjects_at("archive", &status), ["link eu", "spool"]);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_problem_is_told_at_once_and_the_figures_twice_a_minute() {
+    fn a_new_problem_is_reported_immediately_and_health_twice_per_minute() {
         let mut teller = HealthTeller::default();
         let mut is_told =
             |subjects, second: i64| teller.news(&having(subjects, "bad"), Steady(second * 1000)).is_some();

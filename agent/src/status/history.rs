@@ -1,5 +1,5 @@
-//! Remembers the last twelve hours of a node for the graphs of the page at `/`. Pure: the caller passes in a
-//! report about once a second.
+//! Keeps twelve hours of history for the graphs on the web page at `/`. No I/O: the caller passes in a report about
+//! once per second.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::spool::Report;
 
-/// One point a minute.
+/// One point per minute.
 const POINTS_MAX: usize = 12 * 60;
 
 /// The points of the graphs.
@@ -19,16 +19,16 @@ pub(super) struct History {
     points: VecDeque<Point>,
 }
 
-/// The last state of one minute.
+/// The last sample in a minute.
 #[derive(Debug, PartialEq, Eq)]
 struct Point {
     at: Steady,
-    /// All metrics that had come by then. The page shows how fast they came.
+    /// Total metrics received. The web page graphs the rate.
     received: i64,
-    /// All metrics that next hops had confirmed by then.
+    /// Total metrics confirmed by next hops.
     sent: i64,
     used_bytes: u64,
-    /// The metrics that waited for each link.
+    /// Each link's backlog, in metrics.
     backlogs: Vec<i64>,
 }
 
@@ -42,12 +42,12 @@ impl History {
         json!({ "links": self.links, "points": Vec::from_iter(self.points.iter().map(flat)) })
     }
 
-    /// Adds the state at `now`. It replaces the earlier states of the same
-    /// minute. `received` and `sent` count metrics since any fixed time.
+    /// Records the sample at `now`, replacing earlier samples from the same minute. `received` and `sent` are
+    /// cumulative counts with an arbitrary starting point.
     pub(super) fn take(&mut self, report: &Report, [received, sent]: [i64; 2], now: Steady) {
         let links = || report.links.iter().map(|link| &link.name);
         if !self.links.iter().eq(links().take(self.links.len())) {
-            // A new file replaces a damaged one, and has other links.
+            // A corrupt spool file was replaced, and the new file has different links.
             *self = Self::default();
         }
         self.links.extend(links().skip(self.links.len()).cloned());

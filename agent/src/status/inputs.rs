@@ -1,5 +1,5 @@
-//! Knows when each input last got metrics, and notices one that has fallen quiet. Pure: the caller passes in
-//! the counters about once a second.
+//! Tracks when each input last received metrics, and detects inputs that have gone quiet. No I/O: the caller passes in
+//! the counters about once per second.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::line::Input;
 
 /// An input without metrics for this long is quiet.
 const QUIET_AFTER: Duration = Duration::from_secs(10 * 60);
-/// After this time, the silence is taken for intended.
+/// After this time, the silence is assumed to be intentional.
 const QUIET_UNTIL: Duration = Duration::from_secs(24 * 3600);
-/// An input that got metrics in fewer minutes than this, out of the last hour before its silence, does not count as
-/// quiet. It may belong to a job that runs once an hour.
+/// An input only counts as quiet if it was active in at least this many minutes of the hour before the silence.
+/// Otherwise it may serve an hourly job.
 const BUSY_MINUTES_MIN: u32 = 5;
 
 /// The inputs of a node, in the order of [`Input::ALL`].
@@ -24,33 +24,33 @@ pub(crate) struct Inputs([Activity; Input::ALL.len()]);
 struct Activity {
     metrics: u64,
     last: Option<Steady>,
-    /// One bit for each minute up to `last`, which is the lowest one. It is 1 if metrics came in that minute.
+    /// A bitmap of the minutes in which metrics arrived. The lowest bit is the minute of `last`.
     minutes: u64,
 }
 
 /// An input in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InputShown {
-    /// The name of the input, as in the metrics.
+    /// The input name, as in metric labels.
     pub(crate) name: String,
-    /// When it last got metrics.
+    /// When the input last received metrics.
     pub(crate) last_ms: Wall,
-    /// Whether it got metrics steadily, and then none for ten minutes.
+    /// Whether the input received metrics steadily, and then none for ten minutes.
     pub(crate) is_quiet: bool,
 }
 
 impl Inputs {
-    /// Takes over the counters of all inputs at `now`.
+    /// Records the counters of all inputs at `now`.
     pub(crate) fn take(&mut self, metrics: [u64; Input::ALL.len()], now: Steady) {
         for (activity, metrics) in self.0.iter_mut().zip(metrics) {
-            // The counters start over at a reload.
+            // A reload resets the counters.
             if std::mem::replace(&mut activity.metrics, metrics) < metrics {
                 activity.note(now);
             }
         }
     }
 
-    /// The inputs that got metrics since the start.
+    /// The inputs that have received metrics since startup.
     pub(crate) fn shown(&self, now: Reading) -> Vec<InputShown> {
         let shown = |(input, activity): (&Input, &Activity)| {
             let last = activity.last?;
@@ -78,7 +78,7 @@ mod tests {
 
     const MINUTE_MS: i64 = 60_000;
 
-    /// Whether the only input is quiet at `now_minute`, if it got metrics in these minutes.
+    /// Whether an input that received metrics in `minutes` is quiet at `now_minute`.
     fn is_quiet(minutes: impl Iterator<Item = i64>, now_minute: i64) -> bool {
         let mut inputs = Inputs::default();
         for (metrics, minute) in (1..).zip(minutes) {

@@ -1,4 +1,4 @@
-//! Describes losses in words, for the warnings in the log and for `packetboat status` and `outages`.
+//! Formats losses for log warnings, `packetboat status` and `packetboat outages`.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -10,16 +10,16 @@ use crate::humanize::{ShellWord, grouped};
 use crate::spool::{DropReason, Loss};
 use crate::watermark::Unverified;
 
-/// The time between two warnings about one loss.
+/// The minimum interval between warnings about the same loss.
 const WARNING_APART: Duration = Duration::from_secs(60);
-/// [`LossWarnings::due`] has to see all losses that ended within this time, so that it misses none.
+/// [`LossWarnings::due`] must be given all losses that ended within this time, or it may miss some.
 pub(crate) const WARNED_WITHIN: Duration = WARNING_APART.saturating_mul(2);
 /// The last millisecond of the year 9999. Later times cannot be formatted.
 const LATEST: Wall = Wall(253_402_300_799_999);
-/// Stands for a number or a time that a damaged file no longer tells.
+/// Placeholder for a count or timestamp that could not be recovered from a corrupt file.
 const UNKNOWN: &str = "unknown";
 
-/// Decides which losses the log warns of: at most one warning a minute for each link and reason.
+/// Rate-limits loss warnings to one per minute for each link and reason.
 #[derive(Debug, Default)]
 pub(crate) struct LossWarnings(HashMap<(String, String), Warned>);
 
@@ -30,9 +30,8 @@ struct Warned {
 }
 
 impl LossWarnings {
-    /// Returns the losses to warn of at `now`. These are new losses, and losses that have grown since
-    /// their last warning, which must be a minute old. With `is_last` it may be newer. `losses` holds all
-    /// that ended within [`WARNED_WITHIN`].
+    /// Returns the losses to log at `now`: new losses, and losses that have grown since a warning at least a minute
+    /// ago. `is_last` bypasses the rate limit. `losses` contains all losses that ended within [`WARNED_WITHIN`].
     pub(crate) fn due<'a>(&mut self, losses: &'a [Loss], now: Steady, is_last: bool) -> Vec<&'a Loss> {
         let mut due = Vec::new();
         let mut warned = HashMap::new();
@@ -65,7 +64,7 @@ pub(crate) fn warn(loss: &Loss, spool_dir: &Path) {
     );
 }
 
-/// The number of lost metrics, with commas between the thousands.
+/// The number of lost metrics, with thousands separators.
 pub(crate) fn count(loss: &Loss) -> String {
     if loss.lines == 0 { UNKNOWN.to_owned() } else { grouped(loss.lines.unsigned_abs()) }
 }
@@ -83,7 +82,7 @@ pub(crate) fn began(loss: &Loss) -> String {
     if loss.began_ms == Wall::EPOCH { UNKNOWN.to_owned() } else { minute(loss.began_ms) }
 }
 
-/// A range of times, in UTC, without the date if that is `today`.
+/// Formats a time range in UTC, omitting the date if it is `today`.
 pub(crate) fn range(first: Wall, last: Wall, today: &str) -> String {
     let [first, last] = [first, last].map(minute);
     let (day, time) = first.split_at(DATE_BYTES);
@@ -104,12 +103,12 @@ pub(crate) fn unverified_range(gap: &Unverified, today: &str) -> String {
 
 const DATE_BYTES: usize = "2026-12-17".len();
 
-/// The day of a time, in UTC.
+/// Formats the UTC date of a timestamp.
 pub(crate) fn day(time: Wall) -> String {
     minute(time)[..DATE_BYTES].to_owned()
 }
 
-/// A time, in UTC, to the minute: `2026-12-17 07:02`.
+/// Formats a timestamp in UTC, to the minute: `2026-12-17 07:02`.
 pub(crate) fn minute(time: Wall) -> String {
     let at = UNIX_EPOCH + time.min(LATEST).since(Wall::EPOCH);
     let text = humantime::format_rfc3339_seconds(at).to_string();
@@ -121,56 +120,56 @@ pub(crate) fn cause(loss: &Loss) -> &str {
     cause_and_remedy(loss).0
 }
 
-/// Returns what helps against a loss of the spool in `dir`.
+/// Returns the remedy for a loss in the spool at `dir`.
 pub(crate) fn remedy(loss: &Loss, dir: &Path) -> String {
     cause_and_remedy(loss).1.replace("DIR", &ShellWord::path(dir).to_string())
 }
 
-/// The reason of a loss. `None` if only another release knows it.
+/// The reason for a loss. `None` if this release does not recognize it.
 pub(crate) fn reason(loss: &Loss) -> Option<DropReason> {
     DropReason::OF_LINKS.into_iter().chain(DropReason::OF_NODE).find(|known| known.as_str() == loss.reason)
 }
 
-/// The texts for a [`Loss::reason`]. `DIR` stands for the spool's directory.
+/// The texts for a [`Loss::reason`]. `DIR` is a placeholder for the spool directory.
 fn cause_and_remedy(loss: &Loss) -> (&str, &'static str) {
     match reason(loss) {
         Some(DropReason::SpoolLimit) => {
-            ("spool full, drop_oldest", "raise the spool's `max_size`, and repair the link that is behind")
+            ("spool full, drop_oldest", "raise the spool's `max_size`, and fix the link that is behind")
         }
         Some(DropReason::LinkLimit) => (
             "link at its own limit, drop_oldest",
-            "raise the `max_size` of the link or queue, and repair the link",
+            "raise the `max_size` of the link or queue, and fix the link",
         ),
         Some(DropReason::SetAsideLimit) => (
             "too many set-aside batches",
-            "correct what the next hop refuses, then run `packetboat spool retry --dir DIR`",
+            "fix the cause of the next hop's rejections, then run `packetboat spool retry --dir DIR`",
         ),
         Some(DropReason::Expired) => {
-            ("older than the link's max_age", "repair the link sooner, or raise its `max_age`")
+            ("older than the link's max_age", "restore the link sooner, or raise its `max_age`")
         }
         Some(DropReason::Discarded) => ("discarded by command", "`packetboat spool discard` was run"),
-        Some(DropReason::Corrupt) => ("spool file damaged", "check the disk of the spool"),
+        Some(DropReason::Corrupt) => ("spool file corrupt", "check the spool's disk"),
         Some(DropReason::UdpBuffer) => (
-            "UDP came faster than the agent reads; each datagram counts as one",
+            "UDP receive buffer overflow; each datagram counts as one",
             "run `sysctl -w net.core.rmem_max=4194304` and restart, or send over TCP",
         ),
         Some(DropReason::Refused) => (
-            "refused, and too many for the dead letters",
-            "`packetboat spool dead-letters --dir DIR` shows some; with the reason not_allowed, add their names to the `prefixes` of the \
-             node's user; with name or too_long, check the `rename` rules",
+            "rejected, too many to keep as dead letters",
+            "see `packetboat spool dead-letters --dir DIR` for examples; for reason not_allowed, add the metric \
+             names to the `prefixes` of the node's user; for name or too_long, check the `rename` rules",
         ),
         Some(DropReason::SpoolFull) => (
-            "spool full, and the sender did not wait, as over UDP",
+            "spool full and the sender did not wait, as with UDP",
             "raise the spool's `max_size`, or send over STOMP and wait for the receipt",
         ),
         Some(DropReason::Drained) => (
             "sent without a receipt during a drain",
-            "let the producers send to another agent, or run `packetboat drain --cancel --dir DIR`",
+            "point the producers at another agent, or run `packetboat drain --cancel --dir DIR`",
         ),
         Some(DropReason::AtBroker) => (
-            "confirmed by the broker, and never fetched by a node; each message counts as one",
-            "check the broker for a purge, a limit, or a subscriber that the topology lacks; a link with `hold` can send them \
-             again with `packetboat spool replay`",
+            "confirmed by the broker but never consumed by a node; each message counts as one",
+            "check the broker for a purge, a queue limit, or a subscriber that is not in the topology; if the \
+             link has `hold`, resend the metrics with `packetboat spool replay`",
         ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }

@@ -1,5 +1,5 @@
-//! Watches a node: its spool, its links, its neighbours and its clients. It keeps the forecasts and the history, warns of
-//! losses, and writes outages into the spool's list.
+//! Monitors a node's spool, links, peers and clients. Maintains the forecasts and the history, logs losses, and records
+//! outages in the spool.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,17 +39,17 @@ use crate::status::{
 use crate::users::Users;
 use crate::watermark::CompleteShown;
 
-/// The latest dead letters, as far as the page shows them.
+/// Limits for the recent dead letters on the web page.
 const DEAD_LETTERS_SHOWN: usize = 20;
 const DEAD_LETTER_BYTES_SHOWN: usize = 200;
 
 /// The backlog of a link is late once its oldest metric has waited for this long.
 const LATE_AFTER: Duration = Duration::from_secs(10);
 
-/// Producers that were refused need up to this long to come back.
+/// Rejected producers may take this long to reconnect.
 const PRODUCERS_RETURN: Duration = Duration::from_secs(5 * 60);
 
-/// Watches one node, and tells what it knows. Cheap to clone.
+/// Monitors one node and reports its state. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Monitor(Arc<Inner>);
 
@@ -62,26 +62,26 @@ struct Inner {
     watched: Mutex<Arc<Watched>>,
     recent: Mutex<Recent>,
     clock: Clock,
-    /// Locked by the thread that reads the records, also if its client has left.
+    /// Held by the thread that reads the sequence number records, even after its client disconnects.
     reading_numbers: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The recent past of a node, as its pages show it.
+/// The recent state of a node, as served by its endpoints.
 #[derive(Default)]
 struct Recent {
     stamps: Stamps,
     inputs: Inputs,
     forecast: Forecast,
     history: History,
-    /// `None` until the spool's list of outages is read.
+    /// `None` until the outage list has been read from the spool.
     outages: Option<OutageLog>,
     warnings: LossWarnings,
     problem_log: ProblemLog,
-    /// When the agent last refused metrics, because it was drained or full.
+    /// When the agent last rejected metrics because it was draining or full.
     refused_at: Option<Steady>,
     health: HealthTeller,
     topology: Option<TopologyFile>,
-    /// With the time of its reload.
+    /// The last incomplete reload, and when it happened.
     stale_topology: Option<(StaleTopology, Steady)>,
 }
 
@@ -90,12 +90,12 @@ pub(crate) struct Watched {
     pub node: Node,
     pub links: Vec<WatchedLink>,
     pub users: Users,
-    /// Since when the node takes no new metrics.
+    /// When the node stopped accepting metrics.
     pub draining_since_ms: Option<Wall>,
 }
 
 impl Watched {
-    /// The addresses that the links dial with TLS, except for paused links.
+    /// The TLS endpoints of all links that are not paused.
     pub(crate) fn tls_endpoints(&self) -> impl Iterator<Item = &TlsEndpoint> {
         self.links
             .iter()
@@ -105,11 +105,11 @@ impl Watched {
     }
 }
 
-/// A link, and the nodes at its far end.
+/// A link and its next hops.
 pub(crate) struct WatchedLink {
     /// The state of the link.
     pub watch: LinkWatch,
-    /// The nodes at its far end.
+    /// The remote nodes.
     pub next_hops: Vec<NextHop>,
 }
 
@@ -135,7 +135,7 @@ struct Numbers {
     account: NumberAccount,
 }
 
-/// Why a page cannot be made.
+/// An error while generating a response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ShowError {
     #[error(transparent)]
@@ -148,7 +148,7 @@ pub(crate) enum ShowError {
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Read(#[from] OpenError),
-    #[error("the page could not be made")]
+    #[error("failed to generate the response")]
     Failed(#[from] tokio::task::JoinError),
 }
 
@@ -176,7 +176,7 @@ impl Monitor {
         })))
     }
 
-    /// Shows these parts from now on.
+    /// Replaces the monitored components.
     pub(crate) fn watch(&self, watched: Watched) {
         *self.0.watched.lock() = Arc::new(watched);
     }
@@ -185,15 +185,15 @@ impl Monitor {
         Arc::clone(&self.0.watched.lock())
     }
 
-    /// Notes how a reload has ended. `None`: the node uses the whole file.
+    /// Records the result of a reload. `None` means that the file was fully applied.
     pub(crate) fn reloaded(&self, stale: Option<StaleTopology>) {
         self.recent().stale_topology = stale.map(|stale| (stale, self.0.clock.steady()));
     }
 
-    /// Notes that the node runs the topology with this `fingerprint`, from `file`.
+    /// Records that the node loaded the topology with this `fingerprint` from `file`.
     pub(crate) fn loaded(&self, file: PathBuf, fingerprint: String) {
         let known = &mut self.recent().topology;
-        // A reload of the same topology begins no rollout.
+        // Reloading an unchanged topology does not start a rollout.
         if known.as_ref().is_none_or(|known| known.fingerprint != fingerprint) {
             *known = Some(TopologyFile::new(file, fingerprint, self.0.clock.steady()));
         }
@@ -203,7 +203,7 @@ impl Monitor {
         self.recent().topology.as_ref().map(|topology| topology.file.clone())
     }
 
-    /// Notes the `fingerprint` that this file has now.
+    /// Records the current `fingerprint` of the topology file on disk.
     pub(crate) fn found_in_file(&self, fingerprint: Option<&str>) {
         let Recent { topology, stale_topology, .. } = &mut *self.recent();
         if topology.as_mut().is_some_and(|it| it.has_now(fingerprint, self.0.clock.steady())) {
@@ -215,8 +215,8 @@ impl Monitor {
         self.0.recent.lock()
     }
 
-    /// Updates the forecasts, reports the backlog to the next nodes, and logs losses and stalled links. The node
-    /// calls it about once a second.
+    /// Updates the forecasts, reports the backlog downstream, and logs losses and stalled links. Called about once per
+    /// second.
     pub(crate) async fn tick(&self) -> Result<(), SpoolClosed> {
         let now = self.0.clock.read();
         self.0.intake.producers().tick(now);
@@ -227,8 +227,7 @@ impl Monitor {
         self.update(false).await
     }
 
-    /// Updates the forecasts a last time before the node ends, and logs every loss that no warning has
-    /// covered yet.
+    /// Updates the forecasts one last time before shutdown, and logs every loss that has not been logged yet.
     pub(crate) async fn last_tick(&self) -> Result<(), SpoolClosed> {
         self.update(true).await
     }
@@ -237,7 +236,7 @@ impl Monitor {
         let since = self.0.clock.now() - losses::WARNED_WITHIN;
         let read =
             move |spool: &mut Spool| Ok((spool.report()?, spool.losses(since)?, spool.dir().to_owned()));
-        // A read error is not logged here. Every request for a page gets it as its answer.
+        // Read errors are not logged here, because the HTTP endpoints return them.
         let Ok((mut report, losses, dir)) = self.0.spool.read_at(ReadConsistency::Recent, read).await? else {
             return Ok(());
         };
@@ -248,7 +247,7 @@ impl Monitor {
         for loss in self.recent().warnings.due(&losses, now.steady(), is_last) {
             losses::warn(loss, &dir);
         }
-        // The links end before the node does. That is no outage.
+        // The links stop first during shutdown, which is not an outage.
         if is_last { Ok(()) } else { self.note_outages(&report, now).await }
     }
 
@@ -261,7 +260,7 @@ impl Monitor {
         }
     }
 
-    /// Writes the problems into the log that are not there yet, and tells them the next agents.
+    /// Logs new problems, and sends a health report downstream if one is due.
     pub(crate) fn tell_problems(&self, status: &Status) {
         let (mut recent, now) = (self.recent(), self.0.clock.steady());
         recent.problem_log.log(&status.problems, now);
@@ -296,19 +295,19 @@ impl Monitor {
         sites
     }
 
-    /// Moves the times of `report` to the clock as it is set now, and returns the present time.
+    /// Adjusts the timestamps in `report` for clock steps, and returns the current time.
     fn correct(&self, report: &mut Report) -> Reading {
         let now = self.0.clock.read();
         self.recent().stamps.correct(report, now);
         now
     }
 
-    /// The last hours, as JSON.
+    /// The recent history, as JSON.
     pub(crate) fn history(&self) -> Result<Bytes, ShowError> {
         Ok(serde_json::to_vec(&self.recent().history.shown(self.0.clock.read()))?.into())
     }
 
-    /// The marks and tickets that nodes need which share a broker's queue with this one, as JSON.
+    /// The watermarks and send sequence numbers that competing consumers of a broker queue need, as JSON.
     pub(crate) fn watermarks(&self) -> Result<Bytes, ShowError> {
         Ok(serde_json::to_vec(&self.0.neighbours.watermark_tracker().for_competitors())?.into())
     }
@@ -319,7 +318,7 @@ impl Monitor {
         Ok(serde_json::to_vec(&self.0.spool.read(read).await??)?.into())
     }
 
-    /// Writes the outages that have begun, changed or ended into the spool's list.
+    /// Records in the spool the outages that have started, changed or ended.
     async fn note_outages(&self, report: &Report, now: Reading) -> Result<(), SpoolClosed> {
         if self.recent().outages.is_none() {
             let Ok(known) = self.0.spool.read(|spool| spool.outages()).await? else { return Ok(()) };
@@ -348,13 +347,13 @@ impl Monitor {
         self.watched().links.iter().map(link).collect()
     }
 
-    /// Updates the forecasts and the history, and notes which inputs got metrics.
+    /// Updates the forecasts and the history, and records which inputs received metrics.
     fn measure(&self, report: &Report, now: Reading) {
         let Watched { node, links, .. } = &*self.watched();
         let confirmed = links.iter().map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
         let mut metrics = self.0.intake.metrics().accepted_by_input();
         let mut sent = report.links.iter().map(|link| link.delivered.lines).sum();
-        // The metrics of a consumer do not pass its spool.
+        // A consumer's metrics bypass its spool.
         if node.kind == NodeKind::Consumer {
             let lines: u64 = confirmed.clone().map(|(_, lines)| lines).sum();
             metrics[Input::Queue as usize] += lines;
@@ -366,7 +365,7 @@ impl Monitor {
         recent.history.take(report, [report.accepted.lines, sent], now.steady());
     }
 
-    /// Everything in Prometheus' text format.
+    /// All metrics in the Prometheus text format.
     pub(crate) async fn metrics(&self) -> Result<Bytes, ShowError> {
         let mut report = self.0.spool.read(|spool| spool.report()).await??;
         let forecast = self.recent().forecast.clone();
@@ -406,7 +405,7 @@ impl Monitor {
         Ok(self.0.intake.metrics().text_with(&moment.page()?)?.into())
     }
 
-    /// Everything that the node knows about itself, with its problems.
+    /// The node's full status, including its problems.
     pub(crate) async fn status(&self, consistency: ReadConsistency) -> Result<Status, ShowError> {
         let read = |spool: &mut Spool| {
             let (report, losses, outages) = (spool.report()?, spool.losses(Wall::MIN)?, spool.outages()?);
@@ -457,7 +456,8 @@ impl Monitor {
         Ok(Status { problems: problems::find(&status), ..status })
     }
 
-    /// Which batch numbers are where, as JSON. Reads the file beside the spool thread, because that takes a second for a million batches.
+    /// The sequence number records, as JSON. Reads the file outside the spool thread, because a million batches take
+    /// about a second.
     pub(crate) async fn numbers(&self) -> Result<Bytes, ShowError> {
         let (node, dir) =
             (self.watched().node.clone(), self.0.spool.inspect(|spool| spool.dir().to_owned()).await?);
@@ -475,7 +475,7 @@ impl Monitor {
         Ok(page.await??.into())
     }
 
-    /// Why the node takes no metrics. `None` if it takes them.
+    /// The reason why the node is rejecting metrics. `None` if it is accepting them.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
         if self.is_draining() {
             Some(DRAINED)
@@ -484,7 +484,7 @@ impl Monitor {
         }
     }
 
-    /// Whether the agent has refused metrics so lately that no producer is to blame for its silence.
+    /// Whether the agent rejected metrics recently enough to explain why producers are silent.
     fn excuses_silence(&self, now: Reading) -> bool {
         self.recent().refused_at.is_some_and(|at| now.steady().since(at) < PRODUCERS_RETURN)
     }
@@ -501,7 +501,7 @@ impl Monitor {
         inputs.map(|input| InputShown { is_quiet: input.is_quiet && !is_excused, ..input }).collect()
     }
 
-    /// Whether a link to the node `name` is paused, so that its silence means nothing.
+    /// Whether a link to the node `name` is paused, in which case its silence is expected.
     fn is_paused(&self, name: &str) -> bool {
         let watched = self.watched();
         let mut links = watched.links.iter().filter(|link| link.watch.status().state == LinkState::Paused);

@@ -1,4 +1,4 @@
-//! The node at the far end of a link, as far as advice to an operator needs it.
+//! Describes a link's next hop in enough detail to suggest a remedy.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,26 +11,26 @@ use topology::model::{
     Upstream,
 };
 
-/// A node at the far end of a link.
+/// The remote node of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct NextHop {
     pub(crate) kind: NextHopKind,
     /// The name of the node in the topology. Empty for a database.
     pub(crate) name: String,
-    /// The name of a database in the view of the mesh.
+    /// The database name in the mesh view.
     pub(crate) database: Option<String>,
     /// `HOST:PORT`, in failover order.
     pub(crate) addresses: Vec<String>,
-    /// The most lines that the link sends in a second.
+    /// The link's rate limit, in lines per second.
     pub(crate) max_rate: Option<u32>,
-    /// Whether the link reaches it only through a proxy.
+    /// Whether the link connects through a proxy.
     #[serde(skip)]
     pub(crate) is_behind_proxy: bool,
-    /// Whether the topology lets the link send uncompressed lines to a broker or an agent.
+    /// Whether the link is configured to send uncompressed lines to a broker or an agent.
     #[serde(skip)]
     pub(crate) is_plain: bool,
-    /// The file with the certificate that the link shows.
+    /// The link's client certificate file.
     #[serde(skip)]
     pub(crate) certificate: Option<PathBuf>,
     /// Whether the link uses TLS.
@@ -39,7 +39,7 @@ pub(crate) struct NextHop {
     /// Its addresses, if the link uses TLS.
     #[serde(skip)]
     pub(crate) tls_endpoints: Vec<TlsEndpoint>,
-    /// The file with the passcode that the link sends.
+    /// The link's passcode file.
     #[serde(skip)]
     pub(crate) passcode_file: Option<PathBuf>,
 }
@@ -53,7 +53,7 @@ pub(crate) struct NextHopCertificate {
 }
 
 impl NextHopCertificate {
-    /// The known certificates of `endpoints`, each address once.
+    /// The known certificates of `endpoints`, deduplicated by address.
     pub(crate) fn all<'a>(endpoints: impl Iterator<Item = &'a TlsEndpoint>, now: Wall) -> Vec<Self> {
         let expiries =
             BTreeMap::from_iter(endpoints.filter_map(|it| Some((it.endpoint.to_string(), it.expiry()?))));
@@ -64,7 +64,7 @@ impl NextHopCertificate {
     }
 }
 
-/// The program that takes the metrics.
+/// The kind of service at the next hop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum NextHopKind {
@@ -76,7 +76,7 @@ pub(crate) enum NextHopKind {
 }
 
 impl NextHop {
-    /// The far end of a link that sends, from a node with this `host`.
+    /// The next hop of a forwarding link on `host`.
     pub(crate) fn of_link(link: &Link, host: Option<&str>) -> Self {
         let next_hop = match &link.upstream {
             Upstream::Stomp(upstream) => Self::over_stomp(&link.to.join(","), upstream),
@@ -92,7 +92,7 @@ impl NextHop {
         Self::over_stomp(&collect.from, &collect.upstream)
     }
 
-    /// The database of a consumer, and the node that it drains.
+    /// A consumer's database, and the node that it consumes from.
     pub(crate) fn of_consumer(consumer: &Consumer, host: Option<&str>) -> Vec<Self> {
         vec![Self::database(&consumer.database, host), Self::over_stomp(&consumer.from, &consumer.broker)]
     }

@@ -1,5 +1,5 @@
-//! Notices when a link carries nothing or lags, when producers are refused, and when the metrics that waited have left. Pure: the caller passes in the
-//! links about once a second, and writes the outages that changed into the spool's list.
+//! Tracks outages: when a link fails or lags, when producers are rejected, and when the resulting backlog has drained.
+//! No I/O: the caller passes in the links about once per second, and writes changed outages to the spool.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,45 +9,45 @@ use forwarder::{LinkState, Reading, Steady, Wall};
 use crate::spool::{Loss, OUTAGES_MAX, Outage, Report};
 use crate::status::LinkShown;
 
-/// A link that is down for less than this has no outage. It may just connect again.
+/// A shorter failure may be a simple reconnect, and does not count as an outage.
 const OUTAGE_AFTER: Duration = Duration::from_secs(10);
 /// A link that fails again within this time is still in the same outage.
 const FAILS_AGAIN: Duration = Duration::from_secs(60);
-/// While an outage lasts, its growing numbers are written this often.
+/// The interval at which an ongoing outage's counts are persisted.
 const WRITTEN_EVERY: Duration = Duration::from_secs(60);
-/// A backlog drains at about this rate if nothing better is known, in lines a second. A carbon takes as many.
+/// The default drain rate estimate, in lines per second. This is about the throughput of one carbon instance.
 const DRAINED_PER_SECOND: i64 = 50_000;
-/// A backlog that drained faster than this tells nothing about the rate of its link.
+/// A shorter drain is not a useful measurement of the link's throughput.
 const DRAIN_MEASURED: Duration = Duration::from_secs(30);
 
-/// A link that is up lags while its oldest metric has waited for this long.
+/// A link that is up counts as lagging while its oldest metric is at least this old.
 const LAGS_AFTER: Duration = Duration::from_secs(60);
-/// The state of such a link in the list.
+/// The state recorded for a lagging link.
 const LAGGING: &str = "lagging";
-/// Stands for the link if producers are refused, as in the list of losses.
+/// The link name recorded when producers are rejected, as in the loss list.
 const PRODUCERS: &str = "";
 
-/// The name of a link, and whether its lag is meant. A lag and a failure are never the same outage.
+/// A link name, and whether the outage is a lag. A lag and a failure are always separate outages.
 type Concern<'a> = (&'a str, bool);
 
-/// The outages that last, and those whose metrics still wait.
+/// The outages that are ongoing, or whose backlog has not drained yet.
 #[derive(Debug)]
 pub(crate) struct OutageLog {
-    /// The oldest first.
+    /// Oldest first.
     open: Vec<OpenOutage>,
-    /// Since when this process has seen a link carry nothing.
+    /// When this process first observed each ongoing failure or lag.
     failing_since: HashMap<(String, bool), Steady>,
 }
 
 #[derive(Debug)]
 struct OpenOutage {
     outage: Outage<Steady>,
-    /// When it was written last. `None` if it has changed since.
+    /// When the outage was last persisted. `None` if it has changed since.
     written: Option<Reading>,
 }
 
 impl OutageLog {
-    /// Goes on with the outages in the spool's list, which has the newest first.
+    /// Resumes tracking the outages recorded in the spool. `known` is sorted newest first.
     pub(crate) fn new(known: &[Outage], now: Reading) -> Self {
         let go_on = |outage: &Outage| {
             // The clock may have been ahead before this process started.
@@ -58,7 +58,7 @@ impl OutageLog {
         Self { open, failing_since: HashMap::new() }
     }
 
-    /// Takes over the state of all links at `now`. Returns the outages to write: all open ones, or none.
+    /// Records the state of all links at `now`. Returns the outages to persist: either all open outages, or none.
     pub(crate) fn tick(
         &mut self,
         links: &[LinkShown],
@@ -76,7 +76,7 @@ impl OutageLog {
             ),
             None => self.works((PRODUCERS, false), 0, None, now),
         }
-        // A link that the topology no longer has never comes up again.
+        // A link that was removed from the topology will never recover.
         let is_gone = |it: &&mut OpenOutage| {
             it.outage.link != PRODUCERS && links.iter().all(|link| link.name != it.outage.link)
         };
@@ -91,7 +91,7 @@ impl OutageLog {
         self.open.iter().filter(|_| is_due).map(|it| it.outage.map(|time| now.to_wall(time))).collect()
     }
 
-    /// Notes that everything that the last [`Self::tick`] returned is written.
+    /// Marks the outages returned by the last [`Self::tick`] as persisted.
     pub(crate) fn written(&mut self, now: Reading) {
         let due = self.open.iter_mut().filter(|it| it.is_due(now));
         due.for_each(|it| it.written = Some(now));
@@ -121,7 +121,7 @@ impl OutageLog {
         self.works(failure, waited_lines, oldest, now);
         let is_late =
             link.late_seconds.is_some() || oldest.is_some_and(|oldest| now.wall.since(oldest) >= LAGS_AFTER);
-        // The backlog of a failure belongs to that outage.
+        // A backlog caused by a failure belongs to that failure's outage.
         if is_late && !self.open.iter().any(|it| concern(&it.outage) == failure) {
             self.fails(outage(LAGGING.to_owned(), None), None, now);
         } else {
@@ -129,7 +129,7 @@ impl OutageLog {
         }
     }
 
-    /// Begins the `present` outage, or lets an open one go on. `began` is its beginning, if that is known.
+    /// Opens the outage `present`, or extends a matching open outage. `began` is the start time, if known.
     fn fails(&mut self, present: Outage<Steady>, began: Option<Wall>, now: Reading) {
         let goes_on = |outage: &Outage<Steady>| {
             concern(outage) == concern(&present)
@@ -173,7 +173,7 @@ impl OutageLog {
     }
 }
 
-/// Whether the link of `outage` was up, and only late.
+/// Whether the link was up but lagging during `outage`.
 pub(super) fn is_lag<Time>(outage: &Outage<Time>) -> bool {
     outage.state == LAGGING
 }
@@ -183,7 +183,7 @@ fn concern(outage: &Outage<Steady>) -> Concern<'_> {
 }
 
 impl OpenOutage {
-    /// The list has wall times, so it is written again after a step of the clock.
+    /// Outages are stored with wall-clock timestamps, so they are rewritten after a clock step.
     fn is_due(&self, now: Reading) -> bool {
         let lasts = self.outage.ended_ms.is_none();
         self.written.is_none_or(|then| {
@@ -192,8 +192,8 @@ impl OpenOutage {
     }
 }
 
-/// The metrics that were lost in each of `outages`. Both lists have the newest first. A loss belongs to the latest
-/// outage of its link that began before the loss ended.
+/// The metrics lost in each of `outages`. Both lists are sorted newest first. A loss is attributed to the latest outage
+/// of its link that began before the loss ended.
 pub(crate) fn lost_lines(outages: &[Outage], losses: &[Loss]) -> Vec<i64> {
     let mut lost = vec![0; outages.len()];
     for loss in losses {
@@ -209,7 +209,7 @@ pub(crate) fn lost_lines(outages: &[Outage], losses: &[Loss]) -> Vec<i64> {
     lost
 }
 
-/// About how many seconds a link needs for `lines` once it is up. It drains them as fast as after earlier outages.
+/// Estimates the seconds that a link needs to drain `lines` once it is up, from its drain rate after earlier outages.
 pub(crate) fn drain_seconds(link: &str, lines: i64, max_rate: Option<u32>, outages: &[Outage]) -> u64 {
     let rate = |outage: &Outage| {
         let lasted = outage.drained_ms?.since(outage.ended_ms?);
@@ -235,7 +235,7 @@ mod tests {
         Reading { wall: Wall(second * SECOND_MS), stepped: Offset(0) }
     }
 
-    /// A link, and the list in the spool's file.
+    /// A link, and the outage list in the spool.
     struct Rig {
         log: OutageLog,
         list: Vec<Outage>,
@@ -249,7 +249,7 @@ mod tests {
             Self { log: OutageLog::new(&[], at(0)), list: Vec::new(), writes: 0, link }
         }
 
-        /// Lets the link be in `state` for these seconds. `waiting` is the backlog, whose oldest line is from `oldest`.
+        /// Keeps the link in `state` for `seconds`, with a backlog of `waiting` lines that dates from `oldest`.
         fn pass(&mut self, seconds: std::ops::Range<i64>, state: &str, waiting: i64, oldest: Option<i64>) {
             let state = serde_json::from_value(state.into()).unwrap();
             if self.link.state != state {
@@ -271,7 +271,7 @@ mod tests {
             }
         }
 
-        /// The outages in seconds: began, ended, drained, and the most lines that waited.
+        /// Each outage's start, end and drain time in seconds, and its peak backlog.
         fn outages(&self) -> Vec<(i64, Option<i64>, Option<i64>, i64)> {
             let seconds = |time: Option<Wall>| time.map(Wall::seconds);
             let shown = |it: &Outage| {
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_in_which_producers_are_refused_is_listed() {
+    fn a_period_in_which_producers_are_rejected_is_listed() {
         for (is_full, state) in [(true, "full"), (false, "draining")] {
             let (mut log, spool) = (OutageLog::new(&[], at(0)), Report { is_full, ..Report::default() });
             (5..30).for_each(|second| drop(log.tick(&[], &spool, !is_full, at(second))));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_goes_on_after_a_restart() {
+    fn an_outage_continues_after_a_restart() {
         let mut rig = Rig::new();
         rig.pass(100..200, "down", 7, Some(100));
         rig.log = OutageLog::new(&rig.list, at(500));

@@ -1,4 +1,4 @@
-//! Writes each problem into the log with its remedy: when it appears, and again when it gets worse.
+//! Logs each problem with its remedy when it first appears, and again when its severity increases.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use forwarder::Steady;
 
 use crate::status::problems::{Problem, Severity, Subject, Tense};
 
-/// A problem that comes back within this time is not logged again.
+/// A problem that recurs within this time is not logged again.
 const REMEMBERED: Duration = Duration::from_secs(10 * 60);
 
-/// The problems that are in the log, each with its worst severity and with when it was last seen.
+/// The problems already logged, each with its worst severity and the time when it was last seen.
 #[derive(Debug, Default)]
 pub(super) struct ProblemLog(HashMap<String, (Severity, Steady)>);
 
 impl ProblemLog {
-    /// Logs the new ones among the present `problems`.
+    /// Logs the `problems` that are new or have become more severe.
     pub(super) fn log(&mut self, problems: &[Problem], now: Steady) {
         for Problem { subject, text, remedy, .. } in self.due(problems, now) {
             tracing::warn!(remedy, "{subject}: {text}");
@@ -34,10 +34,10 @@ impl ProblemLog {
     }
 }
 
-/// The words that stay the same while a problem lasts: its subject, and its text up to the first number.
+/// The deduplication key of a problem: its subject, and its text up to the first digit.
 fn identity(problem: &Problem) -> String {
     let words = problem.text.split(|char: char| char.is_ascii_digit()).next().unwrap_or_default();
-    // The names of several clients change often.
+    // The list of affected clients changes often.
     match &problem.subject {
         Subject::Client(_) => format!("client: {words}"),
         subject => format!("{subject}: {words}"),
@@ -59,9 +59,9 @@ mod tests {
         assert!(is_due(Severity::Warning, "down for 10s", 0));
         assert!(!is_due(Severity::Warning, "down for 1m", 1));
         assert!(is_due(Severity::Critical, "down for 2m", 2));
-        assert!(!is_due(Severity::Info, "catches up", 3));
+        assert!(!is_due(Severity::Info, "catching up", 3));
         assert!(!is_due(Severity::Warning, "down for 10s", 9), "it comes back");
-        assert!(is_due(Severity::Warning, "confirms nothing for 30s", 9));
+        assert!(is_due(Severity::Warning, "stalled for 30s", 9));
         assert!(is_due(Severity::Warning, "down for 10s", 19));
     }
 }

@@ -1,7 +1,7 @@
-//! Finds out what is wrong with a node, and what helps. `packetboat status`, the page at `/` and systemd's status
-//! line all show this list. Pure: everything follows from a [`Status`].
+//! Diagnoses a node's problems and suggests remedies. `packetboat status`, the web page at `/` and the systemd status
+//! line all show this list. It is a pure function of a [`Status`].
 //!
-//! A remedy is a sentence, often with a command between backticks that can be copied.
+//! A remedy is a sentence, often with a copyable command in backticks.
 
 mod admin;
 mod certificates;
@@ -27,27 +27,27 @@ use crate::status::{Status, as_word, cut};
 
 pub(crate) use node::wrong_clock;
 
-/// Several clients, users or nodes with the same fault are one problem. At most this many of them are named.
+/// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.
 const NAMED_MAX: usize = 3;
 
-/// Something that an operator should know.
+/// A condition that an operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Problem {
     pub(crate) severity: Severity,
-    /// The part that has the problem, such as `link eu`.
+    /// The affected component, such as `link eu`.
     #[serde(with = "as_word")]
     pub(crate) subject: Subject,
-    /// The problem in a few words, such as `down for 2h; 3,100,000 metrics wait`.
+    /// A short summary, such as `down for 2h; 3,100,000 metrics waiting`.
     pub(crate) text: String,
-    /// When it began, if that is known.
+    /// When the problem began, if known.
     pub(crate) since_ms: Option<Wall>,
-    /// The cause, and a sentence or a command that helps.
+    /// The cause, and the suggested action or command.
     pub(crate) remedy: String,
     #[serde(default)]
     pub(crate) tense: Tense,
 }
 
-/// The part of a node that has a problem. The variants have its name.
+/// The component that a problem affects. Variants carry the component's name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Subject {
     Link(String),
@@ -61,9 +61,9 @@ pub(crate) enum Subject {
     Clock,
     /// The topology file of this node.
     Topology,
-    /// The topologies of its neighbours.
+    /// The topologies of this node's peers.
     Mesh,
-    /// A part that no decision depends on, as it is shown.
+    /// The display text of any component that no logic depends on.
     Other(String),
 }
 
@@ -99,12 +99,12 @@ impl From<&str> for Subject {
     }
 }
 
-/// How bad a problem is, worst first.
+/// The severity of a problem, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum Severity {
-    /// Metrics are lost, or do not arrive.
+    /// Metrics are being lost or are not arriving.
     Critical,
     /// Metrics may soon be lost or late.
     Warning,
@@ -112,39 +112,39 @@ pub(crate) enum Severity {
     Info,
 }
 
-/// When a problem does its harm, most urgent first.
+/// The timing of a problem's impact, most urgent first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Tense {
-    /// Metrics are being lost or refused.
+    /// Metrics are being lost or rejected.
     Losing,
-    /// Something does not work now.
+    /// Something is failing now.
     #[default]
     Present,
     /// Something will fail unless somebody acts.
     Future,
-    /// The harm is done.
+    /// The impact is in the past.
     Past,
 }
 
 impl Problem {
-    /// A problem that does its harm now, and whose beginning is not known.
+    /// Creates an ongoing problem with an unknown start time.
     pub(crate) fn new(severity: Severity, subject: Subject, text: String, remedy: String) -> Self {
         Self { severity, subject, text, since_ms: None, remedy, tense: Tense::Present }
     }
 
-    /// The same problem, which began at this time.
+    /// Sets the start time.
     pub(crate) fn since(self, began: impl Into<Option<Wall>>) -> Self {
         Self { since_ms: began.into(), ..self }
     }
 
-    /// The same with at most so many characters in each text.
+    /// Returns a copy with each text truncated to `chars_max` characters.
     pub(crate) fn cut(&self, chars_max: usize) -> Self {
         let subject = cut(&self.subject.to_string(), chars_max).as_str().into();
         Self { subject, text: cut(&self.text, chars_max), remedy: cut(&self.remedy, chars_max), ..*self }
     }
 
-    /// The place of this problem in a list: the worst first, and among equals the newest.
+    /// The sort key: worst first, then newest first.
     pub(crate) fn rank(&self) -> impl Ord + use<> {
         (self.severity, self.tense, Reverse(self.since_ms))
     }
@@ -175,7 +175,7 @@ pub(crate) fn find(status: &Status) -> Vec<Problem> {
     problems
 }
 
-/// A text that a stranger may have written. Only our own commands are between backticks.
+/// Removes backticks from untrusted text, so that only our own commands are shown as copyable.
 pub(crate) fn foreign(text: &str) -> String {
     text.replace('`', "'")
 }
@@ -194,7 +194,7 @@ fn some_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// A number of metrics, in words.
+/// Formats a metric count with its unit.
 fn metrics(lines: i64) -> String {
     match lines {
         1 => "1 metric".to_owned(),

@@ -1,4 +1,4 @@
-//! The topology that a node has loaded, and whether its file still has it. Pure.
+//! Tracks the topology that a node has loaded, and whether the file on disk still matches it. No I/O.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// Topologies may differ for this long, because a rollout takes a while.
 pub(crate) const ROLLOUT: Duration = Duration::from_secs(120);
-/// The same for the file of one node, between its change and the reload.
+/// The grace period between a change to the file and the reload.
 const RELOAD_DUE: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(crate) struct TopologyFile {
     /// See [`topology::fingerprint`].
     pub(super) fingerprint: String,
     loaded: Steady,
-    /// Since when the file has another topology.
+    /// When the file started to differ from the loaded topology.
     changed: Option<Steady>,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct TopologyShown {
     pub(crate) file: PathBuf,
     pub(crate) fingerprint: String,
     pub(crate) loaded_ms: Wall,
-    /// Since when the file has another topology, if the reload is overdue.
+    /// When the file started to differ from the loaded topology. Only set once the reload is overdue.
     pub(crate) changed_ms: Option<Wall>,
 }
 
@@ -37,7 +37,7 @@ impl TopologyFile {
         Self { file, fingerprint, loaded, changed: None }
     }
 
-    /// Notes the `fingerprint` of the file, if that is known. Returns whether a change of the file was taken back.
+    /// Records the file's current `fingerprint`, if known. Returns whether a change to the file was reverted.
     pub(super) fn has_now(&mut self, fingerprint: Option<&str>, now: Steady) -> bool {
         let before = self.changed.take();
         if fingerprint.is_some_and(|it| it != self.fingerprint) {

@@ -1,7 +1,7 @@
 //! Estimates how fast a spool grows, by linear regression over the time in which it has had a backlog.
 //!
-//! Cron jobs and Munin send in bursts every one to five minutes, and compaction shrinks each burst seconds later. A moving average
-//! over one minute would follow that sawtooth.
+//! Cron jobs and Munin send in bursts every one to five minutes, and compaction shrinks each burst seconds later. A
+//! one-minute moving average would follow that sawtooth.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const WINDOW_MIN: Duration = Duration::from_secs(60);
 const WINDOW_MAX: Duration = Duration::from_secs(30 * 60);
 /// This covers the longest common sending interval.
 const RECENT: Duration = Duration::from_secs(6 * 60);
-/// Bursts do not raise the recent rate above the average by this factor. A higher one is a real change.
+/// Bursts alone keep the recent rate below this multiple of the average. A higher rate is a real change.
 const BURST_FACTOR: f64 = 2.5;
 
 /// The recent sizes of a spool, oldest first.

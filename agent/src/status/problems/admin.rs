@@ -1,4 +1,4 @@
-//! Drains and pauses. An operator has asked for them, so they are a warning only once they seem forgotten.
+//! Drains and pauses. An operator requested them, so they only become warnings once they appear to be forgotten.
 
 use std::time::Duration;
 
@@ -18,25 +18,25 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
 
 fn drain(status: &Status, since: Wall) -> Problem {
     let left = match status.spool.unsent_lines() {
-        0 => "nothing waits, so the host may go".to_owned(),
+        0 => "backlog empty, safe to shut down".to_owned(),
         lines => format!("{} still to send", metrics(lines)),
     };
-    let text = format!("has taken no new metrics for {}; {left}", age(status, since));
+    let text = format!("not accepting metrics for {}; {left}", age(status, since));
     let dir = ShellWord::path(&status.spool_dir);
-    let remedy = format!("to take metrics again, run `packetboat drain --cancel --dir {dir}`");
+    let remedy = format!("to accept metrics again, run `packetboat drain --cancel --dir {dir}`");
     problem(status, Subject::Other("drain".to_owned()), text, since, remedy)
 }
 
 fn pause(status: &Status, link: &LinkShown) -> Problem {
     let text = format!("paused for {}{}", age(status, link.since_ms), links::waits(status, link));
-    // A link that was paused as a whole has a part for each further queue.
+    // Pausing a whole link also pauses its sub-link for each additional queue.
     let mut others =
         status.links.iter().filter(|it| it.state == LinkState::Paused && it.since_ms == link.since_ms);
     let whole = others.find(|it| link.name.starts_with(&format!("{}:", it.name))).unwrap_or(link);
     let (name, dir) = (ShellWord::of(&whole.name), ShellWord::path(&status.spool_dir));
-    let remedy = format!("to go on, run `packetboat resume {name} --dir {dir}`");
+    let remedy = format!("to continue, run `packetboat resume {name} --dir {dir}`");
     let mut problem = problem(status, Subject::Link(link.name.clone()), text, link.since_ms, remedy);
-    // A drain cannot end meanwhile.
+    // The pause prevents the drain from finishing.
     if status.draining_since_ms.is_some() && links::waiting(status, link) > 0 {
         problem.severity = Severity::Warning;
     }

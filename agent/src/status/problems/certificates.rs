@@ -1,4 +1,4 @@
-//! The problems of certificates. One that has expired takes the place of the problems that it causes.
+//! Certificate problems. An expired certificate replaces the problems that it causes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::status::{LinkShown, Status};
 const DAY_SECONDS: i64 = 24 * 3600;
 const WARNED_SECONDS: i64 = EXPIRY_WARNED.as_secs().cast_signed();
 
-/// Adds them to the other `problems`.
+/// Adds the certificate problems to `problems`.
 pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
     for certificate in &status.certificates {
         let Some(mut problem) = expiring(certificate, status) else { continue };
@@ -24,7 +24,7 @@ pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
                 problem.text += &format!("; {subject}: {text}");
             }
             if let more @ 1.. = effects.len().saturating_sub(NAMED_MAX) {
-                problem.text += &format!("; {more} more effects");
+                problem.text += &format!("; {more} more affected");
             }
             problem.severity = Severity::Critical;
         }
@@ -33,7 +33,8 @@ pub(super) fn add(status: &Status, problems: &mut Vec<Problem>) {
     problems.extend(status.next_hop_certificates.iter().filter_map(|it| of_next_hop(it, status)));
 }
 
-/// Takes out the problems of the links that show the certificate in `file`, and of the nodes and clients that reject it.
+/// Removes and returns the problems of links that present the certificate in `file`, and of nodes and clients that
+/// reject it.
 fn take_effects(file: &str, status: &Status, problems: &mut Vec<Problem>) -> Vec<Problem> {
     let is_rejected = status.troubled_clients.iter().any(|client| client.reason.contains(file));
     let shows_it =
@@ -44,7 +45,7 @@ fn take_effects(file: &str, status: &Status, problems: &mut Vec<Problem>) -> Vec
             .iter()
             .any(|link| link.name == *name && link.state == LinkState::Down && shows_it(link)),
         (Subject::Client(_), _) => problem.remedy.contains(file),
-        // A silent neighbour is critical, and its clock is a warning.
+        // Peer silence is critical, whereas clock skew is a warning.
         (Subject::Node(_), _) => is_rejected && problem.severity == Severity::Critical,
         _ => false,
     };
@@ -58,8 +59,8 @@ fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> 
         Some(Problem { severity, subject, text, since_ms: None, remedy, tense })
     };
     if certificate.is_stale {
-        let remedy = format!("`journalctl -u {} -g certificate` tells what is wrong with it", status.unit);
-        return problem(Severity::Warning, "has changed, and cannot be used".to_owned(), remedy);
+        let remedy = format!("run `journalctl -u {} -g certificate` to see the error", status.unit);
+        return problem(Severity::Warning, "changed on disk but cannot be loaded".to_owned(), remedy);
     }
     let left = certificate.expiry_seconds?;
     let severity = match () {
@@ -67,14 +68,14 @@ fn expiring(certificate: &CertificateShown, status: &Status) -> Option<Problem> 
         () if left < WARNED_SECONDS => Severity::Warning,
         () => return None,
     };
-    problem(severity, expiry(left), "put a new certificate in its place; no restart is needed".to_owned())
+    problem(severity, expiry(left), "replace the certificate; no restart is needed".to_owned())
 }
 
 fn of_next_hop(
     NextHopCertificate { address, expiry_seconds }: &NextHopCertificate,
     status: &Status,
 ) -> Option<Problem> {
-    // A link that fails reports an expired certificate as its cause.
+    // A failing link already reports the expired certificate as its cause.
     let fails = |link: &LinkShown| {
         link.state.is_failing() && link.next_hops.iter().any(|it| it.addresses.contains(address))
     };

@@ -1,4 +1,4 @@
-//! The problems of producers and other clients.
+//! Problems with producers and other clients.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use crate::line::{Input, Reason};
 use crate::status::Status;
 use crate::status::inputs::InputShown;
 
-/// The reason for which an agent refuses a wrong passcode. The text is a part of `/status.json`, and a survey learns nothing
-/// else from a released node.
+/// The rejection reason for an invalid passcode. Do not change it: it appears in `/status.json`, and released nodes
+/// give a survey no other way to identify this error.
 const WRONG_LOGIN: &str = "wrong login or passcode";
 
-/// Clients that send lines that are no metrics, or whose sessions fail. Those with the same fault are one problem.
+/// Clients that send invalid lines or whose sessions fail, grouped by error.
 pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
     let mut faults: BTreeMap<(&str, Trouble), Vec<&TroubledClient>> = BTreeMap::new();
-    // A client at its limit of series is a problem of its own.
+    // A client at its cardinality limit is reported separately.
     for client in status.troubled_clients.iter().filter(|it| it.reason != Reason::TooManySeries.as_str()) {
         faults.entry((fault(&client.reason), client.trouble)).or_default().push(client);
     }
@@ -28,31 +28,34 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
         let hint = clients.iter().find_map(|client| client.hint.as_deref());
         let (text, remedy) = match trouble {
             Trouble::Lines => (
-                format!("sends lines that are no metrics: {count} refused, reason {reason}"),
+                format!("sending invalid lines: {count} rejected, reason {reason}"),
                 format!(
-                    "`packetboat spool dead-letters --dir {dir}` shows them; {}",
-                    hint.map_or("correct the sender".to_owned(), |hint| format!("about the latest: {hint}"))
+                    "inspect them with `packetboat spool dead-letters --dir {dir}`; {}",
+                    hint.map_or("fix the sender".to_owned(), |hint| format!("latest line: {hint}"))
                 ),
             ),
             Trouble::Samples => (
                 format!("carbon cannot store some metrics: {count}, reason {reason}"),
                 format!(
-                    "`packetboat spool dead-letters --dir {dir}` shows them{}",
+                    "inspect them with `packetboat spool dead-letters --dir {dir}`{}",
                     hint.map(|it| format!("; {it}")).unwrap_or_default()
                 ),
             ),
             Trouble::Sessions if reason == WRONG_LOGIN && !status.locked_out_users.is_empty() => (
                 format!("cannot log in: {count} attempts"),
-                format!("it may be the user {}: mend the `passcode_hash_file` first", locked_out(status)),
+                format!(
+                    "it may be logging in as {}: fix that user's `passcode_hash_file` first",
+                    locked_out(status)
+                ),
             ),
             Trouble::Sessions if reason == WRONG_LOGIN => (
                 format!("cannot log in: {count} attempts"),
-                format!("{reason}: give it the present passcode, or hash its own with `packetboat passcode`"),
+                format!(
+                    "{reason}: give the client the current passcode, or hash the one it uses with `packetboat passcode`"
+                ),
             ),
-            Trouble::Sessions => (format!("cannot hold a session: {count} refused"), foreign(reason)),
-            Trouble::Polls => {
-                (format!("does not tell all its metrics: {count} polls failed"), foreign(reason))
-            }
+            Trouble::Sessions => (format!("sessions failing: {count} rejected"), foreign(reason)),
+            Trouble::Polls => (format!("metrics missing: {count} polls failed"), foreign(reason)),
         };
         let subject = match trouble {
             Trouble::Polls => Subject::Other(format!("polled {named}")),
@@ -65,13 +68,13 @@ pub(super) fn troubled_clients(status: &Status) -> Vec<Problem> {
     faults.into_iter().map(problem).collect()
 }
 
-/// Users whose `passcode_hash_file` cannot be used. It is critical once somebody tries to log in in vain.
+/// Users whose `passcode_hash_file` is unusable. Becomes critical once a login attempt fails.
 pub(super) fn locked_out_users(status: &Status) -> Option<Problem> {
     let first = status.locked_out_users.first()?;
     let is_tried = status.troubled_clients.iter().any(|client| fault(&client.reason) == WRONG_LOGIN);
     let severity = if is_tried { Severity::Critical } else { Severity::Warning };
     let subject = Subject::Other(format!("user {}", locked_out(status)));
-    let text = "cannot log in, because the agent cannot use its passcode_hash_file".to_owned();
+    let text = "cannot log in because its passcode_hash_file is unusable".to_owned();
     let remedy = format!("{} {}; no restart is needed", first.file, first.fault);
     Some(Problem::new(severity, subject, text, remedy))
 }
@@ -80,12 +83,13 @@ fn locked_out(status: &Status) -> String {
     some_of(status.locked_out_users.iter().map(|user| &*user.login))
 }
 
-/// The fault behind a reason. A client that keeps failing to log in is told to wait.
+/// Maps a rejection reason to its root cause. Login throttling results from repeated failed logins.
 fn fault(reason: &str) -> &str {
     if reason.starts_with("too many logins from this address") { WRONG_LOGIN } else { reason }
 }
 
-/// Inputs that got metrics steadily, and now get none. A full spool or a drain is reason enough.
+/// Inputs that received metrics steadily and have stopped. Not reported while the spool is full or the agent is
+/// draining.
 pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
     let takes_metrics = !status.spool.is_full && status.draining_since_ms.is_none();
     let quiet = status.inputs.iter().filter(|input| input.is_quiet && takes_metrics);
@@ -98,16 +102,21 @@ pub(super) fn quiet_inputs(status: &Status) -> Vec<Problem> {
             | Input::Otlp
             | Input::Pickle => {
                 format!(
-                    "do its producers run, and do they reach `listen.{}`? `ss -tn` lists them",
+                    "check that the producers are running and can reach `listen.{}`; `ss -tn` lists connections",
                     input.name
                 )
             }
-            Input::Unix => "do its producers run, and may they open the socket of `listen.unix`?".to_owned(),
-            Input::Udp => "do its producers run? `tcpdump -n udp` shows whether anything comes".to_owned(),
-            Input::Queue => {
-                "do the agents that fill the queue run? Run `packetboat status` on their hosts".to_owned()
+            Input::Unix => {
+                "check that the producers are running and have permission to open the `listen.unix` socket"
+                    .to_owned()
             }
-            // The links and the neighbours tell more.
+            Input::Udp => {
+                "check that the producers are running; `tcpdump -n udp` shows incoming packets".to_owned()
+            }
+            Input::Queue => {
+                "check the agents that send to the queue: run `packetboat status` on their hosts".to_owned()
+            }
+            // Link and peer problems cover the other inputs in more detail.
             _ => return None,
         };
         let subject = Subject::Other(format!("input {}", input.name));

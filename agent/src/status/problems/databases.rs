@@ -1,4 +1,4 @@
-//! The problems of samples that do not reach a database: those that it refuses, and those that no line can carry.
+//! Problems with samples that do not reach a database, because it rejects them or they cannot be written as lines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::status::losses::{day, range};
 use crate::status::next_hop::NextHopKind;
 use crate::status::{LinkShown, Status};
 
-/// Samples that a link has left out are a problem for this long.
+/// Skipped samples are reported as a problem for this long.
 const LEFT_OUT_SHOWN: Duration = Duration::from_secs(10 * 60);
 
 pub(super) fn databases(status: &Status) -> Vec<Problem> {
@@ -34,10 +34,11 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
         let (dir, name) = (ShellWord::path(&status.spool_dir), ShellWord::of(&link.name));
         let subject = Subject::Link(link.name.clone());
         let text = format!(
-            "its database refuses {count} of {sites} for {times} UTC, reason {reason}; they are set aside"
+            "the database rejected {count} from {sites} for {times} UTC, reason {reason}; they are set aside"
         );
         let remedy = format!(
-            "{}. They are tried again by themselves; `packetboat spool discard --dir {dir} --link {name}` gives them up",
+            "{}. The metrics are retried automatically; to delete them, run `packetboat spool discard --dir {dir} \
+             --link {name}`",
             advice(reason.parse().ok()?, status.now_ms.since(earliest))
         );
         Some(Problem::new(Severity::Warning, subject, text, remedy))
@@ -45,11 +46,11 @@ fn refused(status: &Status, link: &LinkReport) -> Vec<Problem> {
     by_reason.into_iter().filter_map(problem).collect()
 }
 
-/// The remedy for samples with this `fault`. The oldest of them has this `age`.
+/// The remedy for samples rejected with `fault`. `age` is the age of the oldest sample.
 fn advice(fault: SampleFault, age: Duration) -> String {
     let text = match fault {
         SampleFault::TooOld | SampleFault::OutOfOrder => {
-            // The samples grow older until the operator has acted.
+            // Add a margin, because the samples keep ageing until the operator acts.
             let window = match age.as_secs() / 3600 + 2 {
                 hours @ ..48 => format!("{hours}h"),
                 hours => format!("{}d", hours / 24 + 1),
@@ -65,25 +66,30 @@ fn advice(fault: SampleFault, age: Duration) -> String {
                  key is under `storage.tsdb`{shared}"
             );
         }
-        SampleFault::SeriesLimit => "raise its limit of series",
+        SampleFault::SeriesLimit => "raise the database's series limit",
         SampleFault::Histograms => "start Prometheus with `--enable-feature=native-histograms`",
         SampleFault::NoTenant => {
-            "it wants a tenant, and these metrics have none: give the link `headers: { X-Scope-OrgID: NAME }`, which then holds \
-             for all of its metrics"
+            "the database requires a tenant, but these metrics have none: set `headers: { X-Scope-OrgID: NAME }` \
+             on the link, which applies to all its metrics"
         }
         SampleFault::Tenant => {
-            "it refuses their tenant: correct its rights or its limits; the log quotes the answer"
+            "the database rejects the tenant: fix the tenant's permissions or limits (the response is in the log)"
         }
-        SampleFault::Labels => "raise its limits for labels; the log quotes its answer",
-        SampleFault::TooLarge => "raise the size of a request at the database, or at the proxy before it",
-        SampleFault::InFuture => "their time has not come yet: correct the clock of their sender",
-        SampleFault::Duplicate => "it has other values for these times: look for two senders of one series",
-        SampleFault::Unknown => "the log quotes its answer, or that of a proxy before it",
+        SampleFault::Labels => "raise the database's label limits (the response is in the log)",
+        SampleFault::TooLarge => "raise the request size limit of the database or its proxy",
+        SampleFault::InFuture => "the timestamps are in the future: fix the sender's clock",
+        SampleFault::Duplicate => {
+            "the database already has different values for these timestamps: check for two senders writing the same \
+         series"
+        }
+        SampleFault::Unknown => "check the log for the response from the database or its proxy",
     };
     match fault {
         SampleFault::InFuture | SampleFault::Duplicate => text.to_owned(),
         _ => {
-            format!("{text}; it also needs an `out_of_order_time_window`, because later samples arrive first")
+            format!(
+                "{text}; the database also needs an `out_of_order_time_window`, because newer samples arrive first"
+            )
         }
     }
 }
@@ -93,20 +99,20 @@ fn left_out(status: &Status, link: &LinkShown) -> Option<Problem> {
     let (severity, remedy) = match link.next_hops.first()?.kind {
         NextHopKind::Broker => (
             Severity::Warning,
-            "update all readers of the queue, then give the link `encoding: remote_write`",
+            "upgrade all consumers of the queue, then set `encoding: remote_write` on the link",
         ),
         NextHopKind::Agent => {
-            (Severity::Warning, "update the next hop, and remove `encoding: plain` from the link")
+            (Severity::Warning, "upgrade the next hop, and remove `encoding: plain` from the link")
         }
         _ => (
             Severity::Info,
-            "Graphite cannot store them; let the sender scrape classic histograms, or export `explicit_bucket_histogram`",
+            "Graphite cannot store them; configure the sender to scrape classic histograms or export \
+             `explicit_bucket_histogram`",
         ),
     };
     let count = grouped(link.left_out_metrics);
     let subject = Subject::Link(link.name.clone());
-    let text = format!(
-        "carries only lines, and has left out {count} native histograms or samples with very long labels"
-    );
+    let text =
+        format!("supports only lines; skipped {count} native histograms or samples with very long labels");
     Some(Problem::new(severity, subject, text, remedy.to_owned()))
 }

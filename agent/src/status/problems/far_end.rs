@@ -1,15 +1,15 @@
-//! The remedies for a link. They follow from the cause of its fault, and from the program at its far end.
+//! Chooses the remedy for a link from the error kind and the kind of next hop.
 
 use forwarder::fault::{BrokerFault, FaultKind, LinkFault};
 
 use crate::status::LinkShown;
 use crate::status::next_hop::{NextHop, NextHopKind};
 
-/// A port for TLS answers plain HTTP with 400, or hangs up.
+/// A TLS port responds to plain HTTP with 400, or closes the connection.
 const MAY_WANT_TLS: &str =
     "If the port expects TLS, the address in the topology must begin with `prometheus+https://`";
 
-/// The endpoint of a link that a fault speaks of.
+/// The link endpoint that an error refers to.
 pub(super) struct FarEnd {
     cause: FaultKind,
     next_hop: NextHop,
@@ -17,18 +17,18 @@ pub(super) struct FarEnd {
     address: String,
     host: String,
     port: String,
-    /// The command that tries the way there.
+    /// A command that tests connectivity to the endpoint.
     probe: String,
 }
 
 impl FarEnd {
-    /// The end of `link` that has `fault`. `node` is the name of this node.
+    /// Finds the endpoint of `link` that `fault` refers to. `node` is the name of this node.
     pub(super) fn of(link: &LinkShown, fault: &LinkFault, node: &str) -> Self {
         let ends =
             || link.next_hops.iter().flat_map(|end| end.addresses.iter().map(move |address| (end, address)));
         let endpoint = fault.endpoint.as_ref().map(ToString::to_string);
         let named = ends().find(|(_, address)| Some(*address) == endpoint.as_ref());
-        // A consumer has a database, and a source that it fetches from.
+        // A consumer has two endpoints: its database and its source.
         let is_source = |end: &NextHop| matches!(end.kind, NextHopKind::Broker | NextHopKind::Agent);
         let source = || ends().find(|(end, _)| fault.is_of_source && is_source(end));
         let found = named.or_else(source).or_else(|| ends().next());
@@ -44,105 +44,111 @@ impl FarEnd {
         Self { cause: fault.kind, next_hop, host, port: port.to_owned(), probe, address }
     }
 
-    /// Advice for a link without a session. Most errors of the links say themselves what is wrong.
+    /// Advice for a disconnected link. It follows the link's error, which usually explains the cause.
     pub(super) fn when_down(&self) -> String {
         let Self { cause, next_hop, host, port, probe, .. } = self;
-        let files = "The link reads its files again at each attempt; no restart is needed";
+        let files = "The link rereads its files on every attempt; no restart is needed";
         match (*cause, &next_hop.passcode_file) {
             (FaultKind::Broker(fault), _) => self.when_broker_refuses(fault),
             (FaultKind::Database(_), _) => self.when_database_answers(),
             (FaultKind::Login, Some(file)) => {
                 let file = file.display();
                 let there = match next_hop.kind {
-                    NextHopKind::Agent => format!(". If it is right, run `packetboat status` on {host}"),
+                    NextHopKind::Agent => format!(". If the passcode is correct, run `packetboat status` on {host}"),
                     _ => String::new(),
                 };
-                format!("Write the passcode that {host} expects now into {file}; no restart is needed{there}")
+                format!("Write the current passcode for {host} to {file}; no restart is needed{there}")
             }
             (FaultKind::Login, None) => {
-                format!("If {host} wants a login, set `login` and `passcode_file`. A client certificate needs a user there")
+                format!("If {host} requires a login, set `login` and `passcode_file`. A client certificate needs a \
+                 matching user there")
             }
             (FaultKind::Drained, _) => {
-                format!("Give this link another next hop, or run `packetboat drain --cancel` on {host}")
+                format!("Point this link at another next hop, or run `packetboat drain --cancel` on {host}")
             }
-            (FaultKind::Proxy, _) => "The link tries again by itself".to_owned(),
+            (FaultKind::Proxy, _) => "The link retries automatically".to_owned(),
             (FaultKind::Credentials, _) => files.to_owned(),
-            // With TLS 1.3, a server refuses our certificate only after the handshake.
+            // With TLS 1.3, a server rejects the client certificate only after the handshake.
             (FaultKind::HungUp, _) if next_hop.has_tls => files.to_owned(),
             (FaultKind::HungUp, _) if next_hop.kind == NextHopKind::Prometheus => {
-                format!("Does the database run on {host}? Try {probe}. {MAY_WANT_TLS}")
+                format!("Is the database running on {host}? Try {probe}. {MAY_WANT_TLS}")
             }
             (FaultKind::SpoolFull, _) => {
-                "The metrics wait there until the spool of this node has room. Nothing is wrong with the other end".to_owned()
+                "Metrics stay queued at the source until this node's spool has free space. The source itself is fine".to_owned()
             }
             (FaultKind::WrongPath, _) => "Correct the address in the topology".to_owned(),
             (FaultKind::NoQueue, _) => {
-                "Make it on the broker. Or write `/queue/` in place of `/amq/queue/` in the topology, then RabbitMQ makes it"
+                "Create the queue on the broker, or replace `/amq/queue/` with `/queue/` in the topology so that \
+                 RabbitMQ creates it"
                     .to_owned()
             }
-            (FaultKind::WrongPort, _) => format!("Is {port} its port for STOMP? By default that is 61613"),
-            (FaultKind::Name, _) => format!("Does `getent hosts {host}` print the right address?"),
+            (FaultKind::WrongPort, _) => format!("Check that {port} is the STOMP port; the default is 61613"),
+            (FaultKind::Name, _) => format!("Check name resolution with `getent hosts {host}`"),
             (FaultKind::Silent | FaultKind::Unreachable, _) => {
-                format!("The network or a firewall drops the packets: try {probe}")
+                format!("The network or a firewall is dropping packets: try {probe}")
             }
             (FaultKind::HungUp | FaultKind::Other, _) => match next_hop.kind {
                 NextHopKind::Agent => {
-                    format!("Does the agent run? On {host}: `systemctl status packetboat@{}`", self.name())
+                    format!("Is the agent running? On {host}: `systemctl status packetboat@{}`", self.name())
                 }
-                NextHopKind::Broker => format!("Does the broker run on {host}? Try {probe}"),
-                NextHopKind::Graphite => format!("Does carbon run? On {host}: `systemctl status carbon-cache`"),
-                NextHopKind::Prometheus => format!("Does the database run on {host}? Try {probe}"),
+                NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe}"),
+                NextHopKind::Graphite => format!("Is carbon running? On {host}: `systemctl status carbon-cache`"),
+                NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe}"),
             },
         }
     }
 
-    /// The name of the agent. The agents of a failover list have one address each.
+    /// The agent's name. Each agent in a failover list has exactly one address.
     fn name(&self) -> &str {
         let NextHop { name, addresses, .. } = &self.next_hop;
         let place = addresses.iter().position(|known| *known == self.address);
         place.and_then(|place| name.split(',').nth(place)).unwrap_or(name)
     }
 
-    /// Advice for a next hop that takes batches and confirms none. If there are several, any of them may be meant.
+    /// Advice for a next hop that receives batches but confirms none. With several addresses, any of them may be the
+    /// cause.
     pub(super) fn when_stalled(&self) -> String {
         let (which, host, probe) = match &*self.next_hop.addresses {
             all @ [_, _, ..] => (format!("one of {}", all.join(", ")), "its host", String::new()),
-            _ => (self.address.clone(), &*self.host, format!(": {}", self.probe)),
+            _ => (self.address.clone(), &*self.host, format!(": try {}", self.probe)),
         };
         let what = match self.next_hop.kind {
             NextHopKind::Agent => {
-                format!("its spool is full, or it hangs: on {host}, run `packetboat status`")
+                format!("The agent may be hung or its spool full: on {host}, run `packetboat status`")
             }
             NextHopKind::Broker => format!(
-                "it has a memory or disk alarm, or it hangs: on {host}, run `rabbitmq-diagnostics alarms` and `df -h`"
+                "The broker may be hung or have a memory or disk alarm: on {host}, run `rabbitmq-diagnostics \
+                 alarms` and `df -h`"
             ),
             NextHopKind::Graphite => format!(
-                "carbon-cache reads nothing while its cache is full, and a restart would lose that cache; or it hangs: on {host}, look \
-                 for \"MetricCache is full\" in its log, at `iostat -x 5`, and at its MAX_RECEIVER_CONNECTIONS"
+                "Carbon may be hung or its cache full (a restart would lose the cache): on {host}, check its log \
+                 for \"MetricCache is full\", its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`"
             ),
-            NextHopKind::Prometheus => format!("the database on {host} hangs: look at its log and its disk"),
+            NextHopKind::Prometheus => format!("The database on {host} may be hung: check its log and disk"),
         };
         format!(
-            "{which} takes metrics and confirms none. Either {what}; or the network drops the packets{probe}"
+            "{which} is not confirming the metrics sent to it. {what}. Otherwise, the network is dropping \
+             packets{probe}"
         )
     }
 
-    /// Advice for a next hop that takes a few batches on each connection. `error` tells how the last one ended.
+    /// Advice for a next hop that accepts only a few batches per connection. `error` is why the last connection closed.
     pub(super) fn when_trickling(&self, error: Option<&str>) -> String {
         let Self { address, host, .. } = self;
         match (self.cause, error) {
             (FaultKind::Silent, _) if self.next_hop.kind == NextHopKind::Broker => format!(
-                "{address} takes a few batches on each connection, and then blocks it. RabbitMQ does so during a memory or disk \
-                 alarm: on {host}, run `rabbitmq-diagnostics alarms`, then free memory or disk, or start the consumers"
+                "{address} blocks each connection after a few batches. RabbitMQ does this during a memory or disk \
+                 alarm: on {host}, run `rabbitmq-diagnostics alarms`, then free memory or disk space, or start \
+                 the consumers"
             ),
             (FaultKind::Silent, _) | (_, None) => self.when_stalled(),
             (_, Some(error)) => {
-                format!("each connection passes only a few batches, and ends: {error}. {}", self.when_slow())
+                format!("each connection closes after a few batches: {error}; {}", self.when_slow())
             }
         }
     }
 
-    /// Advice for a next hop that answers each batch with an error.
+    /// Advice for a next hop that rejects every batch.
     pub(super) fn when_refused(&self) -> String {
         let Self { address, host, .. } = self;
         match (self.next_hop.kind, self.cause) {
@@ -150,76 +156,81 @@ impl FarEnd {
             (NextHopKind::Agent, _) => format!("On {host}, run `packetboat status`"),
             (NextHopKind::Broker, FaultKind::Broker(fault)) => self.when_broker_refuses(fault),
             (NextHopKind::Broker, _) => format!(
-                "The queue may be full because nobody drains it: on {host}, run `rabbitmqctl list_queues name messages consumers`"
+                "The queue may be full because nothing is consuming it: on {host}, run `rabbitmqctl list_queues \
+                 name messages consumers`"
             ),
             (NextHopKind::Graphite, _) => {
                 format!(
-                    "Is {address} Graphite's port for lines? That of carbon is 2003 by default, and 2004 takes only pickles"
+                    "Check that {address} is Graphite's plaintext port. Carbon's default is 2003; 2004 accepts \
+                     only pickle"
                 )
             }
             (NextHopKind::Prometheus, _) => self.when_database_answers(),
         }
     }
 
-    /// Advice for a database that answers with an error. A proxy may answer in its place.
+    /// Advice for an error response from a database, or from a proxy in front of it.
     fn when_database_answers(&self) -> String {
         String::from(match self.cause {
             FaultKind::Database(301 | 302 | 307 | 308) => {
                 "The address has moved: correct it in the topology. It may have to begin with `prometheus+https://`"
             }
             FaultKind::Database(400) if !self.next_hop.has_tls => MAY_WANT_TLS,
-            FaultKind::Database(401 | 403) => "Correct the login, the passcode or the `headers` of the link",
+            FaultKind::Database(401 | 403) => "Check the link's login, passcode and `headers`",
             FaultKind::Database(429 | 503) => {
-                "It starts, has too much to do, or limits requests: look at its limits, and at those of a proxy before it"
+                "The database is starting, overloaded or rate-limiting requests: check the limits of the database \
+                 and any proxy"
             }
-            _ => "Look at the log of the database, and at that of a proxy before it",
+            _ => "Check the logs of the database and any proxy in front of it",
         })
     }
 
-    /// Advice for a broker that refuses metrics or a subscription.
+    /// Advice for a broker that rejects metrics or a subscription.
     fn when_broker_refuses(&self, fault: BrokerFault) -> String {
         let host = &self.host;
         match fault {
             BrokerFault::NoPermission => {
-                format!("On {host}, give the user of the link this right in the `security-setting` of broker.xml")
+                format!("On {host}, grant the link's user this permission in the `security-setting` of broker.xml")
             }
             BrokerFault::OtherArguments => {
-                "The queue was made with other headers: correct the `headers` of the broker in the topology. Or drain and \
-                 delete the queue, then the link makes a new one"
+                "The queue was created with different headers: correct the broker's `headers` in the topology, or \
+                 drain and delete the queue so that the link recreates it"
                     .to_owned()
             }
             BrokerFault::AccessRefused => format!(
-                "The user lacks a right: on {host}, run `rabbitmqctl list_permissions`. It needs all three rights for the queue, and \
-                 `write` for `amq.default`"
+                "The user is missing a permission: on {host}, run `rabbitmqctl list_permissions`. It needs \
+                 configure, write and read on the queue, and `write` on `amq.default`"
             ),
             BrokerFault::NoVhost => format!(
-                "Correct the `vhost` of the broker in the topology. On {host}, `rabbitmqctl list_user_permissions USER` shows those of the user"
+                "Correct the broker's `vhost` in the topology. On {host}, `rabbitmqctl list_user_permissions \
+                 USER` lists the user's vhosts"
             ),
-            BrokerFault::DiskFull => format!("Make room on the disk of {host}"),
+            BrokerFault::DiskFull => format!("Free up disk space on {host}"),
             BrokerFault::NodeDown => {
-                "Start that node. A quorum queue works without it: `packetboat topology check` shows its headers".to_owned()
+                "Start that node. A quorum queue would tolerate this failure: `packetboat topology check` shows \
+                 the required headers".to_owned()
             }
         }
     }
 
-    /// Advice for a next hop that is slower than the metrics come.
+    /// Advice for a next hop that cannot keep up with the ingest rate.
     pub(super) fn when_slow(&self) -> String {
         let host = &self.host;
         match self.next_hop.kind {
             NextHopKind::Graphite => {
                 format!(
-                    "carbon is the limit, or the `max_rate` of the link: on {host}, look at `top` and `iostat -x 5`"
+                    "the bottleneck is carbon or the link's `max_rate`: on {host}, check `top` and `iostat -x 5`"
                 )
             }
             NextHopKind::Broker if self.next_hop.is_plain => format!(
-                "the limit is {host}, the network, or the `max_rate` of the link. For a narrow network, give the link `encoding: zstd`: \
-                 it needs an eighth of the bytes, and only Packetboat can read it"
+                "the bottleneck is {host}, the network, or the link's `max_rate`. If bandwidth is limited, set \
+                 `encoding: zstd` on the link: it cuts traffic to 1/8, but only Packetboat can read it"
             ),
             NextHopKind::Agent if self.next_hop.is_plain => format!(
-                "the limit is {host}, the network, or the `max_rate` of the link. For a narrow network, remove `encoding: plain` from \
-                 the link: it then needs a fortieth of the bytes"
+                "the bottleneck is {host}, the network, or the link's `max_rate`. If bandwidth is limited, remove \
+                 `encoding: plain` from the link to cut traffic to 1/40"
             ),
-            _ => format!("the limit is {host}, the network, or the `max_rate` of the link"),
+            _ => format!("the bottleneck is {host}, the network, or the link's `max_rate`"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The problems of links and of their backlogs.
+//! Problems with links and their backlogs.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use crate::humanize::ShellWord;
 use crate::spool::{BacklogName, LinkReport};
 use crate::status::{LinkShown, NodeKind, Status};
 
-/// A link that is down for less than this needs no action yet. It may just connect again.
+/// A shorter failure may be a simple reconnect, and needs no action yet.
 const BLIP: Duration = Duration::from_secs(10);
-/// A link that carries nothing for this long is critical. Its backlog may still be catching up for as long after it
-/// came up.
+/// A link that delivers nothing for this long is critical. After it recovers, its backlog gets the same grace period to
+/// start shrinking.
 const CRITICAL_AFTER: Duration = Duration::from_secs(120);
-/// A link is behind if its oldest metric waits for this long.
+/// A link is behind once its oldest metric is this old.
 const BEHIND_AFTER: Duration = Duration::from_secs(60);
 /// A batch that is in flight for longer than this shows that the next hop is slow.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
 
-/// Stands for the error of a link that has had none.
-const NOT_DIALLED: &str = "its first dial has no answer yet";
+/// Shown instead of an error if the link has not had one yet.
+const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
 
-/// Links that carry nothing, or too little.
+/// Links that are failing or too slow.
 pub(super) fn links(status: &Status) -> Vec<Problem> {
     status
         .links
@@ -34,7 +34,7 @@ pub(super) fn links(status: &Status) -> Vec<Problem> {
         .collect()
 }
 
-/// A link that is up, although some Graphites in its list are down.
+/// A link that is up although some of its Graphite endpoints are down.
 fn failed_endpoints(status: &Status, link: &LinkShown) -> Option<Problem> {
     let failed = link.failed_endpoints.iter().filter(|it| status.now_ms.since(it.since_ms) >= BLIP);
     let since = failed.clone().map(|it| it.since_ms).min().filter(|_| link.state == LinkState::Up)?;
@@ -57,7 +57,7 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
         return None;
     }
     if lasted < BLIP {
-        let remedy = "nothing to do yet; it tries by itself".to_owned();
+        let remedy = "no action needed yet; it retries automatically".to_owned();
         return Some(Problem::new(
             Severity::Info,
             Subject::Link(link.name.clone()),
@@ -67,16 +67,16 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
     }
     let is_critical = lasted >= CRITICAL_AFTER;
     let lasted = Rounded(lasted);
-    let error = &foreign(link.last_error.as_deref().unwrap_or(NOT_DIALLED));
+    let error = &foreign(link.last_error.as_deref().unwrap_or(NOT_CONNECTED_YET));
     let far_end = FarEnd::of(link, &link.fault, &status.name);
     let (text, remedy) = match link.state {
         LinkState::Stalled if link.trickles => (
-            format!("moves less than comes in for {lasted}"),
+            format!("stalled and falling behind for {lasted}"),
             far_end.when_trickling(link.last_error.as_ref().map(|_| &**error)),
         ),
-        LinkState::Stalled => (format!("confirms nothing for {lasted}"), far_end.when_stalled()),
+        LinkState::Stalled => (format!("stalled for {lasted}"), far_end.when_stalled()),
         LinkState::Refused => {
-            (format!("refuses everything for {lasted}"), format!("{error}. {}", far_end.when_refused()))
+            (format!("all batches rejected for {lasted}"), format!("{error}. {}", far_end.when_refused()))
         }
         _ => (format!("down for {lasted}"), format!("{error}. {}", far_end.when_down())),
     };
@@ -86,16 +86,16 @@ fn link_problem(status: &Status, link: &LinkShown) -> Option<Problem> {
     Some(Problem::new(severity, subject, text, remedy).since(link.since_ms))
 }
 
-/// The end of a problem's text, with the metrics that wait for `link`.
+/// A suffix for a problem's text that gives the backlog of `link`.
 pub(super) fn waits(status: &Status, link: &LinkShown) -> String {
     match waiting(status, link) {
         0 => String::new(),
-        1 => "; 1 metric waits".to_owned(),
-        lines => format!("; {} wait", metrics(lines)),
+        1 => "; 1 metric waiting".to_owned(),
+        lines => format!("; {} waiting", metrics(lines)),
     }
 }
 
-/// The metrics that wait for a link: here, or at the agent that it collects from.
+/// A link's backlog, either in the local spool or at the agent that it collects from.
 pub(super) fn waiting(status: &Status, link: &LinkShown) -> i64 {
     let is_far_end = |name: &str| link.next_hops.iter().any(|next_hop| next_hop.name == name);
     let there = status.neighbours.iter().find(|node| is_far_end(&node.name));
@@ -109,12 +109,12 @@ fn report<'a>(status: &'a Status, link: &str) -> Option<&'a LinkReport> {
     status.spool.links.iter().find(|report| report.name == link)
 }
 
-/// A link that is up, and whose metrics wait all the same.
+/// A link that is up but has a backlog.
 fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
     let far_end = FarEnd::of(link, &LinkFault::default(), &status.name);
     let slow = link.slow_metrics_per_second.map(|rate| match rate {
         0 => "slow".to_owned(),
-        rate => format!("slow, {} a second", metrics(rate.cast_signed())),
+        rate => format!("slow, {} per second", metrics(rate.cast_signed())),
     });
     let problem = |severity, text: String, since, remedy| {
         let subject = Subject::Link(link.name.clone());
@@ -122,21 +122,22 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
         Some(Problem::new(severity, subject, text, remedy).since(since))
     };
     let Some(report) = report(status, &link.name) else {
-        // A clock that is behind makes metrics look late, and has a problem of its own.
+        // A sender's clock that is behind makes metrics look late. Clock skew is reported separately.
         let is_clock = status.clocks.iter().any(|clock| clock.ahead_ms.is_behind() && clock.differs());
         if let Some(seconds) = link.late_seconds.filter(|_| !is_clock) {
-            let text = format!("is behind: its metrics arrive {} late", rounded_seconds(seconds));
+            let text = format!("behind: metrics are arriving {} late", rounded_seconds(seconds));
             let since = status.now_ms - Duration::from_secs(seconds);
             return problem(Severity::Warning, text, since, far_end.when_slow());
         }
         let sent_at = link.oldest_in_flight_ms?;
         if status.now_ms.since(sent_at) < SLOW_AFTER {
-            let text = format!("takes them as fast as it can{}", waits(status, link));
+            let text = format!("delivering as fast as possible{}", waits(status, link));
             return problem(Severity::Info, text, sent_at, far_end.when_slow()).filter(|_| slow.is_some());
         }
         let rate = link.slow_metrics_per_second.filter(|&rate| rate > 0);
-        let rate =
-            rate.map(|rate| format!("; {} a second leave", metrics(rate.cast_signed()))).unwrap_or_default();
+        let rate = rate
+            .map(|rate| format!("; sending {} per second", metrics(rate.cast_signed())))
+            .unwrap_or_default();
         let text = format!("slow: a batch has waited {} for its receipt{rate}", age(status, sent_at));
         let warning = problem(Severity::Warning, String::new(), sent_at, far_end.when_slow())?;
         return Some(Problem { text, ..warning });
@@ -146,30 +147,30 @@ fn behind(status: &Status, link: &LinkShown) -> Option<Problem> {
     let waits = metrics(report.backlog.lines);
     let resting = u64::try_from(report.backlog.batches).unwrap_or(0) <= report.resting_batches as u64;
     if resting {
-        let text = format!("{waits} rest, because the next hop closed the connection when it got them");
-        let remedy = "they are sent again by themselves; the log of the next hop may tell what it dislikes";
+        let text = format!("{waits} in retry backoff: the next hop closed the connection on receiving them");
+        let remedy = "they are retried automatically; check the next hop's log for the cause";
         return problem(Severity::Warning, text, oldest, remedy.to_owned());
     }
     let drained = status.forecast.drain_seconds.get(&link.name);
     let is_old = status.now_ms.since(oldest) >= BEHIND_AFTER;
     if drained.is_none() && is_old && status.now_ms.since(link.since_ms) >= CRITICAL_AFTER {
-        let text = format!("slower than the metrics come: {waits} wait, the oldest {}", age(status, oldest));
+        let text = format!("not keeping up: {waits} waiting, oldest {}", age(status, oldest));
         return problem(Severity::Warning, text, oldest, far_end.when_slow());
     }
-    let done = drained.map(|&seconds| format!(", done in {}", rounded_seconds(seconds)));
-    let text = format!("catches up: {waits} wait{}", done.unwrap_or_default());
+    let done = drained.map(|&seconds| format!(", ETA {}", rounded_seconds(seconds)));
+    let text = format!("catching up: {waits} waiting{}", done.unwrap_or_default());
     let order = match report.keeps_order {
-        true => format!("it keeps the order, so its metrics arrive up to {} late", age(status, oldest)),
-        false => "new metrics go first".to_owned(),
+        true => format!("the link preserves order, so metrics arrive up to {} late", age(status, oldest)),
+        false => "new metrics are sent first".to_owned(),
     };
-    problem(Severity::Info, text, oldest, format!("nothing to do; {order}"))
+    problem(Severity::Info, text, oldest, format!("no action needed; {order}"))
 }
 
 fn rounded_seconds(seconds: u64) -> Rounded {
     Rounded(Duration::from_secs(seconds))
 }
 
-/// Backlogs that no link takes care of, and batches that the next hop refused.
+/// Backlogs that no link is draining, and batches that the next hop rejected.
 pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
     let reports = &status.spool.links;
     reports
@@ -179,7 +180,7 @@ pub(super) fn backlogs(status: &Status) -> Vec<Problem> {
         .collect()
 }
 
-/// The problem of a backlog that other nodes or clients should fetch.
+/// Checks a backlog that other nodes or clients are expected to consume.
 fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
     if !report.is_configured
         || status.kind == NodeKind::Consumer
@@ -190,33 +191,32 @@ fn of_subscribers(status: &Status, report: &LinkReport) -> Option<Problem> {
     unfetched(status, report).or_else(|| fetched_slowly(status, report))
 }
 
-/// An old backlog that does not shrink, although subscribers fetch metrics.
+/// An old backlog that is not shrinking although subscribers are consuming it.
 fn fetched_slowly(status: &Status, report: &LinkReport) -> Option<Problem> {
     let oldest = report.oldest_ms.filter(|&oldest| status.now_ms.since(oldest) >= CRITICAL_AFTER)?;
     let waits = metrics(report.backlog.lines);
     (!status.forecast.drain_seconds.contains_key(&report.name)).then(|| Problem {
         severity: Severity::Warning,
         subject: served_queue(report),
-        text: format!("its subscribers do not keep up: {waits} wait, the oldest {}", age(status, oldest)),
+        text: format!("subscribers are not keeping up: {waits} waiting, oldest {}", age(status, oldest)),
         since_ms: Some(oldest),
-        remedy: "run `packetboat status` on the node that collects them, and look at its `max_rate`"
-            .to_owned(),
+        remedy: "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned(),
         tense: Tense::Present,
     })
 }
 
-/// A backlog that nobody fetches.
+/// A backlog that no subscriber is consuming.
 fn unfetched(status: &Status, report: &LinkReport) -> Option<Problem> {
     let since = report.confirmed_ms.max(report.oldest_ms)?;
     let oldest = report.oldest_ms.filter(|_| status.now_ms.since(since) >= CRITICAL_AFTER)?;
     let waits = metrics(report.backlog.lines);
     let severity = if report.confirmed_ms.is_some() { Severity::Critical } else { Severity::Warning };
-    let text = format!("nobody fetches its metrics: {waits} wait, the oldest {}", age(status, oldest));
-    let remedy = "start the node that collects them, or give this agent a `forward` link".to_owned();
+    let text = format!("not being consumed: {waits} waiting, oldest {}", age(status, oldest));
+    let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
     Some(Problem::new(severity, served_queue(report), text, remedy).since(since))
 }
 
-/// The queue whose subscribers fetch the backlog of `report`.
+/// The queue that serves the backlog of `report` to subscribers.
 fn served_queue(report: &LinkReport) -> Subject {
     let (BacklogName::Subscribers(name) | BacklogName::Link(name)) = BacklogName::of(&report.name);
     Subject::Queue(name.to_owned())
@@ -224,29 +224,27 @@ fn served_queue(report: &LinkReport) -> Subject {
 
 fn orphaned(report: &LinkReport) -> Option<Problem> {
     let subject = Subject::Link(report.name.clone());
-    let text = format!("{} wait for it, but the topology no longer has it", metrics(report.orphaned_lines()));
+    let text =
+        format!("{} waiting, but the link is no longer in the topology", metrics(report.orphaned_lines()));
     let command = report.remedy.as_ref()?;
     let choice = match &report.move_targets[..] {
         [] => String::new(),
-        targets => format!("put {} in place of LINK, and ", targets.join(" or ")),
+        targets => format!("replace LINK with {} and ", targets.join(" or ")),
     };
     let remedy = format!("to send them over another link, {choice}run `{command}`");
     Some(Problem::new(Severity::Warning, subject, text, remedy).since(report.oldest_ms))
 }
 
 fn aside(status: &Status, report: &LinkReport) -> Option<Problem> {
-    // The refusals of a database are problems of their own.
+    // Database rejections are reported separately.
     let lines = report.aside.lines - report.refused.iter().map(|it| it.lines).sum::<i64>();
     (report.is_configured && lines > 0).then(|| Problem {
         severity: Severity::Warning,
         subject: Subject::Link(report.name.clone()),
-        text: format!(
-            "{} are set aside, because the next hop did not take the whole of their batches",
-            metrics(lines)
-        ),
+        text: format!("{} set aside: the next hop rejected all or part of their batches", metrics(lines)),
         since_ms: None,
         remedy: format!(
-            "the log tells why; once that is corrected, run `packetboat spool retry --dir {} --link {}`",
+            "check the log for the cause, fix it, then run `packetboat spool retry --dir {} --link {}`",
             ShellWord::path(&status.spool_dir),
             ShellWord::of(&report.name)
         ),

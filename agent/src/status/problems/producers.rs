@@ -1,4 +1,4 @@
-//! The problems in the metrics of producers: too many new series, wrong timestamps, or none any more.
+//! Producer problems: cardinality spikes, skewed timestamps, and producers that have stopped sending.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use crate::humanize::{ShellWord, grouped};
 use crate::ingest::cardinality::TallyShown;
 use crate::status::Status;
 
-/// A client floods if it has sent so many new series in the last minutes.
+/// This many new series from one client in the last few minutes count as a cardinality spike.
 const FLOOD_SERIES: u32 = 10_000;
-/// A producer that has stopped is a warning for this long. It may be meant to stay away.
+/// A stopped producer is a warning only for this long, because it may have been decommissioned.
 const STOP_WARNED: Duration = Duration::from_secs(3600);
 
 pub(super) fn all(status: &Status) -> Vec<Problem> {
@@ -25,7 +25,7 @@ pub(super) fn all(status: &Status) -> Vec<Problem> {
     problems
 }
 
-/// The command that shows the metrics of a client that begin so.
+/// The command that shows a client's metrics with the prefix `beginning`.
 fn tap(status: &Status, beginning: &str, client: &str) -> String {
     // A pattern ends at the first tag.
     let pattern = beginning.split_once(';').map_or(format!("{beginning}**"), |(path, _)| path.to_owned());
@@ -43,17 +43,22 @@ fn flood(status: &Status, client: &TallyShown) -> Option<Problem> {
         let (series, refused) = (grouped(client.series.into()), metrics(client.refused_metrics.into()));
         let dir = ShellWord::path(&status.spool_dir);
         (
-            format!("is at its limit with {series} series: {refused} of new ones refused{place}"),
+            format!("cardinality limit reached at {series} series: rejected {refused} for new series{place}"),
             format!(
-                "`packetboat spool dead-letters --dir {dir}` shows them. Raise `limits.series_per_client`. Or correct the sender, and restart the agent, because its series count until tomorrow is over"
+                "inspect them with `packetboat spool dead-letters --dir {dir}`. Raise `limits.series_per_client`, \
+                 or fix the sender and restart the agent; without a restart, its series count toward the limit \
+                 until the end of tomorrow (UTC)"
             ),
         )
     } else if client.new_series >= FLOOD_SERIES {
         (
-            format!("has sent {} new series in the last minutes{place}", grouped(client.new_series.into())),
             format!(
-                "each takes room in the database for ever. {} shows them. If they are not meant, correct the sender, `drop` them \
-                 by a rule, or set `limits.series_per_client`",
+                "cardinality spike: {} new series in the last few minutes{place}",
+                grouped(client.new_series.into())
+            ),
+            format!(
+                "each series permanently uses database storage. Inspect them with {}. If they are unintended, fix \
+                 the sender, add a `drop` rule, or set `limits.series_per_client`",
                 tap(status, beginning, &client.name)
             ),
         )
@@ -63,14 +68,18 @@ fn flood(status: &Status, client: &TallyShown) -> Option<Problem> {
     Some(Problem::new(Severity::Warning, Subject::Client(client.name.clone()), text, remedy))
 }
 
-/// The agent has no room to remember a further series.
+/// The cardinality tracker is at capacity.
 fn uncounted(status: &Status) -> Option<Problem> {
     let largest =
         status.series.clients.iter().max_by_key(|client| client.series).filter(|_| status.series.is_full)?;
-    let text =
-        format!("knows {} of them, and neither counts nor limits further ones", grouped(status.series.known));
-    let remedy =
-        format!("{} sends most. If that is meant, share the producers among more agents", largest.name);
+    let text = format!(
+        "cardinality tracking is full at {}; further series are not counted or limited",
+        grouped(status.series.known)
+    );
+    let remedy = format!(
+        "{} sends the most series. If that is intended, spread the producers across more agents",
+        largest.name
+    );
     Some(Problem::new(Severity::Info, Subject::Other("series".to_owned()), text, remedy))
 }
 
@@ -79,33 +88,34 @@ fn off_time(status: &Status) -> Option<Problem> {
     let first = off.first()?;
     let offset = Offset(first.ahead_seconds?.saturating_mul(1000));
     let text =
-        format!("its timestamps are {} this host's clock, as in {}", ahead(offset), foreign(&first.example));
+        format!("timestamps are {} this host's clock (example: {})", ahead(offset), foreign(&first.example));
     let remedy = format!(
-        "the database stores them at wrong times, or drops them. Run `timedatectl` on both hosts, and let the program send \
-         seconds since 1970 in UTC. {} shows them",
+        "the database stores these metrics at the wrong time or drops them. Run `timedatectl` on both hosts, and \
+         make sure that the client sends Unix time in seconds. Inspect them with {}",
         tap(status, "", &first.client)
     );
     Some(Problem::new(Severity::Warning, clients(&off), text, remedy).since(first.since_ms))
 }
 
-/// The producers that have stopped, as far as that has this `severity`.
+/// The stopped producers that are rated at this `severity`.
 fn stopped(status: &Status, severity: Severity) -> Option<Problem> {
     let is_meant = |it: &&OddProducer| {
         it.ahead_seconds.is_none()
             && (status.now_ms.since(it.since_ms) < STOP_WARNED) == (severity == Severity::Warning)
     };
-    // A whole input that is quiet is a problem of its own.
+    // An entirely quiet input is reported separately.
     let is_alone =
         |it: &&OddProducer| !status.inputs.iter().any(|input| input.is_quiet && input.name == it.input);
     let stopped = Vec::from_iter(status.odd_producers.iter().filter(is_meant).filter(is_alone));
     let first = stopped.first()?;
     let text = format!(
-        "has stopped: no metrics for {}, such as {}",
+        "stopped sending: no metrics for {} (example: {})",
         age(status, first.since_ms),
         foreign(&first.example)
     );
     let remedy = format!(
-        "does its host run, and does its program reach `listen.{}`? If it is meant to be gone, the agent forgets it after a day",
+        "check that the client is running and can reach `listen.{}`. If it was shut down on purpose, this clears \
+         after a day",
         first.input
     );
     Some(Problem::new(severity, clients(&stopped), text, remedy).since(first.since_ms))

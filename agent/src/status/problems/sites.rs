@@ -1,4 +1,4 @@
-//! The problems of sites, as their watermarks show them. The status of a node and the view of the mesh share these texts.
+//! Site problems, derived from watermarks. The node status and the mesh view share these texts.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub(crate) fn severity(state: SiteState) -> Option<Severity> {
     }
 }
 
-/// Groups the sites that have the same state and are blocked at the same node. Each site appears once, with its worst watermark.
-/// Many groups of one state become one.
+/// Groups sites by state and blocking node. Each site appears once, with its worst watermark. If a state has many
+/// groups, they are merged.
 pub(crate) fn by_cause(mut watermarks: Vec<&CompleteShown>) -> Vec<Vec<&CompleteShown>> {
     watermarks.sort_by_key(|it| (it.state, it.eta_seconds.is_none(), it.until_ms));
     let mut origins = HashSet::new();
@@ -80,11 +80,12 @@ pub(crate) fn problem(sites: &[&CompleteShown], now: Wall) -> Option<Problem> {
         (SiteState::Stalled, _) => (
             format!("stalled; {complete}"),
             format!(
-                "{check}. If that shows no problem, check the firewalls against `packetboat topology flows`, and that all 'urls' of a broker belong to one cluster"
+                "{check}. If that shows no problem, check the firewalls against `packetboat topology flows`, and \
+                 that all 'urls' of a broker belong to one cluster"
             ),
         ),
         (SiteState::Unverified, _) => (
-            format!("metrics arrive, but {complete}"),
+            format!("metrics are arriving, but {complete}"),
             format!(
                 "Missing metrics would go unnoticed. {check}, and check the firewalls against `packetboat topology flows`"
             ),
@@ -111,7 +112,8 @@ pub(super) fn unverified(status: &Status) -> impl Iterator<Item = Problem> {
         let text = format!("{}; metrics accepted {} UTC are unverified", gap.reason.describe(), unverified_range(gap, &day(status.now_ms)));
         let remedy = match gap.reason {
             UnverifiedReason::SpoolReplaced => "any backlog in the old spool has not been delivered. If you still have the old directory, `packetboat spool export` prints its metrics. Nothing is missing if the agent was drained first",
-            UnverifiedReason::Unrecorded => "either the broker has lost them, or a consumer that was removed, reinstalled or is older than 0.2.0 has written them. Check the graphs for that time",
+            UnverifiedReason::Unrecorded => "either the broker lost them, or they were written by a consumer that was removed, was reinstalled or \
+             is older than 0.2.0. Check the graphs for that period",
         };
         let problem = Problem::new(Severity::Warning, Subject::Other(format!("agent {}", gap.node)), text, remedy.to_owned());
         Problem { tense: Tense::Past, ..problem.since(gap.detected_ms) }

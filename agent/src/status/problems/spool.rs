@@ -1,4 +1,4 @@
-//! The problems of the spool: losses, and too little room.
+//! Spool problems: losses and low free space.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(super) const HOUR_SECONDS: u64 = 3600;
 pub(super) const LOSS_SHOWN: Duration = Duration::from_secs(24 * 3600);
 /// A loss is critical if metrics were dropped within this time.
 const LOSS_CRITICAL: Duration = Duration::from_secs(10 * 60);
-/// A loss goes on if metrics were dropped within this time.
+/// A loss is ongoing if metrics were dropped within this time.
 const LOSS_GOES_ON: Duration = Duration::from_secs(60);
 const LOSSES_MAX: usize = 5;
 /// The smallest `max_size` that a topology allows.
@@ -42,8 +42,8 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
                 Subject::Link(loss.link.clone())
             },
             text: match loss.lines {
-                0 => format!("may have lost metrics, and cannot count them ({cause})"),
-                _ => format!("lost {} metrics of {} ({cause})", count(loss), accepted(loss, &day(now))),
+                0 => format!("may have lost metrics, count unknown ({cause})"),
+                _ => format!("lost {} metrics from {} ({cause})", count(loss), accepted(loss, &day(now))),
             },
             since_ms: Some(loss.began_ms),
             remedy,
@@ -64,7 +64,7 @@ pub(super) fn losses(status: &Status) -> Vec<Problem> {
     problems
 }
 
-/// A spool or a queue that takes nothing more.
+/// A spool or queue that is full.
 pub(super) fn full(status: &Status) -> Vec<Problem> {
     let (spool, dir) = (&status.spool, ShellWord::path(&status.spool_dir));
     let problem = |subject, text: &str, remedy| Problem {
@@ -77,32 +77,36 @@ pub(super) fn full(status: &Status) -> Vec<Problem> {
     };
     if !spool.is_full {
         let queue = |queue: &String| {
-            let remedy = "repair the link that is behind, or raise the queue's `max_size`".to_owned();
-            problem(Subject::Queue(queue.clone()), "full: its producers have to wait", remedy)
+            let remedy = "fix the link that is behind, or raise the queue's `max_size`".to_owned();
+            problem(Subject::Queue(queue.clone()), "full: producers are blocked", remedy)
         };
         return spool.full_queues.iter().map(queue).collect();
     }
     let limit = size(spool.limit_bytes);
     let remedy = match spool.disk_lacks_bytes {
-        Some(0) => "the disk has room again; if this lasts, raise the quota of the agent's user, `quota -s`"
+        Some(0) => "the disk has free space again; if this persists, raise the disk quota of the agent's user (`quota -s`)"
             .to_owned(),
         Some(bytes) => format!(
-            "the disk is full, not the spool: it takes metrics again once {} more are free, `df -h {dir}`",
+            "the disk is full, not the spool: free up {} to resume ingestion (`df -h {dir}`)",
             size(bytes.next_multiple_of(MIB))
         ),
         None => when_starved(status).unwrap_or_else(|| {
-            format!("repair the link that is behind, or raise the spool's `max_size` above {limit}")
+            format!("fix the link that is behind, or raise the spool's `max_size` above {limit}")
         }),
     };
-    vec![problem(Subject::Other("spool".to_owned()), "full: producers have to wait, and UDP is lost", remedy)]
+    vec![problem(
+        Subject::Other("spool".to_owned()),
+        "full: producers are blocked, UDP metrics are lost",
+        remedy,
+    )]
 }
 
-/// The remedy if dead or slow links fill the spool, while another link is up and gets nothing.
+/// The remedy when failed or slow links fill the spool and starve a healthy link.
 fn when_starved(status: &Status) -> Option<String> {
     let (mut behind, idle) = status.spool.behind_and_idle();
     let link = |name: &str| status.links.iter().find(|link| link.name == name);
     let starved = idle.iter().find(|it| link(&it.name).is_some_and(|link| link.state == LinkState::Up))?;
-    // The backlog of subscribers has no entry under `forward`.
+    // A subscriber backlog has no entry under `forward`.
     behind.retain(|it| link(&it.name).is_some());
     let count = behind.len() as u64;
     let share = status.spool.used_bytes.checked_div(2 * count)?.max(LINK_BYTES_MIN);
@@ -114,8 +118,8 @@ fn when_starved(status: &Status) -> Option<String> {
     };
     let names: Vec<&str> = behind.iter().map(|it| &*it.name).collect();
     Some(format!(
-        "link {} gets nothing, because the backlog of {1} takes the room: repair {1}, or give {2} `max_size: {3}MiB`{larger} \
-         and reload; it then drops its own oldest metrics",
+        "link {} is starved because the backlog of {1} fills the spool: fix {1}, or give {2} `max_size: \
+         {3}MiB`{larger} and reload; a link at its limit drops its own oldest metrics",
         starved.name,
         names.join(" and "),
         if count == 1 { "that link" } else { "each of them" },
@@ -123,7 +127,7 @@ fn when_starved(status: &Status) -> Option<String> {
     ))
 }
 
-/// Whether the disk has less room than the spool's limit allows.
+/// Whether the disk would fill up before the spool reaches its limit.
 fn is_disk_short(status: &Status) -> bool {
     let spool = &status.spool;
     let allowed = spool.limit_bytes.saturating_sub(spool.used_bytes + spool.wal_bytes);
@@ -152,11 +156,11 @@ pub(super) fn filling(status: &Status) -> Option<Problem> {
     };
     let text = match full_seconds {
         Some(seconds) => format!("full in {}; {left}", Rounded(Duration::from_secs(seconds))),
-        None => format!("{left}, and the spool may take {}", size(spool.limit_bytes)),
+        None => format!("{left}, but the spool limit is {}", size(spool.limit_bytes)),
     };
     let remedy = match is_short {
-        true => format!("free some space, `df -h {dir}`, or lower the spool's `max_size`"),
-        false => "repair the link that is behind, or raise the spool's `max_size`".to_owned(),
+        true => format!("free up disk space (`df -h {dir}`), or lower the spool's `max_size`"),
+        false => "fix the link that is behind, or raise the spool's `max_size`".to_owned(),
     };
     Some(Problem {
         severity,

@@ -1,4 +1,4 @@
-//! The situations in which an operator is called at night. Each must name its cause and a remedy.
+//! Scenarios that page an operator. Each problem must name its cause and a remedy.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const NOW_MS: i64 = 1_797_490_920_000;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-/// Checks what is found, one line for each problem: severity, subject, text and remedy.
+/// Asserts the problems found, one line each: severity, subject, text and remedy.
 fn check(status: Status, expected: &[&str]) {
     let problems = find(&Status {
         now_ms: Wall(NOW_MS),
@@ -37,7 +37,7 @@ fn check(status: Status, expected: &[&str]) {
     assert_eq!(problems.iter().map(line).collect::<Vec<_>>(), expected);
 }
 
-/// A node with a link to `next_hop`, for which 3,100,000 metrics wait, the oldest since the state began.
+/// A node whose link to `next_hop` has a backlog of 3,100,000 metrics, dating from when it entered `state`.
 fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -> Status {
     let since_ms = Wall(NOW_MS - lasted_ms);
     let link = LinkShown {
@@ -55,13 +55,13 @@ fn with_link(state: &str, lasted_ms: i64, last_error: &str, next_hop: NextHop) -
     Status { links: vec![link], spool, ..Status::default() }
 }
 
-/// The same, if the error has a known cause.
+/// Sets the error kind of the link in `status`.
 fn caused(kind: FaultKind, mut status: Status) -> Status {
     status.links[0].fault = kind.into();
     status
 }
 
-/// The same, for a link that has failed with `error`.
+/// Like `with_link`, for a link that has failed with `error`.
 fn failed(state: &str, error: &dyn Fault, next_hop: NextHop) -> Status {
     let mut status = with_link(state, 5 * MINUTE_MS, &error.to_string(), next_hop);
     status.links[0].fault = error.fault();
@@ -94,13 +94,13 @@ fn a_healthy_node_has_no_problem() {
 }
 
 #[test]
-fn a_link_that_is_cut() {
+fn a_link_that_is_down() {
     let refused = "cannot reach mq.example.net:61613 (192.0.2.1:61613: Connection refused)";
     check(
         with_link("down", 2 * HOUR_MS, refused, broker()),
-        &["Critical link eu: down for 2h; 3,100,000 metrics wait | cannot reach mq.example.net:61613 \
-           (192.0.2.1:61613: Connection refused). Does the broker run on mq.example.net? Try `nc -vz \
-           mq.example.net 61613`"],
+        &["Critical link eu: down for 2h; 3,100,000 metrics waiting | cannot reach mq.example.net:61613 \
+         (192.0.2.1:61613: Connection refused). Is the broker running on mq.example.net? Try `nc -vz \
+         mq.example.net 61613`"],
     );
     check(
         with_link(
@@ -109,14 +109,12 @@ fn a_link_that_is_cut() {
             "connection lost: closed",
             next_hop(NextHopKind::Agent, "hub", "hub:61614"),
         ),
-        &[
-            "Warning link eu: down for 1m; 3,100,000 metrics wait | connection lost: closed. Does the agent run? \
-           On hub: `systemctl status packetboat@hub`",
-        ],
+        &["Warning link eu: down for 1m; 3,100,000 metrics waiting | connection lost: closed. Is the agent \
+             running? On hub: `systemctl status packetboat@hub`"],
     );
     check(
         with_link("down", 9000, "connection lost: closed", broker()),
-        &["Info link eu: is connecting | nothing to do yet; it tries by itself"],
+        &["Info link eu: is connecting | no action needed yet; it retries automatically"],
     );
 }
 
@@ -128,13 +126,13 @@ fn a_link_whose_packets_are_dropped() {
             with_link(
                 "down",
                 HOUR_MS,
-                "cannot reach carbon:2003 (192.0.2.1:2003: no answer within 5s)",
+                "cannot reach carbon:2003 (192.0.2.1:2003: no response within 5s)",
                 graphite(),
             ),
         ),
         &[
-            "Critical link eu: down for 1h; 3,100,000 metrics wait | cannot reach carbon:2003 (192.0.2.1:2003: no \
-           answer within 5s). The network or a firewall drops the packets: try `nc -vz carbon 2003`",
+            "Critical link eu: down for 1h; 3,100,000 metrics waiting | cannot reach carbon:2003 (192.0.2.1:2003: \
+             no response within 5s). The network or a firewall is dropping packets: try `nc -vz carbon 2003`",
         ],
     );
 }
@@ -151,14 +149,14 @@ fn the_advice_for_a_link_behind_a_proxy_goes_through_the_proxy() {
         let remedy = remedy(state, error);
         assert!(remedy.ends_with(" `packetboat topology check --node edge`"), "{remedy}");
     }
-    let reason = "cannot reach p:1 (looking up the name: no answer within 30s)".to_owned();
+    let reason = "cannot reach p:1 (looking up the name: no response within 30s)".to_owned();
     let error = forwarder::dial::ProxyError::ToProxy { proxy: "http://p:1".into(), reason };
     let error = forwarder::http::HttpError::from(error);
-    assert_eq!(remedy("down", &error), format!("{error}. The link tries again by itself"));
+    assert_eq!(remedy("down", &error), format!("{error}. The link retries automatically"));
 }
 
 #[test]
-fn a_refused_login_is_no_sign_of_a_stopped_broker() {
+fn a_rejected_login_does_not_suggest_a_stopped_broker() {
     let error = forwarder::stomp::HandshakeError::Refused("Access refused for user 'guest'".to_owned());
     let status = failed("down", &error, NextHop { passcode_file: None, ..broker() });
     let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
@@ -166,10 +164,10 @@ fn a_refused_login_is_no_sign_of_a_stopped_broker() {
 }
 
 #[test]
-fn the_words_of_an_error_choose_no_remedy() {
+fn the_remedy_does_not_depend_on_the_error_text() {
     let error = SinkEnd::Closed("TLS.example.net is unreachable, says a certificate".to_owned());
     let problems = find(&Status { now_ms: Wall(NOW_MS), ..failed("down", &error, broker()) });
-    assert!(problems[0].remedy.contains("Does the broker run"), "{problems:?}");
+    assert!(problems[0].remedy.contains("Is the broker running"), "{problems:?}");
 }
 
 #[test]
@@ -185,16 +183,16 @@ fn the_kinds_of_another_release_can_be_read() {
 fn a_collecting_node_with_a_full_spool() {
     let status = failed("down", &StoreError::Full, next_hop(NextHopKind::Agent, "edge", "edge:61613"));
     let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
-    assert!(problems[0].remedy.contains("until the spool of this node has room"), "{problems:?}");
+    assert!(problems[0].remedy.contains("until this node's spool has free space"), "{problems:?}");
 }
 
 #[test]
 fn a_link_with_the_old_passcode() {
     check(
-        caused(FaultKind::Login, with_link("down", HOUR_MS, "the login was refused: Bad CONNECT", broker())),
+        caused(FaultKind::Login, with_link("down", HOUR_MS, "login rejected: Bad CONNECT", broker())),
         &[
-            "Critical link eu: down for 1h; 3,100,000 metrics wait | the login was refused: Bad CONNECT. Write the \
-           passcode that mq.example.net expects now into /etc/eu.passcode; no restart is needed",
+            "Critical link eu: down for 1h; 3,100,000 metrics waiting | login rejected: Bad CONNECT. Write the \
+             current passcode for mq.example.net to /etc/eu.passcode; no restart is needed",
         ],
     );
 }
@@ -203,34 +201,31 @@ fn a_link_with_the_old_passcode() {
 fn a_frozen_graphite_and_a_full_broker() {
     check(
         with_link("stalled", 5 * MINUTE_MS, "", graphite()),
-        &[
-            "Critical link eu: confirms nothing for 5m; 3,100,000 metrics wait | carbon:2003 takes metrics and \
-           confirms none. Either carbon-cache reads nothing while its cache is full, and a restart would lose that cache; or it \
-           hangs: on carbon, look for \"MetricCache is full\" in its log, at `iostat -x 5`, and at its MAX_RECEIVER_CONNECTIONS; or \
-           the network drops \
-           the packets: `nc -vz carbon 2003`",
-        ],
+        &["Critical link eu: stalled for 5m; 3,100,000 metrics waiting | carbon:2003 is not confirming the \
+             metrics sent to it. Carbon may be hung or its cache full (a restart would lose the cache): on \
+             carbon, check its log for \"MetricCache is full\", its MAX_RECEIVER_CONNECTIONS, and `iostat -x 5`. \
+             Otherwise, the network is dropping packets: try `nc -vz carbon 2003`"],
     );
     check(
-        with_link("refused", 5 * MINUTE_MS, "every batch is refused: the upstream says: full", broker()),
+        with_link("refused", 5 * MINUTE_MS, "every batch is rejected: full", broker()),
         &[
-            "Critical link eu: refuses everything for 5m; 3,100,000 metrics wait | every batch is refused: the \
-           upstream says: full. The queue may be full because nobody drains it: on mq.example.net, run \
-           `rabbitmqctl list_queues name messages consumers`",
+            "Critical link eu: all batches rejected for 5m; 3,100,000 metrics waiting | every batch is rejected: \
+             full. The queue may be full because nothing is consuming it: on mq.example.net, run `rabbitmqctl \
+             list_queues name messages consumers`",
         ],
     );
     for (error, remedy) in [
         (
             "PRECONDITION_FAILED - inequivalent arg 'x-queue-type' for queue 'graphite'",
-            "correct the `headers`",
+            "correct the broker's `headers`",
         ),
         (
             "NOT_FOUND - home node 'mq@a' of durable queue 'graphite' is down or inaccessible",
             "Start that node",
         ),
         ("ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused", "list_permissions"),
-        ("AMQ229119: Free storage space is beyond the configured <max-disk-usage>", "Make room"),
-        ("Bad CONNECT: Virtual host 'nope' access denied", "Correct the `vhost`"),
+        ("AMQ229119: Free storage space is beyond the configured <max-disk-usage>", "Free up disk space"),
+        ("Bad CONNECT: Virtual host 'nope' access denied", "Correct the broker's `vhost`"),
         (forwarder::stomp::DRAINED, "drain --cancel"),
     ] {
         let status = failed("refused", &SinkEnd::from(StompEnd::Error(error.to_owned())), broker());
@@ -240,14 +235,14 @@ fn a_frozen_graphite_and_a_full_broker() {
 }
 
 #[test]
-fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
+fn a_consumer_without_broker_permissions_does_not_blame_carbon() {
     for (error, remedy) in [
         (
             "ACCESS_REFUSED - configure access to queue 'graphite' refused",
             "mq.example.net, run `rabbitmqctl list_permissions`",
         ),
-        ("not_found: NOT_FOUND - no queue 'zz' in vhost '/'", "Make it on the broker"),
-        ("connection closed", "Does the broker run on mq.example.net?"),
+        ("not_found: NOT_FOUND - no queue 'zz' in vhost '/'", "Create the queue on the broker"),
+        ("connection closed", "Is the broker running on mq.example.net?"),
     ] {
         let end = SourceEnd::from(DriverEnd::Stomp(StompEnd::Error(error.to_owned())));
         let mut status = failed("down", &end, graphite());
@@ -258,18 +253,18 @@ fn a_consumer_without_a_right_has_no_trouble_with_carbon() {
 }
 
 #[test]
-fn a_database_that_answers_is_not_said_to_be_away() {
+fn a_database_that_responds_is_not_reported_as_unreachable() {
     for (answer, remedy) in [
         ("301 Moved Permanently: <html>", "prometheus+https://"),
         ("400 Bad Request: Client sent an HTTP request to an HTTPS server.", "prometheus+https://"),
-        ("401 Unauthorized", "the passcode"),
-        ("503 Service Unavailable", "limits requests"),
-        ("404 Not Found: remote write receiver needs to be enabled", "Look at the log"),
+        ("401 Unauthorized", "login, passcode"),
+        ("503 Service Unavailable", "rate-limiting requests"),
+        ("404 Not Found: remote write receiver needs to be enabled", "Check the logs"),
     ] {
         for state in ["down", "refused"] {
             let database = next_hop(NextHopKind::Prometheus, "", "db:9090");
             let kind = FaultKind::Database(answer[..3].parse().unwrap());
-            let error = SinkEnd::Error(format!("the database answers {answer}"), kind);
+            let error = SinkEnd::Error(format!("the database returned {answer}"), kind);
             let status = failed(state, &error, database);
             let problems = find(&Status { now_ms: Wall(NOW_MS), ..status });
             assert!(problems[0].remedy.contains(remedy), "{problems:?}");
@@ -285,18 +280,18 @@ fn a_slow_graphite_and_one_that_catches_up() {
     check(
         slow,
         &[
-            "Warning link eu: slower than the metrics come: 3,100,000 metrics wait, the oldest 1h | carbon is the \
-           limit, or the `max_rate` of the link: on carbon, look at `top` and `iostat -x 5`",
+            "Warning link eu: not keeping up: 3,100,000 metrics waiting, oldest 1h | the bottleneck is carbon or \
+             the link's `max_rate`: on carbon, check `top` and `iostat -x 5`",
         ],
     );
-    let calm = "nothing to do; new metrics go first";
+    let calm = "no action needed; new metrics are sent first";
     let mut with_rate = catching_up.clone();
     with_rate.links[0].slow_metrics_per_second = Some(200);
-    let text = "slow, 200 metrics a second; catches up: 3,100,000 metrics wait, done in 12m";
+    let text = "slow, 200 metrics per second; catching up: 3,100,000 metrics waiting, ETA 12m";
     check(with_rate, &[&format!("Info link eu: {text} | {calm}")]);
-    check(catching_up, &[&format!("Info link eu: catches up: 3,100,000 metrics wait, done in 12m | {calm}")]);
+    check(catching_up, &[&format!("Info link eu: catching up: 3,100,000 metrics waiting, ETA 12m | {calm}")]);
     let just_up = with_link("up", MINUTE_MS, "", graphite());
-    check(just_up, &[&format!("Info link eu: catches up: 3,100,000 metrics wait | {calm}")]);
+    check(just_up, &[&format!("Info link eu: catching up: 3,100,000 metrics waiting | {calm}")]);
 }
 
 #[test]
@@ -309,25 +304,21 @@ fn a_consumer_with_a_slow_graphite_or_without_its_broker() {
     late.links[0].late_seconds = Some(600);
     check(
         late,
-        &[
-            "Warning link eu: is behind: its metrics arrive 10m late | carbon is the limit, or the `max_rate` of the \
-           link: on carbon, look at `top` and `iostat -x 5`",
-        ],
+        &["Warning link eu: behind: metrics are arriving 10m late | the bottleneck is carbon or the link's \
+             `max_rate`: on carbon, check `top` and `iostat -x 5`"],
     );
     slow.links[0].oldest_in_flight_ms = Some(Wall(NOW_MS - 12_000));
     check(
         slow,
-        &[
-            "Warning link eu: slow: a batch has waited 12s for its receipt | carbon is the limit, or the `max_rate` \
-           of the link: on carbon, look at `top` and `iostat -x 5`",
-        ],
+        &["Warning link eu: slow: a batch has waited 12s for its receipt | the bottleneck is carbon or the \
+             link's `max_rate`: on carbon, check `top` and `iostat -x 5`"],
     );
     cut.links[0].state = forwarder::LinkState::Down;
     cut.links[0].fault = FaultKind::Other.at(&Endpoint { host: "mq.example.net".to_owned(), port: 61613 });
     cut.links[0].last_error = Some("cannot reach mq.example.net:61613".to_owned());
     check(
         cut,
-        &["Critical link eu: down for 1h | cannot reach mq.example.net:61613. Does the broker run on \
+        &["Critical link eu: down for 1h | cannot reach mq.example.net:61613. Is the broker running on \
            mq.example.net? Try `nc -vz mq.example.net 61613`"],
     );
 }
@@ -343,24 +334,20 @@ fn a_spool_that_fills_and_a_disk_that_is_nearly_full() {
     };
     check(
         filling(Some(9 * GIB), Some(3 * HOUR_SECONDS)),
-        &[
-            "Critical spool: full in 3h; 2.0 GiB of 4.0 GiB used | repair the link that is behind, or raise the \
-           spool's `max_size`",
-        ],
+        &["Critical spool: full in 3h; 2.0 GiB of 4.0 GiB used | fix the link that is behind, or raise the \
+           spool's `max_size`"],
     );
     check(
         filling(Some(GIB / 2), Some(11 * HOUR_SECONDS)),
         &[
-            "Warning spool: full in 11h; the disk has only 512.0 MiB left | free some space, `df -h /spool`, or lower \
-           the spool's `max_size`",
+            "Warning spool: full in 11h; the disk has only 512.0 MiB left | free up disk space (`df -h /spool`), \
+             or lower the spool's `max_size`",
         ],
     );
     check(
         filling(Some(GIB / 8), None),
-        &[
-            "Critical spool: the disk has only 128.0 MiB left, and the spool may take 4.0 GiB | free some space, \
-           `df -h /spool`, or lower the spool's `max_size`",
-        ],
+        &["Critical spool: the disk has only 128.0 MiB left, but the spool limit is 4.0 GiB | free up disk \
+             space (`df -h /spool`), or lower the spool's `max_size`"],
     );
     check(filling(Some(9 * GIB), Some(13 * HOUR_SECONDS)), &[]);
 }
@@ -381,16 +368,16 @@ fn a_full_spool_comes_before_all_but_losses() {
     };
     let older = Loss { ended_ms: Wall(NOW_MS - HOUR_MS), ..loss.clone() };
     status.losses = vec![loss, older];
-    let lost = "link eu: lost 367,095 metrics of 07:02 to 07:09 (spool full, drop_oldest) | raise the spool's \
-                `max_size`, and repair the link that is behind";
+    let lost = "link eu: lost 367,095 metrics from 07:02 to 07:09 (spool full, drop_oldest) | raise the spool's \
+                `max_size`, and fix the link that is behind";
     check(
         status,
         &[
             &format!("Critical {lost}"),
-            "Critical spool: full: producers have to wait, and UDP is lost | repair the link that is behind, or \
+            "Critical spool: full: producers are blocked, UDP metrics are lost | fix the link that is behind, or \
              raise the spool's `max_size` above 1.0 GiB",
-            "Critical link eu: down for 1h; 3,100,000 metrics wait | closed. Does carbon run? On carbon: `systemctl \
-             status carbon-cache`",
+            "Critical link eu: down for 1h; 3,100,000 metrics waiting | closed. Is carbon running? On carbon: \
+             `systemctl status carbon-cache`",
             &format!("Warning {lost}"),
         ],
     );
@@ -410,20 +397,18 @@ fn a_dead_agent_in_a_dmz() {
     check(
         Status { neighbours: neighbours.clone(), ..Status::default() },
         &[
-            "Critical node dmz: has sent nothing for 10m; 1,234 metrics waited there | on its host, run `systemctl \
-           status packetboat@dmz` and `packetboat status`",
+            "Critical node dmz: has sent nothing for 10m; last reported backlog: 1,234 metrics | on its host, run \
+             `systemctl status packetboat@dmz` and `packetboat status`",
         ],
     );
-    // An agent that collects from it has a link that tells.
+    // A collecting agent reports the link instead.
     let collected = next_hop(NextHopKind::Agent, "dmz", "dmz:61614");
     let mut status = with_link("down", 10 * MINUTE_MS, "closed", collected);
     status.spool.links.clear();
     check(
         Status { neighbours, ..status },
-        &[
-            "Critical link eu: down for 10m; 1,234 metrics wait | closed. Does the agent run? On dmz: `systemctl \
-           status packetboat@dmz`",
-        ],
+        &["Critical link eu: down for 10m; 1,234 metrics waiting | closed. Is the agent running? On dmz: \
+             `systemctl status packetboat@dmz`"],
     );
 }
 
@@ -436,10 +421,8 @@ fn an_input_that_fell_quiet() {
     };
     check(
         Status { inputs: ["stomp", "graphite", "node"].map(input).into(), ..Status::default() },
-        &[
-            "Warning input graphite: no metrics for 12m | do its producers run, and do they reach `listen.graphite`? \
-           `ss -tn` lists them",
-        ],
+        &["Warning input graphite: no metrics for 12m | check that the producers are running and can reach \
+             `listen.graphite`; `ss -tn` lists connections"],
     );
 }
 
@@ -463,12 +446,13 @@ fn clients_that_send_garbage_or_the_old_passcode() {
     check(
         Status { troubled_clients, ..Status::default() },
         &[
-            "Warning client 192.0.2.9: sends lines that are no metrics: 1,200 refused, reason fields | `packetboat \
-             spool dead-letters --dir /spool` shows them; correct the sender",
-            "Warning link metrics: carbon cannot store some metrics: 1,200, reason name_too_long | `packetboat spool \
-             dead-letters --dir /spool` shows them",
-            "Warning client 192.0.2.8, 192.0.2.1, 192.0.2.2 and 2 more: cannot log in: 6,000 attempts | wrong login \
-             or passcode: give it the present passcode, or hash its own with `packetboat passcode`",
+            "Warning client 192.0.2.9: sending invalid lines: 1,200 rejected, reason fields | inspect them with \
+             `packetboat spool dead-letters --dir /spool`; fix the sender",
+            "Warning link metrics: carbon cannot store some metrics: 1,200, reason name_too_long | inspect them \
+             with `packetboat spool dead-letters --dir /spool`",
+            "Warning client 192.0.2.8, 192.0.2.1, 192.0.2.2 and 2 more: cannot log in: 6,000 attempts | wrong \
+             login or passcode: give the client the current passcode, or hash the one it uses with `packetboat \
+             passcode`",
         ],
     );
 }
@@ -482,13 +466,13 @@ fn a_certificate_that_expires_soon() {
     };
     let certificates =
         vec![certificate(90, false), certificate(90, true), certificate(13, false), certificate(-1, false)];
-    let renew = "put a new certificate in its place; no restart is needed";
+    let renew = "replace the certificate; no restart is needed";
     check(
         Status { certificates, ..Status::default() },
         &[
             &format!("Critical certificate /tls/eu.pem: expired 1d ago | {renew}"),
-            "Warning certificate /tls/eu.pem: has changed, and cannot be used | `journalctl -u packetboat@edge -g \
-             certificate` tells what is wrong with it",
+            "Warning certificate /tls/eu.pem: changed on disk but cannot be loaded | run `journalctl -u \
+             packetboat@edge -g certificate` to see the error",
             &format!("Warning certificate /tls/eu.pem: expires in 13d | {renew}"),
         ],
     );
@@ -503,8 +487,8 @@ fn a_backlog_that_could_go_to_several_links_lists_them() {
     check(
         Status { spool: Report { links, ..Report::default() }, ..Status::default() },
         &[
-            "Warning link old: 7 metrics wait for it, but the topology no longer has it | to send them over another \
-           link, put billing or graphite in place of LINK, and run `move --to LINK`",
+            "Warning link old: 7 metrics waiting, but the link is no longer in the topology | to send them over \
+             another link, replace LINK with billing or graphite and run `move --to LINK`",
         ],
     );
 }
@@ -522,18 +506,18 @@ fn backlogs_that_no_link_carries() {
     check(
         Status { spool: Report { links, ..Report::default() }, ..Status::default() },
         &[
-            "Warning link old: 7 metrics wait for it, but the topology no longer has it | to send them over another \
-             link, run `packetboat spool move --dir /spool --from old --to eu`",
-            "Warning queue /queue/graphite: nobody fetches its metrics: 7 metrics wait, the oldest 1h | start the node \
-             that collects them, or give this agent a `forward` link",
-            "Warning link hub: 7 metrics are set aside, because the next hop did not take the whole of their batches | the \
-             log tells why; once that is corrected, run `packetboat spool retry --dir /spool --link hub`",
+            "Warning link old: 7 metrics waiting, but the link is no longer in the topology | to send them over \
+             another link, run `packetboat spool move --dir /spool --from old --to eu`",
+            "Warning queue /queue/graphite: not being consumed: 7 metrics waiting, oldest 1h | start the \
+             collecting node, or add a `forward` link to this agent",
+            "Warning link hub: 7 metrics set aside: the next hop rejected all or part of their batches | check \
+             the log for the cause, fix it, then run `packetboat spool retry --dir /spool --link hub`",
         ],
     );
 }
 
 #[test]
-fn subscribers_that_are_slower_than_the_metrics_come() {
+fn subscribers_that_cannot_keep_up() {
     let mut status = with_link("up", HOUR_MS, "", broker());
     status.links.clear();
     let name = "subscribers:/queue/graphite".to_owned();
@@ -541,8 +525,8 @@ fn subscribers_that_are_slower_than_the_metrics_come() {
     check(
         status.clone(),
         &[
-            "Warning queue /queue/graphite: its subscribers do not keep up: 3,100,000 metrics wait, the oldest 1h | run \
-           `packetboat status` on the node that collects them, and look at its `max_rate`",
+            "Warning queue /queue/graphite: subscribers are not keeping up: 3,100,000 metrics waiting, oldest 1h \
+             | run `packetboat status` on the collecting node, and check its `max_rate`",
         ],
     );
     status.forecast.drain_seconds.insert(name, 60);
@@ -575,7 +559,7 @@ fn a_live_outage_comes_before_an_old_loss_and_a_later_expiry() {
     };
     assert_eq!(order(MINUTE_MS, NOW_MS - HOUR_MS), ["down", "expi", "lost"]);
     assert_eq!(order(6 * HOUR_MS, NOW_MS - 5 * MINUTE_MS), ["down", "lost", "expi"]);
-    assert_eq!(order(3 * MINUTE_MS, NOW_MS), ["lost", "down", "expi"], "this loss goes on");
+    assert_eq!(order(3 * MINUTE_MS, NOW_MS), ["lost", "down", "expi"], "this loss is ongoing");
 }
 
 #[test]
@@ -591,7 +575,7 @@ fn the_newer_of_two_outages_comes_first() {
 }
 
 #[test]
-fn commands_quote_a_directory_with_a_blank() {
+fn commands_quote_a_directory_with_a_space() {
     let mut status = with_link("up", HOUR_MS, "", broker());
     (status.spool.links[0].oldest_ms, status.spool.links[0].aside.lines) = (None, 3);
     (status.spool.limit_bytes, status.spool.disk_room_bytes) = (1 << 30, Some(1 << 20));
@@ -628,14 +612,15 @@ fn an_expired_certificate_is_one_problem() {
     check(
         status,
         &[
-            "Critical certificate /c.pem: expired 1h ago; link eu: down for 1h; 3,100,000 metrics wait; node dmz: has \
-        sent nothing for 1h; client 192.0.2.7: cannot hold a session: 9 refused | put a new certificate in its place; no restart is needed",
+            "Critical certificate /c.pem: expired 1h ago; link eu: down for 1h; 3,100,000 metrics waiting; node \
+             dmz: has sent nothing for 1h; client 192.0.2.7: sessions failing: 9 rejected | replace the \
+             certificate; no restart is needed",
         ],
     );
 }
 
 #[test]
-fn a_narrow_link_is_told_its_encoding() {
+fn the_remedy_for_a_slow_plain_link_suggests_compression() {
     let remedy = |is_plain| {
         let status = with_link("up", HOUR_MS, "", NextHop { is_plain, ..broker() });
         find(&Status { now_ms: Wall(NOW_MS), ..status }).swap_remove(0).remedy
@@ -644,7 +629,7 @@ fn a_narrow_link_is_told_its_encoding() {
 }
 
 #[test]
-fn producers_that_have_stopped_or_have_wrong_times() {
+fn producers_that_have_stopped_or_have_skewed_timestamps() {
     let odd = |client: &str, minutes: i64, ahead_seconds| OddProducer {
         client: client.to_owned(),
         input: "graphite".to_owned(),
@@ -656,9 +641,9 @@ fn producers_that_have_stopped_or_have_wrong_times() {
         vec![odd("a", 2, Some(7199)), odd("b", 6, None), odd("c", 9, None), odd("d", 120, None)];
     let problems = find(&Status { now_ms: Wall(NOW_MS), odd_producers, ..Status::default() });
     let expected = [
-        "warning client a: its timestamps are 2h ahead of this host's clock, as in a.load",
-        "warning client b, c: has stopped: no metrics for 6m, such as b.load",
-        "info client d: has stopped: no metrics for 2h, such as d.load",
+        "warning client a: timestamps are 2h ahead of this host's clock (example: a.load)",
+        "warning client b, c: stopped sending: no metrics for 6m (example: b.load)",
+        "info client d: stopped sending: no metrics for 2h (example: d.load)",
     ];
     assert_eq!(
         Vec::from_iter(problems.iter().map(|it| format!("{} {}: {}", it.severity, it.subject, it.text))),

@@ -1,10 +1,11 @@
-//! Validates the problems that other nodes report. A DMZ host may be compromised, and operators paste remedies into a root shell.
+//! Sanitizes the problems that other nodes report. A DMZ host may be compromised, and operators paste remedies into a
+//! root shell.
 
 use forwarder::Wall;
 
 use super::Problem;
 
-/// The commands in our own remedies. `_` stands for one argument, and a command may end early.
+/// Allowlist of the commands in our own remedies. `_` matches one argument, and trailing words may be omitted.
 const COMMANDS: &[&str] = &[
     "df -h _",
     "df -i _",
@@ -45,14 +46,14 @@ const COMMANDS: &[&str] = &[
 const LATEST: Wall = Wall(253_402_300_799_000);
 
 impl Problem {
-    /// The problem of a node that was asked for its status. Only the commands of our own remedies remain copyable.
+    /// Sanitizes a problem from a queried node's status. Only allowlisted commands remain copyable.
     pub(crate) fn of_asked_node(&self, chars_max: usize) -> Self {
         self.validated(chars_max, |code| {
             if is_our_command(code) { format!("`{code}`") } else { format!("'{code}'") }
         })
     }
 
-    /// The problem in a health report, which any sender can push to us. Its commands are removed, and only topology keys remain.
+    /// Sanitizes a problem from a health report, which any sender can push. Removes commands and keeps topology keys.
     pub(crate) fn of_health_report(&self, chars_max: usize) -> Self {
         let is_key =
             |word: &str| word.chars().all(|char| char.is_ascii_alphanumeric() || "_.".contains(char));
@@ -61,7 +62,7 @@ impl Problem {
         })
     }
 
-    /// Bounds the texts and the time, and rewrites each part of the remedy that stands between backticks.
+    /// Bounds the texts and the timestamp, and rewrites each backticked span of the remedy.
     fn validated(&self, chars_max: usize, rewrite: impl Fn(&str) -> String) -> Self {
         let short = self.cut(chars_max);
         let parts = short.remedy.split('`').enumerate();

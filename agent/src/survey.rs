@@ -1,11 +1,11 @@
-//! Looks at a whole mesh, for `packetboat status -t` and for the page `/mesh`. Both ask and judge with the same code:
+//! Surveys a whole mesh for `packetboat status -t` and the `/mesh` page. Both query and rate nodes with the same code:
 //!
 //! ```text
 //! Roster --asker, fetch, rabbitmq--> Seen --overview--> Overview, worst first
 //! ```
 //!
-//! A node surveys its mesh only when a browser asks. All browsers share one survey, which is bounded in time, memory and
-//! connections.
+//! A node only surveys its mesh when a browser requests it. All browsers share one survey, which is bounded in time,
+//! memory and connections.
 
 pub(crate) mod asker;
 mod digest;
@@ -35,22 +35,22 @@ pub(crate) use history::SurveyHistory;
 use overview::Overview;
 use seen::Seen;
 
-/// How long a survey waits for the status of a node.
+/// The timeouts for querying a node's status.
 pub(crate) const PATIENCE: Patience =
     Patience { silence: Duration::from_secs(3), work: Duration::from_secs(5) };
-/// A node ends its survey after this time. The next one begins with the nodes that this one has skipped.
+/// The deadline for a survey run by a node. The next survey gives priority to the nodes that were skipped.
 const SURVEY_TIME: Duration = Duration::from_secs(10);
-/// A survey serves all requests for this long after its end. The next one begins no sooner after its beginning.
+/// How long a finished survey is cached. Also the minimum interval between the starts of two surveys.
 const SHARED_FOR: Duration = Duration::from_secs(3);
-/// With small pages only, these take 32 MiB at most.
+/// If all responses are small, this many concurrent requests use at most 32 MiB.
 const NODES_AT_ONCE: usize = 256;
 const LARGE_PAGES_AT_ONCE: usize = 4;
-/// A status with all its losses and outages, and with 5,000 neighbours, has less than 2 MiB.
+/// A status with full loss and outage lists and 5,000 peers is smaller than 2 MiB.
 pub(crate) const PAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// `/mesh.json` lists only the worst problems. Each node still shows its own worst one.
 const PROBLEMS_MAX: usize = 100;
 
-/// Makes `/mesh.json` for one topology.
+/// Generates `/mesh.json` for one topology.
 #[derive(Debug)]
 pub(crate) struct Surveyor {
     mesh: String,
@@ -66,17 +66,17 @@ pub(crate) struct Surveyor {
 
 #[derive(Debug, Default)]
 struct Latest {
-    /// A survey ends without a page if its browser leaves.
+    /// When the last survey started. It produces no response if its client disconnects.
     begun: Option<Instant>,
-    /// The page, and when it was finished.
+    /// The cached response, and when it was completed.
     page: Option<(Bytes, Instant)>,
 }
 
 impl SurveyHistory {
-    /// The surveyor of the node `own`, which has these settings for TLS.
+    /// Creates the surveyor for the node `own`, with its TLS client settings.
     pub(crate) fn surveyor(&self, mesh: &MeshView, own: &str, tls: &TlsClient, clock: &Clock) -> Surveyor {
         let member = mesh.roster.members.iter().find(|member| member.name == own);
-        // Otherwise everybody could read here what other nodes tell only to clients with a certificate.
+        // A node with unauthenticated endpoints must not expose data that other nodes protect with mTLS.
         let identity = tls.identity.clone().filter(|_| !member.is_some_and(has_open_pages));
         Surveyor {
             mesh: mesh.name.clone(),
@@ -94,7 +94,7 @@ impl SurveyHistory {
     }
 }
 
-/// Whether other hosts can read the pages of `member` without a certificate.
+/// Whether other hosts can read the endpoints of `member` without a client certificate.
 fn has_open_pages(member: &Member) -> bool {
     let unguarded = [member.http, member.https.filter(|_| !member.wants_certificate)];
     unguarded.iter().flatten().any(|listener| !listener.ip().to_canonical().is_loopback())
@@ -123,7 +123,7 @@ impl Surveyor {
     }
 
     async fn survey(&self, own: impl Future<Output = Result<Status, impl Display>>) -> Overview {
-        // Each survey reads the certificates anew.
+        // Each survey reloads the certificates.
         let fetcher = Fetcher::new(PATIENCE, TlsOnce::new(self.tls.clone()));
         let fetcher = fetcher.with_large_pages(LARGE_PAGES_AT_ONCE, PAGE_BYTES_MAX);
         let asker = Asker::new(&self.mesh, self.place.clone(), fetcher);
@@ -136,7 +136,7 @@ impl Surveyor {
             let failed = |cause, text| NoAnswer { cause, text };
             match timeout(PATIENCE.work, own).await {
                 Ok(status) => status.map_err(|error| failed(Cause::Wrong, error.to_string())),
-                Err(_) => Err(failed(Cause::Hangs, "its spool does not answer".to_owned())),
+                Err(_) => Err(failed(Cause::Hangs, "its spool is not responding".to_owned())),
             }
         };
         let (own, _) = tokio::join!(own, timeout(SURVEY_TIME, seen.ask(&asker, others, drop)));

@@ -1,4 +1,4 @@
-//! Finds the address of each node of a mesh, and asks many of them at a time.
+//! Determines the HTTP address of each node in a mesh, and queries the nodes concurrently.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -11,17 +11,17 @@ use topology::model::{Endpoint, Member};
 
 use super::fetch::{Cause, Fetcher, NoAnswer, Patience};
 
-/// A request has up to two connections.
+/// A request uses up to two connections.
 const FILES_PER_NODE: usize = 2;
-/// During its handshake, a connection with TLS has a second handle of its socket.
+/// A TLS connection uses a second file descriptor during its handshake.
 const FILES_PER_NODE_WITH_TLS: usize = 2 * FILES_PER_NODE;
 
-/// The place from which a survey asks the nodes.
+/// The vantage point of a survey.
 #[derive(Debug, Clone)]
 pub(crate) enum Place {
-    /// A command, on a machine that the topology may not know.
+    /// A CLI command, on a machine that may not be in the topology.
     Command {
-        /// Other addresses than those in the topology, by node. They may be the ends of tunnels.
+        /// Address overrides by node name, such as local tunnel endpoints.
         urls: HashMap<String, String>,
         prefers_tls: bool,
     },
@@ -33,7 +33,7 @@ pub(crate) enum Place {
     },
 }
 
-/// Asks the nodes of one mesh.
+/// Queries the nodes of one mesh.
 #[derive(Debug)]
 pub(crate) struct Asker {
     mesh: String,
@@ -42,15 +42,15 @@ pub(crate) struct Asker {
     at_once: usize,
 }
 
-/// Where a node serves HTTP.
+/// A node's HTTP address.
 #[derive(Debug, PartialEq, Eq)]
 struct Address {
     url: String,
-    /// The address means that node only on its own machine.
+    /// Whether the address only reaches the node from its own machine.
     is_loopback: bool,
 }
 
-/// The node that answers. Every page names it.
+/// The identity of the responding node, included in every response.
 #[derive(Debug, Deserialize)]
 struct Identity {
     mesh: String,
@@ -58,12 +58,12 @@ struct Identity {
 }
 
 impl Asker {
-    /// It asks one node at a time, until it gets files.
+    /// Queries one node at a time unless [`Self::with_files`] raises the concurrency.
     pub(crate) fn new(mesh: &str, place: Place, fetcher: Fetcher) -> Self {
         Self { mesh: mesh.to_owned(), place, fetcher, at_once: 1 }
     }
 
-    /// Lets it use so many open `files` to ask `members`.
+    /// Sets the concurrency so that querying `members` uses at most `files` file descriptors.
     pub(crate) fn with_files(self, files: usize, members: &[Member]) -> Self {
         let has_tls =
             members.iter().any(|member| self.address(member).is_ok_and(|it| it.url.starts_with("https")));
@@ -71,7 +71,7 @@ impl Asker {
         Self { at_once: (files / each).max(1), ..self }
     }
 
-    /// Lets it ask at most so many `nodes` at a time.
+    /// Caps the concurrency at `nodes`.
     pub(crate) fn at_most(self, nodes: usize) -> Self {
         Self { at_once: self.at_once.min(nodes), ..self }
     }
@@ -80,7 +80,7 @@ impl Asker {
         self.fetcher.patience()
     }
 
-    /// Asks `members` for their `page`, in this order, and gives each answer to `take` as it comes.
+    /// Queries the endpoint `page` on `members`, in order, and passes each response to `take` as it arrives.
     pub(crate) async fn ask_all<T: DeserializeOwned>(
         &self,
         members: Vec<&Member>,
@@ -90,8 +90,8 @@ impl Asker {
         let (mut waiting, mut asking) = (members.into_iter(), FuturesUnordered::new());
         loop {
             let may_begin = asking.len() < self.at_once && waiting.len() > 0;
-            // The answers that have come are read before the next request begins. So the time of a node does not run out
-            // while this task is busy with others.
+            // Read pending responses before starting the next request, so that no node times out just because this task
+            // is busy.
             tokio::select! {
                 biased;
                 Some((member, answer)) = asking.next() => take(member, answer),
@@ -109,7 +109,7 @@ impl Asker {
         let (Address { url, .. }, name) = (self.address(member)?, &member.name);
         let page = self.fetcher.page(&url, page).await.map_err(|why| self.advised(member, why))?;
         let wrong = |text| NoAnswer { cause: Cause::Wrong, text };
-        let not_ours = |error| wrong(format!("{url} does not answer like packetboat: {error}"));
+        let not_ours = |error| wrong(format!("{url} did not return a packetboat response: {error}"));
         let found: Identity = serde_json::from_str(&page).map_err(not_ours)?;
         if (&found.mesh, &found.name) != (&self.mesh, name) {
             let advice = match self.place {
@@ -123,17 +123,17 @@ impl Asker {
         serde_json::from_str(&page).map_err(not_ours)
     }
 
-    /// Adds what the options of a command mean for a failure.
+    /// Reclassifies a failure according to the command's options.
     fn advised(&self, member: &Member, mut why: NoAnswer) -> NoAnswer {
         let Place::Command { urls, .. } = &self.place else { return why };
-        // The end of a tunnel takes or refuses connections whatever the node does.
+        // A tunnel endpoint accepts or refuses connections regardless of the node's state.
         if urls.contains_key(&member.name) && matches!(why.cause, Cause::Refused | Cause::Hangs) {
             why.cause = Cause::Unreached;
         }
         why
     }
 
-    /// Whether `member` is asked on loopback, where it can only be if it runs on this machine.
+    /// Whether `member` is queried on loopback, which only works if it runs on this machine.
     pub(super) fn asks_on_loopback(&self, member: &Member) -> bool {
         self.address(member).is_ok_and(|address| address.is_loopback)
     }
@@ -151,7 +151,7 @@ impl Asker {
 
     fn address(&self, member: &Member) -> Result<Address, NoAnswer> {
         let closed = |text: &str| NoAnswer { cause: Cause::Closed, text: text.to_owned() };
-        let no_listener = || closed("it has no `listen.http` and no `listen.https`");
+        let no_listener = || closed("it has neither `listen.http` nor `listen.https`");
         match &self.place {
             Place::Command { urls, prefers_tls } => match urls.get(&member.name) {
                 Some(url) => Ok(Address { url: url.clone(), is_loopback: false }),
@@ -164,7 +164,7 @@ impl Asker {
                     return Err(on_loopback_only());
                 }
                 if address.url.starts_with("https") && member.wants_certificate && !shows_certificate {
-                    return Err(closed("it asks for a certificate, and this node shows none"));
+                    return Err(closed("it requires a client certificate, but this node presents none"));
                 }
                 Ok(address)
             }
@@ -172,12 +172,12 @@ impl Asker {
     }
 }
 
-/// Why a node on another machine cannot be asked.
+/// The error for a node that listens on another machine's loopback interface.
 pub(super) fn on_loopback_only() -> NoAnswer {
     NoAnswer { cause: Cause::Closed, text: "it listens on loopback only, on another machine".to_owned() }
 }
 
-/// The address where `member` serves HTTP. It is the one with TLS if the asker prefers that, or can reach only that one.
+/// The HTTP address of `member`. Uses the TLS listener if the caller prefers it or cannot reach the plain one.
 fn address(member: &Member, prefers_tls: bool, is_here: bool) -> Option<Address> {
     let is_loopback = |listener: SocketAddr| listener.ip().to_canonical().is_loopback();
     let is_plain_closed = member.http.is_none_or(|http| is_loopback(http) && !is_here);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_asks_an_agent_where_others_reach_it() {
+    fn a_command_queries_an_agent_where_others_reach_it() {
         let plain = &command(false);
         check(plain, "", Some("http://127.0.0.1:9613"));
         check(plain, "host: eu", Some("http://127.0.0.1:9613"));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_asks_only_where_an_answer_can_come() {
+    fn a_node_queries_only_addresses_that_can_respond() {
         let on = |machine: &str, shows_certificate| {
             asker(Place::Node { machine: Some(machine.to_owned()), shows_certificate })
         };

@@ -1,4 +1,4 @@
-//! The part of a node's status that the view of the mesh needs. Its size is bounded, whatever the node has sent.
+//! The subset of a node's status that the mesh view needs. Its size is bounded regardless of what the node sent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use crate::status::next_hop::NextHopKind;
 use crate::status::problems::{self, Problem, Subject};
 use crate::status::{LinkShown, NodeKind, Status, cut};
 
-/// A database needs less than this for a restart.
+/// A database restart takes less time than this.
 const UNREACHED_AFTER: Duration = Duration::from_secs(60);
 const PROBLEMS_MAX: usize = 16;
 const LINKS_MAX: usize = 16;
-/// The number of producers that a node lists, and that the whole mesh lists.
+/// The number of top producers listed per node, and for the whole mesh.
 pub(super) const PRODUCERS_MAX: usize = 10;
 const NAME_CHARS_MAX: usize = 128;
 const TEXT_CHARS_MAX: usize = 1000;
 
-/// A node that has answered.
+/// The summary of a node that responded.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Digest {
     /// The time on its clock.
@@ -33,15 +33,15 @@ pub(super) struct Digest {
     pub(super) has_expired_certificate: bool,
 }
 
-/// The figures of a node. Ages are measured by its own clock.
+/// A node's statistics. Ages are measured by the node's own clock.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Figures {
     pub(crate) version: Option<String>,
-    /// The fingerprint of its topology, and for how long it has run that.
+    /// The topology fingerprint, and how long the node has been running that topology.
     pub(crate) topology: Option<String>,
     #[serde(skip)]
     pub(super) topology_seconds: u64,
-    /// The databases to which all its links have failed for a while.
+    /// The databases to which all of the node's links have been failing for a while.
     #[serde(skip)]
     pub(super) unreached_databases: Vec<String>,
     pub(crate) waiting_metrics: Option<i64>,
@@ -53,24 +53,24 @@ pub(crate) struct Figures {
     pub(crate) links: Vec<LinkFigures>,
 }
 
-/// A link that a node dials.
+/// The statistics of one outbound connection.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct LinkFigures {
     pub(crate) name: String,
     pub(crate) state: LinkState,
-    /// For how long it has this state.
+    /// How long the link has been in this state.
     pub(crate) state_seconds: u64,
-    /// The agent or broker at the far end. Empty for a database.
+    /// The remote agent or broker. Empty for a database.
     pub(crate) node: String,
-    /// The kind of the database that it writes to.
+    /// The kind of database that the link writes to.
     pub(crate) database: Option<&'static str>,
-    /// The name of that database. Releases before 0.2.0 tell only its addresses.
+    /// The database name. Releases before 0.2.0 report only its addresses.
     pub(crate) database_name: Option<String>,
-    /// Whether it fetches the metrics from there.
+    /// Whether the link pulls metrics from `node`.
     pub(crate) fetches: bool,
     pub(crate) metrics_per_second: f64,
     pub(crate) waiting_metrics: Option<i64>,
-    /// The time until its backlog is gone.
+    /// The time to drain the backlog.
     pub(crate) drain_seconds: Option<u64>,
 }
 
@@ -85,12 +85,12 @@ pub(crate) struct Producer {
 
 impl Digest {
     pub(super) fn of(status: &Status) -> Self {
-        // The first release tells neither its problems nor its directory.
+        // The first release reports neither its problems nor its spool directory.
         let is_unjudged = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
         let mut problems = if is_unjudged { judged(status) } else { status.problems.clone() };
         // The survey rates each site by the watermarks of all its writers.
         problems.retain(|problem| !matches!(problem.subject, Subject::Site(_)));
-        // Other releases have another order.
+        // Other releases may sort differently.
         problems.sort_by_key(Problem::rank);
         let mut links: Vec<_> = status.links.iter().collect();
         links.sort_by_key(|link| link.state == LinkState::Up);
@@ -108,7 +108,7 @@ impl Digest {
             draining_since_ms: status.draining_since_ms,
             links: links.into_iter().take(LINKS_MAX).map(|link| LinkFigures::of(link, status)).collect(),
         };
-        // These metrics count at the agent that took them in.
+        // Relayed metrics are counted at the agent that ingested them.
         let passed_on = [Input::Node, Input::Collect, Input::Queue].map(Input::as_str);
         let producers = status.producers.iter().filter(|producer| !passed_on.contains(&&*producer.input));
         let producers = producers.take(PRODUCERS_MAX).map(|producer| Producer {
@@ -131,15 +131,18 @@ impl Digest {
     }
 }
 
-/// The problems of a node that does not find them itself. It does not tell where its links lead, so no advice would fit.
+/// Diagnoses a node whose release reports no problems. It does not report its next hops either, so the remedies are
+/// generic.
 fn judged(status: &Status) -> Vec<Problem> {
     let mut problems = problems::find(status);
     for problem in &mut problems {
         let link = status.links.iter().find(|link| problem.subject == Subject::Link(link.name.clone()));
         let error =
             link.and_then(|link| link.last_error.as_ref()).map(|error| problems::foreign(error) + ". ");
-        problem.remedy =
-            format!("{}Its log tells more; this release gives no advice", error.unwrap_or_default());
+        problem.remedy = format!(
+            "{}Check the node's log; its release does not report remedies",
+            error.unwrap_or_default()
+        );
     }
     problems
 }

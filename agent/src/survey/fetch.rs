@@ -1,4 +1,4 @@
-//! Fetches a page such as `/status.json` from a node, and tells a dead node from one that cannot be reached.
+//! Queries a node endpoint such as `/status.json`, and distinguishes a dead node from an unreachable one.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -12,32 +12,32 @@ use forwarder::tls::TlsOnce;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-/// Each byte of a page gives the node this much more time. So a link of 2 kB/s carries any page.
+/// Each byte received extends the deadline by this much, so a response of any size completes at 2 kB/s.
 const TIME_PER_BYTE: Duration = Duration::from_micros(500);
-/// A longer page waits for its turn. The status of a node with a few links has about 5 kB.
+/// Larger responses are subject to a concurrency limit. The status of a node with a few links is about 5 kB.
 const SMALL_BYTES_MAX: u64 = 128 * 1024;
 
-/// How long to wait for a node.
+/// The timeouts for a query.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Patience {
     /// A node that gives no sign of life within this time is silent.
     pub(crate) silence: Duration,
-    /// A node that is alive may take this long for its page, and [`TIME_PER_BYTE`].
+    /// A live node may take this long to respond, plus [`TIME_PER_BYTE`].
     pub(crate) work: Duration,
 }
 
-/// Fetches pages of nodes, with the same settings for all.
+/// Queries node endpoints with shared settings.
 #[derive(Debug)]
 pub(crate) struct Fetcher {
     patience: Patience,
     tls: TlsOnce,
     bytes_max: usize,
     large_pages: Semaphore,
-    /// Follows the text of a timeout.
+    /// Advice appended to timeout errors.
     when_late: &'static str,
 }
 
-/// Why a node gave no page.
+/// The error of a failed query.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct NoAnswer {
@@ -45,36 +45,36 @@ pub(crate) struct NoAnswer {
     pub(crate) text: String,
 }
 
-/// The kinds of [`NoAnswer`], by what they tell about the node.
+/// Classifies a [`NoAnswer`] by what it implies about the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// By its topology, the node cannot be asked from here.
+    /// According to the topology, the node cannot be queried from here.
     Closed,
-    /// There was no time left to ask it.
+    /// The survey ran out of time before querying the node.
     Skipped,
-    /// Its host refuses the connection, so nothing listens there.
+    /// The connection was refused, so nothing is listening.
     Refused,
-    /// Its host takes the connection, and no page comes.
+    /// The host accepted the connection, but no response arrived.
     Hangs,
-    /// An answer comes, but not its page.
+    /// The response was not the expected one.
     Wrong,
-    /// Nothing is known. A firewall, a host that is off and a missing CA all end here.
+    /// The node's state is unknown. Possible causes include a firewall, a powered-off host and a missing CA.
     Unreached,
 }
 
 impl Fetcher {
-    /// A fetcher without a limit on the memory for pages, as a command needs it.
+    /// Creates a fetcher with no limit on total response memory, for CLI commands.
     pub(crate) fn new(patience: Patience, tls: TlsOnce) -> Self {
         let large_pages = Semaphore::new(Semaphore::MAX_PERMITS);
         Self { patience, tls, bytes_max: http::ANSWER_BYTES_MAX, large_pages, when_late: "" }
     }
 
-    /// Adds `advice` to the text of each timeout.
+    /// Appends `advice` to every timeout error.
     pub(crate) fn when_late(self, advice: &'static str) -> Self {
         Self { when_late: advice, ..self }
     }
 
-    /// Reads only `at_once` large pages at a time, each of at most `bytes_max`.
+    /// Reads at most `at_once` large responses concurrently, each of at most `bytes_max`.
     pub(crate) fn with_large_pages(self, at_once: usize, bytes_max: usize) -> Self {
         Self { bytes_max, large_pages: Semaphore::new(at_once), ..self }
     }
@@ -83,7 +83,7 @@ impl Fetcher {
         self.patience
     }
 
-    /// Returns the page `name` of the node at `node`, such as `http://eu:9613`. It opens up to two connections.
+    /// Queries the endpoint `name` at the base URL `node`, such as `http://eu:9613`. Opens up to two connections.
     pub(crate) async fn page(&self, node: &str, name: &str) -> Result<String, NoAnswer> {
         let (url, health) = (page_url(node, name)?, page_url(node, "healthz")?);
         let is_connected = AtomicBool::new(false);
@@ -91,7 +91,7 @@ impl Fetcher {
             let cause = cause(&error, is_connected.load(Ordering::Relaxed));
             let doubt = match (cause, url.scheme_str()) {
                 (Cause::Refused, Some(listener)) => {
-                    format!("is the node running, and `listen.{listener}` there?: ")
+                    format!("is the node running with `listen.{listener}` on that address? ")
                 }
                 _ => String::new(),
             };
@@ -112,13 +112,13 @@ impl Fetcher {
         page.text(self.bytes_max, TIME_PER_BYTE).await
     }
 
-    /// Completes if the node gives no sign of life in time. An agent with a large spool needs a while for some pages, but it
-    /// answers at `health` at once. Most nodes have sent their page before they would be asked there.
+    /// Completes if the node shows no sign of life in time. Some endpoints are slow on an agent with a large spool, but
+    /// `health` responds immediately. Most nodes respond before this probe starts.
     async fn silence(&self, health: &Uri, is_connected: &AtomicBool) {
         let limit = self.patience.silence;
         let sign_of_life = async {
             sleep(limit / 3).await;
-            // The kernel takes connections for a process that hangs.
+            // The kernel still accepts connections for a hung process.
             let is_taken = Box::pin(dial_endpoint(&http::endpoint(health), limit)).await.is_ok();
             is_connected.store(is_taken, Ordering::Relaxed);
             if self.open(health, limit).await.is_err() {
@@ -136,12 +136,12 @@ impl Fetcher {
     }
 }
 
-/// The address of the page `name` of a `node`.
+/// The URL of the endpoint `name` on `node`.
 pub(crate) fn page_url(node: &str, name: &str) -> Result<Uri, NoAnswer> {
     let parsed: Option<Uri> = format!("{}/{name}", node.trim_end_matches('/')).parse().ok();
     parsed.filter(|url| matches!(url.scheme_str(), Some("http" | "https"))).ok_or_else(|| NoAnswer {
         cause: Cause::Unreached,
-        text: format!("`{node}` is not the address of a node; write it like https://eu.example.net:9613"),
+        text: format!("`{node}` is not a valid node address; use a URL such as https://eu.example.net:9613"),
     })
 }
 
@@ -182,7 +182,7 @@ mod tests {
         assert_eq!(page_url("http://proxy/edge", "status.json").unwrap(), "http://proxy/edge/status.json");
         for wrong in ["ftp://eu", "http://", "http://a b"] {
             assert!(
-                page_url(wrong, "status.json").unwrap_err().text.contains("is not the address of a node"),
+                page_url(wrong, "status.json").unwrap_err().text.contains("is not a valid node address"),
                 "{wrong}"
             );
         }
@@ -191,12 +191,12 @@ mod tests {
     const PATIENCE: Patience =
         Patience { silence: Duration::from_secs(600), work: Duration::from_secs(6000) };
 
-    /// Asks a node that `serve` plays. The clock jumps only when the node waits, too.
+    /// Queries a mock node implemented by `serve`. The clock only advances while the mock is waiting too.
     async fn ask(serve: impl AsyncFnOnce(&TcpListener)) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let node = format!("http://{}", listener.local_addr().unwrap());
         let fetcher = Fetcher::new(PATIENCE, TlsOnce::default());
-        // A paused clock jumps to the next timer even if bytes are on their way.
+        // A paused clock jumps to the next timer even while bytes are in transit.
         let small_steps = async {
             loop {
                 sleep(Duration::from_secs(1)).await;
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_alive_gets_time_for_its_page() {
+    async fn a_node_that_is_alive_gets_time_to_respond() {
         let slow = |needs| {
             ask(async move |listener| {
                 let mut client = request(listener, "/numbers.json").await;
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_page_may_take_any_time_while_it_flows_and_not_while_it_drips() {
+    async fn a_response_times_out_only_below_the_minimum_rate() {
         let flowing = |bytes: usize| {
             ask(async move |listener| {
                 let mut client = request(listener, "/numbers.json").await;

@@ -1,5 +1,5 @@
-//! Remembers which nodes have answered before. A host that is off looks like one behind a firewall, unless it has
-//! answered earlier.
+//! Tracks which nodes responded to earlier surveys. Without that history, a powered-off host is indistinguishable from
+//! a firewalled one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,28 +12,28 @@ use topology::model::Member;
 use super::fetch::{Cause, NoAnswer};
 use super::seen::Seen;
 
-/// After this time, a node that has stopped answering is taken for one that cannot be reached by design.
+/// After this time, a node that stopped responding is assumed to be unreachable by design.
 const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
-/// Surveys run only while somebody looks. After a longer pause, nobody knows when a node has failed.
+/// Surveys only run on demand. After a longer interval between surveys, the time of a failure is unknown.
 const TIMED_WITHIN: Duration = Duration::from_secs(60);
 
-/// The results of earlier surveys, by node. They outlive a reload. Cheap to clone.
+/// The results of earlier surveys, by node. They survive a reload. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SurveyHistory(Arc<Mutex<HashMap<String, NodeHistory>>>);
 
 #[derive(Debug, Default)]
 struct NodeHistory {
-    /// When a survey last had the time to ask it.
+    /// When the node was last queried.
     asked_at: Wall,
-    /// Why it did not answer then.
+    /// The error of that query, if it failed.
     failure: Option<NoAnswer>,
     answered_at: Option<Wall>,
-    /// When the failures after its last answer began.
+    /// The time of the first failure since the last response.
     lost_since: Option<Wall>,
 }
 
 impl SurveyHistory {
-    /// Puts the nodes first that answer, because they take little time. The others take turns.
+    /// Sorts responsive nodes first, because they are quick to query. The rest follow, least recently queried first.
     pub(super) fn order(&self, members: &mut [&Member]) {
         let known = self.0.lock();
         members.sort_by_cached_key(|member| {
@@ -41,7 +41,7 @@ impl SurveyHistory {
         });
     }
 
-    /// Notes the results of a survey, and adds to them what earlier ones have found.
+    /// Records the results of a survey, and supplements them with earlier results.
     pub(super) fn compare(&self, seen: &mut Seen<'_>, now: Wall) {
         let mut known = self.0.lock();
         known.retain(|name, _| seen.nodes.contains_key(&**name));
@@ -51,7 +51,7 @@ impl SurveyHistory {
                 (Ok(_), _) => NodeHistory { asked_at: now, answered_at: Some(now), ..NodeHistory::default() },
                 (Err(why), _) if why.cause == Cause::Closed => continue,
                 (Err(why), None) if why.cause == Cause::Skipped => continue,
-                // An old failure may stand in for a new one. An old answer never does.
+                // A skipped node inherits its last failure, but never its last response.
                 (Err(why), Some(earlier)) if why.cause == Cause::Skipped => {
                     earlier.failure.iter().for_each(|failure| why.clone_from(failure));
                     earlier

@@ -1,4 +1,4 @@
-//! Judges the answers of a survey, and puts the worst first. Pure: everything follows from a [`Seen`].
+//! Evaluates the responses of a survey and sorts the result, worst first. It is a pure function of a [`Seen`].
 
 mod blame;
 mod brokers;
@@ -25,53 +25,53 @@ use super::seen::Seen;
 use crate::status::problems::{Problem, Severity, Subject};
 use crate::status::{NodeKind, REVISION, as_word};
 
-/// A text names at most so many nodes.
+/// The maximum number of nodes named in one message.
 const NAMED_MAX: usize = 3;
 
 /// The content of `/mesh.json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Overview {
     pub(crate) mesh: String,
-    /// The node that has asked the others. `None`: a command has.
+    /// The node that ran the survey. `None` for a CLI command.
     pub(crate) seen_from: Option<String>,
-    /// The version of the program that has asked.
+    /// The version of the program that ran the survey.
     version: &'static str,
     /// Its commit.
     revision: &'static str,
     pub(crate) now_ms: Wall,
-    /// The number of problems, also of those that are not listed.
+    /// The total number of problems, including unlisted ones.
     problem_count: usize,
-    /// The problems that need an action, worst first.
+    /// The problems that require action, worst first.
     pub(crate) problems: Vec<MeshProblem>,
     /// All agents, brokers and consumers, worst first.
     pub(crate) nodes: Vec<NodeShown>,
-    /// The largest producers of all agents that answer, largest first.
+    /// The top producers across all responding agents, largest first.
     producers: Vec<Producer>,
 }
 
-/// A problem of one node or of several.
+/// A problem that affects one or more nodes.
 #[derive(Debug, Serialize)]
 pub(crate) struct MeshProblem {
     #[serde(flatten)]
     pub(crate) problem: Problem,
-    /// The nodes that have it.
+    /// The affected nodes.
     pub(crate) nodes: Vec<String>,
     #[serde(skip)]
     reach: Reach,
 }
 
-/// How much of the mesh a problem stops, most first. Of the same severity, a cause goes before its effects.
+/// The blast radius of a problem, largest first. At equal severity, a cause sorts before its effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
     /// No metric reaches a database.
     Database,
-    /// A whole queue stands still.
+    /// A whole queue is blocked.
     Queue,
-    /// A node is gone.
+    /// A node is down.
     Node,
     /// Several nodes disagree.
     Mesh,
-    /// A node tells of one of its parts.
+    /// A node reports a problem with one of its components.
     Part,
     /// The metrics of a site are late.
     Site,
@@ -86,16 +86,16 @@ pub(crate) struct NodeShown {
     pub(crate) level: Level,
     #[serde(with = "as_word")]
     pub(crate) state: NodeState,
-    /// Whether it has told its state itself.
+    /// Whether the node responded to the query.
     pub(crate) answers: bool,
-    /// Its worst problem, or how its state is known. Empty if there is nothing to say.
+    /// The node's worst problem, or how its state was inferred. May be empty.
     pub(crate) what: String,
-    /// The nodes that it sends to and that it fetches from, by the topology.
+    /// The nodes that it sends to and pulls from, according to the topology.
     sends_to: Vec<String>,
     fetches_from: Vec<String>,
-    /// The databases that it writes to, by the topology.
+    /// The databases that it writes to, according to the topology.
     writes_to: Vec<ListedDatabase>,
-    /// Up to when each database has the metrics that it has accepted, the earliest first.
+    /// The node's watermark in each database, earliest first.
     pub(crate) complete: Vec<CompleteIn>,
     #[serde(flatten)]
     pub(crate) figures: Figures,
@@ -103,46 +103,46 @@ pub(crate) struct NodeShown {
     pub(crate) queues: Vec<QueueState>,
 }
 
-/// How a node is, worst first.
+/// The health level of a node, worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Level {
     Critical,
     Warning,
-    /// It cannot be seen from here. That is no alarm.
+    /// The node cannot be observed from here. This is not an alert.
     Unknown,
     Ok,
 }
 
-/// The state of a node in a word.
+/// The state word of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum NodeState {
-    /// Its level tells all.
+    /// The state is just the health level.
     #[strum(transparent)]
     Rated(Level),
     /// A link has been down for a few seconds.
     Connecting,
     Draining,
     Paused,
-    /// It cannot be asked, and other nodes reach it.
+    /// The node cannot be queried, but other nodes are in contact with it.
     Heard,
     /// Its host refuses the connection.
     Dead,
-    /// A neighbour has heard nothing from it.
+    /// A peer has received nothing from the node.
     Silent,
-    /// It takes the connection, and does not answer.
+    /// The node accepts the connection but does not respond.
     Hangs,
-    /// Its address answers with something else.
+    /// The node's address returns an unexpected response.
     #[strum(serialize = "no status")]
     NoStatus,
-    /// It has answered an earlier survey.
+    /// The node responded to an earlier survey, but no longer does.
     Lost,
 }
 
 impl Overview {
-    /// Judges a survey that ended at `now`.
+    /// Evaluates a survey that finished at `now`.
     pub(crate) fn of(mesh: &str, seen: Seen<'_>, now: Wall) -> Self {
         let (mut nodes, mut problems) = members::judge(&seen, now);
         complete::judge(&seen, &mut nodes, now);
@@ -196,7 +196,7 @@ impl MeshProblem {
         Self { problem, nodes: vec![node.to_owned()], reach }
     }
 
-    /// Lower is worse. A loss that goes on comes before a node that is gone, but after the queue that may cause it.
+    /// Lower is worse. An ongoing loss sorts before a node that is down, but after the queue that may be causing it.
     fn rank(&self) -> impl Ord + use<> {
         let Self { problem, reach, .. } = self;
         (problem.severity, Reach::Node.min(*reach), problem.tense, *reach, problem.rank())
@@ -204,7 +204,7 @@ impl MeshProblem {
 }
 
 impl NodeShown {
-    /// A node of which nothing is known yet.
+    /// Creates a node in the unknown state.
     fn unknown(name: &str, kind: NodeKind) -> Self {
         Self {
             name: name.to_owned(),
@@ -223,12 +223,12 @@ impl NodeShown {
         }
     }
 
-    /// Whether nothing shows how this agent or consumer is.
+    /// Whether this is an agent or consumer whose state is entirely unknown.
     pub(crate) fn is_unseen(&self) -> bool {
         self.kind != NodeKind::Broker && self.state == NodeState::Rated(Level::Unknown)
     }
 
-    /// Whether it is dead, or has been silent or without an answer for minutes.
+    /// Whether the node is dead, or has been silent or unresponsive for minutes.
     fn is_gone(&self) -> bool {
         !self.answers && self.level == Level::Critical && !matches!(self.state, NodeState::Rated(_))
     }
@@ -250,15 +250,15 @@ impl From<Severity> for Level {
     }
 }
 
-/// Makes one problem of those that have the same subject and remedy, as when a hundred agents lose their broker. Each subject gets
-/// the name of its node. The order stays.
+/// Merges problems with the same subject and remedy, as when a hundred agents lose their broker. Prefixes each subject
+/// with its node's name, and preserves the order.
 fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
     let (mut joined, mut places) = (Vec::<MeshProblem>::new(), HashMap::new());
     for next in problems {
         let Problem { severity, subject, remedy, .. } = &next.problem;
         let place = places.entry((*severity as u8, subject.clone(), remedy.clone())).or_insert(joined.len());
         match joined.get_mut(*place) {
-            // Two losses of one node are two problems.
+            // Two losses on the same node remain separate problems.
             Some(first) if next.reach == Reach::Part && first.nodes[0] != next.nodes[0] => {
                 if !first.nodes.contains(&next.nodes[0]) {
                     first.nodes.extend(next.nodes);
@@ -270,19 +270,20 @@ fn joined(problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
     for MeshProblem { problem, nodes, .. } in joined.iter_mut().filter(|it| it.reach == Reach::Part) {
         problem.subject = Subject::Other(format!("{}, {}", nodes[0], problem.subject));
         if nodes.len() > 1 {
-            problem.text += &format!("; likewise at {}", named(&nodes[1..]));
+            problem.text += &format!("; also on {}", named(&nodes[1..]));
         }
     }
     joined
 }
 
-/// The nodes for which the survey had no time. Nobody can say that they are well.
+/// Reports the nodes that the survey ran out of time for, because they cannot be assumed healthy.
 fn skipped(seen: &Seen<'_>) -> Option<MeshProblem> {
     let count = seen.failures().filter(|(_, why)| why.cause == Cause::Skipped).count();
     let texts = [
         "this page".to_owned(),
-        format!("had no time to ask {count} of {} nodes", seen.nodes.len()),
-        "Many nodes are slow or silent. They take turns; `packetboat status -t FILE` asks all at once"
+        format!("timed out before querying {count} of {} nodes", seen.nodes.len()),
+        "Many nodes are slow or silent, so they are queried in rotation. Run `packetboat status -t FILE` to query \
+         all at once"
             .to_owned(),
     ];
     (count > 0).then(|| MeshProblem {

@@ -1,4 +1,4 @@
-//! Asks RabbitMQ's management API for the queues of the mesh, and for its alarms.
+//! Queries the RabbitMQ management API for the mesh's queues and for alarms.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use topology::model::{HttpUrl, ListedBroker, Management};
 use super::fetch::{Cause, NoAnswer};
 use crate::status::problems::foreign;
 
-/// Each queue takes a request. A list of all queues would load a broker that has thousands for other programs.
+/// Each queue needs its own request. Listing all queues would be expensive on a shared broker with thousands of them.
 const QUEUES_MAX: usize = 32;
-/// The answers have a few short fields for each host of a cluster.
+/// Responses contain a few short fields per cluster node.
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
-/// This page has the status 503 during an alarm.
+/// This endpoint returns 503 during an alarm.
 const ALARMS: &str = "health/checks/alarms";
 
-/// The state of a RabbitMQ.
+/// The state of a RabbitMQ cluster.
 #[derive(Debug, Clone, Default)]
 pub(super) struct BrokerState {
     pub(super) hosts: Vec<BrokerHost>,
@@ -29,14 +29,14 @@ pub(super) struct BrokerState {
     pub(super) queues: Vec<QueueState>,
 }
 
-/// One node of its cluster.
+/// One cluster node.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct BrokerHost {
     pub(super) name: String,
     pub(super) running: Option<bool>,
 }
 
-/// An entry of the list of nodes. Only this list tells the alarms of a RabbitMQ before 3.8.10.
+/// An entry in the node list. Before RabbitMQ 3.8.10, only this list reports alarms.
 #[derive(Debug, Deserialize)]
 struct ListedHost {
     #[serde(flatten)]
@@ -61,7 +61,7 @@ pub(super) struct Alarm {
     pub(super) resource: String,
 }
 
-/// The answer of the check for alarms. The list of nodes lacks them if `disable_metrics_collector` is set.
+/// The response of the alarm health check. The node list omits alarms if `disable_metrics_collector` is set.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 enum Health {
@@ -69,7 +69,7 @@ enum Health {
     Failed { alarms: Vec<Alarm> },
 }
 
-/// A queue. RabbitMQ has no figures for it in its first seconds, or while its node is down.
+/// A queue. RabbitMQ has no statistics for it in its first few seconds, or while its node is down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QueueState {
     /// Its destination in the topology.
@@ -87,14 +87,14 @@ struct Api<'a> {
     limit: Duration,
 }
 
-/// Asks the addresses of `management` in turn. Each request may take `limit`.
+/// Tries the addresses of `management` in order. `limit` is the timeout per request.
 pub(super) async fn ask(
     broker: &ListedBroker,
     management: &Management,
     limit: Duration,
 ) -> Result<BrokerState, NoAnswer> {
     let closed = |text| NoAnswer { cause: Cause::Closed, text };
-    // Only the hosts that show the mesh need the file.
+    // Only hosts that run surveys need the passcode file.
     let login = passcode::authorization(Some(&management.login), Some(&management.passcode_file)).await;
     let login = login.map_err(|error| closed(error.to_string()))?;
     let headers = Vec::from_iter(login.map(|login| ("authorization", login)));
@@ -111,10 +111,10 @@ pub(super) async fn ask(
 
 impl Api<'_> {
     async fn state(&self, broker: &ListedBroker) -> Result<BrokerState, NoAnswer> {
-        let denied = "Write its passcode into `passcode_file`, and give it the tag: `rabbitmqctl set_user_tags LOGIN monitoring`";
+        let denied = "Write the user's passcode to `passcode_file`, and tag the user: `rabbitmqctl set_user_tags LOGIN monitoring`";
         let hosts: Option<Vec<ListedHost>> =
             self.get("nodes?columns=name,running,disk_free_alarm,mem_alarm", denied).await?;
-        let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; correct `urls` of `management`"))?;
+        let hosts = hosts.ok_or_else(|| self.wrong("has no /api/nodes; check `urls` under `management`"))?;
         let alarms = match self.get(ALARMS, denied).await? {
             Some(Health::Ok) => Vec::new(),
             Some(Health::Failed { alarms }) => alarms,
@@ -124,15 +124,16 @@ impl Api<'_> {
         let mut state = BrokerState { hosts, alarms, queues: Vec::new() };
         let encoded = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
         let vhost = &broker.vhost;
-        let denied =
-            format!("Let it see the queues: `rabbitmqctl set_permissions -p '{vhost}' LOGIN '^$' '^$' '^$'`");
+        let denied = format!(
+            "Grant access to the queues: `rabbitmqctl set_permissions -p '{vhost}' LOGIN '^$' '^$' '^$'`"
+        );
         for destination in broker.queues.iter().take(QUEUES_MAX) {
             // RabbitMQ names the queues behind exchanges and topics itself.
             let Some(name) = destination.strip_prefix("/queue/").or(destination.strip_prefix("/amq/queue/"))
             else {
                 continue;
             };
-            // A destination has `%2F` for a slash.
+            // A destination encodes a slash as `%2F`.
             let name = encoded(name).to_string().replace("%252F", "%2F");
             let path = format!("queues/{}/{name}?columns=name,messages,consumers", encoded(vhost));
             let queue: Option<QueueState> = self.get(&path, &denied).await?;
@@ -141,10 +142,10 @@ impl Api<'_> {
         Ok(state)
     }
 
-    /// `None` if there is no such thing. `denied` is the remedy for a refused login.
+    /// Returns `None` for a 404. `denied` is the remedy for a rejected login.
     async fn get<T: DeserializeOwned>(&self, path: &str, denied: &str) -> Result<Option<T>, NoAnswer> {
         let url: Uri =
-            format!("{}/api/{path}", self.url).parse().map_err(|_| self.wrong("is no valid address"))?;
+            format!("{}/api/{path}", self.url).parse().map_err(|_| self.wrong("is not a valid address"))?;
         let has_page: fn(StatusCode) -> bool = match path {
             ALARMS => |status| status.is_success() || status == StatusCode::SERVICE_UNAVAILABLE,
             _ => |status| status.is_success(),
@@ -154,18 +155,18 @@ impl Api<'_> {
             page.text(ANSWER_BYTES_MAX, Duration::ZERO).await
         };
         match text.await {
-            Ok(text) => {
-                serde_json::from_str(&text).map(Some).map_err(|_| self.wrong("does not answer like RabbitMQ"))
-            }
+            Ok(text) => serde_json::from_str(&text)
+                .map(Some)
+                .map_err(|_| self.wrong("did not return a RabbitMQ response")),
             Err(GetError::Status(StatusCode::NOT_FOUND, _)) => Ok(None),
             Err(GetError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _)) => {
-                Err(self.wrong(&format!("refuses the login of `management`. {denied}")))
+                Err(self.wrong(&format!("rejected the `management` login. {denied}")))
             }
             Err(error @ (GetError::Http(_) | GetError::Silent(_))) => Err(NoAnswer {
                 cause: Cause::Unreached,
                 text: format!("cannot read {}: {}", self.url, foreign(&error.to_string())),
             }),
-            Err(error) => Err(self.wrong(&format!("fails: {}", foreign(&error.to_string())))),
+            Err(error) => Err(self.wrong(&format!("failed: {}", foreign(&error.to_string())))),
         }
     }
 

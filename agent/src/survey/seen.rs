@@ -1,4 +1,4 @@
-//! Collects the answers of one survey: of the nodes, of their neighbours, and of the brokers.
+//! Collects the results of one survey: the responses of nodes and brokers, and what nodes report about their peers.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -15,18 +15,18 @@ use crate::status::health::Health;
 use crate::status::{Status, cut};
 use crate::watermark::{BEHIND_AFTER, CompleteShown, LATE_AFTER, STALLED_AFTER, SiteState};
 
-/// Each broker takes one connection at a time.
+/// Each broker query uses one connection at a time.
 const BROKERS_AT_ONCE: usize = 8;
-/// An error may quote what a stranger has sent.
+/// An error may quote untrusted input.
 const WHY_CHARS_MAX: usize = 500;
 
-/// The answers so far.
+/// The responses received so far.
 #[derive(Debug)]
 pub(crate) struct Seen<'r> {
     pub(super) roster: &'r Roster,
-    /// By name. It has an entry for each member of the roster, and no others.
+    /// By name. Contains exactly the members of the roster.
     pub(super) nodes: HashMap<&'r str, SeenNode>,
-    /// By name. A broker without a management API has no entry, nor has one whose answer was late.
+    /// By name. Omits brokers that have no management API or did not respond in time.
     pub(super) brokers: HashMap<&'r str, Result<BrokerState, NoAnswer>>,
 }
 
@@ -35,31 +35,33 @@ pub(crate) struct Seen<'r> {
 pub(super) struct SeenNode {
     pub(super) answer: Result<Digest, NoAnswer>,
     pub(super) heard: Option<Heard>,
-    /// Since when the surveys have got no answer, if one got an answer before.
+    /// When surveys stopped getting a response, if an earlier survey got one.
     pub(super) lost_since: Option<Wall>,
-    /// When it failed. That is known only if a survey got an answer shortly before.
+    /// When the node failed. Only known if a survey got a response shortly before.
     pub(super) failed_at: Option<Wall>,
-    /// An entry for each origin and database that the topology lets it write, and for former origins that it tells.
+    /// The watermark for each origin and database that the topology assigns to this node, and for former origins that
+    /// it still reports.
     pub(super) complete: BTreeMap<(String, String), CompleteShown>,
 }
 
-/// The latest news that a neighbour has of a node.
+/// A peer's latest information about a node.
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
     pub(super) by: String,
     pub(super) ago_seconds: u64,
-    /// It should report itself every minute, and does not.
+    /// Whether the node has stopped sending its once-per-minute report.
     pub(super) is_silent: bool,
-    /// `None`: it has never told that.
+    /// `None` if the node has never reported its backlog.
     pub(super) waiting_metrics: Option<i64>,
     pub(super) oldest_seconds: Option<u64>,
     pub(super) health: Option<Health>,
 }
 
 impl<'r> Seen<'r> {
-    /// No node is asked yet.
+    /// Creates a survey in which no node has been queried yet.
     pub(crate) fn new(roster: &'r Roster) -> Self {
-        let skipped = || NoAnswer { cause: Cause::Skipped, text: "there was no time to ask it".to_owned() };
+        let skipped =
+            || NoAnswer { cause: Cause::Skipped, text: "the survey timed out before querying it".to_owned() };
         let unseen = |member: &Member| {
             let written = member.written.iter().flat_map(|(database, origins)| {
                 origins.iter().map(|origin| ((origin.clone(), database.clone()), CompleteShown::default()))
@@ -76,8 +78,8 @@ impl<'r> Seen<'r> {
         Self { roster, nodes, brokers: HashMap::new() }
     }
 
-    /// Asks `members` in this order, and all brokers. `keep` gets each whole status. If the caller gives up, the answers
-    /// that have come stay.
+    /// Queries `members` in order, and all brokers. `keep` receives each full status. On cancellation, the responses
+    /// received so far are kept.
     pub(crate) async fn ask(&mut self, asker: &Asker, members: Vec<&Member>, mut keep: impl FnMut(Status)) {
         let Self { roster, nodes, brokers } = self;
         let of_nodes = asker.ask_all(members, "status.json", |member, answer: Result<Status, NoAnswer>| {
@@ -101,12 +103,12 @@ impl<'r> Seen<'r> {
         self.excuse_other_machines(asker);
     }
 
-    /// Notes the answer of a node that needs no connection.
+    /// Records a result that was obtained without a connection.
     pub(super) fn note(&mut self, name: &str, answer: Result<&Status, &NoAnswer>) {
         note(&mut self.nodes, name, answer);
     }
 
-    /// A failure on loopback tells nothing about a node that runs on another machine.
+    /// Discounts loopback failures for nodes that run on another machine.
     pub(super) fn excuse_other_machines(&mut self, asker: &Asker) {
         let members = &self.roster.members;
         let on_loopback: Vec<_> = members.iter().filter(|member| asker.asks_on_loopback(member)).collect();
@@ -114,7 +116,7 @@ impl<'r> Seen<'r> {
         let mut here: HashSet<_> = answering.map(|member| member.machine()).collect();
         let named: HashSet<_> = members.iter().filter_map(Member::machine).collect();
         here.extend(named.into_iter().filter(|name| asker.is_on(name)).map(Some));
-        // The nodes without a `host` are here, unless this is known to be another machine.
+        // Nodes without a `host` are assumed to be local, unless this is known to be a different machine.
         if here.is_empty() {
             here.insert(None);
         }
@@ -123,7 +125,7 @@ impl<'r> Seen<'r> {
         }
     }
 
-    /// The nodes that gave no status, and why.
+    /// The nodes that returned no status, with their errors.
     pub(crate) fn failures(&self) -> impl Iterator<Item = (&str, &NoAnswer)> {
         self.nodes.iter().filter_map(|(name, node)| Some((*name, node.answer.as_ref().err()?)))
     }
@@ -165,7 +167,7 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
             oldest_seconds: neighbour.backlog_oldest_ms.map(|oldest| status.now_ms.since(oldest).as_secs()),
             health: healths.get(&neighbour.name).map(|&health| health.clone().validated()),
         };
-        // A neighbour that has never heard of it counts from its own start.
+        // A peer that has never heard from the node counts from its own startup.
         let rank = |it: &Heard| (it.waiting_metrics.is_none() && !it.is_silent, it.ago_seconds);
         let both = || node.heard.iter().chain([&heard]);
         // Competing consumers get different reports.
@@ -175,7 +177,7 @@ fn note(nodes: &mut HashMap<&str, SeenNode>, name: &str, answer: Result<&Status,
     }
 }
 
-/// Rates a watermark of 0.2.0, which does not report whether it advances.
+/// Rates a watermark from release 0.2.0, which does not report whether it is advancing.
 fn state_by_age(until: Option<Wall>, now: Wall) -> SiteState {
     match until.map(|until| now.since(until)) {
         None => SiteState::Unknown,

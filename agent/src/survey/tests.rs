@@ -12,7 +12,7 @@ use topology::Topology;
 
 use super::*;
 
-/// The surveyor of the agent `own`, in a mesh with these further `agents`.
+/// The surveyor of the agent `own`, in a mesh with these additional `agents`.
 fn surveyor(own: &str, agents: &str) -> Surveyor {
     let text = format!("mesh: m\nagents:\n  own: {{ host: own, {own} }}\n{agents}");
     let mesh = Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}"));
@@ -50,7 +50,7 @@ async fn all_browsers_share_a_survey_for_a_moment() {
 }
 
 #[tokio::test]
-async fn a_refusal_on_loopback_tells_only_of_the_own_machine() {
+async fn a_refusal_on_loopback_counts_only_for_local_nodes() {
     let (_socket, address) = port();
     let agent =
         |name, host| format!("  {name}: {{ {host} listen: {{ unix: /run/{name}, http: '{address}' }} }}\n");
@@ -76,17 +76,17 @@ async fn a_survey_of_nodes_that_hang_ends_and_the_nodes_take_turns() {
         let begun = Instant::now();
         let mesh = mesh(&surveyor, &surveys).await;
         assert!(begun.elapsed() <= SURVEY_TIME);
-        let left = mesh["nodes"].to_string().matches("no time to ask it").count();
+        let left = mesh["nodes"].to_string().matches("timed out before querying it").count();
         assert!(skipped.last().is_none_or(|before| left < *before), "{skipped:?}, then {left}");
-        assert!(left == 0 || mesh["problem_count"] != 0, "nodes that were not asked are a problem");
+        assert!(left == 0 || mesh["problem_count"] != 0, "nodes that were not queried are a problem");
         skipped.push(left);
         tokio::time::advance(SHARED_FOR).await;
     }
-    assert!(skipped.len() > 1, "all nodes were asked at once");
+    assert!(skipped.len() > 1, "all nodes were queried at once");
 }
 
 #[test]
-fn a_node_with_open_pages_shows_no_certificate() {
+fn a_node_with_open_endpoints_presents_no_certificate() {
     let shows = |listener: &str, more: &str| {
         let mut own = "open: true, tls: { cert: /c, key: /k".to_owned();
         write!(own, "{more} }}, listen: {{ unix: /run/a, {listener} }}").unwrap();

@@ -1,5 +1,5 @@
-//! Files each problem under the node that causes it. A node sees only that its neighbour is silent, or that two clocks
-//! differ. The survey has the answers of both ends.
+//! Attributes each problem to the node that causes it. A node only sees that its peer is silent or that two clocks
+//! differ, whereas the survey has responses from both ends.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use crate::survey::digest::Digest;
 use crate::survey::fetch::Cause;
 use crate::survey::seen::{Seen, SeenNode};
 
-/// A clock that is further than this from the others is wrong. A survey takes less.
+/// A clock further than this from the median is skewed. This exceeds the duration of a survey.
 const CLOCKS_APART: Duration = Duration::from_secs(120);
 
-/// The facts of a survey that explain the problems of single nodes.
+/// Mesh-wide facts that explain the problems of individual nodes.
 pub(super) struct Blame<'s> {
     seen: &'s Seen<'s>,
-    /// The median of all clocks, that of the survey included.
+    /// The median of all clocks, including the surveyor's.
     median: Wall,
     /// The agents whose collector has paused its link.
     uncollected: HashSet<&'s str>,
-    /// The nodes with a certificate that has expired.
+    /// The nodes with an expired certificate.
     expired: HashSet<&'s str>,
 }
 
@@ -56,7 +56,8 @@ impl<'s> Blame<'s> {
         own
     }
 
-    /// Whether the expired certificate of another node causes this `problem` of a node. A status has the cause only as a text.
+    /// Whether another node's expired certificate causes `problem`. A status only carries the cause as text, so this
+    /// matches the words "certificate" and "expired" in the remedy.
     pub(super) fn is_caused_by_certificate(&self, problem: &Problem, digest: &Digest) -> bool {
         let is_of_certificate = !self.expired.is_empty() && problem.remedy.contains("certificate");
         match &problem.subject {
@@ -70,7 +71,7 @@ impl<'s> Blame<'s> {
         }
     }
 
-    /// Whether `problem` is that of a link that is down, and all of whose next hops are dead.
+    /// Whether `problem` concerns a link that is down and whose next hops are all dead.
     pub(super) fn leads_to_dead(&self, problem: &Problem, digest: &Digest) -> bool {
         let (Subject::Link(name), Tense::Present) = (&problem.subject, problem.tense) else { return false };
         let is_dead = |node| {
@@ -97,7 +98,7 @@ impl<'s> Blame<'s> {
             Subject::Node(neighbour) => self.seen.nodes.get(&**neighbour),
             _ => None,
         };
-        // Its silence is critical, and its clock is a warning.
+        // Peer silence is critical, whereas clock skew is a warning.
         let is_silence = problem.severity == Severity::Critical;
         match neighbour {
             None => false,

@@ -1,4 +1,4 @@
-//! Judges the brokers, and finds the queues that nobody fetches.
+//! Rates the brokers, and finds queues that are not being consumed.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -16,17 +16,17 @@ use crate::survey::rabbitmq::QueueState;
 use crate::survey::seen::Seen;
 
 const HOST_CHARS_MAX: usize = 128;
-/// The alarms that stop the publishers of a RabbitMQ: the first word of the resource, and the remedy.
+/// The RabbitMQ alarms that block publishers: the first word of the resource, and the remedy.
 const ALARMS: [(&str, &str); 2] =
-    [("disk", "Make room on its disk"), ("memory", "Drain its queues, or give it more memory")];
+    [("disk", "Free up disk space there"), ("memory", "Drain its queues, or give it more memory")];
 
 /// The links that lead to a broker, each with its node.
 type Links<'a> = Vec<(&'a NodeShown, &'a LinkFigures)>;
 
-/// Adds the brokers to `nodes`, which has the members in the order of the roster.
+/// Appends the brokers to `nodes`, which contains the members in roster order.
 pub(super) fn judge(seen: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut Vec<MeshProblem>) {
     let mut found = undrained(seen, nodes);
-    // The problem of the queue names the nodes that are gone.
+    // The queue's problem already covers the nodes that are down.
     let named: HashSet<_> = found.iter().flat_map(|it| &it.nodes).collect();
     problems.retain(|it| {
         !(it.reach == Reach::Node
@@ -54,11 +54,11 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut Vec<NodeShown>, problems: &mut 
     problems.extend(found);
 }
 
-/// A broker as the nodes see it that dial it.
+/// Rates a broker by the links that connect to it.
 fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
     let mut shown = NodeShown::unknown(&broker.name, NodeKind::Broker);
     let up = links.iter().filter(|(_, link)| link.state == LinkState::Up).count();
-    // The link of a consumer also breaks with its database.
+    // A consumer's link also fails when its database does.
     let is_broken = |(node, link): &&(&NodeShown, &LinkFigures)| {
         node.kind == NodeKind::Agent && node.level < Level::Unknown && link.state.is_failing()
     };
@@ -67,21 +67,19 @@ fn by_its_links(broker: &ListedBroker, links: Links<'_>) -> NodeShown {
         links.iter().any(|(node, link)| node.kind == NodeKind::Agent && link.state == LinkState::Up);
     match broken.iter().min_by_key(|(node, _)| node.level) {
         Some((node, link)) if up == 0 || (link.state != LinkState::Down && !is_up_for_agents) => {
-            let what = format!(
-                "no agent gets metrics through: link {} of {} is {}",
-                link.name, node.name, link.state
-            );
+            let what =
+                format!("no agent can deliver to it: link {} of {} is {}", link.name, node.name, link.state);
             shown.is(node.level, NodeState::Rated(node.level), what);
         }
         _ if up > 0 => {
             shown.is(Level::Ok, NodeState::Heard, format!("{up} of {} links to it are up", links.len()))
         }
-        _ => shown.what = "no node that answers has a link to it that is up".to_owned(),
+        _ => shown.what = "no responding node has a working link to it".to_owned(),
     }
     shown
 }
 
-/// Adds what the management API tells.
+/// Adds the data from the management API.
 fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'_>) -> Vec<MeshProblem> {
     let problem = |reach, severity, text: String, remedy: String| {
         MeshProblem::new(reach, severity, &broker.name, [format!("broker {}", broker.name), text, remedy])
@@ -99,8 +97,8 @@ fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'
             )];
         }
         failure => {
-            let why = failure.and_then(|it| it.as_ref().err()).map_or("no answer in time", |why| &why.text);
-            shown.what += &format!("; its queues are not known: {why}");
+            let why = failure.and_then(|it| it.as_ref().err()).map_or("timed out", |why| &why.text);
+            shown.what += &format!("; queue state unknown: {why}");
             return Vec::new();
         }
     };
@@ -116,20 +114,20 @@ fn by_its_management(shown: &mut NodeShown, broker: &ListedBroker, seen: &Seen<'
         let alarms = state.alarms.iter().filter(|alarm| alarm.resource.starts_with(resource));
         let hosts = hosts(alarms.map(|alarm| &*alarm.node).collect())?;
         let remedy = format!(
-            "{remedy}; `rabbitmq-diagnostics status` shows the limit. The metrics wait at the agents"
+            "{remedy}; `rabbitmq-diagnostics status` shows the limit. The agents spool their metrics in the meantime"
         );
-        let text = format!("{resource} alarm on {hosts}: it takes no metrics");
+        let text = format!("{resource} alarm on {hosts}: not accepting metrics");
         Some(problem(Reach::Queue, Severity::Critical, text, remedy))
     };
     let stopped = state.hosts.iter().filter(|host| host.running == Some(false));
     let stopped = hosts(stopped.map(|host| &*host.name).collect()).map(|hosts| {
-        let remedy = "Start it there: `systemctl start rabbitmq-server`".to_owned();
-        problem(Reach::Node, Severity::Warning, format!("the cluster runs without {hosts}"), remedy)
+        let remedy = "Run `systemctl start rabbitmq-server` there".to_owned();
+        problem(Reach::Node, Severity::Warning, format!("the cluster is running without {hosts}"), remedy)
     });
     ALARMS.into_iter().filter_map(alarm).chain(stopped).collect()
 }
 
-/// The queues of brokers and agents from which nobody takes the metrics.
+/// The broker and agent queues that are not being consumed.
 fn undrained(seen: &Seen<'_>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
     let mut queues: BTreeMap<(&str, &str), (Vec<_>, Option<&QueueState>)> = BTreeMap::new();
     for (member, shown) in seen.roster.members.iter().zip(nodes) {
@@ -163,8 +161,8 @@ fn of_queue(
     let (messages, consumers) = state.map_or((None, None), |state| (state.messages, state.consumers));
     let waiting = match messages {
         None | Some(0) => String::new(),
-        Some(1) => "; 1 message waits".to_owned(),
-        Some(messages) => format!("; {} messages wait", grouped(messages)),
+        Some(1) => "; 1 message waiting".to_owned(),
+        Some(messages) => format!("; {} messages waiting", grouped(messages)),
     };
     let is_left = consumers == Some(0) && !waiting.is_empty();
     let commands = |verb: &str| {
@@ -187,7 +185,7 @@ fn of_queue(
         let (state, verb) = if is_dead { ("dead", "start") } else { ("gone", "status") };
         (Severity::Critical, format!("{who} {state}"), commands(verb))
     } else if is_left && fetchers.iter().all(|(_, node)| !node.answers) {
-        // A node that answers tells itself why it takes nothing.
+        // A responding node reports its own reason for not consuming.
         (Severity::Critical, no_consumer, commands("status"))
     } else {
         return None;
@@ -196,7 +194,7 @@ fn of_queue(
         Reach::Queue,
         severity,
         from,
-        [subject, format!("nobody drains {queue}{waiting}"), remedy],
+        [subject, format!("nothing is consuming {queue}{waiting}"), remedy],
     );
     found.nodes.splice(0..0, fetchers.iter().map(|(member, _)| member.name.clone()));
     Some(found)

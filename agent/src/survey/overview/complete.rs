@@ -1,5 +1,4 @@
-//! Puts together up to when each database is complete for each site. That is the earliest time of all nodes that write the site's
-//! metrics there.
+//! Computes each site's low watermark in each database: the minimum over all nodes that write the site's metrics there.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,18 +9,18 @@ use super::NodeShown;
 use crate::survey::seen::Seen;
 use crate::watermark::CompleteShown;
 
-/// The time of a site in one database.
+/// A site's watermark in one database.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct CompleteIn {
     pub(crate) database: String,
-    /// `None` if a writer does not know it, or does not answer.
+    /// `None` if a writer has no watermark or does not respond.
     pub(crate) until_ms: Option<Wall>,
     behind_seconds: Option<u64>,
-    /// Why the time is late or unknown.
+    /// The reason why the watermark is late or unknown.
     pub(crate) waits_for: Option<String>,
 }
 
-/// Gives each site its times, the earliest first.
+/// Sets each site's watermarks, earliest first.
 pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], now: Wall) {
     let mut sites = HashMap::<&str, BTreeMap<&str, CompleteIn>>::new();
     for writer in &seen.roster.members {
@@ -29,9 +28,12 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], now: Wall) {
         for ((origin, database), CompleteShown { until_ms: until, waits_for, .. }) in &node.complete {
             let untold = || match node.answer {
                 Ok(_) => {
-                    format!("{} does not tell it; it has an older release or another topology", writer.name)
+                    format!(
+                        "{} reports no watermark; it runs an older release or a different topology",
+                        writer.name
+                    )
                 }
-                Err(_) => format!("{} writes its metrics, and cannot be asked", writer.name),
+                Err(_) => format!("{} writes its metrics but cannot be queried", writer.name),
             };
             let waits_for = waits_for.clone().or_else(|| until.is_none().then(untold));
             let behind_seconds = until.map(|until| now.since(until).as_secs());

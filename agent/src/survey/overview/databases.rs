@@ -1,4 +1,4 @@
-//! Finds the databases that no metric reaches. No single node knows that, because others may still write.
+//! Finds databases that receive no metrics at all. No single node can detect this, because others may still be writing.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use super::{Level, MeshProblem, NodeShown, NodeState, Reach};
 use crate::status::NodeKind;
 use crate::status::problems::{Severity, Subject, Tense};
 
-/// Makes one critical problem of those that keep all writers from a database. `problems` has the worst first.
+/// Merges the problems that cut all writers off from a database into one critical problem. `problems` is sorted worst
+/// first.
 pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
     let mut writers = BTreeMap::<ListedDatabase, Vec<usize>>::new();
     for (place, node) in nodes.iter().enumerate() {
@@ -18,7 +19,7 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
         let all = || places.iter().map(|&place| &nodes[place]);
         let is_cut_off =
             |node: &NodeShown| node.is_gone() || node.figures.unreached_databases.contains(&name);
-        // The queue that they leave alone tells of consumers that are all gone.
+        // If all writers are consumers that are down, their queue's problem already reports it.
         if !all().all(is_cut_off) || all().all(|node| node.is_gone() && node.kind == NodeKind::Consumer) {
             continue;
         }
@@ -29,7 +30,7 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
         let problem = &mut first.problem;
         problem.text = format!("{node}{}: {}", problem.subject, problem.text);
         problem.text +=
-            &if more > 0 { format!("; {more} more of its links or writers fail") } else { String::new() };
+            &if more > 0 { format!("; {more} more of its links or writers failing") } else { String::new() };
         problem.subject = Subject::Other(format!("no metric reaches {kind} {name}"));
         problem.severity = Severity::Critical;
         let names = all().map(|node| node.name.clone()).collect();
@@ -43,7 +44,7 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
     }
 }
 
-/// Whether `problem` tells why `node` does not write to `database`.
+/// Whether `problem` explains why `node` is not writing to `database`.
 fn keeps_from(problem: &MeshProblem, node: &NodeShown, database: &String) -> bool {
     let leads_there = |link: &str| {
         node.figures.links.iter().any(|it| it.name == link && it.database_name.as_ref() == Some(database))

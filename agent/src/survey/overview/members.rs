@@ -1,4 +1,4 @@
-//! Judges the agents and the consumers.
+//! Rates the agents and consumers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use crate::survey::fetch::{Cause, NoAnswer};
 use crate::survey::seen::{Heard, Seen, SeenNode};
 use crate::watermark::LATE_AFTER;
 
-/// A node that gives no status for this long is critical, as a link is.
+/// A node that is unresponsive for this long is critical. Links use the same threshold.
 const CRITICAL_AFTER_SECONDS: u64 = 120;
 
-/// All members in the order of the roster, and their problems.
+/// Returns all members in roster order, and their problems.
 pub(super) fn judge(seen: &Seen<'_>, now: Wall) -> (Vec<NodeShown>, Vec<MeshProblem>) {
     let (mut nodes, mut problems, blame) = (Vec::new(), Vec::new(), Blame::of(seen, now));
     for member in &seen.roster.members {
@@ -63,7 +63,7 @@ fn answered(shown: &mut NodeShown, digest: &Digest, blame: &Blame<'_>) -> Vec<Me
     problems
 }
 
-/// Shows a node by its `own` problems, which have the worst first. Returns those that need an action.
+/// Rates a node by its `own` problems, which are sorted worst first. Returns the problems that require action.
 fn rate(shown: &mut NodeShown, own: Vec<Problem>) -> Vec<MeshProblem> {
     let level = own.first().map_or(Level::Ok, |problem| problem.severity.into());
     let what = own.first().map(|Problem { subject, text, .. }| match own.len() {
@@ -77,7 +77,7 @@ fn rate(shown: &mut NodeShown, own: Vec<Problem>) -> Vec<MeshProblem> {
         .collect()
 }
 
-/// Shows a node that cannot be asked by what it has told its neighbour.
+/// Rates a node that cannot be queried, using the health report that it sent to a peer.
 fn overheard(shown: &mut NodeShown, Heard { by, ago_seconds, health, .. }: &Heard) -> Vec<MeshProblem> {
     let told = health.iter().flat_map(|health| &health.problems).map(|told| Problem {
         remedy: format!(
@@ -88,7 +88,7 @@ fn overheard(shown: &mut NodeShown, Heard { by, ago_seconds, health, .. }: &Hear
     });
     let problems = rate(shown, told.collect());
     if problems.is_empty() {
-        let what = format!("not reached from here; {by} heard from it {} ago", rounded(*ago_seconds));
+        let what = format!("unreachable from here; {by} heard from it {} ago", rounded(*ago_seconds));
         shown.is(Level::Ok, NodeState::Heard, what);
     }
     if let Some(health) = health {
@@ -118,7 +118,7 @@ fn unanswered(
         Some(CRITICAL_AFTER_SECONDS..) => Severity::Critical,
         _ => Severity::Warning,
     };
-    // News from before the loss does not show that it lives.
+    // Contact from before the node stopped responding does not prove that it is alive.
     let is_alive = |heard: &Heard| {
         let limit = lost_seconds.unwrap_or(u64::MAX).min(SILENT_AFTER.as_secs());
         heard.waiting_metrics.is_some() && heard.ago_seconds < limit
@@ -130,7 +130,7 @@ fn unanswered(
     let (severity, state, text, remedy) = match (why.cause, heard) {
         (Cause::Refused, _) => {
             since = since.or(last_heard);
-            (Severity::Critical, NodeState::Dead, "it refuses the connection".to_owned(), when_dead(member))
+            (Severity::Critical, NodeState::Dead, "connection refused".to_owned(), when_dead(member))
         }
         (_, Some(Heard { by, ago_seconds, is_silent: true, .. })) => {
             since = last_heard;
@@ -140,19 +140,16 @@ fn unanswered(
         (Cause::Hangs, _) => (
             lasting,
             NodeState::Hangs,
-            "it takes the connection, and does not answer".to_owned(),
+            "it accepts connections but does not respond".to_owned(),
             format!("{check} and `top` ({error})"),
         ),
-        (Cause::Wrong, _) => (
-            Severity::Warning,
-            NodeState::NoStatus,
-            "its address answers with something else".to_owned(),
-            error,
-        ),
+        (Cause::Wrong, _) => {
+            (Severity::Warning, NodeState::NoStatus, "unexpected response from its address".to_owned(), error)
+        }
         (_, Some(heard)) if is_alive(heard) => return overheard(shown, heard),
         _ if lost_seconds.is_some() => {
-            let remedy = format!("Is its host up, and the network to it? {check} ({error})");
-            (lasting, NodeState::Lost, "it has stopped answering".to_owned(), remedy)
+            let remedy = format!("Check that its host is up and reachable. {check} ({error})");
+            (lasting, NodeState::Lost, "it has stopped responding".to_owned(), remedy)
         }
         _ => {
             shown.what.clone_from(&why.text);
@@ -166,7 +163,7 @@ fn unanswered(
     vec![found]
 }
 
-/// Makes one problem of many nodes that are gone in the same way, as when a site loses its power. The order stays.
+/// Merges the problems of many nodes that failed in the same way, as when a site loses power. Preserves the order.
 pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<MeshProblem> {
     let gone = nodes.iter().filter(|node| !node.answers && node.kind != NodeKind::Broker);
     let states: HashMap<_, _> = gone.map(|node| (&*node.name, (node.level, node.state))).collect();
@@ -183,7 +180,7 @@ pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<Mes
         let Some(((_, state), names)) = state(&first).and_then(|it| Some((it, alike.get_mut(&it)?))) else {
             return Some(first);
         };
-        // The first one takes all names.
+        // The first problem collects all names.
         first.nodes = std::mem::take(names);
         let Problem { subject, text, remedy, .. } = &mut first.problem;
         *remedy = format!("For {}: {text}. {remedy}", first.nodes.first()?);
@@ -195,7 +192,7 @@ pub(super) fn joined(problems: Vec<MeshProblem>, nodes: &[NodeShown]) -> Vec<Mes
     problems.into_iter().filter_map(join).collect()
 }
 
-/// The words for one node in this state, and for several.
+/// The singular and plural phrases for this state.
 fn verdict(state: NodeState) -> [String; 2] {
     match state {
         NodeState::Hangs => ["hangs", "hang"].map(str::to_owned),
@@ -206,7 +203,7 @@ fn verdict(state: NodeState) -> [String; 2] {
 
 fn when_dead(member: &Member) -> String {
     let unit = unit(member);
-    format!("On {}, run `systemctl start {unit}`; `journalctl -u {unit}` tells why it ended", host(member))
+    format!("On {}, run `systemctl start {unit}`; `journalctl -u {unit}` shows why it exited", host(member))
 }
 
 fn status_command(member: &Member) -> String {

@@ -1,4 +1,4 @@
-//! Rates each site by its watermarks, which the nodes that write its metrics report. The site itself need not be reachable.
+//! Rates each site by the watermarks that its writers report. The site itself need not be reachable.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,7 +9,7 @@ use crate::status::problems::{Subject, Tense, sites};
 use crate::survey::seen::Seen;
 use crate::watermark::{CompleteShown, SiteState};
 
-/// Rates the sites among `nodes`, and adds a problem for those whose cause is not among the `problems` yet.
+/// Rates the sites among `nodes`, and adds a problem for each late site that `problems` does not already explain.
 pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>, now: Wall) {
     let paused = HashSet::<_>::from_iter(nodes.iter().flat_map(held_up_by_pause));
     let (mut worst, mut unexplained) = (HashMap::<&str, &CompleteShown>::new(), Vec::new());
@@ -49,7 +49,8 @@ pub(super) fn judge(seen: &Seen<'_>, nodes: &mut [NodeShown], problems: &mut Vec
     }
 }
 
-/// The values of `blocked_at` and `blocked_link` that a paused link of `node` explains. A pause excuses no link that fails.
+/// The `blocked_at` and `blocked_link` values that a paused link of `node` explains. A pause never hides a failing
+/// link.
 fn held_up_by_pause(node: &NodeShown) -> impl Iterator<Item = (&String, Option<&str>)> {
     let is_healthy = !node.figures.links.iter().any(|link| link.state.is_failing());
     let paused = node.figures.links.iter().filter(move |link| is_healthy && link.state == LinkState::Paused);
@@ -67,6 +68,6 @@ fn rate(site: &mut NodeShown, watermark: &CompleteShown, now: Wall) {
             site.is(level, NodeState::Rated(level), problem.text);
         }
     } else if watermark.state == SiteState::Current && site.is_unseen() {
-        site.is(Level::Ok, NodeState::Heard, "not reached from here; its watermark is current".to_owned());
+        site.is(Level::Ok, NodeState::Heard, "unreachable from here; its watermark is current".to_owned());
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the judgement, with answers that the tests make up.
+//! Tests the mesh evaluation with synthetic responses.
 
 use forwarder::Wall;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ consumers:
     Topology::parse(text).unwrap_or_else(|faults| panic!("{faults}")).roster()
 }
 
-/// All nodes are well.
+/// A survey in which all nodes are healthy.
 fn seen(roster: &Roster) -> Seen<'_> {
     let mut seen = Seen::new(roster);
     roster.members.iter().for_each(|member| answers(&mut seen, &member.name, json!({})));
@@ -44,10 +44,10 @@ fn fails(seen: &mut Seen<'_>, name: &str, cause: Cause) {
 
 fn problem(severity: &str, tense: &str, subject: &str, minutes: i64) -> Value {
     let since_ms = NOW_MS - minutes * MINUTE_MS;
-    json!({ "severity": severity, "tense": tense, "subject": subject, "text": "bad", "remedy": "mend it", "since_ms": since_ms })
+    json!({ "severity": severity, "tense": tense, "subject": subject, "text": "bad", "remedy": "fix it", "since_ms": since_ms })
 }
 
-/// A status whose node has heard of `dmz` so many minutes ago.
+/// The status of a node that last heard from `dmz` this many `minutes` ago.
 fn hearing(minutes: i64) -> Value {
     let last_ms = NOW_MS - minutes * MINUTE_MS;
     let silent = (minutes > 3).then_some(last_ms);
@@ -87,9 +87,9 @@ fn dead_consumers_come_before_everything_else() {
     ["dmz", "one", "two"].iter().for_each(|name| fails(&mut seen, name, Cause::Refused));
     seen.brokers.insert("mq", Ok(queue(1234, 0)));
     let expected = [
-        "both consumers of mq are dead: nobody drains /queue/graphite; 1,234 messages wait",
+        "both consumers of mq are dead: nothing is consuming /queue/graphite; 1,234 messages waiting",
         "us, spool: bad",
-        "agent dmz is dead: it refuses the connection",
+        "agent dmz is dead: connection refused",
         "us, certificate /c: bad",
         "one dead, two dead, mq critical, us critical, dmz dead",
     ];
@@ -138,13 +138,12 @@ fn an_old_loss_hides_no_live_outage_and_equal_problems_are_one() {
         json!({ "problems": [problem("warning", "past", "spool", 0), outage(2)], "links": links }),
     );
     answers(&mut seen, "eu", json!({ "problems": [outage(1)] }));
-    let expected =
-        ["eu, link mq: bad; likewise at us", "us, spool: bad", "eu warning, us warning, mq warning"];
+    let expected = ["eu, link mq: bad; also on us", "us, spool: bad", "eu warning, us warning, mq warning"];
     assert_eq!(judged(seen), expected);
 }
 
 #[test]
-fn a_node_out_of_reach_is_no_alarm_until_its_neighbour_misses_it() {
+fn an_unreachable_node_is_not_a_problem_until_a_peer_reports_it_silent() {
     let roster = roster();
     let check = |cause, heard: Value, expected: &[&str]| {
         let mut seen = seen(&roster);
@@ -162,8 +161,8 @@ fn a_node_out_of_reach_is_no_alarm_until_its_neighbour_misses_it() {
             &["agent dmz is silent: eu has heard nothing from it for 10m", "dmz silent"],
         );
     }
-    check(Cause::Refused, hearing(1), &["agent dmz is dead: it refuses the connection", "dmz dead"]);
-    check(Cause::Skipped, json!({}), &["this page: had no time to ask 1 of 5 nodes", "dmz unknown"]);
+    check(Cause::Refused, hearing(1), &["agent dmz is dead: connection refused", "dmz dead"]);
+    check(Cause::Skipped, json!({}), &["this page: timed out before querying 1 of 5 nodes", "dmz unknown"]);
 }
 
 #[test]
@@ -172,7 +171,7 @@ fn many_nodes_that_are_gone_in_the_same_way_are_one_problem() {
     let mut seen = seen(&roster);
     ["us", "eu", "dmz", "one"].iter().for_each(|name| fails(&mut seen, name, Cause::Refused));
     fails(&mut seen, "two", Cause::Hangs);
-    let hangs = "consumer two hangs: it takes the connection, and does not answer";
+    let hangs = "consumer two hangs: it accepts connections but does not respond";
     assert_eq!(judged(seen)[..2], ["4 nodes are dead: us, eu, dmz and 1 more", hangs]);
 }
 
@@ -192,7 +191,7 @@ fn a_pause_and_a_drain_are_shown_and_are_no_problem() {
 }
 
 #[test]
-fn the_broker_tells_of_consumers_that_cannot_be_asked() {
+fn the_broker_reports_consumers_that_cannot_be_queried() {
     let roster = roster();
     let check = |state: BrokerState, expected: &[&str]| {
         let mut seen = seen(&roster);
@@ -203,19 +202,22 @@ fn the_broker_tells_of_consumers_that_cannot_be_asked() {
     let (unknown, critical) = ("one unknown, two unknown", "mq critical, one unknown, two unknown");
     check(queue(5, 1), &[unknown]);
     check(queue(0, 0), &[unknown]);
-    check(queue(5, 0), &["mq has no consumer: nobody drains /queue/graphite; 5 messages wait", critical]);
+    check(
+        queue(5, 0),
+        &["mq has no consumer: nothing is consuming /queue/graphite; 5 messages waiting", critical],
+    );
     let hosts = vec![BrokerHost { name: "a".to_owned(), running: Some(false) }];
     let alarms = vec![Alarm { node: "`b`".to_owned(), resource: "disk space".to_owned() }];
     let expected = [
-        "broker mq: disk alarm on 'b': it takes no metrics",
-        "broker mq: the cluster runs without a",
+        "broker mq: disk alarm on 'b': not accepting metrics",
+        "broker mq: the cluster is running without a",
         critical,
     ];
     check(BrokerState { hosts, alarms, ..queue(0, 2) }, &expected);
 }
 
 #[test]
-fn a_node_that_has_answered_before_is_missed_for_a_day() {
+fn a_node_that_has_responded_before_is_missed_for_a_day() {
     let roster = roster();
     let level_after = |minutes| {
         let history = SurveyHistory::default();
@@ -234,7 +236,7 @@ fn a_node_that_has_answered_before_is_missed_for_a_day() {
 }
 
 #[test]
-fn a_release_that_tells_no_problems_is_judged_here() {
+fn a_release_that_reports_no_problems_is_diagnosed_here() {
     let roster = roster();
     let mut seen = seen(&roster);
     let link = json!({ "name": "mq", "state": "down", "since_ms": NOW_MS - 60 * MINUTE_MS });
@@ -244,7 +246,7 @@ fn a_release_that_tells_no_problems_is_judged_here() {
 }
 
 #[test]
-fn a_wrong_clock_is_filed_under_its_node() {
+fn clock_skew_is_attributed_to_its_node() {
     let roster = roster();
     let mut seen = seen(&roster);
     let mut noticed = problem("warning", "present", "node dmz", 1);
@@ -297,7 +299,7 @@ fn a_database_that_no_writer_reaches_comes_first() {
     assert_eq!(worst(Some("up")), "us, spool: bad");
     assert_eq!(
         worst(Some("stalled")),
-        "no metric reaches Graphite g:2003: one, link g: bad; 1 more of its links or writers fail"
+        "no metric reaches Graphite g:2003: one, link g: bad; 1 more of its links or writers failing"
     );
     assert!(worst(None).starts_with("no metric reaches Graphite g:2003: consumer two is dead"));
 }
@@ -311,7 +313,7 @@ fn no_node_is_ok_while_one_of_its_links_is_down() {
 }
 
 #[test]
-fn a_node_that_cannot_be_asked_has_the_problems_that_it_has_told() {
+fn a_node_that_cannot_be_queried_has_the_problems_that_it_reported() {
     let roster = roster();
     let (mut seen, mut status) = (seen(&roster), hearing(1));
     status["neighbours_health"] =
@@ -332,10 +334,7 @@ fn a_node_with_another_topology_is_named_after_the_rollout() {
         }
         judged(seen).swap_remove(0)
     };
-    assert_eq!(
-        [1, 2].map(first),
-        ["mq unknown", "topology: that of us differs from that of the other nodes"]
-    );
+    assert_eq!([1, 2].map(first), ["mq unknown", "topology: differs between us and the other nodes"]);
 }
 
 #[test]
@@ -369,7 +368,7 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
     );
     fails(&mut seen, "eu", Cause::Refused);
     seen.brokers.insert("mq", Ok(queue(0, 2)));
-    assert_eq!(judged(seen), ["agent eu is dead: it refuses the connection", "eu dead, us warning"]);
+    assert_eq!(judged(seen), ["agent eu is dead: connection refused", "eu dead, us warning"]);
 }
 
 /// Both consumers report this `state` for the watermark of `us`, which is six minutes old unless it is current.
@@ -386,7 +385,7 @@ fn with_watermark<'r>(roster: &'r Roster, state: Option<&str>, blocked_at: &str)
 }
 
 #[test]
-fn a_site_that_cannot_be_asked_is_rated_by_its_watermark() {
+fn a_site_that_cannot_be_queried_is_rated_by_its_watermark() {
     let roster = roster();
     let rated = |state| {
         let mut seen = with_watermark(&roster, state, "us");

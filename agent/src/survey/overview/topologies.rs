@@ -1,4 +1,4 @@
-//! Finds the nodes that run another topology than most others.
+//! Finds the nodes whose topology fingerprint differs from the most common one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -8,14 +8,14 @@ use crate::status::problems::{Severity, Subject};
 use crate::status::topology_file::ROLLOUT;
 
 pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
-    // For each topology, its nodes and the seconds since the first of them has loaded it.
+    // For each topology: the node count, and the seconds since the first node loaded it.
     let mut all = BTreeMap::<String, (usize, u64)>::new();
     for figures in nodes.iter().map(|node| &node.figures) {
         let Some(topology) = &figures.topology else { continue };
         let (count, seconds) = all.entry(topology.clone()).or_default();
         (*count, *seconds) = (*count + 1, figures.topology_seconds.max(*seconds));
     }
-    // Among equals, the newer one counts.
+    // The newer topology wins a tie.
     let usual = all.into_iter().max_by_key(|&(_, (count, seconds))| (count, Reverse(seconds)));
     let Some((usual, (_, usual_seconds))) = usual else { return };
     let knowing: HashSet<_> = problems
@@ -31,14 +31,18 @@ pub(super) fn judge(nodes: &mut [NodeShown], problems: &mut Vec<MeshProblem>) {
         {
             names.push(node.name.clone());
             if node.level > Level::Warning {
-                node.is(Level::Warning, NodeState::Rated(Level::Warning), "runs another topology".to_owned());
+                node.is(
+                    Level::Warning,
+                    NodeState::Rated(Level::Warning),
+                    "runs a different topology".to_owned(),
+                );
             }
         }
     }
     if !names.is_empty() {
         let texts = [
             "topology".to_owned(),
-            format!("that of {} differs from that of the other nodes", named(&names)),
+            format!("differs between {} and the other nodes", named(&names)),
             "Install the same file on all hosts, then run `systemctl reload 'packetboat@*' 'packetboat-consumer@*'` there".to_owned(),
         ];
         problems.push(MeshProblem {

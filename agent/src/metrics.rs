@@ -1,7 +1,7 @@
-//! Defines every metric, with its help text. Only this module uses the crate prometheus. Each node has its
+//! Defines the Prometheus metrics and their help texts. Only this module uses the `prometheus` crate. Each node has its
 //! own registry, because the demo runs several nodes in one process.
 //!
-//! These metrics change when events happen. `status/gauges.rs` has those that are set when somebody reads the page.
+//! These metrics are updated as events happen. Gauges that are computed at scrape time are in `status/gauges.rs`.
 
 mod links;
 mod usage;
@@ -21,17 +21,17 @@ use self::links::LinkMetrics;
 use self::usage::ProcessUsage;
 use crate::line::{Input, Reason};
 
-/// Why the metrics cannot be made or shown.
+/// An error while creating or encoding metrics.
 pub use prometheus::Error as MetricsError;
 pub(crate) use prometheus::{Gauge, IntCounter, IntCounterVec};
 
 /// The content type of [`Metrics::text`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
 
-/// Buckets for durations in seconds, from a fifth of a millisecond to ten minutes.
+/// Duration buckets in seconds, from 0.2 ms to ten minutes.
 const SECONDS_BUCKETS: [f64; 15] =
     [0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.1, 0.5, 2.0, 10.0, 30.0, 60.0, 300.0, 600.0];
-/// Buckets for the age of a metric in seconds, from a hundredth of a second to a week.
+/// Metric age buckets in seconds, from 10 ms to a week.
 const AGE_BUCKETS: [f64; 15] = [
     0.01, 0.1, 0.5, 1.0, 5.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0, 3600.0, 21_600.0, 86_400.0, 604_800.0,
 ];
@@ -54,7 +54,7 @@ pub struct Metrics {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CertificateShown {
     pub(crate) file: String,
-    /// The time until it expires; negative once it has.
+    /// The time until expiry; negative once expired.
     pub(crate) expiry_seconds: Option<i64>,
     /// Whether the file has changed and cannot be used.
     pub(crate) is_stale: bool,
@@ -66,7 +66,7 @@ impl CertificateShown {
     }
 }
 
-/// Makes metrics, and keeps them for a page.
+/// Creates metrics and registers them for exposition.
 #[derive(Debug, Default)]
 pub(crate) struct Registry(prometheus::Registry);
 
@@ -130,7 +130,7 @@ impl Metrics {
         let make = Registry::default();
         let commit = HistogramOpts::new(
             "packetboat_commit_seconds",
-            "Time of one spool transaction, to the end of its fsync.",
+            "Duration of a spool transaction, including its fsync.",
         );
         make.0.register(Box::new(ProcessUsage::new()?))?;
         let help = "Always 1. The labels name the version and the source revision.";
@@ -139,7 +139,7 @@ impl Metrics {
         Ok(Self {
             poll_up: make.gauges(
                 "packetboat_poll_up",
-                "1 if the last poll of a munin-node or an exporter brought its metrics, else 0.",
+                "1 if the last poll of a munin-node or an exporter succeeded, otherwise 0.",
                 &["target"],
             )?,
             accepted: make.counters(
@@ -149,12 +149,12 @@ impl Metrics {
             )?,
             rejected: make.counters(
                 "packetboat_rejected_metrics_total",
-                "Lines that were refused, by input and reason.",
+                "Rejected lines, by input and reason.",
                 &["input", "reason"],
             )?,
             duplicates: make.counters(
                 "packetboat_duplicate_batches_total",
-                "Duplicate batches of other nodes, which were ignored, by origin.",
+                "Duplicate batches from other nodes that were ignored, by origin.",
                 &["origin"],
             )?,
             commit_seconds: make.register(Histogram::with_opts(commit.buckets(SECONDS_BUCKETS.to_vec())))?,
@@ -164,7 +164,7 @@ impl Metrics {
         })
     }
 
-    /// Adds metrics to the same page.
+    /// The registry, for adding metrics to the same endpoint.
     pub(crate) fn registry(&self) -> &Registry {
         &self.registry
     }
@@ -176,14 +176,14 @@ impl Metrics {
         }
     }
 
-    /// Notes whether `target` told its metrics when it was asked.
+    /// Records whether the last poll of `target` succeeded.
     pub(crate) fn polled(&self, target: &str, is_up: bool) {
         self.poll_up.with_label_values(&[target]).set(f64::from(is_up));
     }
 
-    /// Removes the series of a `target` that the agent no longer asks.
+    /// Removes the series of a `target` that the agent no longer polls.
     pub(crate) fn forget_poll(&self, target: &str) {
-        // There is none before the first answer.
+        // The series does not exist until the first poll completes.
         drop(self.poll_up.remove_label_values(&[target]));
     }
 
@@ -192,12 +192,12 @@ impl Metrics {
         self.links.forget(to);
     }
 
-    /// Removes the series of all certificates, because the node has others now.
+    /// Removes all certificate series, after the node's set of certificates has changed.
     pub(crate) fn forget_certificates(&self) {
         self.certificates.lock().clear();
     }
 
-    /// The committed lines of each input since the start.
+    /// The lines committed per input since startup.
     pub(crate) fn accepted_by_input(&self) -> [u64; Input::ALL.len()] {
         Input::ALL.map(|input| self.accepted.with_label_values(&[input.as_str()]).get())
     }
@@ -207,12 +207,12 @@ impl Metrics {
         self.duplicates.with_label_values(&[origin]).inc();
     }
 
-    /// Counts `lines` that came in by `input` and were refused for `reason`.
+    /// Counts `lines` from `input` that were rejected for `reason`.
     pub fn rejected(&self, input: Input, reason: Reason, lines: u64) {
         self.rejected.with_label_values(&[input.as_str(), reason.as_str()]).inc_by(lines);
     }
 
-    /// All lines that were refused since the start.
+    /// The total number of lines rejected since startup.
     pub fn refused_lines(&self) -> u64 {
         let refused = |input: Input| {
             let of =
@@ -233,13 +233,13 @@ impl Metrics {
         self.links.observer(to, kind)
     }
 
-    /// Counts the parts of a request that a subscriber does not get.
+    /// Counts the parts of a remote write request that were skipped for a subscriber.
     pub(crate) fn left_out(&self, left_out: LeftOut) {
         self.links.left_out.add(left_out);
     }
 
-    /// Sets the gauges of the certificate in `file`. `expiry_seconds` is the time until it expires, if it was
-    /// ever read. `stale` means that the file's present content is not in use.
+    /// Sets the gauges of the certificate in `file`. `expiry_seconds` is the time until it expires, if it was ever
+    /// loaded. `stale` means that the file's current content is not in use.
     pub fn certificate(&self, file: &Path, expiry_seconds: Option<i64>, stale: bool) {
         let file = file.display().to_string();
         self.certificates
@@ -252,23 +252,23 @@ impl Metrics {
         self.certificates.lock().values().cloned().collect()
     }
 
-    /// Everything in Prometheus' text format.
+    /// Encodes all metrics in the Prometheus text format.
     pub fn text(&self) -> Result<Vec<u8>, MetricsError> {
         self.text_with(&Registry::default())
     }
 
-    /// The same, together with the metrics that were made for this `page`.
+    /// Like [`Self::text`], but also includes the scrape-time metrics in `page`.
     pub(crate) fn text_with(&self, page: &Registry) -> Result<Vec<u8>, MetricsError> {
         let certificates = self.certificates();
         page.show_each(
             "packetboat_certificate_expiry_seconds",
-            "Time until the certificate in use expires; negative once it has.",
+            "Time until the certificate in use expires; negative once expired.",
             "file",
             certificates.iter().filter_map(|it| Some((&*it.file, it.expiry_seconds? as f64))),
         )?;
         page.show_each(
             "packetboat_certificate_stale",
-            "1 if the file has changed and cannot be used, because certificate, key and chain do not fit.",
+            "1 if the file has changed but cannot be loaded because the certificate, key and chain do not match.",
             "file",
             certificates.iter().map(|it| (&*it.file, f64::from(it.is_stale))),
         )?;

@@ -1,4 +1,4 @@
-//! The metrics of links, by `to`.
+//! Per-link metrics, with the label `to`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) struct LinkMetrics {
     pub(super) left_out: LeftOutCounters,
 }
 
-/// Counts the parts of requests that no line can carry.
+/// Counts the parts of remote write requests that cannot be written as lines.
 #[derive(Debug, Clone)]
 pub(super) struct LeftOutCounters([IntCounter; 4]);
 
@@ -28,7 +28,7 @@ impl LeftOutCounters {
     fn new(make: &Registry) -> Result<Self, MetricsError> {
         let counters = make.counters(
             "packetboat_remote_write_left_out_total",
-            "Parts of remote write requests that a next hop did not get because it takes only lines, by kind: histogram, \
+            "Parts of remote write requests skipped because the next hop accepts only lines, by kind: histogram, \
              exemplar, metadata or long_sample.",
             &["kind"],
         )?;
@@ -60,12 +60,12 @@ impl LinkMetrics {
             )?,
             up: make.gauges(
                 "packetboat_link_up",
-                "Whether the link works: 0 while it is down, refused, stalled or paused.",
+                "Whether the link is up: 0 while it is down, refused, stalled or paused.",
                 to,
             )?,
             reconnects: make.counters(
                 "packetboat_link_reconnects_total",
-                "How often the link reconnected after it was lost.",
+                "Reconnects after the link lost its connection.",
                 to,
             )?,
             confirm_seconds: make.histograms(
@@ -75,7 +75,7 @@ impl LinkMetrics {
             )?,
             delivery_age_seconds: make.histograms(
                 "packetboat_delivery_age_seconds",
-                "Age of a batch's first metric, since it was accepted, when it was confirmed.",
+                "Time from accepting a batch's first metric to the batch's confirmation.",
                 &AGE_BUCKETS,
             )?,
             left_out: LeftOutCounters::new(make)?,
@@ -97,7 +97,7 @@ impl LinkMetrics {
         })
     }
 
-    /// Removes all series of the link `to`. It need not have each of them.
+    /// Removes all series of the link `to`. Some of them may not exist.
     pub(super) fn forget(&self, to: &str) {
         let to = &[to];
         for counters in [&self.forwarded, &self.delivered, &self.reconnects] {

@@ -1,4 +1,4 @@
-//! The use that the process makes of the machine, with the names that every Prometheus client gives it.
+//! Process resource usage, under the standard Prometheus `process_*` names.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use prometheus::{IntCounter, IntGauge};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Reads `/proc` when somebody reads the page.
+/// Reads `/proc` at scrape time.
 #[derive(Debug)]
 pub(super) struct ProcessUsage {
     cpu_seconds: IntCounter,
@@ -51,7 +51,7 @@ impl ProcessUsage {
         ]
     }
 
-    /// Sets the metrics. One that cannot be read keeps its value.
+    /// Updates the metrics. A metric that cannot be read keeps its last value.
     fn read(&self) -> Option<()> {
         if let Some(open) = open_fds() {
             self.open_fds.set(count(open));
@@ -66,7 +66,7 @@ impl ProcessUsage {
         self.resident_bytes.set(count(stat.resident_pages * rustix::param::page_size() as u64));
         self.threads.set(count(stat.threads));
         if self.start_time.get() == 0 {
-            // `/proc/stat` has the time of the boot, but systemd hides that file from units.
+            // `/proc/stat` contains the boot time, but systemd hides that file from units.
             let boot = clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
             self.start_time.set(boot + count(stat.start_ticks / ticks));
         }
@@ -85,12 +85,13 @@ impl Collector for ProcessUsage {
     }
 }
 
-/// Linux tells the number since version 6.2. Before that, the files are listed, unless the process has none left for that.
+/// Linux 6.2 and later report the count as the directory size. Older kernels require listing the directory, which fails
+/// if the process is out of file descriptors.
 fn open_fds() -> Option<u64> {
-    const FOLDER: &str = "/proc/self/fd";
-    match fs::metadata(FOLDER).ok()?.len() {
-        // One of those in the list is the folder itself.
-        0 => Some(fs::read_dir(FOLDER).ok()?.count().saturating_sub(1) as u64),
+    const DIRECTORY: &str = "/proc/self/fd";
+    match fs::metadata(DIRECTORY).ok()?.len() {
+        // One entry is the descriptor used for the listing itself.
+        0 => Some(fs::read_dir(DIRECTORY).ok()?.count().saturating_sub(1) as u64),
         open => Some(open),
     }
 }
@@ -99,12 +100,12 @@ fn count(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-/// The fields of `/proc/self/stat` that are shown. See proc(5).
+/// The exported fields of `/proc/self/stat`. See proc(5).
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     cpu_ticks: u64,
     threads: u64,
-    /// Since the machine started.
+    /// Counted from boot.
     start_ticks: u64,
     virtual_bytes: u64,
     resident_pages: u64,

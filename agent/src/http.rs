@@ -1,5 +1,5 @@
-//! Serves the state of a node over HTTP: the pages at `/` and `/mesh` with what they read, `/metrics`, `/numbers.json`, `/healthz` and
-//! `/readyz`. It changes nothing.
+//! Serves a node's state over HTTP: the web pages at `/` and `/mesh` with their JSON endpoints, `/metrics`,
+//! `/numbers.json`, `/healthz` and `/readyz`. All endpoints are read-only.
 
 mod connections;
 mod page;
@@ -25,10 +25,10 @@ use crate::spool::ReadConsistency;
 use crate::status::monitor::{Monitor, ShowError};
 use crate::survey::Surveyor;
 
-/// The pages that several requests share.
+/// The state shared by all request handlers.
 struct Shown {
     monitor: Monitor,
-    /// It knows the present topology.
+    /// The surveyor for the current topology.
     surveyor: watch::Receiver<Arc<Surveyor>>,
     metrics_page: SharedPage,
     status_page: SharedPage,
@@ -42,7 +42,7 @@ impl IntoResponse for ShowError {
     }
 }
 
-/// The pages that show the state of a node.
+/// The router for a node's status endpoints.
 pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) -> Router {
     let [metrics_page, status_page, numbers_page, dead_letters_page] = Default::default();
     let shown = Shown { monitor, surveyor, metrics_page, status_page, numbers_page, dead_letters_page };
@@ -59,7 +59,8 @@ pub(crate) fn pages(monitor: Monitor, surveyor: watch::Receiver<Arc<Surveyor>>) 
         .fallback(async || {
             (
                 StatusCode::NOT_FOUND,
-                "there are /, /mesh, /metrics, /status.json, /mesh.json, /numbers.json, /marks.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
+                "not found; available endpoints: /, /mesh, /metrics, /status.json, /mesh.json, /numbers.json, \
+                 /marks.json, /history.json, /dead-letters.json, /healthz and /readyz\n",
             )
         })
         .with_state(Arc::new(shown))
@@ -82,8 +83,8 @@ async fn status_json(monitor: &Monitor) -> Result<Bytes, ShowError> {
     Ok(serde_json::to_vec_pretty(&monitor.status(ReadConsistency::Exact).await?)?.into())
 }
 
-/// How old the answer may be. The page at `/` accepts what another browser got a moment ago, so that many open
-/// pages cost hardly more than one.
+/// The maximum response age that the client accepts. The web page at `/` accepts a briefly cached response, so many
+/// open tabs cost little more than one.
 fn max_age(request: &HeaderMap) -> Duration {
     let accepted = request.get(header::CACHE_CONTROL).and_then(|value| value.to_str().ok());
     let seconds = accepted.and_then(|value| value.strip_prefix("max-age=")?.parse().ok());

@@ -1,5 +1,5 @@
-//! The limits on HTTP connections. At the limit, a new connection closes the one that has been idle for
-//! longest. So silent clients cannot keep others out.
+//! Limits HTTP connections. At the limit, a new connection evicts the one that has been idle the longest, so idle
+//! clients cannot lock others out.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use crate::clients::network::with_a_share;
 #[derive(Debug, Default)]
 pub(super) struct Connections(Vec<Arc<Connection>>);
 
-/// An open connection. The task that serves it holds a reference until the connection ends.
+/// An open connection. The task that serves it holds a reference until the connection closes.
 #[derive(Debug)]
 pub(super) struct Connection {
-    /// `None`: this host itself, which has no share.
+    /// `None` for loopback, which is exempt from the per-client limit.
     network: Option<IpAddr>,
-    /// The number of requests that are being answered, and when the last one ended.
+    /// The number of requests in progress, and when the last one finished.
     requests: Mutex<(usize, Instant)>,
     closed: CancellationToken,
 }
@@ -29,10 +29,10 @@ pub(super) struct Connection {
 pub(super) struct Answering(Arc<Connection>);
 
 impl Connections {
-    /// Registers a connection of `peer`. There may be `most` connections, and each client may have a quarter of them. Returns
-    /// `None` if a limit is reached and no connection is idle.
+    /// Registers a connection from `peer`. The limit is `most` connections in total, and a quarter of that per client.
+    /// Returns `None` if a limit is reached and no connection is idle.
     pub(super) fn open(&mut self, peer: IpAddr, most: usize) -> Option<Arc<Connection>> {
-        // If nobody else holds a reference, the connection has ended.
+        // A connection with no other reference has closed.
         self.0.retain(|open| Arc::strong_count(open) > 1);
         let network = with_a_share(peer);
         let is_its = |open: &Connection| open.network == network;
@@ -59,7 +59,7 @@ impl Connections {
 }
 
 impl Connection {
-    /// Waits until this connection has to make room for another one. Cancel-safe.
+    /// Waits until this connection is evicted. Cancel-safe.
     pub(super) async fn closed(&self) {
         self.closed.cancelled().await;
     }
@@ -93,7 +93,7 @@ mod tests {
         IpAddr::V4(u32::try_from(number).unwrap().into())
     }
 
-    /// Opens `count` connections of a client, a millisecond after each other.
+    /// Opens `count` connections from one client, a millisecond apart.
     async fn opened(connections: &mut Connections, client: usize, count: usize) -> Vec<Arc<Connection>> {
         let mut opened = Vec::new();
         for _ in 0..count {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_never_closed_while_it_is_answered() {
+    async fn a_connection_is_never_closed_during_a_request() {
         let mut connections = Connections::default();
         let busy = opened(&mut connections, 1, OF_CLIENT).await;
         let answering: Vec<Answering> = busy.iter().map(|connection| connection.answer()).collect();

@@ -1,5 +1,5 @@
-//! The pages at `/` and `/mesh`, for a person with a browser: a few files that are built into the binary. They read
-//! the JSON of this node, and nothing outside it.
+//! The web pages at `/` and `/mesh`: static files embedded in the binary. They only read this node's JSON endpoints,
+//! and load no external resources.
 
 use axum::Router;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
@@ -30,7 +30,7 @@ const FILES: [(&str, &str, &str); 18] = [
     ("/page/words.js", JAVASCRIPT, include_str!("page/words.js")),
 ];
 
-/// Metric names come from strangers. The browser runs only our own files, and lets no text become HTML.
+/// Metric names are untrusted. This content security policy allows only our own files, and blocks HTML injection.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
@@ -41,7 +41,7 @@ pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
             (CONTENT_TYPE, kind),
             (CONTENT_SECURITY_POLICY, POLICY),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-            // The next release may have other files.
+            // The files may change with an upgrade.
             (CACHE_CONTROL, "no-cache"),
         ];
         routes.route(path, get(async move || (headers, text)))

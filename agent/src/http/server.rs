@@ -1,5 +1,5 @@
-//! The HTTP and HTTPS server. It accepts connections, answers requests, and closes the connections of clients
-//! that send or read nothing.
+//! The HTTP and HTTPS server. It accepts connections, serves requests, and disconnects clients that stop sending or
+//! reading.
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -28,31 +28,31 @@ use crate::tls::{HandshakeError, ListenerKind, Listeners, client_names, linger};
 
 /// A client has this long to send the first byte of its first request.
 const FIRST_BYTE_TIME: Duration = Duration::from_secs(10);
-/// A client has this long to send the head of a request. It may be silent for as long between two requests,
-/// so that a client that sends one request a minute keeps its connection.
+/// The timeout for request headers. It is also the idle timeout between requests, and is long enough for a client that
+/// sends one request per minute to keep its connection.
 const HEAD_TIME: Duration = Duration::from_secs(75);
 /// A client has this long to read what is written to it.
 const WRITE_TIME: Duration = Duration::from_secs(10);
-/// A request that has begun when the node stops has this long to end.
+/// The grace period for in-flight requests at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of the read buffer in front of hyper, which has a buffer of its own.
 const READ_AHEAD: usize = 512;
-/// The largest size of hyper's buffer, and so of the head of a request. By default it grows to 400 kB for each connection.
+/// The size limit of hyper's buffer, and therefore of the request headers. The default is 400 kB per connection.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
-/// The most requests at a time on a connection with HTTP/2. The OpenTelemetry Collector sends ten.
+/// The maximum number of concurrent requests per HTTP/2 connection. The OpenTelemetry Collector sends ten.
 const STREAMS_MAX: u32 = 32;
-/// The bytes of their bodies that may be on the way or unread.
+/// The HTTP/2 flow control window: body bytes that may be in transit or unread per connection.
 const WINDOW_BYTES: u32 = 256 * 1024;
-/// The most bytes of the head of each.
+/// The header size limit per HTTP/2 request.
 const HTTP2_HEAD_BYTES_MAX: u32 = 16 * 1024;
-/// A client of HTTP/2 begins with these bytes.
+/// The start of the HTTP/2 connection preface.
 const HTTP2_BEGINNING: &[u8] = b"PRI";
 
 const NOT_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
-    this port speaks HTTPS: ask it by https://\n";
+    this port requires HTTPS: use https://\n";
 
-/// Serves `pages` through `listeners` until `stop`, to as many connections as `most` says at the moment. Requests that have
-/// begun by then may end within [`CLOSE_TIMEOUT`].
+/// Serves `pages` on `listeners` until `stop`. `most` returns the current connection limit. Requests in flight at
+/// shutdown get [`CLOSE_TIMEOUT`] to finish.
 pub(crate) async fn serve(
     listeners: Listeners,
     pages: Router,
@@ -64,7 +64,7 @@ pub(crate) async fn serve(
     let mut sessions = Sessions::new(listeners, SessionErrors::of("http"));
     while let Some((stream, peer, kind)) = sessions.accept(&stop).await {
         let Some(connection) = connections.open(peer.ip(), most()) else {
-            sessions.refused(peer, &"too many of its requests are being answered");
+            sessions.refused(peer, &"too many of its requests are in progress");
             continue;
         };
         sessions.spawn(
@@ -76,7 +76,7 @@ pub(crate) async fn serve(
                 stop.clone(),
             ),
         );
-        // The connection that was closed to make room holds its file until its task has ended.
+        // An evicted connection keeps its file descriptor until its task exits.
         if sessions.count() > most() {
             sessions.wait_for_one().await;
         }
@@ -89,7 +89,7 @@ struct Service {
     has_http2: bool,
 }
 
-/// Serves one connection until it ends, the node stops, or it has to make room for another one.
+/// Serves one connection until it closes or is evicted, or the node stops.
 async fn converse(
     (stream, peer, kind): (TcpStream, SocketAddr, ListenerKind),
     connection: Arc<Connection>,
@@ -100,7 +100,7 @@ async fn converse(
     if let Err(error) =
         SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIME)).and(stream.set_nodelay(true))
     {
-        tracing::debug!(%peer, %error, "an HTTP client disconnected before it got its answer");
+        tracing::debug!(%peer, %error, "an HTTP client disconnected before receiving a response");
         return None;
     }
     let conversation = async {
@@ -135,7 +135,7 @@ async fn converse(
     }
 }
 
-/// Answers the requests of one client.
+/// Serves the requests of one client.
 async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
     (stream, client): (S, HttpClient),
     connection: &Arc<Connection>,
@@ -168,11 +168,11 @@ async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
         .await
     };
     if let Err(error) = ended {
-        tracing::debug!(%error, "an http connection ended");
+        tracing::debug!(%error, "an HTTP connection closed");
     }
 }
 
-/// Runs a `conversation`. At `stop`, it gets the call to `finish` the requests that have begun.
+/// Drives `conversation` to completion. On `stop`, calls `finish` to start a graceful shutdown.
 async fn until_stop<C: Future>(
     conversation: C,
     finish: impl FnOnce(Pin<&mut C>),
@@ -188,7 +188,7 @@ async fn until_stop<C: Future>(
     }
 }
 
-/// Tells a client that it speaks HTTP to the HTTPS port. The client may be gone already.
+/// Sends an error to a client that used plain HTTP on the HTTPS port. The client may have disconnected already.
 async fn tell(stream: &mut TcpStream) {
     let told = async {
         stream.write_all(NOT_HTTPS).await?;

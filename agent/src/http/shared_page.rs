@@ -1,5 +1,5 @@
-//! Makes a page once for all requests that wait for it. So many requests load the spool thread no more than a
-//! few.
+//! Request coalescing: generates one response for all waiting requests, so that the load on the spool thread does not
+//! grow with the number of clients.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,8 +8,8 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// The latest page. Each request gets a page that was begun after the request arrived, unless it accepts an older
-/// one.
+/// The latest response of an endpoint. Each request gets a response whose generation started after the request arrived,
+/// unless it accepts an older one.
 #[derive(Debug, Default)]
 pub(super) struct SharedPage {
     begun: AtomicU64,
@@ -18,19 +18,19 @@ pub(super) struct SharedPage {
 
 #[derive(Debug)]
 struct MadePage {
-    /// Its number among all pages that were begun.
+    /// The generation number of this response.
     number: u64,
     begun: Instant,
     page: Bytes,
 }
 
 impl SharedPage {
-    /// Returns the page. Runs `make`, unless another request has made a new page in the meantime.
+    /// Returns the response. Runs `make`, unless another request has generated a new response in the meantime.
     pub(super) async fn get<E>(&self, make: impl Future<Output = Result<Bytes, E>>) -> Result<Bytes, E> {
         self.get_recent(Duration::ZERO, make).await
     }
 
-    /// Like [`SharedPage::get`], but the page may be up to `max_age` old.
+    /// Like [`SharedPage::get`], but the response may be up to `max_age` old.
     pub(super) async fn get_recent<E>(
         &self,
         max_age: Duration,
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiting_requests_share_the_next_page() {
+    async fn waiting_requests_share_the_next_response() {
         let (page, made) = (SharedPage::default(), Cell::new(0_u8));
         let get = || {
             page.get(async {
@@ -71,11 +71,11 @@ mod tests {
         let pages = futures_util::future::join_all((0..10).map(|_| get())).await;
         let pages: Vec<u8> = pages.into_iter().map(|page| page.unwrap()[0]).collect();
         assert_eq!(pages, [1, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
-        assert_eq!(get().await.unwrap()[0], 3, "a later request gets a new page");
+        assert_eq!(get().await.unwrap()[0], 3, "a later request gets a new response");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_may_accept_an_older_page() {
+    async fn a_request_may_accept_an_older_response() {
         let page = SharedPage::default();
         let get = async |max_age, text: &'static str| {
             let make = async { Ok::<_, Infallible>(Bytes::from_static(text.as_bytes())) };

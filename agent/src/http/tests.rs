@@ -26,7 +26,7 @@ async fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-/// Runs `test` beside a server of one page.
+/// Runs `test` against a minimal server.
 async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
     let large = "x".repeat(64 << 20);
     let pages = Router::new()
@@ -43,7 +43,7 @@ async fn with_server(listeners: Listeners, test: impl Future<Output = ()>) {
     timeout(LIMIT, served).await.expect("silent clients block others");
 }
 
-/// Moves the clock ahead. It does not stay paused, because it would then also jump while the test waits for a socket.
+/// Advances the clock, then resumes it. A paused clock would also jump while the test waits for a socket.
 async fn skip(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
@@ -92,7 +92,7 @@ async fn a_client_that_does_not_read_is_disconnected() {
     with_server(Listeners::from(listener), async {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"GET /large HTTP/1.0\r\n\r\n").await.unwrap();
-        // The kernel answers with a reset if bytes arrive for a connection that it has closed.
+        // The kernel responds with a reset if bytes arrive on a connection that it has closed.
         while client.write_all(b" ").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

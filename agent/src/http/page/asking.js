@@ -1,16 +1,16 @@
-// Asks the node again and again, and says loudly when the page is out of date. There is never more than one request at a time.
+// Polls the node, and shows a prominent banner when the page is out of date. At most one request is in flight.
 
 import { at, html, show } from "./elements.js";
 import { duration, plain, second } from "./words.js";
 
-/** The time between an answer and the next request, in ms. */
+/** The delay between a response and the next request, in ms. */
 const PAUSE = 5000;
-/** After this time, a request is given up, and the next one may begin. */
+/** The request timeout, in ms. */
 const LIMIT = 60_000;
 
-/** The JSON at `path` of this node. */
+/** Fetches the JSON at `path` from this node. */
 export async function ask(path) {
-  // All open pages may share an answer for two seconds.
+  // All open pages may share a cached response for two seconds.
   const headers = { "cache-control": "max-age=2" };
   const answer = await fetch(path, { cache: "no-store", headers, signal: AbortSignal.timeout(LIMIT) });
   if (!answer.ok) throw new Error((await answer.text()).trim());
@@ -18,13 +18,13 @@ export async function ask(path) {
 }
 
 /**
- * Calls `refresh` for ever. It shows a new state, and returns the node's `name`, `version` and `now_ms`. If it fails, or takes
- * longer than `patience` ms, the page says so.
+ * Calls `refresh` forever. `refresh` renders the new state, and returns the node's `name`, `version` and `now_ms`. If
+ * it fails or takes longer than `patience` ms, the page shows the banner.
  */
 export async function keepAsking(refresh, patience) {
-  /** What the last good `refresh` returned, and when. */
+  /** The result and time of the last successful `refresh`. */
   let known, knownAt;
-  /** When the next answer is late, and why the last request failed. The wall clock goes on while a laptop sleeps. */
+  /** The deadline for the next response, and the last error. The wall clock keeps running while a laptop sleeps. */
   let [lateAt, failure] = [Date.now() + patience, null];
 
   function showSilence() {
@@ -33,22 +33,22 @@ export async function keepAsking(refresh, patience) {
     document.body.classList.toggle("silent", isSilent);
     if (!isSilent) return;
     const name = known ? plain(known.name) : "The node";
-    // A hidden page does not ask, and its node is not to blame.
-    const fault = document.hidden && failure == null ? "was not asked" : "does not answer";
+    // A hidden page does not poll, so the node is not at fault.
+    const fault = document.hidden && failure == null ? "has not been polled" : "has not responded";
     document.title = `${name} ${fault} · Packetboat`;
     const since = known ? ` since ${second(known.now_ms)} UTC` : "";
     const lasted = known ? `, for ${duration(Date.now() - knownAt)}` : "";
     show(
       at("silence"),
-      // A screen reader reads the first words once, and not the seconds.
+      // A screen reader announces the message once, without the ticking duration.
       html("strong", {}, `${name} ${fault}${since}`, html("span", { "aria-hidden": "true" }, lasted)),
-      html("span", {}, `This page is out of date. It shows the last known state, and keeps asking. ${plain(failure ?? "")}`),
+      html("span", {}, `This page is out of date. It shows the last known state and keeps retrying. ${plain(failure ?? "")}`),
     );
   }
 
   setInterval(showSilence, 1000);
   for (;;) {
-    // Nobody looks at a hidden page.
+    // Pause polling while the page is hidden.
     if (document.hidden) await new Promise((resume) => document.addEventListener("visibilitychange", resume, { once: true }));
     try {
       const node = await refresh();

@@ -1,14 +1,14 @@
-// The words on the boxes, arrows and frames of the drawing. None of them says "ok": a healthy box only tells up to when
-// its metrics are complete, or else its kind.
+// The labels of the boxes, arrows and frames in the diagram. No label reads "ok": a healthy box only shows its
+// watermark, or else its kind.
 
 import { LEVELS, grouped, isBroken, isTrouble } from "./graph.js";
 import { MARKS } from "./lists.js";
 import { brief, count, duration, plain, rate } from "./words.js";
 
-/** Longer names lose their middle. */
+/** Longer names are truncated in the middle. */
 const NAME_CHARS_MAX = 22;
 
-/** A folded graph, in which each box and arrow has two `lines` and a `hint`, and each group a `title`. */
+/** Labels a collapsed graph: each box and arrow gets two `lines` and a `hint`, and each group a `title`. */
 export function captioned({ groups, arrows }) {
   const fetched = new Set(arrows.filter(({ isFetch }) => isFetch).map(({ from }) => from));
   for (const group of groups) {
@@ -30,17 +30,17 @@ function ofBox({ members, level }, isFetched) {
   const states = new Set(members.map(({ state }) => state));
   const state = states.size === 1 ? members[0].state : level;
   const remark = state !== "ok" && (level === "ok" ? state : `${MARKS[level]} ${state}`);
-  // The backlog stands on the arrow, unless the next hop fetches it or the node tells no links.
+  // The backlog is shown on the arrow, unless the next hop pulls it or the node reports no links.
   const backlog = (isFetched || members.every(({ links }) => links.length === 0)) && backlogOf(members);
   const isAlone = members.length === 1;
   const title = isAlone ? short(name) : `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
-  const hint = isAlone ? plain(joined(name, kind, remark && state, what)) : joined(title, remark && state, "folded");
+  const hint = isAlone ? plain(joined(name, kind, remark && state, what)) : joined(title, remark && state, "collapsed");
   const figure = completeOf(members);
   if (figure) return { lines: [title, "complete"], aside: joined(remark, backlog), figure, hint };
-  return { lines: [title, joined(remark || (isAlone ? kind : "folded"), backlog)], hint };
+  return { lines: [title, joined(remark || (isAlone ? kind : "collapsed"), backlog)], hint };
 }
 
-/** The earliest time of all `members`, if each of them knows its own. */
+/** The age of the earliest watermark among `members`, if all watermarks are known. */
 function completeOf(members) {
   const ages = members.flatMap(({ complete }) => complete).map(({ behind_seconds }) => behind_seconds);
   return ages.length > 0 && !ages.includes(null) && `${duration(Math.max(...ages) * 1000)} ago`;
@@ -49,17 +49,17 @@ function completeOf(members) {
 function backlogOf(members) {
   const [metrics, messages] = [sum(members, "waiting_metrics"), sum(members.flatMap(({ queues }) => queues), "messages")];
   const bound = members.some(({ waiting_metrics }) => waiting_metrics == null) ? "≥" : "";
-  return (metrics > 0 && `${bound}${brief(metrics)} wait`) || (messages > 0 && `${brief(messages)} queued`);
+  return (metrics > 0 && `${bound}${brief(metrics)} waiting`) || (messages > 0 && `${brief(messages)} queued`);
 }
 
 function ofArrow({ from, to, ways }) {
   const links = [...new Set(ways.flatMap((way) => (isSpare(way) ? [] : way.links)))];
   const { level, state } = links.length > 0 ? stateOf(links, ways) : untold(ways);
-  // The rate is an average, which fades only slowly after a link has stopped. A stalled link may still trickle.
+  // The rate is a moving average, which decays slowly after a link stops. A stalled link may still trickle.
   const perSecond = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
   const flow = links.length > 0 && (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
   const bound = ways.some((way) => way.links.length === 0) ? "≥" : "";
-  const backlog = links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} wait`;
+  const backlog = links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} waiting`;
   const note = links.some(isFailover) && "failover";
   const lines = level === "ok" && state === "up" ? [joined(state, flow), joined(backlog, note)] : [joined(state, note), joined(flow, backlog)];
   return { level, lines, hint: `${from.lines[0]} to ${to.lines[0]}: ${joined(...lines)}` };
@@ -67,7 +67,7 @@ function ofArrow({ from, to, ways }) {
 
 const isFailover = ({ node }) => node.includes(",");
 
-/** A failover link does not tell which node it uses. If it is up, it does not use a dead one. */
+/** A failover link does not report which node it uses. If it is up, it is not using a dead node. */
 function isSpare({ to, links }) {
   return to.state === "dead" && links.length > 0 && links.every((link) => isFailover(link) && !isBroken(link));
 }
@@ -83,11 +83,11 @@ function stateOf(links, ways) {
   return { level, state: `${MARKS[level]} ${state}` };
 }
 
-/** The state of ways without figures. */
+/** The state of edges without link statistics. */
 function untold(ways) {
   if (ways.every(isSpare)) return { level: "unknown", state: "not in use" };
   if (ways.every(({ owner }) => owner.state === "dead")) return { level: "critical", state: `${MARKS.critical} down` };
-  // A node tells only its first links, and those that are up come last.
+  // A node's link list is truncated, and links that are up sort last.
   if (ways.every(({ owner }) => owner.links.at(-1)?.state === "up")) return { level: "ok", state: "up" };
   return { level: "unknown", state: `${MARKS.unknown} not seen` };
 }

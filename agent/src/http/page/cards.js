@@ -1,11 +1,11 @@
-// The cards that tell all about one node or database.
+// The detail cards for nodes and databases.
 
 import { html } from "./elements.js";
 import { isBroken } from "./graph.js";
 import { mark } from "./lists.js";
 import { count, duration, plain, rate } from "./words.js";
 
-/** Metrics that wait for less than this, in seconds, are just on their way. */
+/** A backlog that drains in less than this many seconds is treated as in transit. */
 const ON_THEIR_WAY = 60;
 
 /** The card of a node. */
@@ -25,14 +25,14 @@ export function card(node) {
   );
 }
 
-/** The card of a database, which tells nothing itself. It lists the links of the `ways` that lead there. */
+/** The card of a database. A database reports no status, so this lists the links on its incoming edges, `ways`. */
 export function databaseCard({ name, kind }, ways) {
   const writer = ({ from, links }) =>
     links.length > 0 ? links.map((it) => link({ ...it, fetches: true, database: null, node: `${from.name}, link ${it.name}` })) : way(true, from.name, "");
   return html("div", { class: "card" }, html("h2", {}, plain(name)), html("p", { class: "kind" }, kind), html("ul", { class: "links" }, ways.map(writer)));
 }
 
-/** The earliest time up to which a database has all metrics of a site. */
+/** A site's earliest watermark across its databases. */
 function completeUntil({ database, behind_seconds, waits_for }) {
   const age = behind_seconds == null ? "unknown" : `${duration(behind_seconds * 1000)} ago`;
   return html("p", { class: "complete" }, `${plain(database)} is complete until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
@@ -57,12 +57,12 @@ function figures(all) {
 function link({ name, node, database, state, state_seconds, fetches, metrics_per_second, waiting_metrics, drain_seconds }) {
   const isUp = state === "up";
   const drains = isUp && drain_seconds >= ON_THEIR_WAY ? `, drained in ${duration(drain_seconds * 1000)}` : "";
-  const waits = waiting_metrics > 0 ? `, ${count(waiting_metrics)} wait` : "";
+  const waits = waiting_metrics > 0 ? `, ${count(waiting_metrics)} waiting` : "";
   const how = isUp ? rate(metrics_per_second) + drains : `${plain(state)} ${duration(state_seconds * 1000)}${waits}`;
   return way(fetches, node && database ? `${node} to ${database}` : node || name, how, isBroken({ state }) ? "broken" : null);
 }
 
-/** The links of a node that does not tell them itself. */
+/** The configured links of a node that does not report its own. */
 function planned({ fetches_from = [], sends_to = [], writes_to = [] }) {
   const next = [...sends_to, ...writes_to.map(({ name }) => name)];
   return [fetches_from.map((node) => way(true, node, "")), next.map((node) => way(false, node, ""))];

@@ -6,14 +6,14 @@ import { TITLE, inColumns, inList } from "./layout.js";
 
 /** Columns that would have to shrink below this scale become a list. */
 const SCALE_MIN = 0.75;
-/** A drawing that is too high for the screen shrinks to this scale, and then scrolls. */
+/** A diagram that is too tall for the screen shrinks to this scale, and then scrolls. */
 const SCALE_HIGH = 0.9;
 
-/** The drawing of a folded graph with captions. `room` has the `width` and `height` in pixels, and the largest `scale`. */
+/** Draws a collapsed, labelled graph. `room` gives the `width` and `height` in pixels, and the maximum `scale`. */
 export function drawing(graph, room) {
   const { layout, scale } = fitted(graph, room);
   const { width, height, frames, boxes, arrows } = layout;
-  // Trouble lies on top.
+  // Draw failing links on top.
   const ordered = arrows.toSorted((one, other) => LEVELS.indexOf(other.level) - LEVELS.indexOf(one.level));
   return svg(
     "svg",
@@ -40,7 +40,7 @@ function tip(level) {
   return svg("marker", { id: `tip-${level}`, class: level, ...shape }, svg("path", { d: "M0 0L10 5L0 10Z" }));
 }
 
-/** `key` lets the focus find the same button in the next drawing. */
+/** `key` restores the focus to the same button after a redraw. */
 const button = (key) => ({ role: "button", tabindex: 0, "data-key": key });
 
 const toggle = (id, isOpen) => ({ "data-group": id, "aria-expanded": isOpen });

@@ -1,5 +1,5 @@
-// Builds elements, and brings the page up to date without losing the reader's focus, selection or place. All text
-// goes into text nodes, so it never becomes HTML.
+// Builds elements, and patches the DOM without losing the user's focus, selection or scroll position. All text goes
+// into text nodes, so it is never parsed as HTML.
 
 /** The element of the page with this id. */
 export function at(id) {
@@ -11,7 +11,7 @@ export function html(name, attributes, ...children) {
   return fill(document.createElement(name), attributes, children);
 }
 
-/** The same for SVG. */
+/** Like `html`, for an SVG element. */
 export function svg(name, attributes, ...children) {
   return fill(document.createElementNS("http://www.w3.org/2000/svg", name), attributes, children);
 }
@@ -24,7 +24,7 @@ function fill(element, attributes, children) {
   return element;
 }
 
-/** Gives `parent` these children, and changes only what differs from the present ones. */
+/** Sets the children of `parent`, changing only the nodes that differ. */
 export function show(parent, ...children) {
   adoptChildren(parent, html("div", {}, children));
 }

@@ -1,20 +1,20 @@
-// Decides which places of a graph get a box of their own, and which share one. Only places of the same group, column,
-// kind and level share a box, so trouble never hides in a calm one.
+// Collapses a graph: decides which vertices get their own box and which share one. Only vertices of the same group,
+// column, kind and level share a box, so a healthy box never hides a problem.
 
 import { LEVELS, byName, grouped, isTrouble } from "./graph.js";
 
-/** A mesh with more nodes than this starts folded. */
+/** A mesh with more nodes than this starts collapsed. */
 const OPEN_MAX = 20;
-/** With more regions than this, all calm ones become one group. */
+/** With more regions than this, all healthy regions merge into one group. */
 const REGIONS_MAX = 12;
-/** A folded group names so many remarkable nodes in each column. The others share a box of their level. */
+/** A collapsed group names this many noteworthy nodes per column. The others share one box per level. */
 const NAMED_MAX = 3;
-/** Fewer places than this do not share a box. */
+/** The minimum number of vertices in a shared box. */
 const SHARED_MIN = 3;
 
 /**
- * The `groups` with their `boxes`, and the `arrows` between boxes. A box has `members`, and an arrow has `ways`.
- * `chosen` tells by the id of a group whether the reader has opened or folded it.
+ * Returns the `groups` with their `boxes`, and the `arrows` between boxes. A box has `members`, and an arrow has
+ * `ways`. `chosen` maps a group id to whether the user has expanded or collapsed it.
  */
 export function fold({ places, ways }, chosen) {
   const isLarge = places.filter((place) => !place.isDatabase).length > OPEN_MAX;
@@ -27,14 +27,14 @@ export function fold({ places, ways }, chosen) {
   return { groups: groups.sort(inOrder(isLarge)), arrows: arrowsOf(ways, groups) };
 }
 
-/** A small mesh keeps its order. A large one may not fit the screen, so its trouble comes first. */
+/** A small mesh keeps its order. A large mesh may not fit the screen, so its problems come first. */
 function inOrder(isLarge) {
   const urgency = (it) => (isLarge && isTrouble(it) ? LEVELS.indexOf(it.level) : LEVELS.length);
   const isShared = (it) => it.column != null && it.members.length > 1;
   return (one, other) => urgency(one) - urgency(other) || isShared(one) - isShared(other) || byName(one, other);
 }
 
-/** Places without a region form one group in each column. */
+/** Vertices without a region form one group per column. */
 function groupsOf(places) {
   const regions = grouped(places.filter(({ region }) => region != null), ({ region }) => region);
   const calm = new Set([...regions.keys()].filter((region) => !regions.get(region).some(isTrouble)));
@@ -49,7 +49,7 @@ function groupsOf(places) {
   return [...grouped(places, (place) => home(place).id).values()].map((members) => ({ ...home(members[0]), members, level: level(members) }));
 }
 
-/** The members of each box of a folded group. */
+/** The members of each box in a collapsed group. */
 function sharesOf(members) {
   const remarkable = members.filter((place) => isTrouble(place) || ["paused", "draining", "connecting"].includes(place.state));
   const named = [...grouped(remarkable, ({ column }) => column).values()].flatMap((all) => all.slice(0, NAMED_MAX));

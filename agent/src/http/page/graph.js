@@ -1,15 +1,16 @@
-// Turns the nodes of `/mesh.json` into a graph: a place for each node and database, and a way for each pair that metrics
-// travel between. The topology gives the ways, so a dead node keeps its own. The links of the nodes give their figures.
+// Builds a graph from `/mesh.json`: a vertex (`place`) for each node and database, and an edge (`way`) for each pair
+// that metrics flow between. Edges come from the topology, so a dead node keeps its edges. Their statistics come from
+// the links that the nodes report.
 
 /** Worst first. */
 export const LEVELS = ["critical", "warning", "unknown", "ok"];
 
-/** Whether a link fails. Somebody wants a paused link to rest. */
+/** Whether a link is failing. A pause is intentional. */
 export const isBroken = ({ state }) => state !== "up" && state !== "paused";
 
 export const isTrouble = ({ level }) => level === "critical" || level === "warning";
 
-/** A node is never ok beside a broken link of its own, even before it reports a problem. */
+/** A node with a failing link is never ok, even before it reports a problem. */
 export function judged(node) {
   const broken = node.level === "ok" && node.links.find(isBroken);
   return broken ? { ...node, level: "warning", state: `link ${broken.state}` } : node;
@@ -27,7 +28,7 @@ export function graphOf(nodes) {
   return { places: all, ways };
 }
 
-/** The ways that `owner` opens. A link that the topology of this page lacks gets a way too. */
+/** The edges whose connections `owner` opens, including links that are missing from the surveyor's topology. */
 function waysOf(owner, node, database) {
   const ways = new Map();
   const way = (other, isFetch) => {
@@ -44,14 +45,14 @@ function waysOf(owner, node, database) {
   return [...ways.values()];
 }
 
-/** The last name of a long failover list may be cut. */
+/** The last name in a long failover list may be truncated. */
 function nodesOf({ node }, { sends_to, fetches_from }) {
   const names = node.split(",").filter(Boolean);
   const known = names.filter((name) => sends_to.includes(name) || fetches_from.includes(name));
   return known.length > 0 ? known : names;
 }
 
-/** An older release tells only addresses, and the name of a ring has only that of its first store. */
+/** Older releases report only addresses, and a ring's name contains only the address of its first shard. */
 function databaseOf({ database, database_name, name }, { writes_to }) {
   const addresses = (database_name ?? "").split(", ");
   const all = writes_to.filter(({ kind }) => kind === database);
@@ -63,7 +64,7 @@ function databaseOf({ database, database_name, name }, { writes_to }) {
   );
 }
 
-/** Each place stands right of all that feed it. In a circle, one way leads back. */
+/** Longest-path layering: each vertex is placed to the right of all its sources. A cycle gets one back edge. */
 function setColumns(places, ways) {
   const [into, outOf] = [grouped(ways, ({ to }) => to), grouped(ways, ({ from }) => from)];
   const visit = (place) => {
@@ -73,9 +74,9 @@ function setColumns(places, ways) {
     }
     return place.column;
   };
-  // The order of the nodes changes with their health, and must not move them.
+  // Nodes arrive sorted by health, which must not affect the layout.
   places.toSorted(byName).forEach(visit);
-  // A place that nothing feeds moves up to its nearest next hop.
+  // A vertex without sources moves next to its nearest next hop.
   for (const [place, own] of outOf) {
     if (!into.has(place)) place.column = Math.min(...own.map(({ to }) => to.column)) - 1;
   }

@@ -1,21 +1,21 @@
-// Draws the last hours: one small graph for each figure, all with the same time axis.
+// Draws the recent history: one small graph per metric, all with the same time axis.
 
 import { html, svg } from "./elements.js";
 import { brief, count, moment, plain, rate, size } from "./words.js";
 
 const MINUTE = 60_000;
-/** Possible times between two labels of the axis, in minutes. */
+/** Candidate intervals between axis labels, in minutes. */
 const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 180];
 const LABELS_MAX = 6;
-/** A rate over less time than this, in ms, would jump. */
+/** The minimum window for a rate, in ms. Shorter windows are too noisy. */
 const RATE_OVER = 20_000;
 /** The inner size of a graph. The browser stretches it. */
 const [WIDTH, HEIGHT] = [1000, 100];
-/** The heights of the labels of the y axis, as shares of its top. */
+/** The positions of the y axis labels, as fractions of the axis maximum. */
 const TICKS = [0, 0.5, 1];
 const [MIB, GIB] = [2 ** 20, 2 ** 30];
 
-/** The last `minutes` of a `/history.json`. `cursor` is the share of it whose values the graphs tell. */
+/** The last `minutes` of a `/history.json`. `cursor`, from 0 to 1, selects the time whose values are displayed. */
 export function timeOf({ points }, minutes, cursor) {
   const until = points.at(-1)[0];
   const from = Math.max(until - minutes * MINUTE, points[0][0]);
@@ -30,7 +30,7 @@ export function graphs({ links, points }, status, time) {
   if (status.kind === "consumer") {
     return graph({ title: "sent", values: sent, format: rate, bands: troubles(status.name, status) }, time);
   }
-  // The metrics of a minute are a small backlog, and should look like one.
+  // One minute's worth of metrics is a small backlog, and should look small.
   const small = 60 * Math.max(...received.map(([, value]) => value));
   const backlog = (link, number) => ({
     title: `waiting for ${plain(link)}`,
@@ -47,22 +47,22 @@ export function graphs({ links, points }, status, time) {
   ].map((it) => graph(it, time));
 }
 
-/** Whether the topology has this link, or metrics still wait for it. */
+/** Whether this link is in the topology or still has a backlog. */
 function isUsed(link, { spool }) {
   return spool.links.some((it) => it.name === link && (it.is_configured || it.backlog.lines > 0));
 }
 
-/** Turns totals into what came in a second. */
+/** Converts cumulative totals to per-second rates. */
 function rates(totals) {
   return totals.slice(1).map(([ms, total], before) => {
     const isShort = ms - totals[before][0] < RATE_OVER && before > 0;
     const [since, then] = totals[isShort ? before - 1 : before];
-    // A new file replaces a damaged one with lower totals.
+    // The totals reset when a corrupt spool file is replaced.
     return [ms, (Math.max(0, total - then) / (ms - since)) * 1000];
   });
 }
 
-/** The times when a link was not up, and those when it lost metrics. */
+/** The time ranges of a link's outages and losses. */
 function troubles(link, { outages, losses, now_ms }) {
   const isHere = (it) => it.link === link;
   return [
@@ -71,7 +71,7 @@ function troubles(link, { outages, losses, now_ms }) {
   ];
 }
 
-/** The top of a y axis that reaches `highest`, and the `label` for a value. Half of the top is a round number too. */
+/** The `top` of a y axis that covers `highest`, and a `label` formatter. Half of `top` is also a round number. */
 function scaleOf(highest, format) {
   const bytes = highest > 1000 * MIB ? [GIB, " GiB"] : [MIB, " MiB"];
   const [unit, suffix] = format === size ? bytes : [1, format === rate ? "/s" : ""];
@@ -107,14 +107,14 @@ function graph({ title, values, format, least = 0, bands = [] }, time) {
   );
 }
 
-/** The place of a moment on the time axis, from 0 to 1. */
+/** The position of a timestamp on the time axis, from 0 to 1. */
 function share(ms, { from, until }) {
   return Math.min(1, Math.max(0, (ms - from) / (until - from)));
 }
 
 function band({ kind, from, until }, time) {
   const start = 100 * share(from, time);
-  // A short outage is visible, too.
+  // Keep short outages visible.
   const width = Math.max(0.4, 100 * share(until, time) - start);
   return svg("rect", { class: kind, x: `${start.toFixed(2)}%`, width: `${width.toFixed(2)}%`, height: "100%" });
 }

@@ -1,10 +1,10 @@
-// Finds a place for all boxes, frames and arrows. It knows no browser: the font has a fixed width, so it counts characters.
+// Lays out all boxes, frames and arrows. It needs no DOM: the font is monospaced, so it counts characters.
 //
-// Each arrow leaves its box on a stub of its own, which carries its label. So labels never cover each other or a box.
+// Each arrow leaves its box on its own stub, which carries its label, so labels never overlap each other or a box.
 
 import { grouped } from "./graph.js";
 
-/** The width of a character of a name, of the small texts, and of the large figure. mesh.css has their sizes. */
+/** The character widths of names, notes and the large value. The font sizes are in mesh.css. */
 const [NAME_CHAR, NOTE_CHAR, FIGURE_CHAR] = [8.5, 7.3, 10.3];
 /** The height of a box with one arrow, and what each further arrow adds. */
 const ROW = 38;
@@ -12,9 +12,9 @@ const GAP = 8;
 const PADDING = 8;
 /** The height of the title of a frame. */
 export const TITLE = 24;
-/** The least and the most room for the bends of arrows between two columns. */
+/** The minimum and maximum space for arrow bends between two columns. */
 const [BEND_MIN, BEND_MAX] = [44, 170];
-/** The height that a box of the list adds for the arrows that arrive. */
+/** The extra height of a box with incoming arrows, in the list layout. */
 const INLET = 18;
 
 /**
@@ -32,7 +32,7 @@ export function inColumns({ groups, arrows }, wanted) {
     const [from, to, end] = [boxes.get(arrow.from), boxes.get(arrow.to), middle(arrow)];
     const [x, y, tip] = [from.x + from.width, from.y + (slot + 0.5) * ROW, to.x - 8];
     const path = `M${x} ${y}`;
-    // An arrow that leads back passes below everything.
+    // A back edge is routed below everything else.
     if (to.column <= from.column) return { ...arrow, x, y, path: `${path}H${from.stubEnd + 6}V${(floor += GAP)}H${tip - 14}V${end}H${tip}` };
     const start = columns[to.column - 1].stubEnd;
     const half = (start + tip) / 2;
@@ -89,14 +89,14 @@ function stack(groups, arrows, outOf) {
   return { spots, frames, height: most(taken, bottom) };
 }
 
-/** The room for a box. It reaches from its own column through all columns that its arrows skip. */
+/** The space reserved for a box. It spans the box's own column and all columns that its arrows skip. */
 function blockOf({ column }, arrows) {
   return { first: column, last: Math.max(column, most(arrows, ({ to }) => to.column - 1)), height: ROW * Math.max(1, arrows.length) };
 }
 
 /** Gives `block` the free `y` that is nearest to the middle of its sources. */
 function settle(block, sources, taken) {
-  // The next hop of a long column stays near its top, where the screen is.
+  // Keep the next hop of a long column near the top, where it is visible without scrolling.
   const middle = Math.min(sources.reduce((sum, it) => sum + it.y + it.height / 2, 0) / (sources.length || 1), 6 * ROW + least(sources, ({ y }) => y));
   const wish = middle - block.height / 2;
   const obstacles = taken.filter(({ first, last }) => first <= block.last && last >= block.first).sort((one, other) => one.y - other.y);
@@ -109,7 +109,7 @@ function settle(block, sources, taken) {
   return { ...block, y };
 }
 
-/** The same as one list from top to bottom, for a narrow screen. The arrows to a box share a lane at the right. */
+/** A vertical list layout for narrow screens. All arrows to the same box share a lane on the right. */
 export function inList({ groups, arrows }, wanted) {
   const [outOf, into] = [grouped(arrows, ({ from }) => from), grouped(arrows, ({ to }) => to)];
   const [x, boxes, frames] = [PADDING + 1, new Map(), []];
@@ -134,7 +134,7 @@ export function inList({ groups, arrows }, wanted) {
   const step = Math.min(16, Math.max(7, (wanted - start) / count));
   const route = (arrow) => {
     const [from, lane, to] = [stubY(arrow), start + step * (lanes.get(arrow.to) + 0.5), boxes.get(arrow.to).inletY];
-    // Round corners tell an arrow that joins a lane from one that crosses it.
+    // Rounded corners distinguish an arrow that joins a lane from one that crosses it.
     const turn = Math.sign(to - from) * GAP;
     const path = `M${edge} ${from}H${lane - GAP}q${GAP} 0 ${GAP} ${turn}V${to - turn}q0 ${turn} ${-GAP} ${turn}H${edge + 8}`;
     return { ...arrow, x: edge, y: from, path };
@@ -142,7 +142,7 @@ export function inList({ groups, arrows }, wanted) {
   return { width: start + step * count, height: y, frames, boxes: [...boxes.values()], arrows: arrows.map(route) };
 }
 
-/** The number of a lane for each box, from the heights that its arrows touch. Short lanes lie inside. */
+/** Assigns each box a lane by greedy colouring of its arrows' vertical spans. Short spans get the inner lanes. */
 function lanesOf(all) {
   const spans = all.map(([box, heights]) => ({ box, top: Math.min(...heights), end: Math.max(...heights), lane: 0 }));
   spans.sort((one, other) => one.end - one.top - (other.end - other.top));
@@ -160,7 +160,7 @@ const byColumn = (one, other) => one.column - other.column;
 const firstColumn = ({ boxes }) => least(boxes, ({ column }) => column);
 const inFlowOrder = (groups) => groups.toSorted((one, other) => firstColumn(one) - firstColumn(other));
 
-/** The characters of East Asia, and emoji, are about twice as wide. */
+/** East Asian characters and emoji are about twice as wide. */
 const widthOf = (text, char) => Math.ceil(char * (text.length + (text.match(/[\u2e80-\ud7ff\uff00-\uff60]/g)?.length ?? 0)));
 const widthBehind = (text, char) => (text ? widthOf(` ${text}`, char) : 0);
 const boxWidth = ({ lines: [name, note], aside, figure }) =>

@@ -1,4 +1,4 @@
-// The lists of the pages: problems, producers, outages and losses, and dead letters.
+// Renders the lists of problems, producers, outages and losses, and dead letters.
 
 import { html } from "./elements.js";
 import { count, duration, moment, plain, rate } from "./words.js";
@@ -6,12 +6,12 @@ import { count, duration, moment, plain, rate } from "./words.js";
 const EVENTS_MAX = 20;
 export const MARKS = { critical: "✕", warning: "▲", info: "i", unknown: "?", ok: "✓" };
 
-/** The sign beside the word for a severity or a level. */
+/** The icon for a severity or level. */
 export function mark(severity) {
   return html("span", { "aria-hidden": "true" }, MARKS[severity]);
 }
 
-/** What is wrong, worst first. The node has found it out. */
+/** The problems that the node reports, worst first. */
 export function problems({ problems, now_ms }) {
   if (problems.length === 0) return html("p", {}, "✓ No problems");
   const problem = ({ severity, subject, text, since_ms, remedy }) =>
@@ -26,12 +26,12 @@ export function problems({ problems, now_ms }) {
   return html("ul", {}, problems.map(problem));
 }
 
-/** Text whose commands stand between backticks. One click selects a command. */
+/** Renders backticked commands as code. One click selects a command. */
 function withCommands(text) {
   return text.split("`").map((part, place) => (place % 2 ? html("code", {}, plain(part)) : plain(part)));
 }
 
-/** The clients that send most. Those of a mesh have their `node`, those of a node their `share` and an `example`. */
+/** The top producers. Mesh entries have a `node`; single-node entries have a `share` and an `example`. */
 export function producers(all) {
   if (all.length === 0) return null;
   const row = ({ client, input, node, metrics_per_second, share, example }) =>
@@ -42,14 +42,14 @@ export function producers(all) {
       html("b", {}, " ", rate(metrics_per_second)),
       share == null ? null : html("span", { class: "share" }, ` ${count(100 * share)}%`),
     );
-  return [html("h2", {}, "Largest producers"), html("ol", {}, all.map(row))];
+  return [html("h2", {}, "Top producers"), html("ol", {}, all.map(row))];
 }
 
 /** Outages and losses, the latest first. */
 export function events({ outages, losses, now_ms }) {
   const outage = ({ link, state, began_ms, ended_ms, waited_lines }) => {
     const lasted = ended_ms == null ? `is ${state}` : `was ${state} for ${duration(ended_ms - began_ms)}`;
-    const waited = waited_lines > 0 ? `; at most ${count(waited_lines)} metrics waited` : "";
+    const waited = waited_lines > 0 ? `; peak backlog ${count(waited_lines)} metrics` : "";
     return { began_ms, text: `link ${link} ${lasted}${waited}` };
   };
   const loss = ({ link, reason, began_ms, lines }) => {
@@ -67,7 +67,7 @@ export function events({ outages, losses, now_ms }) {
   ];
 }
 
-/** The latest lines that were refused. */
+/** The most recently rejected lines. */
 export function deadLetters(letters, { spool, now_ms }) {
   const row = ({ at_ms, input, sender, reason, line, hint }) =>
     html(
@@ -78,10 +78,10 @@ export function deadLetters(letters, { spool, now_ms }) {
       html("code", {}, plain(line)),
       hint ? ` (${plain(hint)})` : null,
     );
-  const kept = `${count(spool.rejects)} refused lines are kept. These are the latest, cut to 200 bytes:`;
+  const kept = `${count(spool.rejects)} rejected lines stored. Most recent, truncated to 200 bytes:`;
   return [
     html("h2", {}, "Dead letters"),
-    html("p", {}, letters.length === 0 ? "none: no line was refused" : kept),
+    html("p", {}, letters.length === 0 ? "no rejected lines" : kept),
     html("ol", {}, letters.map(row)),
   ];
 }

@@ -1,4 +1,4 @@
-// The page of the whole mesh. The node has judged and sorted everything in `/mesh.json`; this shows it, and follows the reader.
+// The mesh page. Renders `/mesh.json`, which the node has already rated and sorted, and handles user input.
 
 import { ask, keepAsking } from "./asking.js";
 import { captioned, tally } from "./captions.js";
@@ -10,18 +10,18 @@ import { graphOf, isBroken, judged } from "./graph.js";
 import { problems, producers } from "./lists.js";
 import { count, plain, second } from "./words.js";
 
-/** The node asks the others for up to 10 s, and may wait for 3 s before. */
+/** A survey takes up to 10 s, and may be delayed by 3 s. */
 const PATIENCE = 15_000;
-/** The page lists so many of each, until somebody wants all. */
+/** The initial length of each list, until the user expands it. */
 const FIRST = { problems: 3, nodes: 60 };
 
-/** The last answer, and its graph. */
+/** The last response and its graph. */
 let mesh, graph;
-/** The id of the place whose card is open. */
+/** The id of the vertex whose card is open. */
 let selected;
-/** The lists that are shown whole. */
+/** The lists that are expanded. */
 const whole = new Set();
-/** Whether a group is open, for those that the reader has opened or folded. */
+/** The expanded state of each group that the user has toggled. */
 const chosen = new Map();
 
 function showAll() {
@@ -60,11 +60,11 @@ const first = (list) => (whole.has(list) ? mesh[list] : mesh[list].slice(0, FIRS
 
 function more(list, all) {
   if (all <= FIRST[list]) return null;
-  const text = whole.has(list) ? `show only the worst ${FIRST[list]}` : `${count(all)} ${list} in all: show more`;
+  const text = whole.has(list) ? `show only the worst ${FIRST[list]}` : `${count(all)} ${list} in total: show more`;
   return html("button", { type: "button", value: list, "aria-expanded": whole.has(list) }, text);
 }
 
-/** It claims nothing about the nodes that cannot be seen, and reminds of those that somebody has halted. */
+/** The summary when there are no problems. It points out unobservable, paused and draining nodes. */
 function calm(nodes) {
   const having = (state) => nodes.filter((node) => node.state === state);
   const are = (all, state) => all.length > 0 && (all.length === 1 ? `${plain(all[0].name)} is ${state}` : `${count(all.length)} nodes are ${state}`);
@@ -74,11 +74,11 @@ function calm(nodes) {
   // A link may be down for a few seconds before it counts as a problem.
   const connecting = are(nodes.filter((node) => node.state === "connecting" || node.links.some(isBroken)), "connecting");
   const isBlind = having("unknown").some(({ kind }) => kind !== "broker");
-  const verdict = connecting || (isBlind && "? State unknown") || (note ? "✓ No problem in sight" : "✓ All is well");
+  const verdict = connecting || (isBlind && "? State unknown") || (note ? "✓ No known problems" : "✓ All nodes healthy");
   return html("p", { class: "calm" }, verdict, note ? [" ", html("small", {}, note)] : null);
 }
 
-/** Opens or folds a group, or opens the card of a place. */
+/** Expands or collapses a group, or opens a detail card. */
 function press(target) {
   const button = target.closest("[data-key]");
   if (!button) return;

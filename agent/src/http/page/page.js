@@ -1,4 +1,4 @@
-// The page of one node. It asks the node for its state every few seconds, and shows it.
+// The node page. Polls the node's state every few seconds and renders it.
 
 import { ask, keepAsking } from "./asking.js";
 import { at, show } from "./elements.js";
@@ -7,12 +7,12 @@ import { deadLetters, events, problems, producers } from "./lists.js";
 import { picture } from "./picture.js";
 import { moment, plain, second } from "./words.js";
 
-/** If an answer takes longer than this, in ms, the page says so. */
+/** The page is marked as out of date if a response takes longer than this, in ms. */
 const PATIENCE = 5000;
-/** The history has one point a minute. */
+/** The history has one point per minute. */
 const HISTORY_EVERY = 60_000;
 
-/** The last answers. */
+/** The last responses. */
 let known;
 
 async function refresh() {
@@ -48,7 +48,7 @@ function showAll({ status, letters }) {
 
 function showHistory() {
   const { history, status } = known;
-  // One point is no graph.
+  // A graph needs at least two points.
   at("history").hidden = history.points.length < 2;
   if (at("history").hidden) return;
   const cursor = at("cursor").value / at("cursor").max;

@@ -3,9 +3,9 @@
 import { html, svg } from "./elements.js";
 import { count, duration, moment, plain, rate, size } from "./words.js";
 
-/** Metrics that wait for less than this, in ms, are just on their way. */
+/** Metrics younger than this, in ms, are treated as in transit. */
 const ON_THEIR_WAY = 60_000;
-/** The inputs whose metrics are not those of producers. Every other input counts, also one of a later release. */
+/** The mesh-internal inputs. Any other input counts as a producer input, including inputs added by later releases. */
 const OF_THE_MESH = new Set(["node", "collect", "queue", "self", "link"]);
 const INPUTS = { stomp: "STOMP", graphite: "Graphite", udp: "UDP", unix: "Unix socket", post: "POST", munin: "Munin", prometheus: "exporters" };
 
@@ -23,7 +23,7 @@ function draining({ draining_since_ms, now_ms }) {
   return draining_since_ms == null ? null : html("p", {}, html("b", {}, `draining since ${moment(draining_since_ms, now_ms)}`));
 }
 
-/** A consumer has one link, from the node that it drains to its Graphite. */
+/** A consumer has one link, from the node that it consumes from to its Graphite. */
 function aroundConsumer({ links: [link], now_ms }) {
   const [graphite, drained] = link.next_hops;
   const figures = { "in flight": `${count(link.in_flight_batches)} batches`, sent: rate(link.confirmed_per_second) };
@@ -56,18 +56,18 @@ function aroundAgent(status) {
   };
 }
 
-/** All clients that are no node of the mesh. */
+/** All clients that are not mesh nodes. */
 function producers({ inputs, draining_since_ms, now_ms }) {
   const used = inputs.filter(({ name }) => !OF_THE_MESH.has(name));
   const title = ({ name }) => INPUTS[name] ?? name;
   const quiet = used.filter((input) => input.is_quiet).map(title);
   const figures = Object.fromEntries(used.map((input) => [title(input), `${duration(now_ms - input.last_ms)} ago`]));
-  if (draining_since_ms != null) return neighbour({ name: "producers", state: "refused while this node drains", figures });
+  if (draining_since_ms != null) return neighbour({ name: "producers", state: "rejected while this node is draining", figures });
   if (quiet.length > 0) return neighbour({ name: "producers", trouble: true, state: `quiet: ${quiet.join(", ")}`, figures });
-  return neighbour({ name: "producers", state: used.length > 0 ? null : "no metrics since the start", figures });
+  return neighbour({ name: "producers", state: used.length > 0 ? null : "no metrics since startup", figures });
 }
 
-/** An agent that sends metrics to this one. If this one has to fetch them, `link` is the way. */
+/** A sending agent. `link` is set if this node collects from it. */
 function sender(node, link, now_ms) {
   const { name, last_seen_ms, silent_since_ms, backlog_metrics, backlog_oldest_ms } = node;
   const figures = backlog_metrics == null ? {} : waiting(backlog_metrics, backlog_oldest_ms, now_ms);
@@ -80,7 +80,7 @@ function sender(node, link, now_ms) {
   return neighbour({ ...known, state: heard });
 }
 
-/** A backlog, and the link that drains it. Subscribers have no link, nor has a backlog that the topology forgot. */
+/** A backlog and the link that drains it. Subscriber backlogs and orphaned backlogs have no link. */
 function hop(backlog, link, { forecast, now_ms }) {
   const { name, is_configured, oldest_ms } = backlog;
   const figures = { ...waiting(backlog.backlog.lines, oldest_ms, now_ms), "drained in": "–", sent: "–" };
@@ -130,7 +130,7 @@ function neighbour({ name, detail, trouble, state, error, figures = {} }) {
   );
 }
 
-/** How full the spool is, and the forecast. */
+/** The spool usage and forecast. */
 function spool({ spool, forecast, now_ms }) {
   const used = spool.used_bytes + spool.wal_bytes;
   const share = `${Math.min(100, (100 * used) / spool.limit_bytes).toFixed(0)}%`;
@@ -138,9 +138,9 @@ function spool({ spool, forecast, now_ms }) {
   return [
     html("p", {}, `spool ${share} full: ${size(used)} of ${size(spool.limit_bytes)}`),
     svg("svg", { class: "bar", "aria-hidden": "true" }, svg("rect", { width: share, height: "100%" })),
-    // The rates of a spool with little in it change too much for a forecast.
+    // The rates of a nearly empty spool are too volatile for a forecast.
     used < spool.limit_bytes / 10 ? null : html("p", {}, fullWhen(forecast, now_ms)),
-    holds_seconds == null ? null : html("p", {}, `room for ${holds_seconds > 30 * 86_400 ? "more than 30d" : duration(holds_seconds * 1000)} of metrics in all`),
+    holds_seconds == null ? null : html("p", {}, `total capacity: ${holds_seconds > 30 * 86_400 ? "more than 30d" : duration(holds_seconds * 1000)} of metrics`),
   ];
 }
 

@@ -1,4 +1,4 @@
-// Formats numbers, times and foreign text, in the same way as `packetboat status`. All times are in UTC.
+// Formats numbers, times and untrusted text in the same way as `packetboat status`. All times are in UTC.
 
 const SECOND = 1000;
 const MINUTE = 60 * SECOND;
@@ -40,7 +40,7 @@ export function duration(ms) {
   return Math.floor(large / small) + units[0] + (rest ? ` ${rest}${units[1]}` : "");
 }
 
-/** `10:32`, with the date if it is another day than that of `now`. */
+/** `10:32`, with the date if it differs from the date of `now`. */
 export function moment(ms, now) {
   const [day, time] = iso(ms);
   return day === iso(now)[0] ? time.slice(0, 5) : `${day} ${time.slice(0, 5)}`;
@@ -52,11 +52,11 @@ export function second(ms) {
 }
 
 function iso(ms) {
-  // Another node may report a time that no date can hold.
+  // Another node may report a timestamp outside the range of `Date`.
   return new Date(ms).toJSON()?.split("T") ?? ["unknown", ""];
 }
 
-/** Text of a stranger. Characters that are invisible or change the direction of writing are shown as `\u{202e}`. */
+/** Escapes invisible and bidirectional control characters in untrusted text, as in `\u{202e}`. */
 export function plain(text) {
   return text.replace(/(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
 }

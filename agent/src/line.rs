@@ -1,26 +1,25 @@
-//! The line rule: which lines are valid metrics, and in which form they are stored.
+//! Line validation: defines which lines are valid metrics, and the canonical form in which they are stored.
 //!
-//! A line is `name value [timestamp]`. One or more blanks (space, tab) separate the fields,
-//! and blanks may surround them.
-//! - The name is UTF-8 without control characters and without Unicode white space, because carbon splits
-//!   lines there. Tagged names (`name;tag=value`) are names like others.
-//! - The value is a finite decimal number in ASCII: `1`, `-1.5`, `+.5`, `5.`, `1e-3`. The rule refuses
-//!   `0x1f`, and also `inf`, `1_000` and digits of other scripts, which carbon would take.
-//! - A line with the value `nan` is dropped, as carbon does, and counted. collectd writes it for a sensor
-//!   without a value. It is neither stored nor refused.
-//! - The timestamp is a number of seconds from 0 to [`TIMESTAMP_MAX`], written like a value. If it is absent or `-1`, the
-//!   line gets the time of acceptance. Milliseconds are refused, because whisper could not store them.
-//! - The line is at most [`LINE_BYTES_MAX`] long, as received and as stored.
+//! A line is `name value [timestamp]`. Fields are separated, and may be surrounded, by spaces or tabs.
+//! - The name is UTF-8 without control characters or Unicode whitespace, because carbon splits lines on them. Tagged
+//!   names (`name;tag=value`) are treated like any other name.
+//! - The value is a finite decimal number in ASCII: `1`, `-1.5`, `+.5`, `5.`, `1e-3`. `0x1f` is rejected. `inf`,
+//!   `1_000` and non-ASCII digits are also rejected, although carbon would accept them.
+//! - A line with the value `nan` is dropped, as in carbon, and counted. collectd sends it for a sensor without a value.
+//!   It is neither stored nor rejected.
+//! - The timestamp is a number of seconds from 0 to [`TIMESTAMP_MAX`], written like a value. If it is absent or `-1`,
+//!   the ingestion time is used. Milliseconds are rejected, because whisper could not store them.
+//! - The line is at most [`LINE_BYTES_MAX`] long, both as received and as stored.
 //!
-//! One CR before the LF is dropped. A line with only blanks is ignored. A stored line is
-//! `name value timestamp` LF, with single blanks. Its fields stay byte for byte as they came. Only a timestamp such as
-//! `1.7e9` is written out, because released nodes take no other form. Checking a stored line again yields the same bytes.
+//! One CR before the LF is stripped, and whitespace-only lines are ignored. The canonical form is
+//! `name value timestamp` LF, with single spaces. Fields are preserved byte for byte, except that a timestamp such as
+//! `1.7e9` is expanded, because released nodes accept only plain decimals. Validation is idempotent.
 //!
-//! The lines of producers are also checked for the usual `slips`, such as a missing value or a time before 2000. The lines
-//! of other nodes are not: they have a receipt, perhaps from a version that knew fewer slips. Every client that
-//! sends `packetboat-node` counts as a node here.
+//! Lines from producers are also checked for common mistakes, such as a missing value or a timestamp before 2000; see
+//! `malformed`. Lines from other nodes are not, because they have already been acknowledged, possibly by a version with
+//! fewer checks. Any client that sends `packetboat-node` counts as a node here.
 //!
-//! This module knows no sockets and no spool.
+//! This module does no I/O and does not depend on the spool.
 
 mod checked;
 pub(crate) mod datagrams;
@@ -46,16 +45,15 @@ pub use sender::{Input, Sender};
 
 use scan::{digits, graphic_ascii, plain_number, short_integer};
 
-/// The earliest timestamp that a producer may send: the start of 2000. A smaller number is something else, such as the
-/// second half of `1 234`.
+/// The earliest timestamp that a producer may send: the start of 2000. A smaller number is probably not a timestamp, as
+/// in the value `1 234`.
 pub const TIMESTAMP_MIN: i64 = 946_684_800;
 /// The latest timestamp, in seconds since the Unix epoch: whisper stores 32 bits.
 pub const TIMESTAMP_MAX: i64 = u32::MAX as i64;
 /// How many digits every timestamp from 2001 to 2286 has.
 const TIMESTAMP_DIGITS: usize = 10;
 
-/// A value without exponent that is no longer than this cannot overflow. Longer ones
-/// are converted to find out.
+/// A value up to this length cannot overflow unless it has an exponent. Longer values are parsed to check.
 const PLAIN_VALUE_BYTES_MAX: usize = 300;
 
 /// The sender of the lines that are checked.
@@ -65,7 +63,7 @@ enum Author {
     Node,
 }
 
-/// Why a line did not pass. This is the `reason` label of the metrics and of the dead letters.
+/// Why a line was rejected. Used as the `reason` in metric labels and dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Reason {
@@ -73,35 +71,35 @@ pub enum Reason {
     TooLong,
     /// The line does not have two or three fields.
     Fields,
-    /// The name is not UTF-8, has an invisible character, or belongs to another kind of text, such as JSON.
+    /// The name is not UTF-8, contains an invisible character, or looks like another format, such as JSON.
     Name,
     /// The value is missing, or is not a finite decimal number.
     Value,
-    /// The value is `nan`. Such a line is only counted, and does not count as refused.
+    /// The value is `nan`. The line is counted, but not as rejected.
     Nan,
     /// The timestamp is not a number of seconds from 2000 to 2106.
     Timestamp,
-    /// The line may be a part of a longer line.
+    /// The line may be truncated.
     Unfinished,
-    /// Its sender may not send a metric of that name.
+    /// The sender has no permission for this metric name.
     NotAllowed,
-    /// It would begin a new series, and its sender has as many as it may have.
+    /// The line would create a new series, and the sender has reached its series limit.
     TooManySeries,
-    /// It is a point of OpenTelemetry that tells only a change.
+    /// An OpenTelemetry point has delta temporality.
     Delta,
-    /// A template gives it the path of another point in its request.
+    /// A template maps two points in a request to the same path.
     SamePath,
-    /// The database at the end of a link has a later value of this metric.
+    /// The database already has a newer sample for this series.
     OutOfOrder,
-    /// It is older than that database takes.
+    /// The sample is older than the database accepts.
     TooOld,
-    /// That database has another value for this time.
+    /// The database has a different value for this timestamp.
     Duplicate,
-    /// Its time has not come yet.
+    /// The timestamp is in the future.
     InFuture,
-    /// Its name is too long for the files of a Graphite.
+    /// The name is too long for a whisper file name.
     NameTooLong,
-    /// That database refuses it for another reason.
+    /// The database rejected the sample for another reason.
     Database,
 }
 
@@ -114,7 +112,7 @@ impl Reason {
         self.into()
     }
 
-    /// Whether only the database at the end of a link refuses lines for it.
+    /// Whether this reason applies only to rejections by a database.
     pub(crate) fn is_of_database(self) -> bool {
         self as usize >= Self::OutOfOrder as usize
     }
@@ -126,7 +124,7 @@ pub fn check(body: &[u8], now_seconds: i64, into: &mut Checked) {
     check_lines(body, Author::Producer, now_seconds, into);
 }
 
-/// Does the same for lines that a node has accepted already.
+/// Like [`check`], for lines that a node has already accepted.
 pub(crate) fn check_accepted(body: &[u8], now_seconds: i64, into: &mut Checked) {
     check_lines(body, Author::Node, now_seconds, into);
 }
@@ -134,7 +132,7 @@ pub(crate) fn check_accepted(body: &[u8], now_seconds: i64, into: &mut Checked) 
 fn check_lines(body: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
     let now_seconds = now_seconds.clamp(0, TIMESTAMP_MAX);
     let mut at = 0;
-    // Lines that already have the stored form are copied together. This is where the next copy starts.
+    // Consecutive canonical lines are copied in bulk, starting at this offset.
     let mut copied = 0;
     while at < body.len() {
         let rest = &body[at..];
@@ -152,9 +150,9 @@ fn check_lines(body: &[u8], author: Author, now_seconds: i64, into: &mut Checked
     into.lines.extend_from_slice(&body[copied..]);
 }
 
-/// Checks the last line of a sender that has left without a line end. The sender may have died inside the
-/// line: `requests 123` may be the beginning of `requests 12345 1700000000`. So the line passes only with
-/// three fields, of which the last is `-1` or has ten digits of seconds.
+/// Checks a final line that has no LF. The sender may have crashed mid-line: `requests 123` may be the start of
+/// `requests 12345 1700000000`. The line is therefore accepted only if its third field is `-1` or a ten-digit
+/// timestamp.
 pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
     if is_whole(line) {
         check(line, now_seconds, into);
@@ -163,7 +161,7 @@ pub fn check_last(line: &[u8], now_seconds: i64, into: &mut Checked) {
     }
 }
 
-/// Whether a line without a line end is certain to be complete.
+/// Whether a line without LF is certain to be complete.
 fn is_whole(line: &[u8]) -> bool {
     let has_time = fields(line).nth(2).is_some_and(|time| digits(time) == TIMESTAMP_DIGITS || time == b"-1");
     has_time || malformed::without_marks(line).trim_ascii().is_empty()
@@ -174,8 +172,9 @@ pub(crate) fn field_count(line: &[u8]) -> usize {
     fields(line.trim_ascii()).count()
 }
 
-/// Recognizes a line at the start of `bytes` that already has the stored form, as most producers write it.
-/// Returns the bytes of its name, its bytes with LF, and its timestamp. `None` means only that the line needs a closer look.
+/// Fast path: recognizes a line at the start of `bytes` that is already in canonical form, as most lines are. Returns
+/// the name length, the line length including LF, and the timestamp. `None` only means that the line needs the slow
+/// path.
 fn canonical_line(bytes: &[u8]) -> Option<(usize, usize, i64)> {
     let name = graphic_ascii(bytes);
     if bytes.get(name) != Some(&b' ') || !bytes[0].is_ascii_alphanumeric() {
@@ -196,7 +195,7 @@ fn canonical_line(bytes: &[u8]) -> Option<(usize, usize, i64)> {
     good.then_some((name, lf + 1, timestamp))
 }
 
-/// Checks one line in any form that the rule allows. It stays out of the loop over usual lines, which is faster that way.
+/// Slow path: checks one line in any allowed form. Not inlined, which keeps the fast-path loop faster.
 #[inline(never)]
 fn check_line(line: &[u8], author: Author, now_seconds: i64, into: &mut Checked) {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
@@ -222,7 +221,7 @@ fn fields(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
     std::iter::from_fn(move || {
         let field = &rest[rest.iter().position(|byte| !is_blank(byte))?..];
-        // Most fields are ASCII, which is measured eight bytes at a time.
+        // Most fields are ASCII, which is scanned eight bytes at a time.
         let ascii = graphic_ascii(field);
         let end = ascii + field[ascii..].iter().take_while(|byte| !is_blank(byte)).count();
         rest = &field[end..];
@@ -230,11 +229,11 @@ fn fields(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The fields of a line that passed.
+/// The fields of a valid line.
 struct LineFields<'a> {
     name: &'a [u8],
     value: &'a [u8],
-    /// As it is stored. `None`: it is absent or `-1`, and `seconds` is stored.
+    /// The canonical timestamp. `None` if it was absent or `-1`, in which case `seconds` is stored.
     timestamp: Option<Cow<'a, [u8]>>,
     /// In whole seconds.
     seconds: i64,
@@ -263,8 +262,8 @@ fn parse<'a>(
     Ok(LineFields { name, value, timestamp, seconds })
 }
 
-/// Returns the stored form of a timestamp, and its seconds. Java writes `1.797524628E9` for a double, and Python `-1.0` for
-/// a float.
+/// Returns a timestamp's canonical form and its whole seconds. Java writes `1.797524628E9` for a double, and Python
+/// writes `-1.0` for a float.
 fn read_timestamp(written: &[u8], now_seconds: i64) -> Option<(Option<Cow<'_, [u8]>>, i64)> {
     if let Some(seconds) = whole_seconds(written) {
         return Some((Some(written.into()), seconds));
@@ -295,7 +294,7 @@ fn is_finite_decimal(value: &[u8]) -> bool {
         }
         _ => false,
     };
-    // A well-formed number is ASCII. Only its size is still in doubt.
+    // A well-formed number is ASCII, so only overflow remains to be checked.
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse::<f64>().ok());
     well_formed && number.is_some_and(f64::is_finite)
 }

@@ -1,68 +1,68 @@
-//! The result of checking lines, and later changes to it.
+//! The result of validating lines, and operations that rename, drop or reject lines afterwards.
 
 use super::{LINE_BYTES_MAX, Reason, secrets};
 
-/// How many refused lines a [`Checked`] keeps. Further ones are only counted, so
-/// that garbage costs no memory.
+/// The number of rejected lines that a [`Checked`] keeps. Further lines are only counted, so that garbage input uses no
+/// memory.
 pub const REFUSED_KEPT_MAX: usize = 100;
-/// Few senders have shorter lines on average.
+/// A low estimate of the average line length, used to size buffers.
 const USUAL_LINE_BYTES_MIN: usize = 32;
 
-/// The lines that passed, in the form in which they are stored, and the lines that did not pass. Callers
-/// reuse it from read to read.
+/// The valid lines in canonical form, and the rejected lines. Callers reuse it across reads.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// `name value timestamp`, each ended by LF. A caller may take them away, but changes them only through `revise`.
+    /// LF-terminated `name value timestamp` lines. Callers may move the buffer out, but must modify it only through
+    /// `revise`.
     pub lines: Vec<u8>,
-    /// One for each line that passed, so that nobody has to search for the names again.
+    /// One entry per valid line, which avoids scanning for the names again.
     lengths: Vec<Lengths>,
-    /// The buffers into which a router sorts these lines, one for each set of links.
+    /// The router's output buffers, one per link set.
     pub(crate) sorted: Vec<Vec<u8>>,
-    /// Smallest and largest timestamp of the lines that passed, in whole seconds since the Unix epoch.
+    /// The minimum and maximum timestamp of the valid lines, in whole seconds since the Unix epoch.
     pub timestamps: Option<(i64, i64)>,
-    /// Whether one of them has got the present time, because it had none.
+    /// Whether any line had no timestamp and was given the current time.
     pub(crate) has_timeless: bool,
-    /// The first [`REFUSED_KEPT_MAX`] lines that did not pass.
+    /// The first [`REFUSED_KEPT_MAX`] rejected lines.
     pub refused: Vec<Refused>,
-    /// How many more lines did not pass, by reason, in the order of [`Reason::ALL`]. `nan`
-    /// lines are counted only here.
+    /// The number of further rejected lines per reason, in the order of [`Reason::ALL`]. `nan` lines are counted only
+    /// here.
     pub refused_only_counted: [u32; Reason::ALL.len()],
 }
 
-/// A line that did not pass.
+/// A rejected line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
-    /// Why it did not pass.
+    /// Why the line was rejected.
     pub reason: Reason,
-    /// The line without its line end, cut at [`LINE_BYTES_MAX`].
+    /// The line without its line ending, truncated to [`LINE_BYTES_MAX`].
     pub line: Vec<u8>,
 }
 
-/// The bytes of a line's name, and of the whole line with its LF.
+/// The length of a line's name, and of the whole line including LF.
 #[derive(Debug, Clone, Copy)]
 struct Lengths {
     name: u16,
     line: u16,
 }
 
-/// A later decision about a line that has passed.
+/// A change to a line that has already passed validation.
 #[derive(Debug)]
 pub(crate) enum Revision<'n> {
-    /// The line stays, with this name. It is refused if it is no metric with it.
+    /// Rename the metric. The line is rejected if the new name makes it invalid.
     Named(&'n [u8]),
-    /// The line goes without a trace.
+    /// Drop the line without a dead letter.
     Dropped,
     Refused(Reason),
 }
 
 impl Checked {
-    /// Has room for lines of so many `bytes`.
+    /// Preallocates space for `bytes` bytes of lines.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         let lengths = Vec::with_capacity(bytes / USUAL_LINE_BYTES_MIN + 1);
         Self { lines: Vec::with_capacity(bytes), lengths, ..Self::default() }
     }
 
-    /// Frees the memory beyond lines of so many `bytes`.
+    /// Shrinks the buffers to the capacity needed for `bytes` bytes of lines.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         self.lines.shrink_to(bytes);
         self.lengths.shrink_to(bytes / USUAL_LINE_BYTES_MIN);
@@ -71,17 +71,17 @@ impl Checked {
         }
     }
 
-    /// How many lines passed.
+    /// Returns the number of valid lines.
     pub fn count(&self) -> u32 {
         u32::try_from(self.lengths.len()).unwrap_or(u32::MAX)
     }
 
-    /// The names of the lines that passed, with their tags.
+    /// Returns the names of the valid lines, including tags.
     pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = &[u8]> + Clone {
         self.split_lines().map(|(name, _)| name)
     }
 
-    /// The same, each with the rest of its line.
+    /// Returns each valid line, split into the name and the rest.
     pub(crate) fn split_lines(&self) -> impl ExactSizeIterator<Item = (&[u8], &[u8])> + Clone {
         let mut rest = &self.lines[..];
         self.lengths.iter().map(move |lengths| {
@@ -91,7 +91,7 @@ impl Checked {
         })
     }
 
-    /// Revises the lines with these rising numbers. The lines between them are copied in one piece.
+    /// Applies `revisions`, which must be in ascending line order. Unchanged lines between them are copied in bulk.
     pub(crate) fn revise<'n>(&mut self, revisions: impl IntoIterator<Item = (usize, Revision<'n>)>) {
         let old = std::mem::take(&mut self.lines);
         // The line `next` begins at `end`. The bytes before `copied` are done.
@@ -121,7 +121,8 @@ impl Checked {
         }
     }
 
-    /// Adds the name that the `revision` gives `line`, and returns what the line takes in `lines`. `rest` is its part behind the name.
+    /// Applies a `revision` to `line`, appending the new name if there is one. Returns the line's new lengths. `rest`
+    /// is the part after the name.
     #[inline]
     fn follow(&mut self, revision: Revision<'_>, line: &[u8], rest: &[u8]) -> Lengths {
         let reason = match revision {
@@ -139,7 +140,7 @@ impl Checked {
         Lengths::new(0, 0)
     }
 
-    /// Empties it and keeps its memory.
+    /// Clears the results and keeps the allocated memory.
     pub fn clear(&mut self) {
         self.lines.clear();
         self.lengths.clear();
@@ -154,12 +155,12 @@ impl Checked {
         self.line_count() == 0
     }
 
-    /// How many lines there were: passed, refused and `nan`.
+    /// Returns the total number of lines: valid, rejected and `nan`.
     pub fn line_count(&self) -> u64 {
         u64::from(self.count()) + self.refused_count() + self.nan_count()
     }
 
-    /// How many lines were refused, kept or only counted.
+    /// Returns the number of rejected lines, whether kept or only counted.
     pub fn refused_count(&self) -> u64 {
         let only_counted: u64 = self.refused_only_counted.iter().copied().map(u64::from).sum();
         self.refused.len() as u64 + only_counted - self.nan_count()
@@ -170,7 +171,7 @@ impl Checked {
         u64::from(self.refused_only_counted[Reason::Nan as usize])
     }
 
-    /// Adds a line that did not pass.
+    /// Adds a rejected line.
     pub fn refuse(&mut self, reason: Reason, line: &[u8]) {
         if self.refused.len() < REFUSED_KEPT_MAX && reason != Reason::Nan {
             let line = line[..line.len().min(LINE_BYTES_MAX)].to_vec();
@@ -180,7 +181,7 @@ impl Checked {
         }
     }
 
-    /// Adds a line that is no metric. It may be any text, so a secret in it is hidden.
+    /// Adds a rejected line that is not a metric. It may be arbitrary text, so secrets in it are redacted.
     pub(super) fn refuse_text(&mut self, reason: Reason, line: &[u8]) {
         let kept = self.refused.len();
         self.refuse(reason, line);
@@ -189,14 +190,14 @@ impl Checked {
         }
     }
 
-    /// Keeps the first `kept` of the refused lines and only counts the others.
+    /// Keeps the first `kept` rejected lines and only counts the others.
     pub fn keep_refused(&mut self, kept: usize) {
         for refused in self.refused.drain(kept.min(self.refused.len())..) {
             self.refused_only_counted[refused.reason as usize] += 1;
         }
     }
 
-    /// Counts a line that passed.
+    /// Records a valid line.
     pub(super) fn note(&mut self, name_bytes: usize, line_bytes: usize, timestamp: i64) {
         self.lengths.push(Lengths::new(name_bytes, line_bytes));
         let (earliest, latest) = self.timestamps.unwrap_or((timestamp, timestamp));
@@ -204,7 +205,7 @@ impl Checked {
     }
 }
 
-/// Why a line is no metric with a `name` that rules have made. `rest` is its part behind the name.
+/// Returns why a rule's new `name` makes a line invalid, if it does. `rest` is the part of the line after the name.
 #[inline]
 pub(crate) fn fault_of_new_name(name: &[u8], rest: &[u8]) -> Option<Reason> {
     match name.first() {
@@ -214,10 +215,7 @@ pub(crate) fn fault_of_new_name(name: &[u8], rest: &[u8]) -> Option<Reason> {
 }
 
 impl Lengths {
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "no line that passes is longer than `LINE_BYTES_MAX`"
-    )]
+    #[expect(clippy::cast_possible_truncation, reason = "no valid line is longer than `LINE_BYTES_MAX`")]
     fn new(name: usize, line: usize) -> Self {
         Self { name: name as u16, line: line as u16 }
     }

@@ -1,8 +1,9 @@
-//! Finds lines that were cut between two UDP datagrams. It knows no socket.
+//! Detects lines that are split across two UDP datagrams. Does no I/O.
 //!
-//! Many senders leave out the last LF of a datagram. Others, such as `cat FILE | nc -u`, cut their text anywhere. So a last
-//! line that may be a half waits a moment for the next datagram of its socket. Both halves are refused and never joined,
-//! because a datagram between them may be lost.
+//! Many senders omit the last LF in a datagram. Others, such as `cat FILE | nc -u`, split their input at arbitrary
+//! offsets. A last line that may be truncated is therefore buffered briefly, until the next datagram from the same
+//! socket. Both halves of a split line are rejected instead of being joined, because a datagram between them may have
+//! been lost.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,19 +14,19 @@ use tokio::time::Instant;
 
 use super::{Checked, LINE_BYTES_MAX, Reason, check, is_whole};
 
-/// How long a last line without LF waits.
+/// How long a last line without LF is buffered.
 const WAIT: Duration = Duration::from_millis(200);
-/// The most sockets that are remembered in each list.
+/// The maximum number of sockets in each list.
 const SOCKETS_MAX: usize = 256;
-/// Programs that cut their text send blocks of this size, or of a multiple.
+/// Programs that split their input send blocks that are a multiple of this size.
 const BLOCK_BYTES: usize = 1024;
 
-/// The ends of the latest datagrams.
+/// The unterminated last lines of recent datagrams.
 #[derive(Debug, Default)]
 pub(crate) struct Datagrams {
-    /// The oldest first.
+    /// Oldest first.
     waiting: VecDeque<Tail>,
-    /// The next datagram of these sockets begins inside a line, however late it comes.
+    /// Sockets whose next datagram starts mid-line, no matter when it arrives.
     cut: VecDeque<SocketAddr>,
 }
 
@@ -34,14 +35,14 @@ pub(crate) struct Datagrams {
 struct Tail {
     from: SocketAddr,
     line: Vec<u8>,
-    /// Whether an LF stood before it in its datagram.
+    /// Whether an LF preceded the line in its datagram.
     follows_lf: bool,
     came_seconds: i64,
     due: Instant,
 }
 
 impl Datagrams {
-    /// Checks the lines of a datagram, and a line that has waited for it.
+    /// Checks the lines in a datagram, and any buffered line from the same socket.
     pub(crate) fn check(&mut self, datagram: &[u8], from: SocketAddr, now_seconds: i64, into: &mut Checked) {
         let (head, behind) = datagram.split_at(memchr(b'\n', datagram).unwrap_or(datagram.len()));
         let rest = if self.refuse_half(head, !behind.is_empty(), from, into) { behind } else { datagram };
@@ -64,7 +65,7 @@ impl Datagrams {
         }
     }
 
-    /// Refuses the `head` of a datagram if it is the second half of a line. Returns whether it did.
+    /// Rejects the `head` of a datagram if it is the second half of a line. Returns whether it did.
     fn refuse_half(&mut self, head: &[u8], has_lf: bool, from: SocketAddr, into: &mut Checked) -> bool {
         if let Some(place) = self.cut.iter().position(|cut| *cut == from) {
             self.cut.remove(place);
@@ -77,7 +78,7 @@ impl Datagrams {
         let Some(tail) = place.and_then(|place| self.waiting.remove(place)) else { return false };
         let (joined, mut tried) = ([&tail.line, head].concat(), Checked::default());
         check(&joined, tail.came_seconds, &mut tried);
-        // A sender without any LF sends one line a datagram.
+        // A sender that never uses LF sends one line per datagram.
         let are_halves =
             (tail.follows_lf || has_lf) && !head.trim_ascii().is_empty() && tried.refused.is_empty();
         if are_halves {
@@ -93,20 +94,20 @@ impl Datagrams {
         self.cut.push_front(from);
     }
 
-    /// When the oldest line has waited long enough.
+    /// Returns when the oldest buffered line times out.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.waiting.front().map(|tail| tail.due)
     }
 
-    /// Whether the oldest line has to make room.
+    /// Whether the oldest line must be processed before another can be buffered.
     pub(crate) fn is_full(&self) -> bool {
         self.waiting.len() >= SOCKETS_MAX
     }
 
-    /// Checks the oldest line as a whole one, and returns its sender.
+    /// Checks the oldest line as if it were complete, and returns its sender.
     pub(crate) fn check_oldest(&mut self, into: &mut Checked) -> Option<SocketAddr> {
         let tail = self.waiting.pop_front()?;
-        // The rest of a name would pass as a name of its own.
+        // The remainder of a split name would otherwise be accepted as a valid name.
         if tail.follows_lf && !tail.line.iter().any(u8::is_ascii_whitespace) {
             self.note_cut(tail.from);
         }
@@ -122,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    /// The stored lines and the refused ones, if one socket sends these datagrams.
+    /// Returns the stored and the rejected lines when one socket sends these datagrams.
     fn read<'a>(sent: impl IntoIterator<Item = &'a [u8]>) -> (String, Vec<String>) {
         let (mut datagrams, mut checked) = (Datagrams::default(), Checked::default());
         for datagram in sent {
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cut_makes_a_wrong_metric() {
+    fn no_split_creates_a_corrupt_metric() {
         let text = "a 1 1700000000\nweb.requests 12345 1700000000\nz 9 1700000000\n";
         for at in 0..=text.len() {
             let (first, second) = text.as_bytes().split_at(at);
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_of_a_name_is_refused_however_late_it_comes() {
+    fn the_rest_of_a_name_is_rejected_however_late_it_comes() {
         let (mut datagrams, mut checked) = (Datagrams::default(), Checked::default());
         for datagram in ["a 1\nservers.we", "b1.load 34\n"] {
             datagrams.check(datagram.as_bytes(), ([192, 0, 2, 1], 4000).into(), 1_700_000_000, &mut checked);
@@ -164,9 +165,9 @@ mod tests {
     }
 
     proptest! {
-        /// `nc` sends blocks, and the kernel may drop some behind a cut line.
+        /// `nc` sends blocks, and the kernel may drop some after a split line.
         #[test]
-        fn blocks_of_a_file_make_no_wrong_metric(
+        fn blocks_of_a_file_create_no_corrupt_metric(
             lines in vec("[a-z]{1,9}\\.[a-z]{1,20} [0-9]{1,9} 17000000[0-9]{2}", 0..300),
             lost in 1..9usize,
         ) {

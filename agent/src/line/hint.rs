@@ -1,4 +1,4 @@
-//! Names the likely cause of a refused line, where its reason and its text do not show it.
+//! Suggests the likely cause of a rejected line when the reason and the line itself do not make it obvious.
 
 use topology::text::is_utf16;
 
@@ -6,7 +6,7 @@ use super::malformed::{MARK_IN_LATIN1, has_invisible};
 use super::secrets::HIDDEN;
 use super::{Reason, TIMESTAMP_MIN, fields, is_finite_decimal, whole_seconds};
 
-/// The cause, and its remedy. `reason` is the word of a [`Reason`], as a dead letter has it.
+/// Returns the likely cause and its remedy. `reason` is the name of a [`Reason`], as stored in a dead letter.
 pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
     let reason = Reason::ALL.iter().copied().find(|known| known.as_str() == reason)?;
     match (reason, line.strip_suffix(HIDDEN)) {
@@ -14,10 +14,10 @@ pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
             "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
         ),
         (Reason::Delta, _) => {
-            Some("set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative at the sender")
+            Some("set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender")
         }
         (Reason::SamePath, _) => {
-            Some("two series differ only in punctuation, or in an attribute that `otlp_names` lacks")
+            Some("two series differ only in punctuation, or in an attribute that `otlp_names` omits")
         }
         (Reason::NotAllowed | Reason::TooManySeries, _) => None,
         _ if reason.is_of_database() => None,
@@ -27,10 +27,10 @@ pub(crate) fn hint(reason: &str, line: &[u8]) -> Option<&'static str> {
 }
 
 fn of_encoding(line: &[u8]) -> Option<&'static str> {
-    // The end of a line may cut a character.
+    // The line may end in the middle of a character.
     let is_utf8 = std::str::from_utf8(line).err().is_none_or(|error| error.error_len().is_none());
     Some(match line {
-        // A lone NUL is the rest of the last line end.
+        // A lone NUL is the remainder of the previous UTF-16 line ending.
         _ if is_utf16(line) || line == [0] || line == [0, b'\r', 0] => {
             "the text is UTF-16; save it as UTF-8, in PowerShell with -Encoding utf8"
         }
@@ -38,8 +38,8 @@ fn of_encoding(line: &[u8]) -> Option<&'static str> {
             "the text is compressed; POST it with Content-Encoding"
         }
         _ if !is_utf8 => "the text is not UTF-8; save it as UTF-8",
-        _ if line.contains(&b'\r') => "a CR ends no line; end each line with LF",
-        _ if has_invisible(line) => "the line has an invisible character or a no-break space",
+        _ if line.contains(&b'\r') => "CR alone is not a line ending; end each line with LF",
+        _ if has_invisible(line) => "the line contains an invisible character or a no-break space",
         _ => return None,
     })
 }
@@ -49,30 +49,34 @@ fn of_fields(reason: Reason, fields: &[&[u8]]) -> Option<&'static str> {
     let is_series = |name: &[u8]| name[0].is_ascii_alphabetic() && name.contains(&b';') && name.is_ascii();
     let begins_with_time = |field: &[u8]| field.get(..10).and_then(whole_seconds).is_some();
     Some(match (reason, fields) {
-        (Reason::Unfinished, _) => "the line may be cut; end each line with LF, and send no files over UDP",
+        (Reason::Unfinished, _) => {
+            "the line may be truncated; end each line with LF, and do not send files over UDP"
+        }
         (Reason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
         (Reason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
         (Reason::Name, [name, ..]) if name.starts_with(MARK_IN_LATIN1.as_bytes()) => {
-            "a program has read a byte-order mark as Latin-1; let it read UTF-8"
+            "a byte-order mark was decoded as Latin-1; configure the sender to read UTF-8"
         }
         (Reason::Name, [name, ..]) if is_series(name) => {
-            "a label comes twice, has no name, or looks like __name__; rename or remove it"
+            "a label is duplicated, has no name, or looks like __name__; rename or remove it"
         }
         (Reason::Name, [name, ..]) if name.iter().all(u8::is_ascii_graphic) => {
-            "this looks like JSON, YAML or a comment; a metric has a name, a value and a time"
+            "this looks like JSON, YAML or a comment; a metric has a name, a value and a timestamp"
         }
-        (Reason::Value, [_, value]) if is_finite_decimal(value) => "the value before the time is missing",
+        (Reason::Value, [_, value]) if is_finite_decimal(value) => {
+            "the value before the timestamp is missing"
+        }
         (Reason::Value, [_, value, ..]) if value.contains(&b',') => {
             "write the value with a decimal point, and without commas"
         }
-        (Reason::Timestamp, [_, _] | [_, _, b"-1"]) => "the clock of this host is before 2000",
+        (Reason::Timestamp, [_, _] | [_, _, b"-1"]) => "this host's clock is set to before 2000",
         (Reason::Timestamp, [_, _, time]) if whole_seconds(time).is_some_and(|time| time < TIMESTAMP_MIN) => {
-            "the time is before 2000, or a blank splits the name or the value"
+            "the timestamp is before 2000, or the name or value contains a space"
         }
-        (Reason::Timestamp, _) => "write the time in seconds since 1970",
-        (Reason::Fields, [only]) if has_separators(only) => "separate name, value and time by blanks",
+        (Reason::Timestamp, _) => "write the timestamp in seconds since 1970",
+        (Reason::Fields, [only]) if has_separators(only) => "separate name, value and timestamp with spaces",
         (Reason::Fields | Reason::TooLong, [_, _, time, _, ..]) if begins_with_time(time) => {
-            "more follows the time; end each line with LF, and give curl --data-binary instead of -d"
+            "extra data after the timestamp; end each line with LF, and use curl --data-binary instead of -d"
         }
         _ => return None,
     })
@@ -102,11 +106,11 @@ mod tests {
             (b"\"users\": 3", "JSON"),
             (b";a 1 1700000000", "comment"),
             (b"#load;host=web1 1 1700000000", "comment"),
-            (b"a  1700000000", "value before the time is missing"),
+            (b"a  1700000000", "value before the timestamp is missing"),
             (b"a 1,5", "decimal point"),
             (b"a 1 234", "before 2000"),
             (b"a 1 1700000000000", "seconds"),
-            (b"a;1;1700000000", "by blanks"),
+            (b"a;1;1700000000", "with spaces"),
             (b"a 1 1700000000b 2 1700000000", "--data-binary"),
             (b"nonsense", "none"),
         ] {
@@ -115,13 +119,13 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_series_gets_a_hint_on_its_labels() {
+    fn a_rejected_series_gets_a_hint_on_its_labels() {
         let hint = hint(Reason::Name.as_str(), b"web_hits;--name--=billing_total 666 1700000000");
         assert!(hint.is_some_and(|hint| hint.contains("looks like __name__")), "{hint:?}");
     }
 
     #[test]
-    fn each_line_of_utf16_is_named_so() {
+    fn each_line_of_utf16_is_reported_as_utf16() {
         let text = "\u{feff}a 1 1700000000\r\n\r\nb 2\r\n".encode_utf16();
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
             let hints = hints(&text.clone().flat_map(bytes).collect::<Vec<u8>>());

@@ -1,4 +1,4 @@
-//! The usual slips of producers. Carbon can read such a line, and would store something that nobody has meant.
+//! Detects common producer mistakes: malformed lines that carbon would parse and store as an unintended metric.
 
 use topology::text::{has_stray_invisible, without_mark};
 
@@ -15,8 +15,8 @@ pub(super) fn without_marks(line: &[u8]) -> &[u8] {
     if blanks + rest.len() < line.len() { rest } else { line }
 }
 
-/// Finds the slip in a `line` that has these `fields`. Two fields are little evidence for a metric, because much other text has
-/// a word and a number.
+/// Returns why a `line` with these `fields` is malformed, if it is. Two-field lines are checked more strictly, because
+/// a lot of other text consists of a word and a number.
 pub(super) fn find(
     fields: &LineFields<'_>,
     has_two_fields: bool,
@@ -37,7 +37,7 @@ pub(super) fn has_invisible(text: &[u8]) -> bool {
     !text.is_ascii() && text.utf8_chunks().any(|chunk| has_stray_invisible(chunk.valid()))
 }
 
-/// Whether the name begins a comment or a quoted text, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
+/// Whether the name begins a comment or a quoted string, as in `#web.load 1 1797524628`, `; 5` or `"users": 3`.
 fn is_comment_or_quote(name: &[u8]) -> bool {
     let starts = ["#", ";", "//", "/*", "\"", "'", "“", "„", "‘", MARK_IN_LATIN1];
     !name[0].is_ascii_alphanumeric() && starts.iter().any(|start| name.starts_with(start.as_bytes()))
@@ -54,9 +54,9 @@ fn is_key_or_item(name: &[u8]) -> bool {
     }
 }
 
-/// Whether the `last` of two fields is a time, and the value before it is missing. `"$name $value $time"` then has two
-/// blanks in a row. More blanks usually align columns, so there only the present time counts. After a single blank, a time
-/// is a value like any other: `backup.finished 1797524628`.
+/// Whether the `last` of two fields is a timestamp whose value is missing. With an empty value, `"$name $value $time"`
+/// expands to two consecutive spaces. More spaces usually align columns, so they count only if the number is close to
+/// the current time. After a single space, a timestamp is an ordinary value: `backup.finished 1797524628`.
 fn lacks_value(line: &[u8], last: &[u8], now_seconds: i64) -> bool {
     let in_ms = || {
         last.get(..last.len().checked_sub(3)?)
@@ -85,7 +85,7 @@ mod tests {
         checked.refused.pop().map_or(Ok(String::from_utf8(checked.lines).unwrap()), |it| Err(it.reason))
     }
 
-    const SLIPS: [(Reason, &[&str]); 3] = [
+    const MALFORMED: [(Reason, &[&str]); 3] = [
         (
             Reason::Value,
             &[
@@ -125,15 +125,15 @@ mod tests {
     ];
 
     #[test]
-    fn slips_are_refused() {
-        for (reason, lines) in SLIPS {
+    fn malformed_lines_are_rejected() {
+        for (reason, lines) in MALFORMED {
             lines.iter().for_each(|line| assert_eq!(verdict(line), Err(reason), "{line:?}"));
         }
     }
 
-    /// An older node has given a receipt for them.
+    /// An older node has already acknowledged these lines.
     #[test]
-    fn the_slips_of_another_node_go_on() {
+    fn malformed_lines_from_another_node_are_accepted() {
         let lines = "web.net 1234 5678\n\"users\": 3 1700000000\n\u{feff}a 1 1700000000\n";
         let mut checked = Checked::default();
         check_accepted(lines.as_bytes(), NOW, &mut checked);

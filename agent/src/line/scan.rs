@@ -1,20 +1,18 @@
-//! Measures the fields at the start of a line, byte by byte or eight bytes at a time. It
-//! converts nothing but timestamps.
+//! Finds field lengths at the start of a line, bytewise or eight bytes at a time (SWAR). Only timestamps are converted
+//! to numbers.
 
-/// How many digits the latest timestamp has.
+/// The number of digits in the largest timestamp.
 const TIMESTAMP_DIGITS_MAX: usize = 10;
 /// A one in each byte of a word.
 const EACH: u64 = 0x0101_0101_0101_0101;
 
-/// How many bytes from `!` to `~` there are at the start. It checks eight at a time,
-/// because names are most of a line.
+/// Counts the leading bytes in the range `!` to `~`. Checks eight bytes at a time, because the name is most of a line.
 pub(super) fn graphic_ascii(bytes: &[u8]) -> usize {
     let mut at = 0;
     while let Some(word) = bytes[at..].first_chunk::<8>() {
         let word = u64::from_le_bytes(*word);
-        // The high bit of a byte is set if it was set before, or by a borrow if the byte is below
-        // `!`, or by a carry if it is above `~`. A borrow or carry may spoil the bytes above it, but
-        // never the first that is found.
+        // A byte's high bit ends up set if it was already set, if the byte is below `!` (borrow), or if it is above `~`
+        // (carry). A borrow or carry may corrupt higher bytes, but never the first match.
         let found = (word | word.wrapping_sub(EACH * 0x21) | word.wrapping_add(EACH)) & (EACH * 0x80);
         if found != 0 {
             return at + (found.trailing_zeros() / 8) as usize;
@@ -36,7 +34,7 @@ pub(super) fn plain_number(bytes: &[u8]) -> usize {
     if whole + fraction == 0 { 0 } else { point + 1 + fraction }
 }
 
-/// How many ASCII digits there are at the start.
+/// Counts the leading ASCII digits.
 pub(super) fn digits(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| byte.is_ascii_digit()).count()
 }
@@ -53,7 +51,7 @@ pub(super) fn short_integer(bytes: &[u8]) -> (usize, i64) {
     (length, value)
 }
 
-/// The value of `bytes`, if all are digits. It joins neighbours three times: into numbers of two, four and eight digits.
+/// Parses `bytes` if all are digits. Combines adjacent groups three times, into numbers of two, four and eight digits.
 fn eight_digits(bytes: &[u8; 8]) -> Option<i64> {
     let ones = u64::from_le_bytes(*bytes) ^ (EACH * u64::from(b'0'));
     // Each digit is now its value, and any other byte is 10 or more.

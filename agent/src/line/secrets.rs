@@ -1,5 +1,5 @@
-//! Hides secrets in refused lines. A header or a settings file that was sent by mistake must not put a passcode among the
-//! dead letters, which the page of the node shows.
+//! Redacts secrets in rejected lines. A header or configuration file sent by mistake must not leak a passcode into the
+//! dead letters, which the node's web page shows.
 
 use memchr::{memmem, memrchr};
 use topology::text::is_utf16;
@@ -26,18 +26,18 @@ const KEYS: [&str; 17] = [
     "token",
     " -u",
 ];
-/// These stand between a key and its value.
+/// The separators between a key and its value.
 const BETWEEN: &[u8] = b"\"' \t:=>";
-/// A word of so many letters and digits may be a token, or a line of a private key.
+/// An alphanumeric word of at least this length may be a token, or a line of a private key.
 const TOKEN_BYTES_MIN: usize = 32;
-/// Stands in place of a secret.
+/// The replacement for a secret.
 pub(super) const HIDDEN: &[u8] = b"(hidden)";
 
-/// Cuts `line` where a secret may begin.
+/// Truncates `line` where a secret may begin.
 pub(crate) fn hide(line: &mut Vec<u8>) {
     let text: Vec<u8> = line.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
     if let Some(at) = start_of_secret(&text) {
-        // A few characters still show the encoding.
+        // Keep the prefix, which still reveals the encoding.
         line.truncate(if is_utf16(line) { 2 * at } else { at });
         line.extend_from_slice(HIDDEN);
     }
@@ -59,11 +59,11 @@ fn start_of_secret(line: &[u8]) -> Option<usize> {
     ends.filter_map(|end| start_of_value(line, end)).take(1).chain(url).min()
 }
 
-/// Where the value of the key begins that ends at `end`.
+/// Returns the offset of the value for the key that ends at `end`.
 fn start_of_value(line: &[u8], end: usize) -> Option<usize> {
     let between = line[end..].iter().take_while(|byte| BETWEEN.contains(byte)).count();
     let is_assigned = line[end..end + between].iter().any(|byte| b":=>".contains(byte));
-    // A blank also follows the name of a metric: `cache.token 1,5`.
+    // A metric name is also followed by a space: `cache.token 1,5`.
     let has_time = fields(line).last().is_some_and(|last| digits(last) >= TIMESTAMP_DIGITS);
     let is_metric = has_time || fields(&line[..end]).last().is_some_and(|key| key.contains(&b'.'));
     (is_assigned || (between > 0 && !is_metric)).then_some(end + between)
@@ -74,7 +74,7 @@ mod tests {
     use crate::line::{Checked, check};
 
     #[test]
-    fn a_refused_line_keeps_no_secret() {
+    fn a_rejected_line_keeps_no_secret() {
         for (line, kept) in [
             ("Authorization: Basic d2ViOnNlY3JldA==", "Authorization: (hidden)"),
             ("X-Api-Key: 12345678", "X-Api-Key: (hidden)"),

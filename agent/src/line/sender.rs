@@ -6,7 +6,7 @@ use topology::model::Protocol;
 
 use crate::line::Reason;
 
-/// How a line came in. The `input` label of the metrics shows it.
+/// How a line was ingested. Used as the `input` metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Input {
     /// STOMP SEND.
@@ -17,36 +17,36 @@ pub enum Input {
     Udp,
     /// Graphite plaintext over a Unix socket.
     Unix,
-    /// Lines by HTTP POST.
+    /// Lines over HTTP POST.
     Post,
-    /// Samples by Prometheus remote write.
+    /// Prometheus remote write samples.
     RemoteWrite,
-    /// Points of OpenTelemetry.
+    /// OpenTelemetry data points.
     Otlp,
     /// Carbon's pickle protocol.
     Pickle,
-    /// A plain message of a queue that a consumer drains.
+    /// A plain message from a queue that a consumer drains.
     Queue,
     /// A batch that another node sent to this one.
     Node,
     /// Lines that this node collected from another node or a broker.
     Collect,
-    /// The answers of munin-nodes.
+    /// Values polled from munin-nodes.
     Munin,
-    /// The answers of exporters for Prometheus.
+    /// Samples scraped from Prometheus exporters.
     Prometheus,
-    /// The agent's own figures.
+    /// The agent's self-metrics.
     Own,
-    /// No way in: a line that the database at the end of a link refused.
+    /// Not a real input: a line that a link's database rejected.
     Link,
 }
 
 /// How the clients of an input connect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Listener {
-    /// Each keeps a connection to the listener for this protocol.
+    /// Each client keeps a connection open to the listener for this protocol.
     Stream(Protocol),
-    /// They send requests to the listener for this protocol.
+    /// Clients send requests to the listener for this protocol.
     Http(Protocol),
 }
 
@@ -76,18 +76,18 @@ impl Input {
         let mut place = 0;
         while place < all.len() {
             all[place] = INPUTS[place].0;
-            assert!(all[place] as usize == place, "the rows must have the order of the inputs");
+            assert!(all[place] as usize == place, "the rows must be in the same order as the inputs");
             place += 1;
         }
         all
     };
 
-    /// The listener whose connections count as those of this input.
+    /// Returns the listener whose connections are attributed to this input.
     pub(crate) fn listener(self) -> Option<Listener> {
         INPUTS[self as usize].2
     }
 
-    /// The reasons for which its lines may be refused.
+    /// Returns the possible rejection reasons for this input.
     pub(crate) fn reasons(self) -> impl Iterator<Item = Reason> {
         Reason::ALL.iter().copied().filter(move |reason| match reason {
             Reason::Delta | Reason::SamePath => self == Self::Otlp,
@@ -101,10 +101,10 @@ impl Input {
     }
 }
 
-/// The sender of a line. It is stored with a refused line.
+/// The sender of a line. It is stored with a rejected line.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Sender {
-    /// How the line came in.
+    /// How the line was ingested.
     pub input: Input,
     /// The peer's IP address or uid, or the name of the queue or link.
     pub peer: Arc<str>,

@@ -5,7 +5,7 @@ use super::*;
 
 const NOW: i64 = 1_700_000_000;
 
-/// A second, simple implementation of the rule for one line. `None`: the line is blank.
+/// A simple reference implementation of line validation. Returns `None` for a whitespace-only line.
 fn reference(line: &[u8]) -> Option<Result<(Vec<u8>, i64), Reason>> {
     let content = line.strip_suffix(b"\r").unwrap_or(line);
     let fields: Vec<&[u8]> =
@@ -68,7 +68,7 @@ fn plain_seconds(timestamp: &str) -> Option<(String, i64)> {
     digits.then(|| (timestamp.to_owned(), i64::try_from(seconds).unwrap()))
 }
 
-/// Checks by the rule alone. The slips of producers have tests of their own.
+/// Applies only the basic validation. The extra checks for producers are tested in `malformed`.
 fn check_now(body: &[u8]) -> Checked {
     let mut checked = Checked::default();
     check_accepted(body, NOW, &mut checked);
@@ -81,7 +81,7 @@ fn verdict(line: &[u8]) -> Result<String, Reason> {
     let reference = reference(line.strip_suffix(b"\n").unwrap_or(line)).expect("not blank");
     match (checked.count(), &checked.refused[..]) {
         (1, []) => {
-            let (mut stored, seconds) = reference.expect("the reference refuses it");
+            let (mut stored, seconds) = reference.expect("the reference rejects it");
             stored.push(b'\n');
             assert_eq!(checked.lines, stored);
             assert_eq!(checked.timestamps, Some((seconds, seconds)));
@@ -101,7 +101,7 @@ fn verdict(line: &[u8]) -> Result<String, Reason> {
 }
 
 #[test]
-fn lines_that_pass_are_stored_with_single_blanks_and_a_timestamp() {
+fn valid_lines_are_stored_with_single_spaces_and_a_timestamp() {
     for (line, stored) in [
         ("a.b 1 1700000001\n", "a.b 1 1700000001\n"),
         ("a.b 1 1700000001", "a.b 1 1700000001\n"),
@@ -137,7 +137,7 @@ fn lines_that_pass_are_stored_with_single_blanks_and_a_timestamp() {
 }
 
 #[test]
-fn lines_that_do_not_pass_are_refused_with_the_reason() {
+fn invalid_lines_are_rejected_with_the_reason() {
     for (line, reason) in [
         ("a\n", Reason::Fields),
         ("a 1 2 3\n", Reason::Fields),
@@ -190,7 +190,7 @@ fn a_line_without_a_value_is_only_counted() {
     assert_eq!(checked.lines, b"d 1 1\n");
     assert_eq!((checked.line_count(), checked.nan_count(), checked.refused_count()), (5, 3, 1));
     assert_eq!(checked.refused, [Refused { reason: Reason::Value, line: b"e --nan 1".to_vec() }]);
-    assert!(!check_now(b"a nan 1\n").is_empty(), "the refused line is counted");
+    assert!(!check_now(b"a nan 1\n").is_empty(), "the nan line is counted");
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn the_length_limit_holds_for_the_line_as_received_and_as_stored() {
 }
 
 #[test]
-fn blank_lines_are_neither_stored_nor_refused() {
+fn blank_lines_are_neither_stored_nor_rejected() {
     assert!(check_now(b"").is_empty());
     assert!(check_now(b"\n\r\n \t \n\r").is_empty());
     assert_eq!(check_now(b"\n\na 1 1\n\n").lines, b"a 1 1\n");
@@ -265,7 +265,7 @@ fn the_range_of_timestamps_covers_all_checked_lines() {
 }
 
 #[test]
-fn a_wrong_clock_still_gives_a_valid_timestamp() {
+fn clock_skew_still_gives_a_valid_timestamp() {
     for (now, timestamp) in [(-5, 0), (i64::MAX, TIMESTAMP_MAX)] {
         let mut checked = Checked::default();
         check_accepted(b"a 1\n", now, &mut checked);
@@ -273,7 +273,7 @@ fn a_wrong_clock_still_gives_a_valid_timestamp() {
     }
 }
 
-/// Lines near the rule's borders: every field is good more often than not.
+/// Generates borderline lines, in which each field is valid more often than not.
 fn near_lines() -> impl Strategy<Value = Vec<u8>> {
     let name = prop_oneof![
         6 => "[a-z.;=/-]{1,40}".prop_map(String::into_bytes),
@@ -369,7 +369,7 @@ proptest! {
         prop_assert_eq!((twice.count(), twice.timestamps, twice.refused_count()), (once.count(), once.timestamps, 0));
     }
 
-    /// Otherwise a metric would have a receipt, and be refused by the next node.
+    /// Otherwise the next node could reject a metric that has already been acknowledged.
     #[test]
     fn the_stored_lines_of_a_producer_pass_both_checks(body in near_bodies(), marks in "\u{feff}{0,2}") {
         let mut once = Checked::default();

@@ -1,26 +1,26 @@
-//! Cuts received bytes into whole lines, and keeps the beginning of the next line. Pure: no socket.
+//! Splits received bytes into complete lines, and buffers the trailing partial line. Does no I/O.
 
 use memchr::{memchr, memrchr};
 
 use crate::line;
 use crate::line::{Checked, LINE_BYTES_MAX, Reason};
 
-/// The beginning of a line whose LF has not come yet. Never longer than a line may be.
+/// A partial line whose LF has not arrived yet. Never exceeds the line length limit.
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished {
     line: Vec<u8>,
-    /// The line was too long and is refused. All bytes up to its LF still belong to it.
+    /// The line was rejected as too long, so all bytes up to its LF are being skipped.
     skipping: bool,
 }
 
 impl Unfinished {
-    /// Puts the beginning of the line into `read`, in front of the bytes that are read next.
+    /// Moves the partial line into `read`, ahead of the bytes that are read next.
     pub(crate) fn continue_in(&mut self, read: &mut Vec<u8>) {
         read.extend_from_slice(&std::mem::take(&mut self.line));
     }
 
-    /// Checks the whole lines in `read`, and keeps the rest. `read` begins with the bytes that
-    /// [`Self::continue_in`] put there.
+    /// Checks the complete lines in `read`, and buffers the rest. `read` must start with the bytes from
+    /// [`Self::continue_in`].
     pub(crate) fn check(&mut self, read: &[u8], now_seconds: i64, into: &mut Checked) {
         let mut read = read;
         if self.skipping {
@@ -34,12 +34,12 @@ impl Unfinished {
             into.refuse_text(Reason::TooLong, rest);
             self.skipping = true;
         } else {
-            // Exactly as large as needed: there are thousands of connections, and most have nothing here.
+            // Allocate the exact size: there may be thousands of connections, and most have no partial line.
             self.line = rest.to_vec();
         }
     }
 
-    /// Ends the stream, and returns its last line if that has no line end.
+    /// Ends the stream, and returns its last line if that line has no LF.
     pub(crate) fn finish(&mut self) -> Vec<u8> {
         self.skipping = false;
         std::mem::take(&mut self.line)
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_may_be_cut_at_every_byte() {
+    fn a_stream_may_be_split_at_every_byte() {
         let stream = b"a 1 1700000001\nb 2\r\n\nbad\n\xff 1 1700000001\nlast 3 1700000003";
         for at in 0..=stream.len() {
             assert_same(stream, &[at]);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_is_refused_once_and_not_buffered() {
+    fn a_line_that_is_too_long_is_rejected_once_and_not_buffered() {
         for bytes in [LINE_BYTES_MAX, LINE_BYTES_MAX + 1, 3 * LINE_BYTES_MAX, 100_000] {
             for rest in ["", "\n", "\na 1 1700000001\n", "\na 1 1700000001"] {
                 let stream = format!("a 1 1700000001\n{}{rest}", "x".repeat(bytes));

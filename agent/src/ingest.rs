@@ -1,5 +1,4 @@
-//! Takes metrics in. Listeners read lines, `line` checks them, and `intake` seals them
-//! into batches for the spool.
+//! Ingests metrics. Listeners read lines, `line` validates them, and `intake` seals them into batches for the spool.
 
 pub(crate) mod cardinality;
 mod dead_letters;

@@ -1,7 +1,8 @@
-//! Counts the series that producers send, by client and by prefix, and refuses the new ones of a client at its limit.
+//! Cardinality tracking: counts series per client and per prefix, and rejects new series from a client that has reached
+//! its limit.
 //!
-//! Most metrics cost one lookup in the [`KnownSeries`]. Only the first metric of a series on a day is counted, for the client that
-//! has sent it. Batches of other nodes are not counted, because their first agent has done that.
+//! Most metrics cost one lookup in [`KnownSeries`]. A series is counted once per day, for the first client that sends
+//! it. Batches from other nodes are skipped, because the agent that ingested them has already counted their series.
 
 pub(crate) mod file;
 mod known;
@@ -18,13 +19,13 @@ use known::{Known, KnownSeries};
 use tally::Tallies;
 pub(crate) use tally::TallyShown;
 
-/// New and refused series count for the present period and the one before it.
+/// The counts of new series and rejected metrics cover the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
-/// An agent that has forgotten its series needs this long to meet them again.
+/// The learning period, in which an agent rebuilds a lost set of known series.
 const LEARNING: Duration = Duration::from_secs(15 * 60);
 const DAY_SECONDS: i64 = 24 * 3600;
 
-/// The series of one agent.
+/// Tracks the cardinality of one agent.
 #[derive(Debug, Default)]
 pub(crate) struct CardinalityTracker(Mutex<State>);
 
@@ -32,36 +33,36 @@ pub(crate) struct CardinalityTracker(Mutex<State>);
 struct State {
     known: KnownSeries,
     clients: Tallies,
-    /// By the first part of the names.
+    /// Keyed by the first component of the metric name.
     prefixes: Tallies,
     /// `limits.series_per_client`.
     limit: Option<u32>,
     period_began: Steady,
-    /// Until then, no series is new.
+    /// The end of the learning period, during which no series counts as new.
     learns_until: Option<Steady>,
 }
 
-/// Counts the series of one sender. Other senders wait meanwhile.
+/// Counts series for one sender. Holds the lock, which blocks other senders.
 pub(crate) struct Counter<'a> {
     state: MutexGuard<'a, State>,
     from: &'a Sender,
 }
 
-/// The series in `/status.json`.
+/// The cardinality section of `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct CardinalityShown {
-    /// The series that the agent remembers.
+    /// The number of known series.
     pub(crate) known: u64,
-    /// Whether it has no room for more.
+    /// Whether the set of known series is at capacity.
     pub(crate) is_full: bool,
-    /// Ten of each. Those that grow come first, then the largest.
+    /// The top ten clients and prefixes, sorted by growth, then by series count.
     pub(crate) clients: Vec<TallyShown>,
     pub(crate) prefixes: Vec<TallyShown>,
 }
 
 impl CardinalityTracker {
-    /// Sets the most series of one client.
+    /// Sets the per-client series limit.
     pub(crate) fn limit(&self, series: Option<u32>) {
         let mut state = self.0.lock();
         if std::mem::replace(&mut state.limit, series) != series {
@@ -69,12 +70,12 @@ impl CardinalityTracker {
         }
     }
 
-    /// Begins to count for a sender.
+    /// Returns a counter for a sender.
     pub(crate) fn of<'a>(&'a self, from: &'a Sender) -> Counter<'a> {
         Counter { state: self.0.lock(), from }
     }
 
-    /// Counts the lines of `checked`, and refuses those of new series beyond the limit.
+    /// Counts the series in `checked`, and rejects lines whose new series would exceed the limit.
     pub(crate) fn admit_lines(&self, from: &Sender, checked: &mut Checked) {
         let mut counter = self.of(from);
         let known = &mut counter.state.known;
@@ -89,7 +90,7 @@ impl CardinalityTracker {
         ));
     }
 
-    /// Begins the next period and the next day when they are due. Call this about once a second.
+    /// Rolls over to the next period and the next day when they are due. Call this about once per second.
     pub(crate) fn tick(&self, now: Reading) {
         let State { known, clients, prefixes, period_began, learns_until, .. } = &mut *self.0.lock();
         learns_until.take_if(|until| *until <= now.steady());
@@ -110,14 +111,14 @@ impl CardinalityTracker {
 }
 
 impl Counter<'_> {
-    /// Whether the series with this `key` was counted today. Then it needs no [`Self::admits`].
+    /// Whether the series with this `key` was already counted today, so the caller can skip [`Self::admits`].
     #[inline]
     pub(crate) fn has_counted(&mut self, key: &[u8]) -> bool {
         let known = &mut self.state.known;
         known.find(known.fingerprint(key)) == Known::Today
     }
 
-    /// Counts a metric. Returns whether it may pass. `key` tells its series from all others.
+    /// Counts a metric and returns whether it is accepted. `key` uniquely identifies its series.
     #[inline]
     pub(crate) fn admits(&mut self, key: &[u8], name: &[u8]) -> bool {
         self.has_counted(key) || self.admits_first(key, name)
@@ -128,13 +129,13 @@ impl Counter<'_> {
         let State { known, clients, prefixes, limit, learns_until, .. } = &mut *self.state;
         let series = known.fingerprint(key);
         let is_known = known.find(series) != Known::Never;
-        // Without room to remember a series, nobody can tell whether it is new.
+        // Fail open: once the set is full, an unknown series is not necessarily new.
         if !is_known && known.is_full() {
             return true;
         }
         let is_new = !is_known && learns_until.is_none();
         let client = clients.of(self.from.peer.as_bytes());
-        // A broker carries the series of many clients.
+        // Collected metrics are exempt, because a broker carries series from many clients.
         if is_new && self.from.input != Input::Collect && limit.is_some_and(|limit| client.series() >= limit)
         {
             client.count_refused(name, series.0);

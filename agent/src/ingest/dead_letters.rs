@@ -1,5 +1,5 @@
-//! Limits how many refused lines are kept as dead letters: enough to see what is wrong, too few to fill a
-//! disk. The others are only counted. Pure: the caller passes the time.
+//! Rate-limits dead letters: keeps enough rejected lines to diagnose a problem, but too few to fill a disk. The
+//! remaining lines are only counted. Pure: the caller passes the time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use crate::line::Checked;
 use crate::line::{Input, Sender};
 
-/// The most dead letters of one sender in a second.
+/// The maximum number of dead letters per sender per second.
 pub(super) const SENDER_LINES_MAX: usize = 100;
-/// The most dead letters of all senders in a second. This also bounds how many senders are remembered.
+/// The maximum number of dead letters per second across all senders. Also bounds the number of tracked senders.
 pub(super) const LINES_MAX: usize = 1000;
-/// The most bytes in the dead letters of a second.
+/// The maximum dead letter bytes per second.
 pub(super) const BYTES_MAX: usize = 1024 * 1024;
 
 /// Counts the dead letters of the current second, for each sender and in total.
@@ -25,8 +25,8 @@ pub(super) struct DeadLetterLimit {
 }
 
 impl DeadLetterLimit {
-    /// Leaves in `checked` only the refused lines that may become dead letters, and turns the others into
-    /// counts. `from` sent the lines, and they were refused at `now_seconds`.
+    /// Trims the rejected lines in `checked` to the rate limit, and only counts the excess. `from` sent the lines, and
+    /// they were rejected at `now_seconds`.
     pub(super) fn limit(&mut self, from: &Sender, now_seconds: i64, checked: &mut Checked) {
         if checked.refused.is_empty() {
             return;
@@ -62,7 +62,7 @@ mod tests {
         Sender { input: Input::Udp, peer: peer.into() }
     }
 
-    /// Lets `peer` send `lines` bad lines of `bytes` each, and returns how many are kept.
+    /// Sends `lines` invalid lines of `bytes` bytes each from `peer`, and returns how many are kept.
     fn kept(limiter: &mut DeadLetterLimit, peer: &str, second: i64, lines: usize, bytes: usize) -> usize {
         let mut checked = Checked::default();
         check(format!("{}\n", "x".repeat(bytes)).repeat(lines).as_bytes(), 0, &mut checked);

@@ -1,5 +1,5 @@
-//! Remembers what was decided for each name. The same names come again and again, so patterns, expressions and the hash of a ring
-//! read only the new ones. The rules of a node have such a memory, and so have its routes.
+//! Caches rule and routing decisions per metric name. Names repeat, so patterns, regular expressions and ring hashes
+//! are evaluated only for new names. A node has one cache for its rules and one for its routes.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hasher as _};
@@ -8,46 +8,46 @@ use foldhash::fast::RandomState;
 
 use crate::ingest::name_list::{Fingerprint, NAMES_MAX, NameList};
 
-/// The most bytes of all texts: a million usual names.
+/// The maximum total size of the cached texts, enough for a million typical names.
 const TEXTS_BYTES_MAX: usize = 64 << 20;
-/// Everything is forgotten once the different choices take so many bytes. Usually there are only a few.
+/// The cache is cleared once the distinct choices exceed this size. Usually there are only a few.
 const CHOICES_BYTES_MAX: usize = 8 << 20;
-/// A full memory is emptied after it has turned this many names away. That frees the room of unused names.
+/// A full cache is cleared after this many failed insertions, which evicts names that are no longer in use.
 const TURNED_AWAY_MAX: usize = 16 * NAMES_MAX as usize;
 
-/// A decision is a choice of numbers, such as those of rules, and a text, such as a new name.
+/// The cache. A decision consists of a choice (a list of indexes, such as rule numbers) and a text, such as a new name.
 #[derive(Debug, Default)]
 pub(super) struct Decisions {
     names: NameList,
-    /// One for each name. Those of the last look-up that had no room follow.
+    /// One entry per name, followed by temporary entries for names in the last lookup that did not fit.
     entries: Vec<Entry>,
     texts: Vec<u8>,
-    /// Each choice once, with the metrics for which it was looked up.
+    /// The distinct choices, each with the number of metrics that it applied to.
     choices: Vec<(Vec<usize>, u64)>,
     choice_numbers: HashMap<Vec<usize>, u32>,
     choices_bytes: usize,
-    /// By number, the metrics of the forgotten choices.
+    /// Metric counts per index, carried over from before the cache was cleared.
     earlier_metrics: HashMap<usize, u64>,
     turned_away: usize,
-    /// Random, so that no sender can choose a name with the fingerprint of another one.
+    /// The hash key. It is random, so that senders cannot craft fingerprint collisions.
     key: RandomState,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     choice: u32,
-    /// Its text begins where that of the entry before ends.
+    /// The text starts at the previous entry's `text_end`.
     text_end: u32,
 }
 
-/// The decisions of one look-up.
+/// The result of one lookup.
 pub(super) struct Found<'d> {
     decisions: &'d Decisions,
     places: Vec<usize>,
 }
 
 impl<'d> Found<'d> {
-    /// The choice and the text for the name with this number.
+    /// Returns the choice and the text for the name at this position in the lookup.
     #[inline]
     pub(super) fn get(&self, name: usize) -> (&'d [usize], &'d [u8]) {
         let (all, place) = (self.decisions, self.places[name]);
@@ -61,8 +61,8 @@ impl<'d> Found<'d> {
 }
 
 impl Decisions {
-    /// Returns the decision for each of the `names` in a `queue`, and counts so many `metrics` for it. For a new name, `decide`
-    /// appends the text and returns the choice.
+    /// Returns the decision for each of the `names` in `queue`, and adds `metrics` to its count. On a cache miss,
+    /// `decide` appends the text and returns the choice.
     pub(super) fn look_up<'n>(
         &mut self,
         queue: usize,
@@ -93,7 +93,7 @@ impl Decisions {
         Found { decisions: self, places }
     }
 
-    /// By number, the metrics for which it was chosen.
+    /// Returns the number of metrics for which each index was chosen.
     pub(super) fn metrics(&self) -> HashMap<usize, u64> {
         let mut sums = self.earlier_metrics.clone();
         for (numbers, metrics) in &self.choices {
@@ -114,7 +114,7 @@ impl Decisions {
         self.entries.get(place.wrapping_sub(1)).map_or(0, |before| before.text_end as usize)
     }
 
-    /// Adds the decision whose text was just appended. Returns its place.
+    /// Adds the decision whose text was just appended, and returns its position.
     fn add(&mut self, name: Fingerprint, choice: Vec<usize>) -> usize {
         let short = |number| u32::try_from(number).unwrap_or(u32::MAX);
         let choice = *self.choice_numbers.entry(choice).or_insert_with_key(|choice| {
@@ -140,7 +140,7 @@ impl Decisions {
 mod tests {
     use super::*;
 
-    /// Looks up names whose texts have a MiB each. Returns how many were new.
+    /// Looks up names whose texts are 1 MiB each. Returns the number of cache misses.
     fn new_among(decisions: &mut Decisions, queue: usize, names: &[u8]) -> usize {
         let mut new = 0;
         let found = decisions.look_up(queue, names.chunks(1), 1, |name, text| {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_memory_still_answers_and_counts() {
+    fn a_full_cache_still_decides_and_counts() {
         let (mut decisions, names) = (Decisions::default(), Vec::from_iter(0..70));
         assert_eq!([(); 3].map(|()| new_among(&mut decisions, 0, &names)), [70, 6, 6]);
         decisions.turned_away += TURNED_AWAY_MAX;

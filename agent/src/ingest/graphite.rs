@@ -1,23 +1,22 @@
-//! Graphite's plaintext protocol over TCP, UDP and a Unix socket. Each line is one metric, and the protocol has
-//! no answers.
+//! The Graphite plaintext protocol over TCP, UDP and a Unix socket. Each line is one metric, and the protocol has no
+//! responses.
 //!
-//! A TCP client gets a receipt all the same. When it half-closes the connection, the agent commits
-//! everything that the client sent, and only then answers with a FIN. In every other case the agent resets
-//! the connection: a commit failed, the agent stops, or the process dies. So a FIN always means
-//! "committed". Over TLS the client ends with `close_notify`, and its receipt is the agent's
-//! `close_notify` and the FIN after it. A client that does not half-close gets no receipt. It loses at
-//! most the lines that were still on their way.
+//! A TCP client can still get a receipt. When it half-closes the connection, the agent commits everything that the
+//! client sent, and only then responds with a FIN. In every other case (a failed commit, a shutdown or a crash) the
+//! connection is reset, so a FIN always means "committed". Over TLS the client finishes with `close_notify`, and the
+//! receipt is the agent's `close_notify` followed by the FIN. A client that does not half-close gets no receipt, and
+//! loses at most the lines that were in flight.
 //!
-//! On a Unix socket, the close of an agent that was killed looks like any other. So the receipt is a word there:
-//! the agent answers a half-close with the line `ok`. Any other answer says what is wrong, and silence is no receipt.
+//! On a Unix socket, a crash looks like a normal close, so the receipt is explicit: the agent responds to a half-close
+//! with the line `ok`. Any other response describes an error, and a close without a response is not a receipt.
 //!
-//! Carbon's pickles have a port of their own, and become lines as they are read.
+//! Carbon's pickle protocol has its own port. Pickles are converted to lines as they are read.
 //!
-//! A client that speaks HTTP or STOMP gets an answer in its own protocol, which names the right port.
+//! An HTTP or STOMP client gets an error in its own protocol that names the correct port.
 //!
-//! A UDP client gets no receipt. Datagrams that arrive while the spool is full are dropped and counted.
+//! UDP is best effort and has no receipt. Datagrams that arrive while the spool is full are dropped and counted.
 //!
-//! This module knows the line rule and the intake, not the spool.
+//! This module depends on line validation and the intake, and does not access the spool directly.
 
 mod doze;
 mod outstanding;
@@ -46,11 +45,11 @@ pub(crate) use tcp::serve_tcp;
 pub(crate) use udp::serve_udp;
 pub(crate) use unix::{UnixSocket, UnixSocketError, is_left_over, serve_unix};
 
-/// When the agent stops, it still reads lines that have arrived, until nothing comes for this long.
+/// During shutdown, the agent keeps reading a socket until it has been idle for this long.
 const STOP_QUIET: Duration = Duration::from_millis(50);
-/// The longest time for that last reading.
+/// The time limit for reading during shutdown.
 const STOP_READING: Duration = Duration::from_millis(500);
-/// The longest time from the stop to the end of every session, commits included.
+/// The shutdown grace period, within which every session must finish, including its commits.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
 /// Binds TCP and UDP to the same address. With port 0 both get the same free port. Must be

@@ -1,20 +1,20 @@
-//! Decides when lines are committed. Pure: the caller passes the time.
+//! Group commit: decides when lines are committed. Pure: the caller passes the time.
 //!
-//! | the lines | are committed |
+//! | condition | commit |
 //! |---|---|
-//! | nobody waits for them | with the next [`GroupCommit`], because each commit wears the disk |
-//! | they come from another node, and nobody waited for them there | the same, so that a hub commits as seldom as one site |
-//! | a sender waits | at once, at the [`CommitPace`] |
-//! | a backlog waits | not before they are [`FlushDelay::in_a_backlog`] old |
+//! | no sender is waiting for a receipt | with the next [`GroupCommit`], to limit disk wear |
+//! | the lines come from a node where no sender was waiting | likewise, so a hub commits as rarely as one site |
+//! | a sender is waiting | immediately, rate-limited by [`CommitPace`] |
+//! | there is a backlog | once the lines are at least [`FlushDelay::in_a_backlog`] old |
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest round. A crash loses the lines of the present one.
+/// The maximum flush interval. A crash loses the lines of the current interval.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 const COMMITS_PER_SECOND: f64 = 300.0;
-/// How many commits may start at once after a quiet time.
+/// The number of commits that may start without delay after an idle period.
 const BURST: f64 = 20.0;
 const APART: Duration = Duration::from_millis(3);
 
@@ -26,7 +26,7 @@ pub(super) struct FlushDelay {
 }
 
 impl FlushDelay {
-    /// No line waits longer than a `commit_interval` that is set.
+    /// A configured `commit_interval` caps both delays.
     pub(super) fn new(commit_interval: Option<Duration>) -> Self {
         Self {
             unawaited: commit_interval.map_or(FLUSH_INTERVAL, |interval| interval.min(FLUSH_INTERVAL)),
@@ -35,22 +35,23 @@ impl FlushDelay {
     }
 }
 
-/// Gives the open batches of all links one deadline, so that a ring of many stores commits no more often than one link.
+/// Gives all open batches a common flush deadline, so that a ring with many shards commits no more often than a single
+/// link.
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
     end: Option<Instant>,
 }
 
 impl GroupCommit {
-    /// Returns the end of the round for a batch that began at `since`, and may wait for `patience`.
+    /// Returns the flush deadline for a batch that was opened at `since` and may be delayed by up to `patience`.
     pub(super) fn join(&mut self, since: Instant, patience: Duration) -> Instant {
         let end = self.end.filter(|&end| end > since).unwrap_or(since + patience);
         *self.end.insert(end.min(since + patience))
     }
 }
 
-/// A token bucket for commits. Up to 300 a second start at once. Beyond that they start 3 ms apart, so that a steady stream
-/// shares commits.
+/// A token bucket for commits. Up to 300 commits per second start immediately. Above that rate they start 3 ms apart,
+/// so that a steady stream shares commits.
 #[derive(Debug)]
 pub(super) struct CommitPace {
     tokens: f64,
@@ -62,7 +63,7 @@ impl CommitPace {
         Self { tokens: BURST, filled: now }
     }
 
-    /// Returns when the next commit may start, if one is wanted at `now`, and counts it as made.
+    /// Reserves a commit requested at `now`, and returns when it may start.
     pub(super) fn next_commit(&mut self, now: Instant) -> Instant {
         let quiet = now.saturating_duration_since(self.filled).as_secs_f64();
         self.tokens = (self.tokens + quiet * COMMITS_PER_SECOND).min(BURST);
@@ -101,6 +102,6 @@ mod tests {
             now = pace.next_commit(now) + Duration::from_micros(100);
             commits += 1;
         }
-        assert!((300..=350).contains(&commits), "{commits} commits in a second");
+        assert!((300..=350).contains(&commits), "{commits} commits per second");
     }
 }

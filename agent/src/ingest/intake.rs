@@ -1,11 +1,12 @@
-//! Takes checked lines from every listener, fills batches with them, seals the batches and hands them to the
-//! spool. Each caller gets a [`PendingCommit`] that tells when its lines are on disk. The intake knows no protocol.
+//! Accepts validated lines from all listeners, batches them, and passes the sealed batches to the spool. Each caller
+//! gets a [`PendingCommit`] that completes when its lines are on disk. The intake is protocol-independent.
 //!
-//! Backpressure: [`Intake::accept`] waits while the spool is at its limit or has enough to commit. Meanwhile
-//! the listener does not read, so TCP slows the producer down.
+//! Backpressure: [`Intake::accept`] waits while the spool is at its limit or its commit queue is full. The listener
+//! stops reading meanwhile, so TCP flow control slows the producer down.
 //!
-//! A batch names its links by number, and a reload changes the numbers. So callers hold the `Routes` from routing a line
-//! until the line is in a batch, and a reload pauses them. Nobody waits for a client meanwhile.
+//! A batch refers to its links by index, and a reload changes the indexes. Callers therefore hold the routing lock from
+//! routing a line until the line is in a batch, and a reload takes the lock exclusively. The lock is never held while
+//! waiting for a client.
 
 mod pending_commit;
 mod refused;
@@ -52,11 +53,11 @@ pub struct Intake(Arc<Shared>);
 
 struct Shared {
     routes: watch::Sender<Arc<Routes>>,
-    /// Callers that route lines share it. A reload has it alone.
+    /// The routing lock: shared while routing lines, exclusive during a reload.
     routing: RwLock<()>,
     dead_letter_limit: Mutex<DeadLetterLimit>,
     refused_of_nodes: RefusedLines,
-    /// Notified when the spool has got a batch of another node that waits for the end of the round.
+    /// Notified when a peer batch is deferred until the next group commit.
     deferred: Notify,
     troubled_clients: Arc<TroubledClients>,
     producers: Arc<Producers>,
@@ -67,27 +68,27 @@ struct Shared {
     clock: Clock,
 }
 
-/// The part of the intake that follows from the topology.
+/// The intake state that is derived from the topology.
 struct Routes {
     router: Router,
-    /// One for each set of links, numbered as in the router.
+    /// One per link set, indexed as in the router.
     shared_batches: Vec<SharedBatch>,
-    /// It numbers the links as the router does.
+    /// Uses the same link indexes as the router.
     spool: SpoolHandle,
     patience: FlushDelay,
-    /// They go on through a reload, because sessions doze until the end of the present one.
+    /// Survives a reload, because dozing sessions rely on the current flush deadline.
     group_commit: Arc<Mutex<GroupCommit>>,
 }
 
-/// The right to route lines into one queue. A reload waits until it is dropped.
+/// A lock guard for routing lines into one queue. Blocks reloads until it is dropped.
 pub(crate) struct Routing<'a> {
     routes: Arc<Routes>,
-    /// The number of the queue.
+    /// The queue index.
     queue: usize,
     _shared: RwLockReadGuard<'a, ()>,
 }
 
-/// An intake that has no open batch, and takes nothing until this is dropped.
+/// A paused intake. It has no open batches, and accepts nothing until this guard is dropped.
 pub(crate) struct Paused<'a> {
     intake: &'a Intake,
     _alone: RwLockWriteGuard<'a, ()>,
@@ -105,7 +106,7 @@ impl Intake {
         clock: Clock,
         commit_interval: Option<Duration>,
     ) -> Self {
-        // Every series starts at 0. Otherwise an alert on its increase would miss the first refusal.
+        // Initialize every counter to 0. Otherwise an alert on its increase would miss the first rejection.
         for input in Input::ALL {
             input.reasons().for_each(|reason| metrics.rejected(input, reason, 0));
         }
@@ -125,19 +126,19 @@ impl Intake {
         }))
     }
 
-    /// Lets callers wait, and hands all lines that were taken to the spool.
+    /// Blocks new callers, and flushes all accepted lines to the spool.
     pub(crate) async fn pause(&self) -> Paused<'_> {
         let alone = self.0.routing.write().await;
         let routes = self.routes();
         for shared_batch in &routes.shared_batches {
             self.seal_waiting(shared_batch).await;
-            // Another task may have taken the batch, and be compressing it.
+            // Another task may have removed the batch and still be compressing it.
             drop(shared_batch.turn.acquire().await);
         }
         Paused { intake: self, _alone: alone }
     }
 
-    /// Waits for the right to route lines into `queue`. A caller must not ask again while it has that right.
+    /// Acquires the routing lock for `queue`. The lock is not reentrant.
     pub(crate) async fn routing(&self, queue: &str) -> Result<Routing<'_>, CommitError> {
         let shared = self.0.routing.read().await;
         let queue = self.number(queue)?;
@@ -152,13 +153,13 @@ impl Intake {
         Arc::clone(&self.0.routes.borrow())
     }
 
-    /// Waits until the spool takes metrics for a queue. A listener calls this before it reads, so that TCP
-    /// holds a producer back and lines do not pile up in memory. Cancel-safe.
+    /// Waits until the spool accepts metrics for a queue. Listeners call this before reading, so that backpressure
+    /// reaches the producer and lines do not pile up in memory. Cancel-safe.
     pub async fn room(&self, queue: &str) {
         self.0.spool.room(queue).await;
     }
 
-    /// The queues for which the spool refuses metrics now.
+    /// Returns the queues that are currently full.
     pub fn full(&self) -> FullQueues {
         self.0.spool.full()
     }
@@ -168,26 +169,25 @@ impl Intake {
         self.0.spool.failures()
     }
 
-    /// Counts lines that were dropped without their sender knowing it.
+    /// Counts lines that were dropped without notifying their sender.
     pub fn lose(&self, reason: DropReason, lines: u32) {
         self.0.spool.lose(reason, lines, self.0.clock.now());
     }
 
-    /// Takes all lines of `checked` into a queue, good and refused ones, and empties `checked`. Waits while
-    /// there is no room. Not cancel-safe: after a cancel, some of the lines may have been taken.
+    /// Ingests all lines in `checked`, both valid and rejected, into a queue, and clears `checked`. Waits while the
+    /// queue is full. Not cancel-safe: a cancelled call may have ingested some of the lines.
     pub async fn accept(&self, from: &Sender, queue: &str, checked: &mut Checked) -> PendingCommit {
         self.room(queue).await;
         self.take(from, queue, checked).await
     }
 
-    /// Does the same as [`Intake::accept`], but does not wait for room. It is for callers that must not wait
-    /// and have just checked [`Intake::full`]. The spool may fill up right after that check, and `accept`
-    /// would then wait until there is room again.
+    /// Like [`Intake::accept`], but does not wait for free space. For callers that must not block and have just checked
+    /// [`Intake::full`]: the spool may fill up right after that check, and `accept` would then block.
     pub async fn take(&self, from: &Sender, queue: &str, checked: &mut Checked) -> PendingCommit {
         self.take_in(None, from, queue, checked).await
     }
 
-    /// Does the same as [`Intake::take`]. With a `chain`, the lines are committed only if its earlier lines were.
+    /// Like [`Intake::take`]. With a `chain`, the lines are committed only if the chain's earlier commits succeeded.
     pub(crate) async fn take_in(
         &self,
         chain: Option<&CommitChain>,
@@ -218,7 +218,8 @@ impl Intake {
         PendingCommit(commits)
     }
 
-    /// Counts the lines of a producer, and applies the rules, the limit of series and the routes. Also returns how many lines a rule has broken.
+    /// Counts a producer's lines, and applies the rules, the series limit and the routes. Also returns the number of
+    /// lines that a rule made invalid.
     fn admit<'a>(
         &self,
         from: &Sender,
@@ -227,7 +228,7 @@ impl Intake {
         checked: &'a mut Checked,
     ) -> (Vec<Piece<'a>>, u64) {
         let mut broken = 0;
-        // Other inputs have users, whose `prefixes` have not seen the refused names.
+        // Other inputs have users, and the rejected names were never checked against the user's `prefixes`.
         if matches!(from.input, Input::Graphite | Input::Udp | Input::Pickle) && !checked.refused.is_empty() {
             router.rules().clean_refused(checked, self.0.clock.now_seconds());
         }
@@ -241,10 +242,9 @@ impl Intake {
         (pieces, broken + broken_for_links)
     }
 
-    /// Takes all lines of a transaction and the acknowledgements in `ends` in one commit: they become durable
-    /// together or not at all. Lines that wait in the open batches of the same links are sealed first, so
-    /// that the transaction does not overtake them. `lines` has those of each of `queues`. Does not wait for room, like
-    /// [`Intake::take`].
+    /// Commits all lines of a transaction and the acknowledgements in `ends` atomically. Open batches for the same
+    /// links are sealed first, so that the transaction does not overtake them. `lines` has one entry per queue in
+    /// `queues`. Like [`Intake::take`], does not wait for free space.
     pub async fn accept_whole(
         &self,
         from: &Sender,
@@ -276,9 +276,8 @@ impl Intake {
         self.append(entry, ends).await
     }
 
-    /// Takes a batch that the node `peer` has sent. `lines` is its decoded content. A part that was taken
-    /// before is not taken again. It is committed only if the earlier batches of `chain` were. Does not wait for room,
-    /// like [`Intake::take`].
+    /// Accepts a batch from `peer`, skipping duplicate parts. `lines` is the decoded content. The batch is committed
+    /// only if the earlier batches in `chain` were. Like [`Intake::take`], does not wait for free space.
     pub async fn accept_peer_batch(
         &self,
         chain: &CommitChain,
@@ -320,7 +319,7 @@ impl Intake {
         .await
     }
 
-    /// Records the numbers of a message that is `done`. Cancel-safe.
+    /// Records the sequence numbers of a processed message. Cancel-safe.
     pub(crate) async fn record(&self, done: Numbers) -> Result<(), CommitError> {
         if self.full().all() {
             return Err(CommitError::Full);
@@ -328,7 +327,8 @@ impl Intake {
         self.append_of_node(done.into(), 0, Arc::default()).await.settled().await
     }
 
-    /// Appends an `entry` that weighs `bytes`. If no producer has waited for it, it waits for the end of the round.
+    /// Appends an `entry` with a weight of `bytes`. If no producer waited for it, it is deferred until the next group
+    /// commit.
     async fn append_of_node(&self, entry: Entry, bytes: usize, commit: Arc<Commit>) -> PendingCommit {
         let slot = self.0.spool.slot_for(bytes).await;
         let may_wait = entry.may_wait();
@@ -344,7 +344,7 @@ impl Intake {
         Sorter::sort(&self.routes().router, 0, &Permissions::of_everybody(), piece)
     }
 
-    /// Compresses a piece of a request that a sender has written now.
+    /// Compresses a piece of a newly received request.
     pub(crate) fn seal(
         &self,
         RoutedPiece { link_set, piece, mut copies }: RoutedPiece,
@@ -355,7 +355,8 @@ impl Intake {
         self.0.spool.seal(batch, link_set)
     }
 
-    /// Takes all `pieces` of a request in one commit, and its refused samples. Does not wait for room, like [`Intake::take`].
+    /// Commits all `pieces` of a request and its rejected samples atomically. Like [`Intake::take`], does not wait for
+    /// free space.
     pub(crate) async fn accept_request(
         &self,
         _sorted_by: Routing<'_>,
@@ -369,11 +370,11 @@ impl Intake {
         self.append(pieces.into(), Vec::new()).await
     }
 
-    /// Keeps a `batch` that `upstream` has sent and the database does not take now, for the one link of a consumer. Waits
-    /// while there is no room.
+    /// Spools a `batch` from `upstream` that the database currently rejects, for a consumer's only link. Waits while
+    /// the spool is full.
     pub(crate) async fn keep_for_later(&self, batch: &Batch, upstream: &str) -> Result<(), CommitError> {
         let mut content = Vec::new();
-        // The sink has made this batch in memory.
+        // The sink created this batch in memory, so decoding cannot fail.
         drop(batch.append_content(&mut content));
         let accepted_at = batch.accepted();
         let checksum = crc32c(&content);
@@ -394,11 +395,11 @@ impl Intake {
             }]),
         };
         self.room(DEFAULT_QUEUE).await;
-        // The only set of links has the number 0 in every topology.
+        // A consumer's only link set has index 0 in every topology.
         self.append(entry, Vec::new()).await.committed().await
     }
 
-    /// The counters of the node.
+    /// The node's counters.
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.0.metrics
     }
@@ -416,27 +417,27 @@ impl Intake {
         PendingCommit(vec![commit])
     }
 
-    /// The clients of which something was refused. The listeners add those whose sessions fail.
+    /// The clients with rejected lines. The listeners add clients whose sessions fail.
     pub(crate) fn troubled_clients(&self) -> Arc<TroubledClients> {
         Arc::clone(&self.0.troubled_clients)
     }
 
-    /// The rules of the node. The intake applies them to all lines that it takes.
+    /// The node's rules, which the intake applies to all ingested lines.
     pub(crate) fn rules(&self) -> Arc<Rules> {
         Arc::clone(self.0.routes.borrow().router.rules())
     }
 
-    /// The series that producers send.
+    /// The tracker for the series that producers send.
     pub(crate) fn cardinality(&self) -> &CardinalityTracker {
         &self.0.cardinality
     }
 
-    /// The commands that watch the metrics.
+    /// The open `packetboat tap` streams.
     pub(crate) fn taps(&self) -> &Taps {
         &self.0.taps
     }
 
-    /// The clients that send most.
+    /// The top producers by volume.
     pub(crate) fn producers(&self) -> Arc<Producers> {
         Arc::clone(&self.0.producers)
     }
@@ -460,7 +461,7 @@ impl Routes {
 }
 
 impl Routing<'_> {
-    /// A sorter for a request of `sender`.
+    /// Returns a sorter for a request from `sender`.
     pub(crate) fn sorter<'a>(
         &'a self,
         permissions: &'a Permissions,
@@ -471,7 +472,7 @@ impl Routing<'_> {
 }
 
 impl Paused<'_> {
-    /// Lets the callers go on with the routes of another topology. `spool` has the links of that topology.
+    /// Resumes the intake with the routes of a new topology. `spool` must already use that topology's links.
     pub(crate) fn resume(self, router: Router, spool: SpoolHandle, commit_interval: Option<Duration>) {
         let group_commit = Arc::clone(&self.intake.routes().group_commit);
         self.intake.0.routes.send_replace(Routes::new(router, spool, commit_interval, group_commit));

@@ -1,29 +1,29 @@
-//! A set of names in which a search rarely misses the CPU's cache. It holds fingerprints of 64 bits in place of the names.
+//! A CPU-cache-friendly set of metric names, stored as 64-bit fingerprints.
 //!
-//! Senders repeat their names in the same order. So a list keeps the names in the order of their first arrival, and a search first tries
-//! the name after the last hit. That reads memory in sequence. A hash index finds all other names.
+//! Senders repeat their names in the same order. The list therefore keeps names in insertion order, and a lookup first
+//! tries the entry after the previous hit, which reads memory sequentially. Other lookups fall back to a hash index.
 
 use hashbrown::hash_table::{Entry, HashTable};
 
-/// A full list takes 26 MiB with its index.
+/// A full list uses 26 MiB, including its index.
 pub(super) const NAMES_MAX: u32 = 1_800_000;
 
-/// Stands for a name. A new name passes for a known one with a chance of 2^-43 at most.
+/// The hash of a name. A new name collides with a known name with a probability of at most 2^-43.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fingerprint(pub(super) u64);
 
-/// Names in the order of their first arrival.
+/// Names in insertion order.
 #[derive(Debug, Default)]
 pub(super) struct NameList {
     names: Vec<Fingerprint>,
-    /// The place of each name in `names`.
+    /// The position of each name in `names`.
     index: HashTable<u32>,
-    /// The place after the last hit.
+    /// The position after the last hit.
     expected: usize,
 }
 
 impl NameList {
-    /// The place of `name`.
+    /// Returns the position of `name`.
     #[inline]
     pub(super) fn find(&mut self, name: Fingerprint) -> Option<usize> {
         if self.names.get(self.expected) != Some(&name) {
@@ -33,7 +33,7 @@ impl NameList {
         Some(self.expected - 1)
     }
 
-    /// Appends a name. Returns false if the list has it already, or is full.
+    /// Appends a name. Returns `false` if the list already contains it or is full.
     pub(super) fn push(&mut self, name: Fingerprint) -> bool {
         let Ok(place @ ..NAMES_MAX) = u32::try_from(self.names.len()) else { return false };
         let at = |place: &u32| self.names[*place as usize];
@@ -54,14 +54,14 @@ impl NameList {
         self.names.len() >= NAMES_MAX as usize
     }
 
-    /// Keeps the names that `is_kept` selects. It is asked once for each, in their order.
+    /// Keeps the names that `is_kept` selects. Calls it once per name, in order.
     pub(super) fn retain(&mut self, mut is_kept: impl FnMut() -> bool) {
         let Self { names, index, .. } = self;
         let before = names.len();
         names.retain(|_| is_kept());
         if names.len() < before {
             names.shrink_to_fit();
-            // The old index must be gone before the new one takes its memory.
+            // Free the old index before allocating the new one.
             *index = HashTable::new();
             *index = HashTable::with_capacity(names.len());
             for (place, name) in (0..).zip(&*names) {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_list_takes_no_more_names_and_26_mib() {
+    fn a_full_list_accepts_no_more_names_and_uses_26_mib() {
         let mut list = NameList::default();
         assert!((0..NAMES_MAX).all(|number| list.push(name(number))));
         assert!(list.is_full() && !list.push(name(NAMES_MAX)));

@@ -1,4 +1,4 @@
-//! The batch that is being filled. It knows when it is full. Pure: no clock and no lock.
+//! The batch that is being filled, and its size limits. Pure: no clock and no lock.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::ingest::route::Piece;
 use crate::line::Input;
 use crate::spool::{Commit, NewDeadLetter, RawBatch};
 
-/// Lines of all connections that will share one row and one commit.
+/// Lines from all connections that will share one row and one commit.
 #[derive(Debug, Default)]
 pub(super) struct OpenBatch {
     batch: RawBatch,
@@ -19,11 +19,11 @@ pub(super) struct OpenBatch {
     pub(super) commit: Arc<Commit>,
 }
 
-/// The lines of one sender for one set of links, as far as no batch has them yet.
+/// One sender's lines for one link set that are not in a batch yet.
 pub(super) struct Incoming<'a> {
     pub(super) lines: &'a [u8],
     copies: u32,
-    /// Their smallest and their largest timestamp.
+    /// The minimum and maximum timestamp.
     timestamps: Option<(i64, i64)>,
     input: Input,
 }
@@ -35,7 +35,7 @@ impl<'a> Incoming<'a> {
 }
 
 impl OpenBatch {
-    /// When the first line came. `None` while the batch is empty.
+    /// When the first line arrived. `None` while the batch is empty.
     pub(super) fn since(&self) -> Option<Instant> {
         self.since
     }
@@ -49,8 +49,8 @@ impl OpenBatch {
         self.batch.lines >= BATCH_LINES_MAX || self.batch.raw.len() >= BATCH_RAW_BYTES_MAX
     }
 
-    /// Takes as many lines off `incoming` as fit, and returns how many bytes that was. The lines were accepted
-    /// at `now` (monotonic, and on the wall clock).
+    /// Moves as many lines from `incoming` as fit, and returns their size in bytes. `now` and `wall` are the monotonic
+    /// and wall-clock time of acceptance.
     pub(super) fn fill(&mut self, incoming: &mut Incoming<'_>, (now, wall): (Instant, Wall)) -> usize {
         let Incoming { lines, copies, timestamps, input } = incoming;
         let (bytes, count) = self.fitting(lines);
@@ -73,7 +73,7 @@ impl OpenBatch {
         bytes
     }
 
-    /// Adds lines that were refused at `now`. The same commit stores them as dead letters.
+    /// Adds lines that were rejected at `now`. The same commit stores them as dead letters.
     pub(super) fn refuse(&mut self, dead_letters: Vec<NewDeadLetter>, now: Instant) {
         self.batch.dead_letters.extend(dead_letters);
         self.since.get_or_insert(now);
@@ -82,7 +82,7 @@ impl OpenBatch {
     /// Returns the filled batch with its commit, and starts a new batch.
     pub(super) fn take(&mut self) -> (RawBatch, Arc<Commit>) {
         let full = std::mem::take(self);
-        // The next one will have about as many lines.
+        // The next batch is likely to have a similar size.
         self.batch.raw.reserve_exact(BATCH_RAW_BYTES_MAX.min(full.batch.raw.len() * 5 / 4));
         (full.batch, full.commit)
     }

@@ -1,10 +1,11 @@
-//! Takes the metrics of OpenTelemetry, by gRPC and by HTTP. They become series of remote write, and take its [`RequestPipeline`].
+//! Ingests OpenTelemetry metrics over gRPC and HTTP. They are translated to remote write series and go through the same
+//! [`RequestPipeline`].
 //!
 //! ```text
-//! body --transport--> JSON --json--> protobuf --translation--> series --road--> pieces in the spool
+//! body --transport--> JSON --json--> protobuf --translation--> series --pipeline--> pieces in the spool
 //! ```
 //!
-//! The SDKs give a request up after 10 s. So no request waits long here, and a refusal that may pass asks for a short pause.
+//! The SDKs abandon a request after 10 s, so timeouts are short, and retryable errors request a short retry delay.
 
 mod attributes;
 mod json;
@@ -39,23 +40,23 @@ use super::remote_write::pipeline::{
 use crate::clients::Clients;
 use crate::line::Input;
 
-/// How long a request waits for its turn, for memory or for room, and how long its sender then pauses.
+/// How long a request waits for the rate limiter, memory or spool space. Also the retry delay given to the sender.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// A message of this size takes about a millisecond, which is not worth a change of threads.
+/// Messages up to this size take about a millisecond, which does not justify a thread handoff.
 const QUICK_BYTES: usize = 64 << 10;
-/// The header that names another queue than the default one.
+/// The header that selects a non-default queue.
 const QUEUE: &str = "packetboat-queue";
-/// The series of several points are cut together, up to about this size.
+/// Series from consecutive points are buffered up to about this size before they are split into pieces.
 const GATHERED_BYTES: usize = 16 << 10;
 
-/// Why no point of a request has a receipt.
+/// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
 enum OtlpError {
-    #[error("this port takes OTLP: use gRPC, or POST to /v1/metrics")]
+    #[error("this port accepts OTLP: use gRPC, or POST to /v1/metrics")]
     Method,
     #[error("the path must be /v1/metrics")]
     Path,
-    #[error("Packetboat takes only metrics; set OTEL_TRACES_EXPORTER=none and OTEL_LOGS_EXPORTER=none")]
+    #[error("Packetboat accepts only metrics; set OTEL_TRACES_EXPORTER=none and OTEL_LOGS_EXPORTER=none")]
     Signal,
     #[error("a login is required: set OTEL_EXPORTER_OTLP_HEADERS=authorization=Basic%20BASE64")]
     Anonymous,
@@ -63,9 +64,9 @@ enum OtlpError {
     ContentType,
     #[error("the compression must be gzip, or none")]
     Encoding,
-    #[error("the body is damaged: {0}")]
+    #[error("the request body is malformed: {0}")]
     Damaged(String),
-    #[error("the request has more than {} MiB; send fewer points at once", BODY_BYTES_MAX >> 20)]
+    #[error("the request exceeds {} MiB; send fewer data points per request", BODY_BYTES_MAX >> 20)]
     TooLarge,
     #[error(transparent)]
     Translation(#[from] TranslationError),
@@ -77,7 +78,7 @@ impl From<PipelineError> for OtlpError {
     fn from(error: PipelineError) -> Self {
         match error {
             PipelineError::Post(PostError::Anonymous) => Self::Anonymous,
-            // The errors of the connection have the kind `Other`, and those of gzip do not.
+            // Connection errors have the kind `Other`; gzip errors do not.
             PipelineError::Post(PostError::Body(error)) if error.kind() != std::io::ErrorKind::Other => {
                 Self::Damaged(error.to_string())
             }
@@ -88,7 +89,8 @@ impl From<PipelineError> for OtlpError {
 }
 
 impl OtlpError {
-    /// Whether the status should name the sender for it. The SDKs send traces and logs by default.
+    /// Whether the status should report the sender. Traces and logs are not reported, because the SDKs send them by
+    /// default.
     fn is_trouble(&self) -> bool {
         match self {
             Self::Method | Self::Signal => false,
@@ -110,7 +112,7 @@ impl OtlpError {
     }
 }
 
-/// The service behind the listener.
+/// Returns the listener's HTTP service.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
     Router::new().fallback(answer).with_state(RequestPipeline::new(Input::Otlp, backend, clients, PATIENCE))
 }
@@ -172,7 +174,7 @@ async fn take(
     Ok(receipt)
 }
 
-/// Gives the series of `message` to `cutting`. Returns the number of points of which a sample is refused.
+/// Passes the series in `message` to `cutting`. Returns the number of points with a rejected sample.
 fn cut(
     message: &[u8],
     writer: SeriesWriter<'_>,
@@ -182,7 +184,7 @@ fn cut(
     let mut gathered = Gathered::default();
     let take = |part: Part<'_>| {
         match part {
-            // The sender has not asked for that series, so it is no fault to lack the right.
+            // The agent generates this series, so lacking permission for it is not the sender's error.
             Part::TargetInfo(_) if !post.permissions().allows_name(TARGET_INFO.as_bytes()) => {}
             Part::Point(series) | Part::TargetInfo(series) => {
                 gathered.series.extend_from_slice(series);
@@ -200,13 +202,13 @@ fn cut(
     Ok(gathered.rejected)
 }
 
-/// Series that are not cut yet.
+/// Buffered series that have not been split into pieces yet.
 #[derive(Default)]
 struct Gathered {
     series: Vec<u8>,
-    /// Where those of each part end, and whether it is a point that is not rejected.
+    /// The end offset of each part, and whether the part is a point that has not been rejected.
     ends: Vec<(usize, bool)>,
-    /// The points of the request that are rejected so far.
+    /// The number of points rejected so far in this request.
     rejected: u64,
 }
 

@@ -1,8 +1,8 @@
-//! Asks other programs for their metrics, again and again. Each program has a task and a moment of its own, so a slow or
-//! dead one delays no other.
+//! Polls targets for metrics. Each target has its own task and its own offset within the interval, so a slow or
+//! unreachable target does not delay the others.
 //!
-//! All values of one question get the time at which the question was due. From the second one on, these times are
-//! `every` apart. So carbon never gets two values for one minute and none for the next.
+//! Values are timestamped with the poll's scheduled time. From the second poll on, these timestamps are exactly `every`
+//! apart, so carbon never gets two values for one minute and none for the next.
 
 pub(crate) mod munin;
 pub(crate) mod prometheus;
@@ -25,14 +25,14 @@ use crate::line::Sender;
 use crate::metrics::Metrics;
 use crate::spool::CommitError;
 
-/// The intake gets this much at a time.
+/// The size of the chunks passed to the intake.
 const PIECE_BYTES: usize = 64 * 1024;
-/// The memory that all questions share for the parts of their answers that have to wait.
+/// The memory budget that all polls share for buffered response data.
 pub(crate) const MEMORY_BYTES: usize = 128 * 1024 * 1024;
-/// At the start, each program is asked this long after the one before.
+/// At startup, the first polls are staggered by this interval.
 const FIRST_GAP: Duration = Duration::from_millis(100);
 
-/// Each of these groups may take a quarter of [`MEMORY_BYTES`]. So they leave room for the ordinary munin-nodes.
+/// Target groups that are each limited to a quarter of [`MEMORY_BYTES`], which leaves memory for ordinary munin-nodes.
 #[derive(Debug, Clone, Copy)]
 enum Greedy {
     Exporters,
@@ -40,30 +40,30 @@ enum Greedy {
 }
 
 impl Greedy {
-    /// The budget tells its clients apart by their address, so each group gets a made-up one.
+    /// The budget identifies clients by address, so each group gets a dummy address.
     fn share(self, memory: &Budget) -> Share {
         memory.share(Some(Ipv4Addr::from(self as u32).into()))
     }
 }
 
-/// A program that tells its metrics when it is asked.
+/// A target that can be polled for metrics.
 pub(crate) trait Ask: Send {
-    /// Asks for the values of `due_seconds`, and hands them to `feed`.
+    /// Runs the poll scheduled for `due_seconds`, and passes the values to `feed`.
     fn ask(&mut self, due_seconds: i64, feed: &Feed) -> impl Future<Output = Answer> + Send;
 }
 
-/// The outcome of a question.
+/// The outcome of a poll.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// All metrics are on disk.
     Complete,
-    /// Some are missing for this reason, as usual with a faulty plugin. That is no reason for an alert.
+    /// Some metrics are missing for the given reason, typically a failing plugin. This does not warrant an alert.
     Partial(String),
-    /// There are none, or only some, for this reason.
+    /// The poll failed for the given reason. Some metrics may still have been stored.
     Failed(String),
 }
 
-/// The way from a polled program into the spool.
+/// The path from a poll target into the spool.
 #[derive(Clone)]
 pub(crate) struct Feed {
     pub(crate) intake: Intake,
@@ -73,9 +73,9 @@ pub(crate) struct Feed {
     pub(crate) memory: Budget,
 }
 
-/// Asks one program.
+/// Polls one target.
 pub(crate) struct Poller<A> {
-    /// Its address.
+    /// The target's address.
     pub(crate) target: String,
     pub(crate) every: Duration,
     pub(crate) asks: A,
@@ -85,7 +85,7 @@ pub(crate) struct Poller<A> {
 }
 
 impl<A: Ask> Poller<A> {
-    /// Asks again and again until `stop`. `place` counts the programs that are asked before this one at the start.
+    /// Polls until `stop`. `place` is the target's position in the staggered startup order.
     pub(crate) async fn run(mut self, place: u32, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep_asking(place)).await;
         self.metrics.forget_poll(&self.target);
@@ -93,13 +93,13 @@ impl<A: Ask> Poller<A> {
     }
 
     async fn keep_asking(&mut self, place: u32) {
-        // After a reload, the wait must not pass over the program's own moment.
+        // After a reload, the initial delay must not skip a scheduled poll.
         sleep(first_wait(place, self.every).min(self.next_due().1)).await;
         let mut due_ms = self.feed.clock.now_ms();
         loop {
-            // While the spool is full, the metrics would only have to wait.
+            // Skip the poll while the spool is full, because its metrics could not be stored.
             let answer = if self.feed.intake.full().has(DEFAULT_QUEUE) {
-                Answer::Failed("the spool is full, so the agent does not ask".to_owned())
+                Answer::Failed("the poll was skipped because the spool is full".to_owned())
             } else {
                 self.asks.ask(due_ms / 1000, &self.feed).await
             };
@@ -110,34 +110,34 @@ impl<A: Ask> Poller<A> {
         }
     }
 
-    /// The moment of the next question, and the time until then.
+    /// Returns the time of the next poll, and the delay until then.
     fn next_due(&self) -> (i64, Duration) {
         let now_ms = self.feed.clock.now_ms();
         let due_ms = next_due_ms(&self.target, self.every, now_ms);
         (due_ms, Duration::from_millis((due_ms - now_ms).max(0).unsigned_abs()))
     }
 
-    /// Makes the outcome known to operators.
+    /// Reports the outcome in the metrics, the log and the status.
     fn report(&self, answer: &Answer) {
         let target = &self.target;
         self.metrics.polled(target, !matches!(answer, Answer::Failed(_)));
         match answer {
             Answer::Complete => self.troubled.forget_poll(target),
             Answer::Partial(reason) | Answer::Failed(reason) => {
-                tracing::debug!(%target, reason, "a program did not tell all its metrics");
+                tracing::debug!(%target, reason, "a poll target did not return all its metrics");
                 self.troubled.poll_failed(target, reason);
             }
         }
     }
 }
 
-/// The time until the first question. It is less than `every`.
+/// Returns the delay before the first poll, which is less than `every`.
 fn first_wait(place: u32, every: Duration) -> Duration {
     Duration::from_secs_f64((FIRST_GAP * place).as_secs_f64() % every.as_secs_f64())
 }
 
-/// The next moment after `now_ms` at which a question is due. It follows from the address of the program, so that the
-/// programs are asked one after the other.
+/// Returns the next poll time after `now_ms`. The offset is a hash of the target's address, which spreads the polls
+/// across the interval.
 fn next_due_ms(target: &str, every: Duration, now_ms: i64) -> i64 {
     let mut hasher = DefaultHasher::new();
     target.hash(&mut hasher);
@@ -147,17 +147,17 @@ fn next_due_ms(target: &str, every: Duration, now_ms: i64) -> i64 {
 }
 
 impl Feed {
-    /// Hands lines to the intake, and empties them.
+    /// Passes `lines` to the intake and clears the buffer.
     async fn hand_over(&self, lines: &mut String) -> PendingCommit {
         let mut checked = Checked::default();
         line::check(lines.as_bytes(), self.clock.now_seconds(), &mut checked);
         let pending = self.intake.accept(&self.from, DEFAULT_QUEUE, &mut checked).await;
-        // If a deadline ends the wait, the lines are still there.
+        // Clear only after the await, so that a timeout does not lose the lines.
         lines.clear();
         pending
     }
 
-    /// Does the same, and asks for an early commit, because more lines wait behind these.
+    /// Like `hand_over`, but requests an early commit and waits for it, because more lines are pending.
     async fn commit(&self, lines: &mut String) -> Result<(), CommitError> {
         self.hand_over(lines).await.committed().await
     }
@@ -168,18 +168,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_are_always_one_interval_apart() {
+    fn polls_are_always_one_interval_apart() {
         let every = Duration::from_secs(60);
         let first = next_due_ms("web1:4949", every, 1_000_000);
         assert!((1_000_001..=1_060_000).contains(&first));
         assert_eq!(next_due_ms("web1:4949", every, first - 1), first);
         assert_eq!(next_due_ms("web1:4949", every, first), first + 60_000);
         assert_eq!(next_due_ms("web1:4949", every, first + 61_000), first + 120_000);
-        assert_ne!(next_due_ms("web2:4949", every, 1_000_000), first, "each has a moment of its own");
+        assert_ne!(next_due_ms("web2:4949", every, 1_000_000), first, "each target has its own offset");
     }
 
     #[test]
-    fn each_program_has_a_moment_of_its_own_at_the_start() {
+    fn the_first_polls_are_staggered() {
         let waits = [0, 1, 99, 105].map(|place| first_wait(place, Duration::from_secs(10)).as_millis());
         assert_eq!(waits, [0, 100, 9900, 500]);
     }

@@ -1,9 +1,9 @@
-//! Takes metric lines by HTTP POST. The answer leaves after the commit, so it is a receipt.
+//! Ingests metric lines over HTTP POST. The response is sent after the commit, so it serves as a receipt.
 //!
-//! The path names the queue, and `/` is the default queue. A body may have any size: the agent checks it piece by piece
-//! and never keeps all of it in memory. It may be compressed with gzip or zstd.
+//! The path selects the queue, and `/` is the default queue. The body size is unlimited, because the agent validates
+//! the body in chunks and never buffers all of it. The body may be compressed with gzip or zstd.
 //!
-//! The listeners for remote write and OTLP share [`PostRequest`], and with it logins, limits, reloads and the receipt.
+//! The remote write and OTLP listeners also use [`PostRequest`] for logins, limits, reloads and the receipt.
 
 use std::fmt::{Display, Write as _};
 use std::io;
@@ -43,29 +43,28 @@ use crate::line::{Input, Sender};
 use crate::spool::CommitError;
 use crate::users::{Admission, Claim, Denied, Permissions, Users};
 
-/// How long a client may send nothing inside a body.
+/// The idle timeout while reading a body.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long a request waits while the spool is full.
 const FULL_MAX: Duration = Duration::from_secs(30);
-/// The decoder of a zstd body takes up to this much memory (RFC 9659, section 3).
+/// The maximum memory for one zstd decoder (RFC 9659, section 3).
 const ZSTD_BYTES: usize = 8 * 1024 * 1024;
-/// The most memory for all decoders of zstd.
+/// The memory budget for all zstd decoders.
 const ZSTD_BYTES_ALL: usize = 16 * ZSTD_BYTES;
-/// The memory of one decoder for gzip, and of all of them.
+/// The memory for one gzip decoder, and the budget for all of them.
 pub(super) const GZIP_BYTES: usize = 64 * 1024;
 const GZIP_BYTES_ALL: usize = 512 * GZIP_BYTES;
 /// How long a request waits for its decoder.
 const DECODER_WAIT: Duration = Duration::from_secs(10);
-/// Many clients read the answer only once they have sent their whole body. So after a refusal, the agent reads on for this
-/// long.
+/// How long the agent keeps reading a rejected body. Many clients read the response only after sending the whole body.
 const READ_ON_TIME: Duration = Duration::from_secs(5);
-/// The agent checks a body in pieces of about this size.
+/// The approximate size of the chunks in which a body is validated.
 pub(super) const READ_BYTES: usize = 16 * 1024;
-/// After so many pieces, the agent waits for their commits before it reads on.
+/// After this many chunks, the agent waits for their commits before it continues reading.
 const PIECES_AT_ONCE: u32 = 256;
-/// A client whose metrics were not taken may try again after this many seconds.
+/// The `Retry-After` value for retryable errors.
 const RETRY_SECONDS: &str = "10";
-/// The answer quotes this many refused lines.
+/// The response quotes up to this many rejected lines.
 const REFUSED_QUOTED: usize = 5;
 const REFUSED_LINES: HeaderName = HeaderName::from_static("packetboat-refused-lines");
 
@@ -85,7 +84,7 @@ pub(crate) struct Backend {
 #[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
     pub(crate) address: IpAddr,
-    /// The names in its verified certificate. Empty if it showed none.
+    /// The names in its verified certificate. Empty if it presented none.
     pub(crate) names: Arc<[String]>,
 }
 
@@ -98,26 +97,26 @@ struct Shared {
     clock: Clock,
 }
 
-/// Why a request is not answered with a receipt.
+/// Why a request gets an error instead of a receipt.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PostError {
-    #[error("use POST with one metric a line: name value timestamp")]
+    #[error("use POST with one metric per line: name value timestamp")]
     Method,
-    #[error("a login is required: send it with Basic authentication, as `curl -u LOGIN` does")]
+    #[error("a login is required: use Basic authentication, for example `curl -u LOGIN`")]
     Anonymous,
     #[error(transparent)]
     Denied(Denied),
-    #[error("a web page may not send metrics")]
+    #[error("web pages are not allowed to send metrics")]
     WebPage,
-    #[error("the body has an unknown Content-Encoding; use gzip or zstd, or none")]
+    #[error("unsupported Content-Encoding; use gzip, zstd or no compression")]
     Encoding,
-    #[error("there is no queue {0}; the path is `/` or one of: {1}")]
+    #[error("there is no queue {0}; the path must be `/` or one of: {1}")]
     NoQueue(String, String),
     #[error("the user {0} may not send to {1}")]
     NotAllowed(String, String),
-    #[error("this address has {0} requests already, which is its limit")]
+    #[error("this address has reached its limit of {0} concurrent requests")]
     TooMany(usize),
-    #[error("too many requests send {0} at the same time; try again later, or without compression")]
+    #[error("too many concurrent {0} requests; try again later, or send without compression")]
     NoDecoder(&'static str),
     #[error("the spool is full; try again later")]
     Full,
@@ -125,7 +124,7 @@ pub(crate) enum PostError {
     Drained,
     #[error("the body ended early: {0}")]
     Body(io::Error),
-    #[error("the body did not go on for {} s", SILENCE_MAX.as_secs())]
+    #[error("timed out after {} s waiting for more of the request body", SILENCE_MAX.as_secs())]
     Silent,
     #[error("the metrics were not committed, send them again: {0}")]
     NotCommitted(#[from] CommitError),
@@ -159,7 +158,7 @@ impl IntoResponse for PostError {
     }
 }
 
-/// An answer that is no receipt, with the header that its status needs.
+/// Builds an error response, with the header that its status code requires.
 pub(super) fn refusal(status: StatusCode, why: &impl Display) -> Response {
     let mut answer = (status, format!("{why}\n")).into_response();
     let (name, value) = match status {
@@ -174,7 +173,7 @@ pub(super) fn refusal(status: StatusCode, why: &impl Display) -> Response {
     answer
 }
 
-/// The service behind the listener.
+/// Returns the listener's HTTP service.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients, clock: Clock) -> Router {
     let (gzip_memory, zstd_memory) = (Budget::new(GZIP_BYTES_ALL), Budget::new(ZSTD_BYTES_ALL));
     Router::new().fallback(answer).with_state(Shared { backend, clients, gzip_memory, zstd_memory, clock })
@@ -198,9 +197,9 @@ pub(super) fn head_and_body(request: Request) -> (Parts, impl AsyncBufRead + Unp
     (head, StreamReader::new(body.into_data_stream().map_err(io::Error::other)))
 }
 
-/// Reads the rest of a refused body for a while.
+/// Discards the rest of a rejected body, for a limited time.
 pub(super) async fn read_on(head: &Parts, body: &mut (impl AsyncBufRead + Unpin)) {
-    // A client that asks before it sends its body waits for the answer.
+    // A client that sends `Expect` waits for the response before it sends the body.
     if !head.headers.contains_key(header::EXPECT) {
         drop(timeout(READ_ON_TIME, copy_buf(body, &mut sink())).await);
     }
@@ -212,7 +211,7 @@ async fn take(
     head: &Parts,
     body: &mut (impl AsyncBufRead + Unpin + Send),
 ) -> Result<Response, PostError> {
-    // PUT means the same to those who use it.
+    // Treat PUT like POST.
     if head.method != Method::POST && head.method != Method::PUT {
         return Err(PostError::Method);
     }
@@ -231,7 +230,7 @@ async fn take(
             // The body is complete, so its last line is, too.
             line::check(&unfinished.finish(), now_seconds, &mut checked);
         }
-        // Only further lines wait. The receipt for earlier ones does not.
+        // The rate limit delays only further lines, not the receipt for earlier lines.
         if let Some(until) = post.slowed_until.filter(|_| !checked.is_empty()) {
             sleep_until(until).await;
         }
@@ -243,8 +242,7 @@ async fn take(
     }
 }
 
-/// The body without its compression, and the memory of its decoder. A gzip file may consist of several, one behind the
-/// other.
+/// Returns the decompressed body and the decoder's memory reservation. Supports concatenated gzip members.
 async fn decoded<'a>(
     shared: &Shared,
     client: IpAddr,
@@ -273,7 +271,7 @@ async fn decoded<'a>(
     }
 }
 
-/// Reads the next piece of `body`. Returns whether the body has ended.
+/// Reads the next chunk of `body`. Returns whether the body has ended.
 pub(super) async fn read_some(
     body: &mut (impl AsyncRead + Unpin),
     into: &mut Vec<u8>,
@@ -293,15 +291,15 @@ pub(crate) struct PostRequest {
     pub(super) queue: String,
     pub(super) from: Sender,
     pub(super) permit: ConnectionPermit,
-    /// Further lines wait until then, because the client is too fast.
+    /// The client exceeded its rate limit, so further lines are delayed until this time.
     slowed_until: Option<Instant>,
-    /// How many pieces of the body were taken.
+    /// The number of body chunks ingested so far.
     pieces: u32,
     posted: Posted,
 }
 
 impl PostRequest {
-    /// Finds out who sends, and whether the spool takes metrics for the queue.
+    /// Authenticates the sender, and checks that the spool is accepting metrics for the queue.
     pub(super) async fn open(
         current: &watch::Receiver<Backend>,
         clients: &Clients,
@@ -352,12 +350,12 @@ impl PostRequest {
         &self.admission.permissions
     }
 
-    /// Counts metrics against the rate of its client.
+    /// Counts metrics against the client's rate limit.
     pub(super) fn count(&mut self, metrics: u64) {
         self.slowed_until = self.permit.sent(metrics, Instant::now());
     }
 
-    /// Takes the lines of one piece of the body, and empties `checked`. After the last piece, all lines are on disk.
+    /// Ingests the lines of one body chunk, and clears `checked`. After the last chunk, all lines are on disk.
     async fn take(&mut self, checked: &mut Checked, is_last: bool) -> Result<(), PostError> {
         if !checked.is_empty() {
             self.count(checked.line_count());
@@ -370,7 +368,7 @@ impl PostRequest {
         Ok(())
     }
 
-    /// Waits until the spool has room. Then checks user and queue again if a reload or a drain has come since.
+    /// Waits for free space in the spool, then rechecks the user and queue if there has been a reload or a drain.
     pub(super) async fn room(&mut self, patience: Duration) -> Result<(), PostError> {
         let room = timeout(patience, self.intake.room(&self.queue)).await;
         if self.current.has_changed().unwrap_or_default() {
@@ -381,7 +379,7 @@ impl PostRequest {
         room.map_err(|_| PostError::Full)
     }
 
-    /// Hands lines to the intake once there is room.
+    /// Passes lines to the intake once the spool has free space.
     async fn hand_over(&mut self, checked: &mut Checked) -> Result<(), PostError> {
         self.room(FULL_MAX).await?;
         self.admission.permissions.refuse_names(checked, 0);
@@ -392,13 +390,13 @@ impl PostRequest {
 }
 
 impl Backend {
-    /// The queue that `path` names, if the agent takes metrics and these rights allow it.
+    /// Resolves `path` to a queue. Fails if the agent is draining or `permissions` do not allow the queue.
     fn queue(&self, path: &str, permissions: &Permissions) -> Result<String, PostError> {
         if self.is_draining {
             return Err(PostError::Drained);
         }
         let name = percent_decode_str(path).collect::<Vec<u8>>();
-        // A queue's name need not begin with a slash, and a path must.
+        // A path always starts with a slash, but a queue name need not.
         let names = [path.as_bytes(), &name, name.get(1..).unwrap_or_default()];
         let find = |name| self.queues.iter().find(|queue| queue.as_bytes() == name);
         let place = if path == "/" { self.queues.first() } else { names.into_iter().find_map(find) };
@@ -415,7 +413,7 @@ impl Backend {
     }
 }
 
-/// The login and the passcode of Basic authentication.
+/// Returns the Basic authentication login and passcode.
 fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, encoded) = value.split_once(' ')?;
@@ -425,12 +423,12 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((decoded[..colon].to_vec(), decoded[colon + 1..].to_vec()))
 }
 
-/// The lines of a request so far.
+/// The results of a request so far.
 #[derive(Default)]
 pub(super) struct Posted {
     accepted: u64,
     refused: u64,
-    /// The first of them.
+    /// The first rejected lines.
     quoted: Vec<Refused>,
     pending: PendingCommit,
 }
@@ -443,14 +441,14 @@ impl Posted {
         self.quoted.extend(checked.refused.iter().take(room).cloned());
     }
 
-    /// Says how many lines were refused, and quotes some. Empty if there are none.
+    /// Reports the number of rejected lines, with examples. Returns an empty string if there are none.
     pub(super) fn refusals(&self) -> String {
         let mut text = String::new();
         if self.refused == 0 {
             return text;
         }
         // Writing into a String cannot fail.
-        _ = writeln!(text, "{} lines refused, such as:", self.refused);
+        _ = writeln!(text, "{} lines rejected, such as:", self.refused);
         for Refused { reason, line } in &self.quoted {
             let hint = line::hint(reason.as_str(), line).map(|hint| format!(" ({hint})")).unwrap_or_default();
             _ = writeln!(text, "{}: {}{hint}", reason.as_str(), Visible(line));
@@ -458,7 +456,7 @@ impl Posted {
         text
     }
 
-    /// A body without any good line is a mistake of its sender.
+    /// Builds the response. It is a client error if every line was rejected.
     fn answer(&self) -> Response {
         let text = format!("{} metrics accepted\n{}", self.accepted, self.refusals());
         if self.refused == 0 {

@@ -1,4 +1,4 @@
-//! Counts and logs the metrics that a database refuses, or cannot store.
+//! Counts and logs the metrics that a database rejects or cannot store.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,10 +11,11 @@ use crate::ingest::intake::Intake;
 use crate::line::{Checked, Reason};
 use crate::line::{Input, Sender};
 
-/// After this many long names, fewer and fewer become dead letters. These would take the room of waiting metrics.
+/// After this many overlong names, dead letters are sampled at an exponentially decreasing rate, so that they do not
+/// take spool space from the backlog.
 const LONG_NAMES_KEPT: u64 = 8;
 
-/// The refusals of the database at the end of one link.
+/// Tracks rejections by one link's database.
 pub(crate) struct RefusedSamples {
     intake: Intake,
     link: Sender,
@@ -23,13 +24,14 @@ pub(crate) struct RefusedSamples {
 }
 
 impl RefusedSamples {
-    /// The refusals of the database behind the link or consumer `name`.
+    /// Creates a tracker for the link or consumer `name`.
     pub(crate) fn new(name: &str, intake: Intake) -> Self {
         let link = Sender { input: Input::Link, peer: name.into() };
         Self { intake, link, log: Mutex::default(), long_names: AtomicU64::default() }
     }
 
-    /// Counts a line whose name is too long for Graphite's files. It is no certain loss, because other receivers store it.
+    /// Counts a line whose name is too long for a whisper file name. It is not necessarily lost, because other
+    /// receivers can store it.
     pub(crate) fn has_long_name(&self, line: &[u8]) {
         let mut checked = Checked::default();
         checked.refuse(Reason::NameTooLong, line);
@@ -54,12 +56,18 @@ impl Refusals for RefusedSamples {
         reason.into_iter().for_each(|reason| self.intake.metrics().rejected(Input::Link, reason, samples));
         if self.log.lock().failed(Instant::now(), fault.name()).is_some() {
             let (link, reason) = (&*self.link.peer, fault.name());
-            tracing::warn!(link, reason, samples, answer, "the database refuses metrics; they are set aside");
+            tracing::warn!(
+                link,
+                reason,
+                samples,
+                answer,
+                "the database rejected metrics; they are set aside"
+            );
         }
     }
 }
 
-/// For metrics whose refusal is counted already.
+/// Ignores rejections that have already been counted.
 pub(crate) struct RefusedBefore;
 
 impl Refusals for RefusedBefore {

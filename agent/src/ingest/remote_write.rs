@@ -1,5 +1,5 @@
-//! Takes requests of Prometheus remote write, version 1.0 and 2.0. A request is committed whole or not at all, as pieces that
-//! stay requests; see [`forwarder::remote_write`]. Logins, queues and reloads are those of [`post`](super::post).
+//! Ingests Prometheus remote write 1.0 and 2.0. A request is committed atomically, as pieces that keep the request
+//! format; see [`forwarder::remote_write`]. Logins, queues and reloads work as in [`post`](super::post).
 
 mod head;
 pub(super) mod pipeline;
@@ -25,21 +25,22 @@ use crate::clients::Clients;
 use crate::clients::budget::Share;
 use crate::line::Input;
 
-/// The usual path. The name of a queue may follow it.
+/// The standard path, optionally followed by a queue name.
 const PATH: &str = "/api/v1/write";
-/// A message of this size takes about 2 ms, which is not worth a change of threads. The usual request of a Prometheus is smaller.
+/// Messages up to this size take about 2 ms, which does not justify a thread handoff. Typical Prometheus requests are
+/// smaller.
 const QUICK_BYTES: usize = 512 << 10;
-/// How long a request waits for its turn, for memory or for room. Prometheus gives up after 30 s.
+/// How long a request waits for the rate limiter, memory or spool space. Prometheus times out after 30 s.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Why no sample of a request has a receipt.
+/// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
 enum WriteError {
-    #[error("this port takes Prometheus remote write: POST to {PATH}")]
+    #[error("this port accepts Prometheus remote write: POST to {PATH}")]
     Method,
-    #[error("the path must be {PATH}, which the name of a queue may follow")]
+    #[error("the path must be {PATH}, optionally followed by a queue name")]
     Path,
-    #[error("a login is required: give the sender `basic_auth`")]
+    #[error("a login is required: configure `basic_auth` on the sender")]
     Anonymous,
     #[error(
         "the Content-Type must be application/x-protobuf, with the proto prometheus.WriteRequest or \
@@ -48,11 +49,11 @@ enum WriteError {
     ContentType,
     #[error("the Content-Encoding must be snappy or zstd")]
     Encoding,
-    #[error("`extra_label` in the address must be NAME=VALUE")]
+    #[error("`extra_label` in the URL must be NAME=VALUE")]
     ExtraLabel,
-    #[error("the body is not compressed with zstd, or has more than {} MiB without it", BODY_BYTES_MAX >> 20)]
+    #[error("the body is not valid zstd, or exceeds {} MiB when decompressed", BODY_BYTES_MAX >> 20)]
     Zstd,
-    #[error("the body is not in snappy's block format; metric lines belong to the listener `post`")]
+    #[error("the body is not in snappy's block format; send metric lines to the `post` listener")]
     Snappy,
     #[error(transparent)]
     RequestPipeline(PipelineError),
@@ -69,7 +70,7 @@ impl From<PipelineError> for WriteError {
 }
 
 impl WriteError {
-    /// Whether the status should name the sender for it. A browser sends no samples.
+    /// Whether the status should report the sender. A browser visit is not reported, because it carries no samples.
     fn is_trouble(&self) -> bool {
         match self {
             Self::Method => false,
@@ -96,7 +97,7 @@ impl IntoResponse for WriteError {
     }
 }
 
-/// The service behind the listener.
+/// Returns the listener's HTTP service.
 pub(crate) fn service(backend: watch::Receiver<Backend>, clients: Clients) -> Router {
     Router::new().fallback(answer).with_state(RequestPipeline::new(
         Input::RemoteWrite,
@@ -150,7 +151,7 @@ async fn take(
     Ok(answer)
 }
 
-/// Reads the body, and decompresses it. Returns the message and its memory.
+/// Reads and decompresses the body. Returns the message and its memory reservation.
 async fn read_message(
     pipeline: &RequestPipeline,
     client: IpAddr,
@@ -180,12 +181,12 @@ async fn read_message(
     Ok((message?, memory))
 }
 
-/// The memory for a message of so many bytes, its symbols, and its pieces if they have the usual size.
+/// Returns the memory needed for a message of `bytes` bytes, its symbol table, and its pieces at typical compression.
 fn memory_for(bytes: usize) -> usize {
     bytes + Message::memory_for(bytes) + bytes / 4
 }
 
-/// Checks a `message`, and cuts it into compressed pieces.
+/// Validates a `message` and splits it into compressed pieces.
 fn cut(
     pipeline: &RequestPipeline,
     (post, routing): (&PostRequest, &Routing<'_>),
@@ -212,7 +213,7 @@ fn cut(
     cutting.finish()
 }
 
-/// The answer after the commit. It is a success only if all samples are on disk.
+/// Builds the response to send after the commit. It reports success only if all samples are on disk.
 fn receipt(cut @ Cut { taken, .. }: &Cut) -> Response {
     let written = [
         ("x-prometheus-remote-write-samples-written", HeaderValue::from(taken.floats)),

@@ -1,6 +1,8 @@
-//! Checks the series of a request of remote write, applies rights and rules, and cuts them into pieces for their links. Pure.
+//! Validates the series in a remote write request, applies permissions and rules, and splits the series into pieces per
+//! link set. Does no I/O.
 //!
-//! Each node does so with a request, as it checks the lines of a batch. A piece that passes unchanged comes out as it went in.
+//! Every node does this, just as every node validates the lines in a batch. A piece that needs no changes is reproduced
+//! byte for byte.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,12 +18,12 @@ use crate::ingest::route::Router;
 use crate::line::{self, Checked, REFUSED_KEPT_MAX, Reason, TIMESTAMP_MAX, TIMESTAMP_MIN};
 use crate::users::Permissions;
 
-/// The most bytes of all labels of a series.
+/// The maximum total size of a series' labels.
 const LABELS_BYTES_MAX: usize = 16 * 1024;
-/// A series that is refused for its labels is quoted with so many bytes of each name and value.
+/// The number of bytes quoted per label name and value when a series is rejected for its labels.
 const QUOTED_BYTES: usize = 100;
 
-/// The things that a request has brought, before the rules.
+/// Statistics for a request, counted before the rules are applied.
 #[derive(Debug, Default)]
 pub(crate) struct Taken {
     pub(crate) floats: u64,
@@ -29,31 +31,31 @@ pub(crate) struct Taken {
     pub(crate) exemplars: u64,
     /// The name of one of its series.
     pub(crate) example: String,
-    /// The samples that are refused.
+    /// The rejected samples.
     pub(crate) refused: Checked,
-    /// How many of them a rule has broken.
+    /// How many of the rejected samples were made invalid by a rule.
     pub(crate) broken: u64,
 }
 
-/// A piece for one set of links.
+/// A piece for one link set.
 pub(crate) struct RoutedPiece {
     pub(crate) link_set: usize,
     pub(crate) piece: Piece,
-    /// How many of its samples count in another piece.
+    /// The number of samples that are copies, already counted in another piece.
     pub(crate) copies: u32,
 }
 
-/// Sorts the series of one request.
+/// Groups the series in one request by link set.
 pub(crate) struct Sorter<'a> {
     router: &'a Router,
     queue: usize,
     permissions: &'a Permissions,
     sender: Sender,
-    /// Only the first agent counts the series, for the producer that has sent them.
+    /// Set only on the ingesting agent, which attributes the series to their producer.
     cardinality: Option<(&'a CardinalityTracker, &'a line::Sender)>,
     /// The key of the last series that was counted.
     key: Vec<u8>,
-    /// By the number of their link set, each with the number of copies in it.
+    /// The cutter and its number of copied samples, keyed by link set index.
     cutters: BTreeMap<usize, (Cutter, u32)>,
     pub(crate) taken: Taken,
 }
@@ -77,12 +79,12 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Counts the series in `census`, as those of a producer.
+    /// Enables cardinality tracking for the producer `from`.
     pub(crate) fn counted_in(self, cardinality: &'a CardinalityTracker, from: &'a line::Sender) -> Self {
         Self { cardinality: Some((cardinality, from)), ..self }
     }
 
-    /// Sorts a `piece` that a node has made.
+    /// Validates and routes a `piece` that a node created.
     pub(crate) fn sort(
         router: &'a Router,
         queue: usize,
@@ -115,7 +117,8 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Adds the next series of `message` that can be copied, unless rights, rules, routes or the census need their names.
+    /// Fast path: copies the next series in `message` without decoding them, unless permissions, rules, routes or
+    /// cardinality tracking need their names.
     pub(crate) fn copy_from(&mut self, message: &mut Message<'_>) {
         if let Some(link_set) = self.router.set_for_all(self.queue)
             && self.permissions.prefixes().is_none()
@@ -155,7 +158,7 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Passes the series with its `new` name to `then`, or refuses it.
+    /// Passes the renamed series to `then`, or rejects it if the `new` name is invalid.
     fn rename(
         &mut self,
         series: Series<'_>,
@@ -180,7 +183,7 @@ impl<'a> Sorter<'a> {
             self.key.clear();
             series.write_key(&mut self.key);
             if !cardinality.of(from).admits(&self.key, name.as_bytes()) {
-                // The answer counts only the samples that are written.
+                // The response counts only the samples that are written.
                 let floats = series.points.iter().filter(|it| it.float.is_some()).count() as u64;
                 self.taken.floats -= floats;
                 self.taken.histograms -= series.points.len() as u64 - floats;
@@ -219,7 +222,7 @@ impl<'a> Sorter<'a> {
         }
     }
 
-    /// Takes out the pieces that are full. At the end of the request, these are all.
+    /// Removes and returns the full pieces, or all pieces at the end of the request.
     pub(crate) fn pieces(&mut self, is_end: bool) -> Vec<RoutedPiece> {
         let mut pieces = Vec::new();
         for (&link_set, (cutter, copies_left)) in &mut self.cutters {
@@ -244,7 +247,7 @@ fn has_time(time_ms: i64) -> bool {
     (TIMESTAMP_MIN..=TIMESTAMP_MAX).contains(&time_ms.div_euclid(1000))
 }
 
-/// Shows the labels of a series that is refused, so that its sender can find it.
+/// Formats the labels of a rejected series, so that its sender can identify it.
 fn quote(labels: &[Label<'_>]) -> String {
     let short = |bytes: &[u8]| {
         let shown = bytes[..bytes.len().min(QUOTED_BYTES)].escape_ascii();
@@ -259,7 +262,7 @@ fn quote(labels: &[Label<'_>]) -> String {
 mod tests {
     use super::*;
 
-    /// Sorts one series with a sample at this time. Returns the reasons of the refusals.
+    /// Processes one series with a sample at this timestamp, and returns the rejection reasons.
     fn refused(labels: &[Label<'_>], time_ms: i64) -> Vec<Reason> {
         let mut message = vec![0x0a, 13, 0x12, 11, 0x10];
         message.extend(
@@ -280,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_that_no_database_takes_is_refused() {
+    fn a_sample_that_no_database_accepts_is_rejected() {
         const TIME_MS: i64 = 1_700_000_000_001;
         assert_eq!(refused(&[(NAME, b"a"), (b"b", &[b' '; 16_000])], TIME_MS), []);
         assert_eq!(refused(&[(NAME, b"a"), (b"b", &[b'x'; 17_000])], TIME_MS), [Reason::TooLong]);

@@ -1,5 +1,5 @@
-//! Sorts lines by the links that get them, as the [`Routes`] of their queue say. Lines are routed before they are batched. So a
-//! batch belongs to one queue and one set of links, and always travels whole. Pure.
+//! Groups lines by destination links, according to their queue's [`Routes`]. Lines are routed before they are batched,
+//! so a batch belongs to one queue and one link set, and is never split. Does no I/O.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::ingest::rules::Rules;
 use crate::line::{Checked, fault_of_new_name};
 use crate::spool::LinkSet;
 
-/// Routes lines to sets of links. The rules of the node come first.
+/// Routes lines to link sets. The node's rules are applied first.
 #[derive(Debug, Clone)]
 pub struct Router {
     link_sets: Vec<LinkSet>,
-    /// The links that lead to the stores of rings.
+    /// The links to ring shards.
     shards: Vec<usize>,
     queues: Vec<QueueRoutes>,
     rules: Arc<Rules>,
@@ -31,25 +31,25 @@ pub struct Router {
 #[derive(Debug, Clone)]
 struct QueueRoutes {
     routes: Routes,
-    /// The number of their first link set among those of all queues.
+    /// The global index of this queue's first link set.
     first_set: usize,
 }
 
-/// All lines that go to one set of links, in their order.
+/// All lines for one link set, in order.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Piece<'a> {
-    /// The number of the set.
+    /// The link set index.
     pub link_set: usize,
     /// Whole lines.
     pub lines: Cow<'a, [u8]>,
-    /// How many of them count in another piece.
+    /// The number of lines that are copies, already counted in another piece.
     pub copies: u32,
     /// Bounds of their timestamps.
     pub timestamps: Option<(i64, i64)>,
 }
 
 impl Router {
-    /// A router for these queues, without rules. The links of each queue are in the order of the topology file.
+    /// Creates a router without rules. Each queue's links must be in topology file order.
     pub fn new(queues: &[Vec<QueueLink>]) -> Self {
         let shards = queues.iter().flatten().filter(|it| it.ring.is_some()).map(|it| it.link).collect();
         let mut router = Self {
@@ -90,7 +90,7 @@ impl Router {
         &self.link_sets
     }
 
-    /// Whether a link set is a store of a ring.
+    /// Whether a link set is a ring shard.
     pub(crate) fn is_shard(&self, link_set: usize) -> bool {
         self.link_sets[link_set].links.first().is_some_and(|link| self.shards.contains(link))
     }
@@ -101,8 +101,8 @@ impl Router {
         (self.rules.is_empty() && !routes.reads_names()).then_some(*first_set)
     }
 
-    /// The link sets for a series of a queue with so many `metrics`. All but the first get a copy. Each comes with the name that
-    /// the series has there, if that is a new one.
+    /// Returns the link sets for a series with `metrics` samples, each with the new name if the series is renamed for
+    /// that set. All sets after the first get a copy.
     pub(crate) fn sets_for(
         &self,
         queue: usize,
@@ -120,8 +120,8 @@ impl Router {
             .collect()
     }
 
-    /// Sorts the lines of a queue by their link sets. Where the rules of a link break a line, `checked` gets it as a refused
-    /// one. Also returns how many lines broke.
+    /// Groups a queue's lines by link set. Lines that a link's rules make invalid are added to `checked` as rejected,
+    /// and their number is also returned.
     pub(crate) fn sort<'a>(&self, queue: usize, checked: &'a mut Checked) -> (Vec<Piece<'a>>, u64) {
         let QueueRoutes { routes, first_set } = &self.queues[queue];
         let timestamps = checked.timestamps;
@@ -166,7 +166,8 @@ impl Router {
         (pieces.collect(), broken.len() as u64)
     }
 
-    /// Reads the decision for so many `metrics` with this `name`: each of their sets, and the name that they have there.
+    /// Decodes the cached decision for `name` into link sets, each with the name to use there. If there is no set,
+    /// counts the `metrics` as unrouted.
     #[inline]
     fn ways<'d>(
         &self,
@@ -189,7 +190,7 @@ impl Router {
         })
     }
 
-    /// Sorts `lines` that are stored as they are.
+    /// Routes `lines` that are already in canonical form.
     #[cfg(test)]
     pub(crate) fn pieces(&self, queue: usize, lines: &[u8]) -> Vec<Piece<'static>> {
         if let Some(link_set) = self.set_for_all(queue).filter(|_| !lines.is_empty()) {
@@ -202,7 +203,8 @@ impl Router {
     }
 }
 
-/// Chooses the sets for a name. If it has a new name in one of them, the text has its name in each, with a blank behind it.
+/// Returns a function that selects the link sets for a name. If any set renames the metric, the text lists the name for
+/// every set, each followed by a space.
 fn decider(routes: &Routes) -> impl Fn(&[u8], &mut Vec<u8>) -> Vec<usize> {
     |name, text| {
         let (sets, names): (_, Vec<_>) =
@@ -244,14 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn without_patterns_every_link_takes_everything() {
+    fn without_patterns_every_link_gets_everything() {
         let ways = [vec![way(0, LinkFilter::default()), way(1, LinkFilter::default())]];
         check(&ways, 0, "a 1 1\nb 1 1\n", &[(&[0, 1], "a 1 1\nb 1 1\n")]);
         check(&ways, 0, "", &[]);
     }
 
     #[test]
-    fn the_first_pattern_that_matches_takes_a_line() {
+    fn the_first_matching_pattern_routes_a_line() {
         let ways = [vec![matching(0, "a.*"), way(1, LinkFilter::default()), matching(2, "**")]];
         check(
             &ways,
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn subscribers_also_get_the_lines_that_links_take() {
+    fn subscribers_also_get_the_lines_that_links_match() {
         let ways =
             [vec![matching(0, "a.*"), way(1, LinkFilter::default()), way(2, LinkFilter::everything())]];
         check(&ways, 0, "a.x 1 1\nb 1 1\n", &[(&[1, 2], "b 1 1\n"), (&[0, 2], "a.x 1 1\n")]);

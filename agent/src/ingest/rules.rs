@@ -1,4 +1,4 @@
-//! Applies the `rules` of a node to checked lines, and counts what each rule takes.
+//! Applies a node's `rules` to validated lines, and counts the metrics that each rule matches.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -11,7 +11,7 @@ use topology::model::{Action, PatternList, Rule, Ruling, apply_rules};
 use crate::ingest::decisions::{Decisions, Found};
 use crate::line::{self, Checked, Reason, Refused, Revision};
 
-/// The most rules that a status lists. `/metrics` has all.
+/// The maximum number of rules listed in the status. `/metrics` includes all rules.
 pub(crate) const RULES_SHOWN: usize = 10;
 
 /// The rules of one node.
@@ -26,7 +26,7 @@ pub struct Rules {
 #[derive(Debug)]
 struct State {
     patterns: PatternList,
-    /// The rules that apply to a name, and its new name with a blank behind it.
+    /// Caches the rules that apply to each name, and the new name followed by a space.
     decisions: Decisions,
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct RuleShown {
     pub(crate) rule: String,
     /// `drop` or `rename`.
     pub(crate) action: String,
-    /// The metrics that it has taken since the start or the last reload.
+    /// The number of metrics matched since startup or the last reload.
     pub(crate) metrics: u64,
 }
 
@@ -55,8 +55,7 @@ impl Rules {
         }
     }
 
-    /// Drops and renames the lines of `checked`. A line that is no metric with its new name is broken, and gets refused. Returns how
-    /// many lines broke.
+    /// Drops and renames lines in `checked`. Rejects lines that a rename makes invalid, and returns their number.
     pub fn apply(&self, checked: &mut Checked) -> u64 {
         let Some(state) = &self.state else { return 0 };
         let refused_before = checked.refused_count();
@@ -71,7 +70,7 @@ impl Rules {
         self.state.is_none()
     }
 
-    /// Applies the rules to the `name` of a series with so many `metrics`.
+    /// Applies the rules to the `name` of a series with `metrics` samples.
     pub(crate) fn rule_on<'n>(&self, name: &'n [u8], metrics: u64) -> Ruling<'n> {
         let Some(state) = &self.state else { return Ruling::Passed(name.into()) };
         let state = &mut *state.lock();
@@ -82,7 +81,7 @@ impl Rules {
         }
     }
 
-    /// `None` if the metric goes on as it is.
+    /// Returns `None` if the metric is unchanged.
     #[inline]
     fn revision<'d>(&self, (applied, text): (&[usize], &'d [u8])) -> Option<Revision<'d>> {
         match text {
@@ -91,12 +90,12 @@ impl Rules {
         }
     }
 
-    /// Whether a `clean` applies to a `name` as it was sent.
+    /// Whether a `clean` rule matches the original `name`.
     pub(crate) fn cleans(&self, name: &[u8]) -> bool {
         self.rules.iter().any(|rule| matches!(rule.action, Action::Clean(_)) && rule.takes(name))
     }
 
-    /// Checks those lines again that are refused for bytes in their names which a `clean` replaces.
+    /// Cleans and revalidates lines that were rejected for name bytes that a `clean` rule replaces.
     pub(super) fn clean_refused(&self, checked: &mut Checked, now_seconds: i64) {
         let is_in_path = |byte: &u8| !b" \t;".contains(byte);
         let is_cleaned = |Refused { reason, line }: &mut Refused| {
@@ -112,7 +111,7 @@ impl Rules {
         }
     }
 
-    /// Counts `metrics` that the rules of links have left without a link.
+    /// Counts `metrics` that per-link rules dropped for every link.
     pub(super) fn count_unrouted(&self, metrics: u64) {
         self.unrouted.fetch_add(metrics, Ordering::Relaxed);
     }
@@ -132,7 +131,7 @@ impl Rules {
             .collect()
     }
 
-    /// Returns the rules that have taken most metrics, in the order of the topology.
+    /// Returns the rules with the most matches, in topology order.
     pub(crate) fn busiest(&self) -> Vec<RuleShown> {
         let mut rules = Vec::from_iter(self.shown().into_iter().enumerate());
         rules.sort_by_key(|(_, rule)| Reverse(rule.metrics));
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_lists_the_ten_rules_that_have_taken_most() {
+    fn a_status_lists_the_ten_rules_with_the_most_matches() {
         let rules = rules(&format!(
             "[{}]",
             Vec::from_iter((0..50).map(|it| format!("{{ drop: m{it} }}"))).join(", ")
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_its_new_name_breaks_is_refused() {
+    fn a_line_that_a_rename_makes_invalid_is_rejected() {
         let rules = rules("[{ rename: a*, to: $1$1 }]");
         let checked = applied(&rules, &format!("a 1\na;t=1 1\na{} 1\n", "x".repeat(3000)));
         let reasons: Vec<_> = checked.refused.iter().map(|it| it.reason).collect();

@@ -1,8 +1,8 @@
-//! Sends the agent's own figures once a minute, as metrics under `carbon.packetboat.NODE`. They take the same way
-//! as all metrics, so Graphite shows how every agent is doing. The next agents take them as a sign of life.
+//! Sends the agent's self-metrics once per minute, under `carbon.packetboat.NODE`. They follow the same path as all
+//! other metrics, so Graphite shows the health of every agent. Downstream agents treat them as a heartbeat.
 //!
-//! Counts are for the time since the last report, not totals. The timestamps are whole minutes, one for each
-//! report, because carbon keeps one value a minute.
+//! Counts are deltas since the last report, not totals. Each report is timestamped with a distinct whole minute,
+//! because carbon keeps one value per minute.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -27,7 +27,7 @@ use crate::watermark::WatermarkTracker;
 pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
 const INTERVAL_SECONDS: i64 = 60;
 
-/// Reports one agent.
+/// Reports one agent's self-metrics.
 pub(crate) struct SelfMetrics {
     /// The name of the agent.
     pub node: String,
@@ -36,11 +36,11 @@ pub(crate) struct SelfMetrics {
     pub metrics: Arc<Metrics>,
     pub clock: Clock,
     pub watermark_tracker: WatermarkTracker,
-    /// The totals at the last report. At first, those of the spool when the agent started.
+    /// The totals at the last report. Initially, the spool's totals at startup.
     pub sent: Totals,
 }
 
-/// Lines since the spool was made.
+/// Line counts since the spool was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     accepted: i64,
@@ -52,7 +52,7 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    /// The totals of a spool, and the lines that were `refused` since the start.
+    /// Combines a spool's totals with `refused`, the number of lines rejected since startup.
     pub(crate) fn of(report: &Report, refused: u64) -> Self {
         let dropped_of_links: i64 = report.links.iter().map(LinkReport::dropped_lines).sum();
         let dropped_before: i64 = report.dropped.values().map(|amount| amount.lines).sum();
@@ -66,7 +66,7 @@ impl Totals {
 }
 
 impl SelfMetrics {
-    /// Reports every minute until `stop`, the first time after a whole minute.
+    /// Reports every minute until `stop`, starting after one minute.
     pub(crate) async fn keep_sending(mut self, stop: CancellationToken) {
         let mut tick = interval_at(Instant::now() + INTERVAL, INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -77,7 +77,7 @@ impl SelfMetrics {
         }
     }
 
-    /// Sends one report, unless the spool has no room for it. The next report then covers this minute too.
+    /// Sends one report, unless the spool is full. In that case the next report also covers this minute.
     async fn send(&mut self, minute: i64, stamps: &mut Stamps) {
         if self.intake.full().has(DEFAULT_QUEUE) {
             return;
@@ -99,7 +99,7 @@ impl SelfMetrics {
     }
 }
 
-/// The metrics of `node` for these `figures`, at this `minute`.
+/// Formats `figures` as self-metrics of `node`, with the timestamp `minute`.
 pub(crate) fn lines_of(node: &str, figures: &[(String, i64)], minute: i64) -> Checked {
     let mut lines = String::new();
     for (name, value) in figures {
@@ -111,23 +111,21 @@ pub(crate) fn lines_of(node: &str, figures: &[(String, i64)], minute: i64) -> Ch
     checked
 }
 
-/// Whether a report would only take the room of other metrics, or make the spool drop them: the spool fills up, and
-/// nothing leaves it.
+/// Whether the spool is nearly full and delivering nothing, so that a report would only displace other metrics.
 fn is_in_the_way(report: &Report, now: &Totals, sent: &Totals) -> bool {
     report.used_bytes >= report.limit_bytes / 4 * 3 && now.delivered == sent.delivered
 }
 
-/// The timestamp of the next report, after one of `last`. The reports are a minute apart, but never exactly. Two of
-/// them must not get the same minute.
+/// Returns the timestamp for the report after `last`. Two reports must not get the same minute, despite timer jitter.
 pub(crate) fn next_minute(last: i64, now_seconds: i64) -> i64 {
     let next = last + INTERVAL_SECONDS;
     let is_near = (-INTERVAL_SECONDS / 2..2 * INTERVAL_SECONDS).contains(&(now_seconds - next));
     if is_near { next } else { now_seconds - now_seconds.rem_euclid(INTERVAL_SECONDS) }
 }
 
-/// The figures of one report, each with the end of its name. `sent` are the totals of the last report.
+/// Returns the name suffixes and values for one report. `sent` holds the totals at the last report.
 fn figures(report: &Report, now: &Totals, sent: &Totals, at: Wall) -> Vec<(String, i64)> {
-    // A new file replaces a corrupt one with lower totals, and a late receipt lowers the dropped ones.
+    // Totals can decrease: a corrupt spool file is replaced, or a late receipt lowers the dropped count.
     let since = |now: i64, before: i64| (now - before).max(0);
     let age = at.since(report.oldest().unwrap_or(at));
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -216,7 +214,7 @@ mod tests {
             minutes.push(next_minute(*minutes.last().unwrap(), now));
         }
         assert_eq!(minutes, [1_699_999_980, 1_700_000_040, 1_700_000_100, 1_700_000_160]);
-        assert_eq!(next_minute(1_700_000_040, 1_600_000_001), 1_599_999_960, "after a jump of the clock");
+        assert_eq!(next_minute(1_700_000_040, 1_600_000_001), 1_599_999_960, "after a clock jump");
     }
 
     #[test]

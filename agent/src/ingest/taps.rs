@@ -1,7 +1,7 @@
-//! Copies the metrics that pass the intake for `packetboat tap`.
+//! Copies ingested metrics for `packetboat tap`.
 //!
-//! The agent only copies bytes, and the command selects the lines. A tap that is read too slowly misses metrics, so it never
-//! holds a producer back. Its stream is a sequence of copies: a [`CopyHead`] as one line of JSON, then the content of a batch.
+//! The agent only copies bytes; the command filters the lines. A slow reader misses metrics and never causes
+//! backpressure. The stream is a sequence of records: a [`CopyHead`] as one line of JSON, then the batch content.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -13,20 +13,20 @@ use tokio::sync::Notify;
 
 use crate::line::Sender;
 
-/// The most taps at a time.
+/// The maximum number of concurrent taps.
 pub(crate) const TAPS_MAX: usize = 8;
-/// A tap misses metrics while so many bytes wait for its reader.
+/// A tap misses metrics while this many bytes are queued for its reader.
 const WAITING_BYTES_MAX: usize = 2 << 20;
 
 /// The taps of an agent.
 #[derive(Debug, Default)]
 pub(crate) struct Taps {
-    /// Saves the lock while nobody looks.
+    /// Avoids locking while no tap is open.
     has_any: AtomicBool,
     open: Mutex<Vec<Weak<Tap>>>,
 }
 
-/// The copies for one command. It closes when it is dropped.
+/// The buffer for one `tap` command. Dropping it closes the tap.
 #[derive(Debug, Default)]
 pub(crate) struct Tap {
     waiting: Mutex<Waiting>,
@@ -39,7 +39,7 @@ struct Waiting {
     missed_metrics: u64,
 }
 
-/// Stands before each copy.
+/// The header of each record.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct CopyHead {
@@ -47,7 +47,7 @@ pub(crate) struct CopyHead {
     pub(crate) input: String,
     /// The length of the content.
     pub(crate) bytes: u64,
-    /// The metrics that the tap has missed at this place of its stream.
+    /// The number of metrics missed at this point in the stream.
     pub(crate) missed_metrics: u64,
 }
 
@@ -99,7 +99,7 @@ impl Tap {
 
 impl CopyHead {
     fn write(&self, stream: &mut Vec<u8>) {
-        // Texts and numbers always become JSON.
+        // Serializing strings and numbers cannot fail.
         drop(serde_json::to_writer(&mut *stream, self));
         stream.push(b'\n');
     }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_taps_make_room_and_cost_nothing() {
+    fn closed_taps_free_their_slots_and_cost_nothing() {
         let taps = Taps::default();
         let mut open = Vec::from_iter(std::iter::from_fn(|| taps.open()));
         assert_eq!(open.len(), TAPS_MAX);

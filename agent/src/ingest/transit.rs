@@ -1,8 +1,9 @@
-//! Takes the batch of another node, whether that node sent it or this one collected it.
+//! Ingests a batch from a peer, whether the peer sent it or this node collected it.
 //!
-//! The batch goes on unchanged under three conditions: all its lines pass the line rule and the `rules` unchanged, all go to the same
-//! links, and the topology places its origin behind the node that sent it. Otherwise this node gives the good
-//! lines numbers of its own, and keeps the bad lines as dead letters. Lines for the stores of a ring always get new numbers.
+//! The batch is forwarded unchanged if all its lines pass validation and the `rules` unmodified, all go to the same
+//! links, and the topology routes its origin through that peer. Otherwise this node stores the valid lines under its
+//! own sequence numbers, and keeps the invalid lines as dead letters. Lines for ring shards always get new sequence
+//! numbers.
 
 use forwarder::batch::{BATCH_RAW_BYTES_MAX, count_metrics};
 use forwarder::crc::crc32c;
@@ -19,23 +20,23 @@ use crate::line::{Checked, Input, Reason, Refused, Sender};
 use crate::spool::{Number, PeerBatch, RawBatch, Sealed, SpoolHandle, StoredAs};
 use crate::users::TrustedPeer;
 
-/// The batch travels in a circle.
+/// The batch is in a routing loop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("loop: it has passed `{0}` twice")]
 pub(crate) struct Loop(String);
 
-/// Refuses a batch that travels in a circle.
+/// Rejects a batch that is in a routing loop.
 pub(crate) fn check_hops(label: &Label, node: &str) -> Result<(), Loop> {
     if label.goes_round(node) { Err(Loop(node.to_owned())) } else { Ok(()) }
 }
 
-/// Logs the refused lines of other nodes, because their senders got a receipt and do not learn of the
-/// refusal. The first refusal of each node and reason is logged at once, and then one a minute.
+/// Logs rejected lines from peers, because the producers already have a receipt and never see the rejection. The first
+/// rejection per node and reason is logged immediately, then at most one per minute.
 #[derive(Debug, Default)]
 pub(super) struct RefusedLines(Mutex<LogThrottle>);
 
 impl RefusedLines {
-    /// Notes that lines of `node` were refused, and logs it when a log line is due.
+    /// Records that lines from `node` were rejected, and logs it unless throttled.
     pub(super) fn came(&self, node: &str, checked: &Checked) {
         let Some(Refused { reason, line }) = checked.refused.first() else { return };
         let reason = reason.as_str();
@@ -47,14 +48,14 @@ impl RefusedLines {
                 reason,
                 ?line,
                 batches,
-                "lines from another node were refused; `packetboat spool dead-letters` shows them; for \
-                 the reason not_allowed, add their names to the `prefixes` of the node's user"
+                "lines from another node were rejected; see `packetboat spool dead-letters`; if \
+                 the reason is not_allowed, add their names to the `prefixes` of the node's user"
             );
         }
     }
 }
 
-/// A batch of another node, and everything that decides where it goes.
+/// A peer batch and the context needed to route it.
 pub(super) struct Transit<'a> {
     pub(super) router: &'a Router,
     pub(super) spool: &'a SpoolHandle,
@@ -66,18 +67,17 @@ pub(super) struct Transit<'a> {
     pub(super) batch: &'a Batch,
 }
 
-/// The metrics of a part that have passed.
+/// The accepted metrics from one part.
 enum Sorted {
-    /// All have passed unchanged, and go to the same links.
+    /// All metrics are unchanged and go to the same links.
     Whole(Sealed),
-    /// At least one batch for each set of links.
+    /// At least one batch per link set.
     Changed(Vec<Sealed>),
 }
 
 impl Transit<'_> {
-    /// Returns one [`PeerBatch`] for each part of the batch. `lines` is the decoded content of all parts.
-    /// `refuse` makes a batch of dead letters. A batch without a label comes from no
-    /// node, and the result is empty.
+    /// Returns one [`PeerBatch`] per part. `lines` is the decoded content of all parts, and `refuse` creates a batch of
+    /// dead letters. The result is empty for a batch without a label, which does not come from a node.
     pub(super) fn peer_batches(
         &self,
         lines: &[u8],
@@ -119,7 +119,8 @@ impl Transit<'_> {
         peer_batches
     }
 
-    /// Checks the `content` of a part, and applies rights, rules and routes. `checked` gets the refused lines.
+    /// Validates the `content` of a part, and applies permissions, rules and routes. Leaves the rejected lines in
+    /// `checked`.
     fn sort(&self, part: &Part, content: &[u8], now_seconds: i64, checked: &mut Checked) -> Sorted {
         checked.clear();
         if self.batch.encoding == Encoding::Request {
@@ -192,7 +193,7 @@ impl Transit<'_> {
     }
 }
 
-/// Cuts whole `lines` into batches. New names may have made them too long for one.
+/// Splits `lines` into batches at line boundaries. Renaming may have made them too large for one batch.
 fn batches(mut lines: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let end = memrchr(b'\n', &lines[..lines.len().min(BATCH_RAW_BYTES_MAX)])?;

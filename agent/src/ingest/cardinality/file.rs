@@ -1,4 +1,4 @@
-//! Keeps the known series in a file beside the spool, so that they are not new after a restart.
+//! Persists the known series in a file next to the spool, so that they do not count as new after a restart.
 
 use std::io;
 use std::path::Path;
@@ -14,22 +14,23 @@ use super::known::{FILE_BYTES_MAX, KnownSeries, Unsaved};
 use super::{CardinalityTracker, LEARNING};
 
 const FILE: &str = "series.bin";
-/// A crash forgets the series that were new within this time.
+/// How often new series are saved. A crash loses the series added since the last save.
 const SAVED_EVERY: Duration = Duration::from_secs(5);
-/// It forgets for this long that old series have come again.
+/// How often the ages of existing series are saved.
 const AGES_SAVED_EVERY: Duration = Duration::from_secs(3600);
-/// The time between two attempts after an error.
+/// The retry interval after an error.
 const RETRY: Duration = Duration::from_secs(60);
 
 impl CardinalityTracker {
-    /// Reads the file in `dir`. If that is missing or damaged, an agent that `has_accepted` metrics before learns its series anew.
+    /// Loads the file from `dir`. If it is missing or corrupt and the agent `has_accepted` metrics before, starts a
+    /// learning period.
     pub(crate) async fn load(&self, dir: &Path, has_accepted: bool, now: Reading) {
         let mut bytes = Vec::new();
         let read =
             async { File::open(dir.join(FILE)).await?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).await };
         let known = read.await.ok().and_then(|_| KnownSeries::read(&bytes));
         if known.is_none() && has_accepted {
-            tracing::info!(file = %dir.join(FILE).display(), "the file of the known series is missing or damaged; for 15 minutes no series counts as new");
+            tracing::info!(file = %dir.join(FILE).display(), "the known-series file is missing or corrupt; no series counts as new for 15 minutes");
         }
         {
             let mut state = self.0.lock();
@@ -40,7 +41,8 @@ impl CardinalityTracker {
         self.tick(now);
     }
 
-    /// Saves the changes until `stop`, and once more after it. The spool needs the disk more, so it waits while that `is_full`.
+    /// Saves changes periodically until `stop`, then one last time. Skips the periodic saves while the spool `is_full`,
+    /// because the spool has priority for disk space.
     pub(crate) async fn keep_saving(&self, dir: &Path, is_full: impl Fn() -> bool, stop: CancellationToken) {
         let (mut has_failed, mut renewed_at) = (false, Instant::now());
         loop {
@@ -52,7 +54,7 @@ impl CardinalityTracker {
             let saved = if is_full() && !is_last { Ok(()) } else { self.save(dir).await };
             if let (Err(error), false) = (&saved, has_failed) {
                 let file = dir.join(FILE);
-                tracing::warn!(file = %file.display(), %error, "cannot save the known series, retrying; a restart would count some as new");
+                tracing::warn!(file = %file.display(), %error, "cannot save the known series, retrying; some would count as new after a restart");
             }
             if is_last {
                 return;
@@ -65,7 +67,7 @@ impl CardinalityTracker {
     pub(super) async fn save(&self, dir: &Path) -> io::Result<()> {
         let unsaved = {
             let mut state = self.0.lock();
-            // A restart would take a part of the series for all of them.
+            // Do not save while learning: after a restart, the partial set would look complete.
             if state.learns_until.is_some() { None } else { state.known.take_unsaved() }
         };
         let (path, new) = (dir.join(FILE), dir.join(FILE).with_extension("new"));
@@ -84,7 +86,7 @@ impl CardinalityTracker {
         let saved = saved.await;
         if saved.is_err() {
             self.0.lock().known.lose_file();
-            // There may be none.
+            // The temporary file may not exist.
             drop(fs::remove_file(&new).await);
         }
         saved

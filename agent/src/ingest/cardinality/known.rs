@@ -1,8 +1,9 @@
-//! The series that an agent has taken lately, and their form in a file. Pure.
+//! The set of recently ingested series, and its file format. Does no I/O.
 //!
-//! The file is a sequence of parts. Each has its length and its CRC32C in four bytes each, then its content. The first part begins
-//! with four numbers of eight bytes: [`MAGIC`], the two halves of the key, and the day. All other content is records of series: the
-//! fingerprint, and one byte with the age in days. Numbers are in little-endian order. New series are appended as a part.
+//! The file is a sequence of parts. Each part consists of a 4-byte length, a 4-byte CRC32C and the content. The first
+//! part starts with four 8-byte fields: [`MAGIC`], the two halves of the hash key, and the day. All other content is
+//! series records: a fingerprint and a 1-byte age in days. Numbers are little-endian. New series are appended as a new
+//! part.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -14,17 +15,17 @@ const MAGIC: [u8; 8] = *b"PKTBSER1";
 const PART_HEAD_BYTES: usize = 8;
 const HEAD_BYTES: usize = 32;
 const RECORD_BYTES: usize = 9;
-/// No file is longer. Each day writes it anew, so it has few parts.
+/// The maximum file size. The file is rewritten daily, so it contains few parts.
 pub(super) const FILE_BYTES_MAX: u64 = (RECORD_BYTES as u64 + 1) * NAMES_MAX as u64;
-/// A series is forgotten after so many days without a metric. So that of a monthly job stays known.
+/// A series expires after this many days without a metric, which is long enough for monthly jobs.
 const AGE_MAX: u8 = 35;
-/// If more series than this are left, those that did not come yesterday are forgotten, too.
+/// If more than this many series remain after expiry, series that were not seen yesterday are evicted too.
 const CROWDED: usize = NAMES_MAX as usize / 4 * 3;
 
-/// When a series has last come.
+/// When a series was last seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Known {
-    /// Today, and since the start of the agent.
+    /// Today, and after the agent started.
     Today,
     Earlier,
     Never,
@@ -42,13 +43,13 @@ pub(super) struct KnownSeries {
     names: NameList,
     /// For each name, the days since its last metric.
     ages: Vec<u8>,
-    /// Random, so that no sender can choose a name with the fingerprint of another one.
+    /// The hash key. It is random, so that senders cannot craft fingerprint collisions.
     key: [u64; 2],
     /// In days since the Unix epoch.
     day: i64,
-    /// How many series the file has. `None` if it must be written anew.
+    /// The number of series in the file. `None` if the file must be rewritten.
     saved: Option<usize>,
-    /// Whether a series has come that is older than a day in the file.
+    /// Whether a series has reappeared whose saved age is more than one day.
     has_stale_ages: bool,
 }
 
@@ -60,7 +61,7 @@ impl Default for KnownSeries {
 }
 
 impl KnownSeries {
-    /// Reads a file. `None` if it is damaged.
+    /// Parses a file. Returns `None` if it is corrupt.
     pub(super) fn read(mut file: &[u8]) -> Option<Self> {
         let (head, mut records) = take_part(&mut file)?.split_at_checked(HEAD_BYTES)?;
         let &[MAGIC, one, other, day] = head.as_chunks().0 else { return None };
@@ -82,8 +83,8 @@ impl KnownSeries {
         }
     }
 
-    /// Multiplies the name into the key, 16 bytes at a time. The file needs the same result from every release and on every machine,
-    /// which the fast hashes of crates do not promise.
+    /// Hashes the name with a keyed folded multiply, 16 bytes at a time. Fingerprints are persisted, so they must be
+    /// stable across releases and platforms, which the fast hash crates do not guarantee.
     #[inline]
     pub(super) fn fingerprint(&self, name: &[u8]) -> Fingerprint {
         let [first, key] = self.key;
@@ -108,7 +109,7 @@ impl KnownSeries {
         }
     }
 
-    /// Notes that a series has come today.
+    /// Records that a series was seen today.
     pub(super) fn note(&mut self, series: Fingerprint) {
         match self.names.find(series) {
             Some(place) => self.has_stale_ages |= std::mem::take(&mut self.ages[place]) > 1,
@@ -124,14 +125,14 @@ impl KnownSeries {
         self.names.is_full()
     }
 
-    /// Forgets the old series if `day` is another one, and returns whether it is. A jump of the clock counts as one day.
+    /// Expires old series if `day` has changed, and returns whether it has. A clock jump counts as one day.
     pub(super) fn begin_day(&mut self, day: i64) -> bool {
         if std::mem::replace(&mut self.day, day) == day {
             return false;
         }
         self.ages.iter_mut().for_each(|age| *age = age.saturating_add(1));
         let is_crowded = self.ages.iter().filter(|&&age| age <= AGE_MAX).count() > CROWDED;
-        // A start makes each series a day older.
+        // Allow two days, because a restart ages today's series by one day.
         let is_kept = |age: &u8| *age <= if is_crowded { 2 } else { AGE_MAX };
         let mut ages = self.ages.iter();
         self.names.retain(|| ages.next().is_some_and(is_kept));
@@ -140,7 +141,7 @@ impl KnownSeries {
         true
     }
 
-    /// Returns the changes of the file, and counts them as saved.
+    /// Returns the unsaved changes and marks them as saved.
     pub(super) fn take_unsaved(&mut self) -> Option<Unsaved> {
         let saved = self.saved.replace(self.ages.len());
         if saved == Some(self.len()) {
@@ -167,18 +168,18 @@ impl KnownSeries {
         Some(if saved.is_none() { Unsaved::Whole(part) } else { Unsaved::End(part) })
     }
 
-    /// Lets the next save write the whole file, if its ages are too high by more than a day.
+    /// Makes the next save rewrite the file if any saved age is more than a day too high.
     pub(super) fn renew_ages(&mut self) {
         self.saved.take_if(|_| self.has_stale_ages);
     }
 
-    /// Notes that the file has not got the last changes.
+    /// Records a failed save, so that the next save rewrites the file.
     pub(super) fn lose_file(&mut self) {
         self.saved = None;
     }
 }
 
-/// Takes a part off the front of a `file`, and returns its content. `None` if it is damaged.
+/// Removes the first part from `file` and returns its content. Returns `None` if the part is corrupt.
 fn take_part<'a>(file: &mut &'a [u8]) -> Option<&'a [u8]> {
     let &[length, crc] = file.split_off(..PART_HEAD_BYTES)?.as_chunks().0 else { return None };
     let content = file.split_off(..usize::try_from(u32::from_le_bytes(length)).ok()?)?;
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_its_appended_series_and_any_damage_shows() {
+    fn a_file_contains_its_appended_series_and_any_corruption_is_detected() {
         let mut known = KnownSeries::default();
         note(&mut known, "a");
         let Some(Unsaved::Whole(whole)) = known.take_unsaved() else { panic!() };

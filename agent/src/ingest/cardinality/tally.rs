@@ -1,30 +1,31 @@
-//! The series of each client, or of each prefix, and the place where their names grow. The memory is bounded. Pure.
+//! Counts series per client or per prefix in bounded memory, and finds the name prefix under which cardinality is
+//! growing. Does no I/O.
 
 use std::cmp::Reverse;
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
-/// Beyond this many tallies, the smaller half is forgotten.
+/// The maximum number of tallies. At the limit, the half with the fewest series is evicted.
 const TALLIES_MAX: usize = 8192;
 const SHOWN_MAX: usize = 10;
-/// A tally keeps examples of its new names once it has so many of them, and of all refused ones.
+/// A tally starts sampling new names at this many new series. Rejected names are always sampled.
 const EXAMPLES_FROM: u32 = 500;
 const EXAMPLES_MAX: usize = 7;
-/// Names and examples are cut at this length.
+/// Names and examples are truncated to this length.
 const NAME_BYTES_MAX: usize = 100;
 
 /// Tallies by name.
 #[derive(Debug, Default)]
 pub(super) struct Tallies(HashMap<Vec<u8>, Tally, foldhash::fast::RandomState>);
 
-/// Each pair has the present day or period first.
+/// The counts for one client or prefix. Each pair holds the current day or period, then the previous one.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     series: [u32; 2],
     new_series: [u32; 2],
     refused_metrics: [u32; 2],
-    /// Each name that was `offered` has had the same chance to be here.
+    /// A uniform random sample of the `offered` names.
     examples: Vec<Box<[u8]>>,
     offered: u64,
 }
@@ -34,12 +35,12 @@ pub(super) struct Tally {
 #[serde(default)]
 pub(crate) struct TallyShown {
     pub(crate) name: String,
-    /// Those of today or of yesterday, whichever are more.
+    /// Today's or yesterday's series count, whichever is larger.
     pub(crate) series: u32,
-    /// Of the last five to ten minutes.
+    /// Covers the last five to ten minutes.
     pub(crate) new_series: u32,
     pub(crate) refused_metrics: u32,
-    /// The longest beginning that most of its new names share, if there are many.
+    /// The longest prefix that most new names share. Set only if there are many new names.
     pub(crate) growing: Option<String>,
 }
 
@@ -58,7 +59,7 @@ impl Tallies {
         for tally in self.0.values_mut() {
             tally.new_series = [0, tally.new_series[0]];
             tally.refused_metrics = [0, tally.refused_metrics[0]];
-            // The examples stay for the last period, and those of the present one soon replace them.
+            // Keep the previous period's examples. Resetting the count lets new examples replace them quickly.
             tally.offered = 0;
             if tally.growth() == (0, 0) {
                 tally.examples = Vec::new();
@@ -75,7 +76,7 @@ impl Tallies {
         self.0.retain(|_, tally| tally.series() > 0);
     }
 
-    /// Those that grow come first, then the largest.
+    /// Returns the top tallies, sorted by growth, then by series count.
     pub(super) fn shown(&self) -> Vec<TallyShown> {
         let mut all = Vec::from_iter(&self.0);
         all.sort_unstable_by_key(|&(name, tally)| (Reverse((tally.growth(), tally.series())), name));
@@ -95,13 +96,13 @@ impl Tally {
         self.series[0].max(self.series[1])
     }
 
-    /// The refused metrics, and the new series.
+    /// Returns the numbers of rejected metrics and of new series.
     fn growth(&self) -> (u32, u32) {
         let sum = |[present, last]: [u32; 2]| present.saturating_add(last);
         (sum(self.refused_metrics), sum(self.new_series))
     }
 
-    /// Counts a series of today. A `new` one comes with its name and a random number.
+    /// Counts a series for today. For a new series, `new` holds its name and a random number.
     pub(super) fn count(&mut self, new: Option<(&[u8], u64)>) {
         self.series[0] += 1;
         self.new_series[0] += u32::from(new.is_some());
@@ -115,7 +116,7 @@ impl Tally {
         self.offer(name, chance);
     }
 
-    /// This is reservoir sampling.
+    /// Offers a name as an example, using reservoir sampling.
     fn offer(&mut self, name: &[u8], chance: u64) {
         self.offered += 1;
         let example = || name[..name.len().min(NAME_BYTES_MAX)].into();
@@ -128,7 +129,7 @@ impl Tally {
         }
     }
 
-    /// The longest beginning of two thirds of the examples that ends with a separator of parts or tags.
+    /// Returns the longest prefix that two thirds of the examples share and that ends in a path or tag separator.
     fn common_beginning(&self) -> Option<&[u8]> {
         let beginnings = self
             .examples
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crowd_hides_no_large_tally() {
+    fn many_small_tallies_do_not_evict_a_large_one() {
         let mut tallies = Tallies::default();
         for number in 0..5 * TALLIES_MAX {
             tallies.of(number.to_string().as_bytes()).count(None);

@@ -9,7 +9,7 @@ fn at(seconds: i64) -> Reading {
     Reading { wall: Wall(seconds * 1000), stepped: Offset(0) }
 }
 
-/// Sends a line for each of the `numbers`, which replace `#` in the `name`. Returns how many pass.
+/// Sends one line per number, substituting it for `#` in `name`. Returns how many lines are accepted.
 fn send(cardinality: &CardinalityTracker, client: &str, name: &str, numbers: Range<u32>) -> u32 {
     let lines: String = numbers.map(|number| name.replace('#', &number.to_string()) + " 1\n").collect();
     let mut checked = Checked::default();
@@ -40,16 +40,16 @@ fn the_client_and_the_prefix_that_grow_come_first() {
 }
 
 #[test]
-fn a_client_at_its_limit_keeps_its_known_series_and_gets_room_when_they_end() {
+fn a_client_at_its_limit_keeps_its_known_series_and_regains_quota_when_they_stop() {
     let cardinality = CardinalityTracker::default();
     cardinality.limit(Some(100));
     assert_eq!(send(&cardinality, "web", "a.#", 0..150), 100);
     assert_eq!(send(&cardinality, "db", "b.#", 0..100), 100);
     assert_eq!(cardinality.shown().clients[0].refused_metrics, 50);
     cardinality.limit(Some(10));
-    assert_eq!(cardinality.shown().clients[0].refused_metrics, 0, "another limit ends the problem");
+    assert_eq!(cardinality.shown().clients[0].refused_metrics, 0, "changing the limit clears the problem");
     cardinality.tick(at(DAY_SECONDS));
-    assert_eq!(send(&cardinality, "web", "new.#", 0..5), 0, "midnight makes no room");
+    assert_eq!(send(&cardinality, "web", "new.#", 0..5), 0, "midnight frees no quota");
     assert_eq!(send(&cardinality, "db", "b.#", 0..150), 100);
     cardinality.tick(at(2 * DAY_SECONDS));
     assert_eq!(
@@ -74,7 +74,7 @@ async fn known_series_pass_after_a_restart() {
 }
 
 #[tokio::test]
-async fn an_upgraded_agent_learns_its_series_before_it_refuses_any() {
+async fn an_upgraded_agent_learns_its_series_before_it_rejects_any() {
     let dir = tempfile::tempdir().unwrap();
     for _restart in 0..2 {
         let cardinality = CardinalityTracker::default();

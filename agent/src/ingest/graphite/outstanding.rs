@@ -1,4 +1,4 @@
-//! Tracks the commits of lines that a connection has sent and the spool has not committed yet.
+//! Tracks the pending commits for the lines that a connection has sent.
 
 use tokio::sync::watch;
 
@@ -8,7 +8,7 @@ use crate::spool::CommitError;
 /// The commits of one connection.
 pub(super) struct Outstanding {
     pending: PendingCommit,
-    /// Changes when any commit of the spool fails.
+    /// Notified when any spool commit fails.
     failures: watch::Receiver<()>,
 }
 
@@ -28,15 +28,15 @@ impl Outstanding {
         self.pending.committed().await
     }
 
-    /// Waits until a commit fails; for ever if none does. Successful commits, hundreds in a second, do not
-    /// wake the task. Cancel-safe.
+    /// Waits until a commit fails, possibly forever. Successful commits, hundreds per second, do not wake the task.
+    /// Cancel-safe.
     pub(super) async fn failure(&mut self) -> CommitError {
         while self.failures.changed().await.is_ok() {
             if let Some(error) = self.pending.failure() {
                 return error;
             }
         }
-        // The spool has ended.
+        // The spool has stopped.
         match self.all_committed().await {
             Ok(()) => std::future::pending().await,
             Err(error) => error,

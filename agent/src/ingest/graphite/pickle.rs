@@ -1,5 +1,5 @@
-//! Carbon's pickle protocol: each message is its length in four bytes, and a pickle of that length. The wire turns
-//! messages into lines, so everything else is as for Graphite's plaintext, the receipt too.
+//! Carbon's pickle protocol: each message is a 4-byte length followed by a pickle. [`PickleWire`] converts messages to
+//! lines, so everything else, including the receipt, works as for Graphite plaintext.
 
 pub(super) mod decode;
 
@@ -26,14 +26,14 @@ use crate::tls::Listeners;
 
 use decode::Refusal;
 
-/// The longest message. It is carbon's `PICKLE_RECEIVER_MAX_LENGTH`.
+/// The maximum message size, the same as carbon's `PICKLE_RECEIVER_MAX_LENGTH`.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The memory for the unfinished messages of all clients.
+/// The memory budget for partially received messages, across all clients.
 const BUDGET_BYTES: usize = 64 << 20;
-/// How long a client may be silent within a message.
+/// The idle timeout in the middle of a message.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Takes metrics from the connections of `listener` until the stop, and returns once every session has ended.
+/// Ingests metrics from the connections on `listener` until shutdown. Returns once every session has closed.
 pub(crate) async fn serve_pickle(listener: Listeners, clients: Clients, shared: SharedState) {
     serve(
         PickleListener { listener, budget: Budget::new(BUDGET_BYTES), intake: shared.intake.clone() },
@@ -100,14 +100,14 @@ struct PickleWire {
     budget: Budget,
     intake: Intake,
     client: IpAddr,
-    /// The bytes of the next message's length, as far as they have come.
+    /// The part of the length prefix received so far.
     length: Vec<u8>,
-    /// The message, as far as it has come. The share is as large as the whole message.
+    /// The part of the message received so far, and a memory reservation for the whole message.
     message: Option<(Vec<u8>, Share)>,
 }
 
 impl PickleWire {
-    /// Reads until `message` is whole. Returns `false` if the stream ends between two messages. Cancel-safe.
+    /// Reads until `message` is complete. Returns `false` if the stream ends between two messages. Cancel-safe.
     async fn receive(&mut self) -> io::Result<bool> {
         let length = loop {
             if let Ok(length) = self.length[..].try_into() {
@@ -119,7 +119,7 @@ impl PickleWire {
                 _ => {}
             }
         };
-        // Text and TLS begin with a byte that no length has.
+        // A valid length starts with a zero byte. Plaintext and TLS do not.
         if self.length[0] > 0 {
             return Err(Refusal::OtherProtocol.into());
         }
@@ -143,7 +143,7 @@ impl PickleWire {
     }
 }
 
-/// Reads once, and lets `into` grow to `length` at most. Returns 0 at the end of the stream. Cancel-safe.
+/// Reads once, filling `into` to at most `length` bytes. Returns 0 at the end of the stream. Cancel-safe.
 async fn read_up_to(stream: &mut TcpStream, into: &mut Vec<u8>, length: usize) -> io::Result<usize> {
     stream.take((length - into.len()) as u64).read_buf(into).await
 }
@@ -157,7 +157,7 @@ impl Wire for PickleWire {
         self.stream.broken()
     }
 
-    /// Adds the lines of one message. `into` grows if they need that.
+    /// Appends the lines of one message, growing `into` as needed.
     fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
         match self.receive().now_or_never().transpose()? {
             None => Ok(false),
@@ -166,12 +166,14 @@ impl Wire for PickleWire {
                 self.length.clear();
                 if let Some((message, _share)) = self.message.take() {
                     match decode::to_lines(&message, &self.intake.rules(), into) {
-                        // The next message is still in its place, so only this one is refused. This line is its dead letter.
+                        // The framing is intact, so reject only this message. The line written here becomes its dead
+                        // letter.
                         Err(why @ (Refusal::Instruction(_) | Refusal::Form)) => writeln!(into, "({why})")?,
                         other => other?,
                     }
                 }
-                // The session takes a read without bytes for an empty socket. So even a message without metrics adds a line.
+                // The session treats an empty read as an empty socket, so even a message without metrics must add a
+                // line.
                 into.push(b'\n');
                 Ok(false)
             }

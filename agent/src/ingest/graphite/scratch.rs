@@ -1,22 +1,22 @@
-//! A pool of buffers for reading and checking lines. A connection holds one only while it has data to read.
-//! So ten thousand idle connections cost next to nothing, and the memory for a thousand busy ones is bounded.
+//! A buffer pool for reading and validating lines. A connection holds a buffer only while it has data to read, so ten
+//! thousand idle connections cost almost nothing, and memory stays bounded with a thousand busy connections.
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::line::Checked;
 
-/// How many buffers there are. More would only wait for the same cores and the same disk.
+/// The pool size. More buffers would only contend for the same cores and disk.
 const SCRATCHES: usize = 16;
-/// The most bytes that one read takes.
+/// The maximum size of one read.
 pub(super) const READ_BYTES: usize = 64 * 1024;
-/// A free buffer keeps at most this much memory. The lines of one pickle may take megabytes.
+/// The capacity that a free buffer may retain. One pickle can decode to megabytes.
 const KEPT_BYTES_MAX: usize = 4 * READ_BYTES;
 
 /// The buffers for one read.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// The beginning of a line from the read before, and the bytes that were read after it.
+    /// The partial line from the previous read, followed by the newly read bytes.
     pub(super) read: Vec<u8>,
     /// The results of checking these lines.
     pub(super) checked: Checked,
@@ -29,7 +29,7 @@ pub(super) struct Scratches {
     permits: Semaphore,
 }
 
-/// An empty [`Scratch`] from the pool. It goes back when this is dropped.
+/// An empty [`Scratch`] that returns to the pool when dropped.
 #[derive(Debug)]
 pub(super) struct ScratchGuard<'a> {
     pub(super) scratch: Scratch,

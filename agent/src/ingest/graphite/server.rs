@@ -1,4 +1,4 @@
-//! Accepts the connections of a listener up to a limit, and runs their sessions.
+//! Accepts connections up to the connection limit, and runs their sessions.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) trait Arrival: Sized {
 
     fn peer(&self) -> Self::Peer;
 
-    /// Closes the connection in a way that its client does not take for a receipt.
+    /// Closes the connection in a way that the client cannot mistake for a receipt.
     fn turn_away(self, why: &str);
 
     /// Adds its session to `sessions`.
@@ -31,8 +31,8 @@ pub(super) trait Arrival: Sized {
     );
 }
 
-/// Takes metrics from the connections of `listeners` until `stop`. Then it accepts no new connections, and
-/// returns once every session has ended. It turns a connection away that `clients` does not allow.
+/// Ingests metrics from the connections on `listeners` until `stop`, then stops accepting and returns once every
+/// session has closed. Rejects connections that exceed the limits in `clients`.
 pub(super) async fn serve<L>(listeners: L, input: Input, clients: Clients, shared: SharedState)
 where
     L: Accept,
@@ -42,7 +42,7 @@ where
     let mut sessions = Sessions::new(listeners, errors);
     while let Some(arrival) = sessions.accept(&shared.stop).await {
         let peer = arrival.peer();
-        // While the spool is full, no connection is read, and all look silent.
+        // While the spool is full, no connection is read, so all of them look idle.
         if !shared.intake.full().has(DEFAULT_QUEUE) {
             sessions.make_room(&clients, input).await;
         }
@@ -54,6 +54,6 @@ where
             }
         }
     }
-    // Each session has a time limit of its own.
+    // Each session enforces its own shutdown timeout.
     sessions.finish(Duration::MAX).await;
 }

@@ -1,5 +1,5 @@
-//! One plaintext connection. The session reads lines, checks them and hands them to the intake. When the
-//! client has ended its stream, the session waits for the commits and gives the client its receipt.
+//! One plaintext connection. The session reads lines, validates them and passes them to the intake. When the client
+//! half-closes, the session waits for the commits and sends the receipt.
 
 use std::fmt::Display;
 use std::io;
@@ -30,8 +30,7 @@ use crate::line::unfinished::Unfinished;
 use crate::line::{self, Checked, Sender};
 use crate::spool::{CommitError, DropReason};
 
-/// How long a connection may be silent before the kernel probes it, so that no half-open
-/// connection stays for ever.
+/// The idle time before TCP keepalive probes start, so that half-open connections are eventually closed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 4;
@@ -42,7 +41,7 @@ pub(crate) struct SharedState {
     pub(super) intake: Intake,
     clock: Clock,
     scratches: Arc<Scratches>,
-    /// The ports for clients of other protocols.
+    /// Used to direct clients of other protocols to the correct port.
     listen: Arc<Listen>,
     pub(super) stop: CancellationToken,
 }
@@ -55,18 +54,18 @@ impl SharedState {
     }
 }
 
-/// A connection from its accept to its end.
+/// The state of one connection, from accept to close.
 pub(super) struct Session<W> {
     wire: W,
     /// Whether the first line is still incomplete.
     fresh: bool,
-    /// The client was too fast, and is not read until then.
+    /// The client exceeded its rate limit, and is not read until this time.
     slowed_until: Option<Instant>,
     doze: Doze,
-    /// Ends the doze. Boxed, because few of the sessions doze at a time.
+    /// Ends the doze. Boxed, because few sessions are dozing at any time.
     alarm: Option<Pin<Box<Sleep>>>,
     from: Sender,
-    /// How many lines were refused.
+    /// The number of rejected lines.
     refused: u64,
     permit: ConnectionPermit,
     shared: SharedState,
@@ -81,19 +80,19 @@ pub(super) enum Reset {
     /// The lines were not committed, so the client must keep them.
     #[error("the lines were not committed: {0}")]
     NotCommitted(#[from] CommitError),
-    /// The connection broke, or the client reset it.
-    #[error("the connection broke: {0}")]
+    /// The connection failed, or the client reset it.
+    #[error("the connection was lost: {0}")]
     Broken(#[from] io::Error),
     /// The client speaks another protocol.
     #[error("{1}")]
     WrongPort(Protocol, String),
-    /// The agent stops, and the client has not ended its stream.
-    #[error("the agent stops")]
+    /// The agent is shutting down, and the client has not half-closed.
+    #[error("the agent is shutting down")]
     Stopped,
 }
 
-/// Makes every close of the socket a reset, even after a panic or when the process is killed. Otherwise the
-/// client would take the FIN for a receipt. Also turns on the kernel's probes.
+/// Makes every close of the socket a reset, even after a panic or when the process is killed. Otherwise the client
+/// would mistake the FIN for a receipt. Also enables TCP keepalive.
 pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_linger(Some(Duration::ZERO))?;
     let keepalive = TcpKeepalive::new()
@@ -103,7 +102,7 @@ pub(super) fn set_up(socket: SockRef<'_>) -> io::Result<()> {
     socket.set_tcp_keepalive(&keepalive)
 }
 
-/// Runs the session of one connection. [`set_up`] must have prepared a TCP socket.
+/// Runs the session for one connection. A TCP socket must first be configured with [`set_up`].
 pub(super) async fn run<P>(
     wire: impl Wire,
     peer: P,
@@ -144,7 +143,7 @@ impl<W: Wire> Session<W> {
         }
     }
 
-    /// Hands everything that the client sends to the intake. `Ok`: the client got its receipt.
+    /// Passes everything that the client sends to the intake. Returns `Ok` if the receipt was sent.
     pub(super) async fn run(mut self) -> Result<(), Reset> {
         let stop = self.shared.stop.clone();
         let carried = tokio::select! {
@@ -166,7 +165,7 @@ impl<W: Wire> Session<W> {
         }
     }
 
-    /// Reads until the client has ended its stream, then waits for the commits.
+    /// Reads to the end of the stream, then waits for the commits.
     async fn carry_until_end(&mut self, stop: &CancellationToken) -> Result<(), Reset> {
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
@@ -192,7 +191,8 @@ impl<W: Wire> Session<W> {
         self.carry_what_arrived().await
     }
 
-    /// Dozes after a read of so many `bytes`, if that saves wake-ups. A stopping agent would miss the last lines.
+    /// Starts a doze after a read of `bytes` bytes, if that saves wake-ups. Never dozes during shutdown, which would
+    /// lose the last lines.
     fn doze_after(&mut self, bytes: usize) {
         if self.alarm.is_none()
             && !self.shared.stop.is_cancelled()
@@ -209,12 +209,12 @@ impl<W: Wire> Session<W> {
         }
     }
 
-    /// Counts the unread lines of a connection that ends while the spool is full.
+    /// Counts the unread lines as lost when a connection closes while the spool is full.
     async fn lose_unread(&mut self) {
         let (mut bytes, mut checked) = (Vec::new(), Checked::default());
         let until = Instant::now() + STOP_READING;
         loop {
-            // The yield renews tokio's budget for this task. Without a budget, every socket seems empty.
+            // Yielding resets tokio's cooperative budget. With the budget exhausted, every socket appears empty.
             tokio::task::yield_now().await;
             self.unfinished.continue_in(&mut bytes);
             let before = bytes.len();
@@ -235,8 +235,7 @@ impl<W: Wire> Session<W> {
         }
     }
 
-    /// Reads the lines that have arrived or still arrive while the agent stops. So clients that want no
-    /// receipt lose as little as possible.
+    /// Reads buffered and in-flight lines during shutdown, to minimize loss for clients that do not use receipts.
     async fn carry_what_arrived(&mut self) -> Result<(), Reset> {
         let until = Instant::now() + STOP_READING;
         let mut end = false;
@@ -255,7 +254,7 @@ impl<W: Wire> Session<W> {
         if end { Ok(()) } else { Err(Reset::Stopped) }
     }
 
-    /// Reads once and hands the whole lines to the intake, and at the end of the stream also a last line
+    /// Reads once and passes the complete lines to the intake. At the end of the stream, also passes a final line
     /// without LF. Returns whether the stream has ended.
     async fn carry_some(&mut self) -> Result<bool, Reset> {
         let mut guard = self.shared.scratches.acquire().await;
@@ -279,7 +278,7 @@ impl<W: Wire> Session<W> {
             self.refused += checked.refused_count();
             self.doze.has_timeless |= checked.has_timeless;
             self.slowed_until = self.permit.sent(checked.line_count(), Instant::now());
-            // A reset after the wait would discard all that the client sends meanwhile.
+            // Report a failed commit immediately. A later reset would discard everything sent during the wait.
             tokio::select! {
                 biased;
                 () = self.shared.intake.room(DEFAULT_QUEUE) => {}
@@ -295,7 +294,7 @@ impl<W: Wire> Session<W> {
     }
 }
 
-/// Waits until `from` has come, there is room for lines, and there is something to read. Cancel-safe.
+/// Waits until the time `from`, then for free space in the spool, then for data to read. Cancel-safe.
 async fn readable(from: Option<Instant>, intake: &Intake, wire: &mut impl Wire) -> io::Result<()> {
     if let Some(from) = from {
         sleep_until(from).await;

@@ -16,8 +16,7 @@ use crate::ingest::graphite::wire::TlsWire;
 use crate::line::Input;
 use crate::tls::{Acceptor, HandshakeError, ListenerKind, Listeners};
 
-/// Takes metrics from plaintext connections through `listeners` until the stop, and returns once every session has
-/// ended.
+/// Ingests metrics from the plaintext connections on `listeners` until shutdown. Returns once every session has closed.
 pub(crate) async fn serve_tcp(listeners: impl Into<Listeners>, clients: Clients, shared: SharedState) {
     serve(listeners.into(), Input::Graphite, clients, shared).await;
 }
@@ -30,7 +29,7 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
     }
 
     fn turn_away(self, _: &str) {
-        // If even this fails, the kernel still resets the connection if any data came, because nothing was read.
+        // Even if this fails, the kernel resets a connection that is closed with unread data.
         SockRef::from(&self.0).set_linger(Some(Duration::ZERO)).unwrap_or_default();
     }
 
@@ -42,14 +41,14 @@ impl Arrival for (TcpStream, SocketAddr, ListenerKind) {
     ) {
         let (stream, peer, kind) = self;
         if let Err(error) = set_up(SockRef::from(&stream)) {
-            tracing::debug!(%peer, %error, "graphite client was gone before its session began");
+            tracing::debug!(%peer, %error, "graphite client disconnected before its session started");
             return;
         }
         match kind {
             ListenerKind::Plain => {
                 sessions.spawn(permit.silence(), session::run(stream, peer, permit, shared))
             }
-            // A handshake takes several round trips, and has a time limit of its own.
+            // Exempt from idle eviction: a handshake takes several round trips and has its own timeout.
             ListenerKind::Tls(acceptor) => {
                 sessions.spawn(Weak::new(), run_over_tls(acceptor, stream, peer, permit, shared))
             }
@@ -64,7 +63,7 @@ async fn run_over_tls(
     permit: ConnectionPermit,
     shared: SharedState,
 ) -> Ended<SocketAddr> {
-    // Boxed, so that the memory of the handshake is freed before the session begins.
+    // Boxed, so that the handshake state is freed before the session starts.
     let shaking = Box::pin(acceptor.accept(stream));
     let shaken = shared.stop.run_until_cancelled(shaking).await;
     match shaken.unwrap_or(Err(HandshakeError::Left)) {

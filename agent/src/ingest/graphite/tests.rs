@@ -1,4 +1,4 @@
-//! Tests with real sockets, a real intake and a real spool in a temporary folder.
+//! Tests with real sockets, a real intake and a real spool in a temporary directory.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ mod unix;
 
 /// A loopback address that nothing else uses, so that a port that is free for TCP is free for UDP too.
 const OWN_LOOPBACK: &str = "127.9.9.9:0";
-/// A test step that takes longer has failed.
+/// The timeout for one test step.
 const LIMIT: Duration = Duration::from_secs(20);
-/// Long enough for an unwanted answer to arrive.
+/// Long enough for an unexpected response to arrive.
 const A_WHILE: Duration = Duration::from_millis(100);
 
 /// Both listeners, on a spool that commits nothing until a test calls `commit`.
@@ -76,19 +76,19 @@ impl Agent {
         Self { address, spool, intake, spool_thread: Some(spool_thread), tasks, stop, read: Vec::new(), dir }
     }
 
-    /// The state for a further listener.
+    /// Returns the state for an additional listener.
     fn shared(&self) -> SharedState {
         SharedState::new(self.intake.clone(), Clock::system(), &Listen::default(), self.stop.clone())
     }
 
-    /// Starts the spool's thread. From now on it commits lines.
+    /// Starts the spool thread, which enables commits.
     fn commit(&mut self) {
         std::thread::spawn(self.spool_thread.take().unwrap());
         let intake = self.intake.clone();
         self.tasks.spawn(async move { intake.keep_sealing(CancellationToken::new()).await });
     }
 
-    /// Does the same for a spool that is full from the start, and waits until it refuses metrics.
+    /// Like `commit`, for a spool that is full from the start. Waits until the spool rejects metrics.
     async fn commit_until_full(&mut self) {
         self.commit();
         let full = async {
@@ -159,7 +159,7 @@ impl Agent {
     }
 }
 
-/// Waits for the end of the connection.
+/// Waits for the connection to close.
 async fn answer(client: &mut TcpStream) -> Answer {
     match timeout(LIMIT, client.read(&mut [0; 16])).await.expect("the agent closes the connection") {
         Ok(0) => Answer::Fin,
@@ -170,11 +170,11 @@ async fn answer(client: &mut TcpStream) -> Answer {
 }
 
 async fn assert_no_answer(client: &mut TcpStream) {
-    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not answer yet");
+    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not respond yet");
 }
 
 #[tokio::test]
-async fn a_half_close_is_answered_once_all_lines_are_committed() {
+async fn a_half_close_is_acknowledged_once_all_lines_are_committed() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     client.write_all(b"a 1 1700000001\nb 2 1700000002\r\nlast.without.lf 3 1700000000").await.unwrap();
@@ -209,7 +209,7 @@ async fn an_empty_connection_is_closed_at_once() {
 }
 
 #[tokio::test]
-async fn bad_lines_become_dead_letters_and_do_not_end_the_connection() {
+async fn invalid_lines_become_dead_letters_and_do_not_close_the_connection() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     let long = "x".repeat(300_000);
@@ -241,7 +241,7 @@ async fn a_stream_may_come_byte_by_byte() {
     assert_eq!(
         agent.until_committed(2).await,
         "a 1 1700000001\nb 2 1700000002\n",
-        "lines are taken before the half-close"
+        "lines are accepted before the half-close"
     );
     client.shutdown().await.unwrap();
     assert_eq!(answer(&mut client).await, Answer::Fin);
@@ -280,7 +280,7 @@ async fn the_lines_of_each_connection_are_committed_in_their_order() {
     }
 }
 
-/// Digits that take long to compress.
+/// Returns digits that are slow to compress.
 fn noise(number: usize) -> String {
     let digits = std::iter::successors(Some(number as u64 + 1), |bits| {
         Some(bits.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (bits >> 31))
@@ -324,10 +324,10 @@ async fn when_the_agent_stops_only_half_closed_connections_get_a_receipt() {
     );
 }
 
-/// The first piece lets the session doze, so the kernel does not tell it of the second one.
+/// The first write starts a doze, so the kernel does not wake the session for the second write.
 #[tokio::test]
-async fn the_last_piece_of_a_report_is_taken_however_the_doze_ends() {
-    for end in ["the round", "a half-close", "a stop"] {
+async fn the_last_write_of_a_report_is_ingested_however_the_doze_ends() {
+    for end in ["the flush deadline", "a half-close", "a stop"] {
         let mut agent = Agent::new().await;
         let mut client = agent.connect().await;
         client.set_nodelay(true).unwrap();
@@ -344,9 +344,9 @@ async fn the_last_piece_of_a_report_is_taken_however_the_doze_ends() {
     }
 }
 
-/// A late line could get the time of the next report, which would overwrite it in Graphite.
+/// A delayed line could get the next report's timestamp, and would then be overwritten in Graphite.
 #[tokio::test]
-async fn lines_without_a_time_are_read_at_once() {
+async fn lines_without_a_timestamp_are_read_immediately() {
     for (time, series_read) in [(" 1700000001", 1), ("", 2), (" -1", 2)] {
         let agent = Agent::new().await;
         let mut client = agent.connect().await;
@@ -372,7 +372,8 @@ async fn a_stopping_agent_does_not_doze() {
     assert_no_answer(&mut client).await;
     client.try_write("a 1 1700000001\n".repeat(90).as_bytes()).unwrap();
     agent.stop.cancel();
-    // The paused clock moves only when the session has read the piece and waits. It is too early for the session to give up.
+    // The paused clock advances only once the session has read the data and is waiting. The session's timeout has not
+    // expired by then.
     tokio::time::pause();
     tokio::time::sleep(Duration::from_millis(1)).await;
     client.try_write(b"b 2 1700000002\n").unwrap();
@@ -383,7 +384,7 @@ async fn a_stopping_agent_does_not_doze() {
 }
 
 #[tokio::test]
-async fn a_stopping_agent_takes_lines_that_have_arrived() {
+async fn a_stopping_agent_ingests_lines_that_have_arrived() {
     let mut agent = Agent::new().await;
     let mut client = agent.connect().await;
     assert_no_answer(&mut client).await;
@@ -435,14 +436,14 @@ async fn connections_over_the_limit_are_reset_until_one_closes() {
 }
 
 #[tokio::test]
-async fn at_the_limit_the_oldest_silent_connection_makes_room() {
+async fn at_the_limit_the_oldest_idle_connection_is_evicted() {
     let mut agent = Agent::with(Limits { connections: 3, ..Limits::default() }, None);
     agent.commit();
     let mut producer = agent.connect().await;
     producer.write_all(b"a 1 1700000000\n").await.unwrap();
     agent.until_committed(1).await;
     let (mut oldest, mut silent) = (agent.connect().await, agent.connect().await);
-    // New connections are turned away until the oldest one has had its time.
+    // New connections are rejected until the oldest connection has been idle long enough.
     let admitted = async {
         loop {
             let Ok(mut new) = TcpStream::connect(agent.address).await else { continue };
@@ -491,7 +492,7 @@ async fn many_connections_at_once_lose_no_lines() {
 }
 
 #[tokio::test]
-async fn while_the_spool_is_full_no_line_is_taken_and_no_receipt_is_sent() {
+async fn while_the_spool_is_full_no_line_is_accepted_and_no_receipt_is_sent() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
     let mut client = agent.connect().await;
@@ -522,8 +523,8 @@ async fn datagrams_carry_several_lines_and_need_no_last_lf() {
     assert_eq!(agent.spool.inspect(|spool| spool.report().unwrap().rejects).await, Ok(1));
 }
 
-/// Such a client would hold a connection for as long as the spool is full. A client that has only
-/// half-closed its connection waits on.
+/// Otherwise a disconnected client would occupy a connection slot for as long as the spool is full. A client that has
+/// only half-closed keeps waiting.
 #[tokio::test]
 async fn while_the_spool_is_full_a_closed_connection_is_noticed() {
     let mut agent = Agent::with(Limits::default(), Some(1));
@@ -601,7 +602,7 @@ async fn datagrams_that_the_kernel_drops_are_counted() {
 }
 
 #[tokio::test]
-async fn the_error_for_a_taken_port_names_the_port() {
+async fn the_error_for_a_port_in_use_names_the_port() {
     let taken = std::net::UdpSocket::bind(OWN_LOOPBACK).unwrap();
     let address = taken.local_addr().unwrap();
     let error = bind(address).unwrap_err();

@@ -1,5 +1,4 @@
-//! The UDP listener. A datagram holds one or more lines. Its sender gets no receipt,
-//! and cannot be made to wait.
+//! The UDP listener. A datagram contains one or more lines. UDP is best effort, with no receipt and no backpressure.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -18,14 +17,14 @@ use crate::line::datagrams::Datagrams;
 use crate::line::{Input, Sender};
 use crate::spool::DropReason;
 
-/// The largest datagram there is.
+/// The maximum size of a UDP datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// How often the listener checks how many datagrams the kernel dropped.
 const DROPS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Takes metrics from datagrams until `stop`, and then those that the kernel has already received. The last
-/// line of a datagram needs no LF. Metrics that come while the spool is full are lost, and so are datagrams
-/// that the kernel drops because its buffer is full. Both enter the list of losses.
+/// Ingests datagrams until `stop`, then empties the socket buffer. The last line of a datagram needs no LF. Metrics
+/// that arrive while the spool is full are dropped, and the kernel drops datagrams when the socket buffer overflows.
+/// Both are recorded as losses.
 pub(crate) async fn serve_udp(socket: UdpSocket, intake: Intake, clock: Clock, stop: CancellationToken) {
     let reader = DatagramReader {
         intake,
@@ -60,8 +59,8 @@ impl DatagramReader {
             tokio::select! {
                 received = socket.recv_from(&mut datagram) => match received {
                     Ok((bytes, peer)) => self.take(&datagram[..bytes], peer).await,
-                    // An ICMP error for some other datagram, or a short lack of memory.
-                    Err(error) => tracing::debug!(%error, "a graphite datagram was not received"),
+                    // An ICMP error for another datagram, or a temporary memory shortage.
+                    Err(error) => tracing::debug!(%error, "cannot receive a graphite datagram"),
                 },
                 Some(()) = OptionFuture::from(due.map(sleep_until)) => self.take_oldest().await,
                 _ = ticks.tick() => self.intake.lose(DropReason::UdpBuffer, kernel.take()),
@@ -105,7 +104,7 @@ impl DatagramReader {
             if self.from.0 != peer.ip() {
                 self.from = sender(peer.ip());
             }
-            // Nobody waits for a receipt.
+            // UDP has no receipt, so do not wait for the commit.
             drop(intake.take(&self.from.1, DEFAULT_QUEUE, &mut self.checked).await);
         }
     }

@@ -5,7 +5,7 @@ use std::fs;
 use rustix::fs::fstat;
 use tokio::net::UdpSocket;
 
-/// The kernel's tables of all UDP sockets. Each row tells how many datagrams one socket has dropped.
+/// The kernel's UDP socket tables. Each row includes the drop count of one socket.
 const TABLES: [&str; 2] = ["/proc/self/net/udp", "/proc/self/net/udp6"];
 const INODE_COLUMN: usize = 9;
 const DROPS_COLUMN: usize = 12;
@@ -13,7 +13,7 @@ const DROPS_COLUMN: usize = 12;
 /// Counts the drops of one socket.
 #[derive(Debug)]
 pub(super) struct SocketDrops {
-    /// The number by which the kernel's tables know the socket. `None` if it is unknown.
+    /// Identifies the socket in the kernel's tables. `None` if `fstat` failed.
     inode: Option<String>,
     known: u32,
 }
@@ -23,7 +23,7 @@ impl SocketDrops {
         Self { inode: fstat(socket).ok().map(|status| status.st_ino.to_string()), known: 0 }
     }
 
-    /// Datagrams that were dropped since the last call, or since the socket was made.
+    /// Returns the number of datagrams dropped since the last call, or since the socket was created.
     pub(super) fn take(&mut self) -> u32 {
         let Some(inode) = &self.inode else { return 0 };
         let tables = TABLES.iter().filter_map(|table| fs::read_to_string(table).ok());

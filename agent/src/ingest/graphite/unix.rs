@@ -1,4 +1,4 @@
-//! The Unix socket. Everybody on this host may write to it, unless its directory keeps them out.
+//! The Unix socket listener. Any local user may write to the socket, unless the directory permissions prevent it.
 
 use std::fs::{self, Permissions};
 use std::future::pending;
@@ -22,7 +22,7 @@ use crate::line::Input;
 /// Every local user may connect, as to a port on loopback.
 const MODE: u32 = 0o666;
 
-/// A bound Unix socket. Its file goes with it.
+/// A bound Unix socket. Dropping it removes the socket file.
 #[derive(Debug)]
 pub(crate) struct UnixSocket {
     listener: UnixListener,
@@ -32,32 +32,32 @@ pub(crate) struct UnixSocket {
 /// A Unix socket could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UnixSocketError {
-    /// The file is not ours to delete.
-    #[error("{0} is no socket; move it away, or choose another path for `listen.unix`")]
+    /// Another kind of file exists at the path, and must not be deleted.
+    #[error("{0} is not a socket; move it, or choose another path for `listen.unix`")]
     NoSocket(PathBuf),
-    /// A program listens there.
+    /// Another process is listening on the socket.
     #[error(
-        "another program listens on {path}; `ss -xlp` names it. Stop it, or choose another path for `listen.unix`"
+        "another process is listening on {path}; find it with `ss -xlp` and stop it, or choose another path for `listen.unix`"
     )]
     InUse {
         /// The path of the socket.
         path: PathBuf,
-        /// The id of its process, if it is known.
+        /// The listener's process ID, if known.
         process: Option<i32>,
     },
-    /// The operating system refused.
-    #[error("cannot listen on {path}; its directory must exist, and the agent must be able to write there")]
+    /// A system call failed.
+    #[error("cannot listen on {path}; its directory must exist and be writable by the agent")]
     Failed {
         /// The path of the socket.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The operating system error.
         #[source]
         cause: io::Error,
     },
 }
 
 impl UnixSocket {
-    /// Binds `path`. Replaces a socket that a killed process has left there.
+    /// Binds `path`, replacing a stale socket left by a killed process.
     pub(crate) async fn bind(path: &Path) -> Result<Self, UnixSocketError> {
         let is_left_over = is_left_over(path).await?;
         let bind = || {
@@ -79,7 +79,7 @@ impl Drop for UnixSocket {
     }
 }
 
-/// Whether a dead process has left a socket at `path`. `false` if there is nothing.
+/// Whether `path` is a stale socket left by a dead process. Returns `false` if the path does not exist.
 pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
     let failed = |cause| UnixSocketError::Failed { path: path.to_owned(), cause };
     match fs::symlink_metadata(path) {
@@ -90,7 +90,7 @@ pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
     }
     let process = match UnixStream::connect(path).await {
         Ok(stream) => stream.peer_cred().ok().and_then(|owner| owner.pid()),
-        // The program accepts too slowly.
+        // The listener's accept queue is full.
         Err(error) if error.kind() == ErrorKind::WouldBlock => None,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Ok(true),
         Err(error) => return Err(failed(error)),
@@ -98,7 +98,7 @@ pub(crate) async fn is_left_over(path: &Path) -> Result<bool, UnixSocketError> {
     Err(UnixSocketError::InUse { path: path.to_owned(), process })
 }
 
-/// Takes metrics from the clients of `socket` until the stop, and returns once every session has ended.
+/// Ingests metrics from the clients of `socket` until shutdown. Returns once every session has closed.
 pub(crate) async fn serve_unix(socket: UnixSocket, clients: Clients, shared: SharedState) {
     serve(socket, Input::Unix, clients, shared).await;
 }
@@ -136,7 +136,7 @@ impl Arrival for (UnixStream, Peer) {
 }
 
 impl Wire for UnixStream {
-    /// The lines of a client that has closed its end wait in the socket.
+    /// Never completes: a client's lines remain readable after it has closed the socket.
     fn broken(&self) -> impl Future<Output = io::Error> + Send {
         pending()
     }
@@ -149,7 +149,7 @@ impl Wire for UnixStream {
         read_some(self, into)
     }
 
-    /// The receipt is a word, because the kernel closes the socket of a killed agent like any other.
+    /// Sends an explicit receipt, because the client cannot distinguish an agent crash from a normal close.
     async fn confirm(&mut self, refused: u64) -> io::Result<()> {
         let text = match refused {
             0 => "ok".to_owned(),
@@ -170,15 +170,15 @@ impl Wire for UnixStream {
     }
 }
 
-/// Tells a client why it gets no receipt.
+/// Sends the client an error instead of a receipt.
 fn say_error(stream: &UnixStream, why: &str) {
-    // With unread lines, the close would be a reset, and `nc` would not show the answer.
+    // Closing with unread data would cause a reset, and `nc` would not show the response.
     drop((&*SockRef::from(stream)).read(&mut vec![0; READ_BYTES]));
     say(stream, &format!("error: {why}"));
 }
 
-/// Sends the only line that a client gets. It fits into the empty buffer of the socket. A client that has
-/// closed its end wants no answer.
+/// Sends the one-line response, which always fits in the empty socket buffer. Errors are ignored, because a client that
+/// has closed its socket expects no response.
 fn say(stream: &UnixStream, text: &str) {
     drop((&*SockRef::from(stream)).write_all(format!("{text}\n").as_bytes()));
 }

@@ -1,5 +1,5 @@
-//! The stream of one plaintext connection: TCP, TLS over TCP, or a Unix socket. A silent connection holds no
-//! buffer. The receipt for the client is a FIN over TCP, `close_notify` over TLS, and `ok` over a Unix socket.
+//! The transport for one plaintext connection: TCP, TLS or a Unix socket. An idle connection holds no buffer. The
+//! receipt is a FIN over TCP, `close_notify` over TLS, and `ok` over a Unix socket.
 
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::tls::{TlsStream, linger};
 
-/// How long a client may take to receive the end of its TLS session.
+/// The timeout for sending a final response or `close_notify` to the client.
 const FAREWELL_TIME: Duration = Duration::from_secs(10);
 
 /// The operations that a session needs from its stream.
@@ -30,22 +30,23 @@ pub(super) trait Wire: Send {
     /// client has ended its stream.
     fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool>;
 
-    /// Lets only so many `bytes`, or the end of the stream, make it readable. Returns whether it can do that.
+    /// Sets the receive low-water mark: the stream becomes readable only with `bytes` bytes buffered, or at its end.
+    /// Returns whether this is supported.
     fn wake_at(&self, _bytes: usize) -> bool {
         false
     }
 
-    /// Gives the client its receipt: everything is committed, apart from `refused` lines.
+    /// Sends the receipt: everything is committed, except for `refused` rejected lines.
     fn confirm(&mut self, refused: u64) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Tells the client why it gets no receipt. Over TCP the close is a reset, and says enough.
+    /// Sends the client an error instead of a receipt. Over TCP, the reset on close is sufficient.
     fn refuse(&mut self, _why: &str) {}
 
-    /// Sends the only answer that a client of another protocol gets.
+    /// Sends a final response to a client that is using another protocol.
     fn answer(&mut self, text: &str) -> impl Future<Output = ()> + Send;
 }
 
-/// Sends `text`, and waits a moment for the client to close. A reset could overtake the text.
+/// Sends `text`, then waits briefly for the client to close, because a reset could discard the response.
 pub(super) async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), text: &str) {
     let sent = async {
         stream.write_all(text.as_bytes()).await?;
@@ -58,8 +59,7 @@ pub(super) async fn answer(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), t
 
 /// Reads available bytes, as [`Wire::read_some`] does.
 pub(super) fn read_some(stream: &mut (impl AsyncRead + Unpin), into: &mut Vec<u8>) -> io::Result<bool> {
-    // Unlike `try_read_buf`, this learns from a short read that nothing is left, and
-    // saves the next system call.
+    // Unlike `try_read_buf`, this infers from a short read that the socket is empty, which saves a system call.
     match stream.read_buf(into).now_or_never() {
         Some(read) => Ok(read? == 0),
         None => Ok(false),
@@ -77,7 +77,7 @@ async fn broken(socket: &TcpStream) -> io::Error {
     }
 }
 
-/// The numbers with which the kernel's release begins.
+/// Returns the leading numbers of the kernel release.
 fn linux_version() -> Vec<u32> {
     let name = rustix::system::uname();
     name.release().to_string_lossy().split(['.', '-']).map_while(|number| number.parse().ok()).collect()
@@ -114,7 +114,7 @@ impl Wire for TcpStream {
     }
 
     fn wake_at(&self, bytes: usize) -> bool {
-        /// An earlier Linux does not tell of bytes that have come before the number is lowered.
+        /// Before Linux 4.18, lowering `SO_RCVLOWAT` does not signal data that is already buffered.
         static IS_RELIABLE: LazyLock<bool> = LazyLock::new(|| linux_version() >= vec![4, 18]);
         *IS_RELIABLE && set_low_water_mark(self, bytes).is_ok()
     }
@@ -125,12 +125,12 @@ impl Wire for TcpStream {
 
     async fn answer(&mut self, text: &str) {
         answer(self, text).await;
-        // The last close must not discard an answer that is still on its way.
+        // Closing must not discard a response that is still in flight.
         drop(SockRef::from(&*self).set_linger(None));
     }
 }
 
-/// A TLS session. `broken` keeps its error until the bytes that came before the error are read.
+/// A TLS session. `broken` defers an error until the bytes received before it have been read.
 pub(super) struct TlsWire {
     stream: TlsStream,
     broken: Option<io::Error>,
@@ -149,7 +149,7 @@ impl TlsWire {
     fn take_what_came_before(&mut self, into: &mut Vec<u8>) {
         let room = into.capacity() - into.len();
         let reader = self.stream.get_mut().1.reader();
-        // This ends with an error, because the stream is not complete. The bytes are in `into` all the same.
+        // This fails because the stream is truncated, but the bytes are still appended to `into`.
         drop(reader.take(room as u64).read_to_end(into));
     }
 }
@@ -167,8 +167,8 @@ impl Wire for TlsWire {
         Ok(())
     }
 
-    /// The stream ends with the client's `close_notify`. A connection that closes without it is broken:
-    /// anybody may have cut it off, even in the middle of a number.
+    /// The stream ends with the client's `close_notify`. A close without it is an error, because an attacker could have
+    /// truncated the stream, even in the middle of a number.
     fn read_some(&mut self, into: &mut Vec<u8>) -> io::Result<bool> {
         let before = into.len();
         if self.broken.is_some() {
@@ -183,20 +183,20 @@ impl Wire for TlsWire {
         match self.broken.take_if(|_| into.len() == before) {
             Some(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(io::Error::new(
                 error.kind(),
-                "it was closed without ending TLS, so it may have been cut off",
+                "closed without a TLS close_notify, so the data may be truncated",
             )),
             Some(error) => Err(error),
             None => Ok(false),
         }
     }
 
-    /// Sends `close_notify`, then the FIN. Without `close_notify` the FIN is no receipt.
+    /// Sends `close_notify`, then the FIN. Without `close_notify` the FIN is not a receipt.
     async fn confirm(&mut self, _refused: u64) -> io::Result<()> {
         self.socket().set_linger(None)?;
         let done = timeout(FAREWELL_TIME, self.stream.shutdown()).await.unwrap_or_else(|_| {
             Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the client does not read the end of the TLS session",
+                "timed out sending the TLS close_notify to the client",
             ))
         });
         if done.is_err() {

@@ -1,5 +1,5 @@
-//! Recognizes a client that speaks another protocol, and tells it the right port. Its headers must neither become metrics
-//! nor dead letters, because they may hold a passcode.
+//! Detects a client that is using another protocol, and directs it to the correct port. Its headers may contain a
+//! passcode, so they must not become metrics or dead letters.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use crate::line::LINE_BYTES_MAX;
 
 const HTTP_METHODS: [&str; 8] = ["GET", "POST", "PUT", "HEAD", "OPTIONS", "PATCH", "DELETE", "TRACE"];
 
-/// A protocol that is not Graphite's.
+/// A protocol other than Graphite plaintext.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
     Tls,
@@ -21,12 +21,12 @@ pub(super) enum Protocol {
 }
 
 impl Protocol {
-    /// The protocol of a stream that begins like this. No metric does.
+    /// Detects the protocol from the first bytes of a stream. Never matches a valid metric.
     pub(super) fn of(start: &[u8]) -> Option<Self> {
         let start = start.trim_ascii_start();
         let lf = memchr(b'\n', start);
         let line = lf.map(|lf| start[..lf].trim_ascii_end()).unwrap_or_default();
-        // The line of a request may be too long to wait for its end.
+        // An HTTP request line may exceed the line length limit before its LF arrives.
         let is_request = |method: &&str| {
             lf.is_none()
                 && start.len() > LINE_BYTES_MAX
@@ -46,12 +46,12 @@ impl Protocol {
         }
     }
 
-    /// Tells where such a client belongs.
+    /// Returns an error message that names the correct port.
     pub(super) fn advice(self, listen: &Listen) -> String {
         let port = |key: &str, plain: Option<SocketAddr>, tls: Option<SocketAddr>| match (plain, tls) {
             (Some(address), _) => format!("port {} (listen.{key})", address.port()),
             (None, Some(address)) => format!("port {} with TLS", address.port()),
-            (None, None) => format!("the port of listen.{key}, which this agent lacks"),
+            (None, None) => format!("listen.{key} (not configured on this agent)"),
         };
         let of = |protocol: model::Protocol| {
             port(protocol.plain().name(), listen.plain(protocol), listen.tls(protocol))
@@ -59,23 +59,23 @@ impl Protocol {
         match self {
             Self::Tls => {
                 let port = port("graphite+tls", listen.tls(model::Protocol::Graphite), None);
-                format!("it speaks TLS, and this port does not: send without TLS, or to {port}")
+                format!("it speaks TLS, but this port does not: send without TLS, or to {port}")
             }
             Self::Http => format!(
-                "it speaks HTTP, and {GRAPHITE_PORT}: POST metrics to {}, and get pages from {}",
+                "it speaks HTTP, but {GRAPHITE_PORT}: POST metrics to {}; for web pages, use {}",
                 of(model::Protocol::Post),
                 of(model::Protocol::Pages),
             ),
             Self::Stomp => {
-                format!("it speaks STOMP, and {GRAPHITE_PORT}: send to {}", of(model::Protocol::Stomp))
+                format!("it speaks STOMP, but {GRAPHITE_PORT}: send to {}", of(model::Protocol::Stomp))
             }
             Self::Pickle => {
-                format!("it sends pickles, and {GRAPHITE_PORT}: send to {}", of(model::Protocol::Pickle))
+                format!("it sends pickles, but {GRAPHITE_PORT}: send to {}", of(model::Protocol::Pickle))
             }
         }
     }
 
-    /// The `advice` in this protocol. TLS and pickle have no way to say it.
+    /// Formats `advice` as an error response in this protocol. TLS and pickle cannot carry an error message.
     pub(super) fn answer(self, advice: &str) -> Option<String> {
         let text = advice.replacen("it speaks", "the client speaks", 1);
         let head = format!("content-type:text/plain\r\ncontent-length:{}\r\n", text.len() + 1);

@@ -1,26 +1,26 @@
-//! The commits for which a caller of the intake may wait.
+//! A handle that lets callers of the intake wait for their commits.
 
 use std::sync::Arc;
 
 use crate::spool::{Commit, CommitError};
 
-/// Tells when the lines of one [`super::Intake::accept`] are on disk. Cheap to clone.
+/// Completes when the lines of one [`super::Intake::accept`] call are on disk. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct PendingCommit(pub(super) Vec<Arc<Commit>>);
 
 impl PendingCommit {
-    /// Asks for an early commit, and waits until every line is fsynced, or until a commit has failed. Cancel-safe.
+    /// Requests an early commit, and waits until every line is fsynced or a commit has failed. Cancel-safe.
     pub async fn committed(&self) -> Result<(), CommitError> {
         self.hurry();
         self.settled().await
     }
 
-    /// Asks for an early commit, because a sender waits.
+    /// Requests an early commit, because a sender is waiting.
     pub fn hurry(&self) {
         self.0.iter().for_each(|commit| commit.hurry());
     }
 
-    /// Waits like [`Self::committed`], but lets the lines wait for others. Cancel-safe.
+    /// Waits like [`Self::committed`], but does not request an early commit. Cancel-safe.
     pub async fn settled(&self) -> Result<(), CommitError> {
         for commit in &self.0 {
             commit.settled().await?;
@@ -28,13 +28,13 @@ impl PendingCommit {
         Ok(())
     }
 
-    /// Why one of the commits has failed, if one has.
+    /// Returns the error of a failed commit, if any.
     pub fn failure(&self) -> Option<CommitError> {
         self.0.iter().find_map(|commit| commit.result()?.clone().err())
     }
 
-    /// Waits for the lines of `other`, too. It forgets the commits that have succeeded, so it stays as small as the work
-    /// that the spool takes at once.
+    /// Merges `other` into this handle. Successful commits are removed, so the size is bounded by the number of commits
+    /// in flight.
     pub fn add(&mut self, other: Self) {
         self.0.retain(|commit| commit.result() != Some(&Ok(())));
         self.0.extend(other.0);
@@ -47,7 +47,7 @@ impl PendingCommit {
         matches!((&self.0[..], &other.0[..]), ([one], [other]) if Arc::ptr_eq(one, other))
     }
 
-    /// Lines that were not taken.
+    /// Returns a failed handle, for lines that were not accepted.
     pub(super) fn failed(error: CommitError) -> Self {
         let commit = Arc::<Commit>::default();
         commit.settle(Err(error));

@@ -1,4 +1,4 @@
-//! Counts refused lines, and stores them as dead letters.
+//! Counts rejected lines, and stores them as dead letters.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::line::{Checked, Reason, Refused, Sender};
 use crate::spool::{Commit, CommitError, DropReason, NewDeadLetter, RawBatch, Sealed};
 
 impl Intake {
-    /// Counts the refused lines, and returns those to keep as dead letters.
+    /// Counts the rejected lines, and returns the dead letters to store.
     pub fn dead_letters(&self, from: &Sender, checked: &mut Checked) -> Vec<NewDeadLetter> {
         if let Some(last) = checked.refused.last() {
             self.0.troubled_clients.lines_refused(from, checked.refused_count(), last);
@@ -32,7 +32,8 @@ impl Intake {
         checked.refused.drain(..).map(dead_letter).collect()
     }
 
-    /// Counts the refused lines in `checked`, of which a rule has `broken` some. Returns their dead letters as a batch.
+    /// Counts the rejected lines in `checked`, of which `broken` were made invalid by a rule. Returns their dead
+    /// letters as a batch.
     pub(super) fn seal_refused(&self, from: &Sender, broken: u64, checked: &mut Checked) -> Option<Sealed> {
         let dead_letters = self.dead_letters(from, checked);
         self.lose_broken(broken, checked);
@@ -40,8 +41,7 @@ impl Intake {
             .then(|| self.0.spool.seal(RawBatch { dead_letters, ..RawBatch::default() }, 0))
     }
 
-    /// Stores dead letters, even if some queues are at their limit. On a full disk it
-    /// waits until there is room.
+    /// Stores dead letters, even if some queues are at their limit. Waits for free space if the disk is full.
     pub async fn keep(&self, dead_letters: Vec<NewDeadLetter>) -> Result<(), CommitError> {
         loop {
             self.0.spool.any_room().await;
@@ -52,15 +52,15 @@ impl Intake {
         }
     }
 
-    /// Counts up to `broken` lines as lost: their sender sent them correctly, and the dead letters had no room for them. Call this
-    /// after [`Intake::dead_letters`], which leaves such lines in `checked`.
+    /// Counts up to `broken` lines as lost: they were valid as sent, but a rule made them invalid and they exceeded the
+    /// dead letter limit. Call this after [`Intake::dead_letters`], which leaves their count in `checked`.
     pub(crate) fn lose_broken(&self, broken: u64, checked: &Checked) {
         if let lost @ 1.. = broken.min(checked.refused_count()) {
             self.lose(DropReason::Refused, u32::try_from(lost).unwrap_or(u32::MAX));
         }
     }
 
-    /// Stores dead letters without waiting for room or for their commit.
+    /// Stores dead letters without waiting for free space or for their commit.
     pub(crate) fn keep_soon(&self, dead_letters: Vec<NewDeadLetter>) {
         if !dead_letters.is_empty() {
             self.refuse(dead_letters);

@@ -1,4 +1,4 @@
-//! Fills the open batches that all connections share. Seals each one when it is full, or when its time has come.
+//! Fills the open batches that all connections share, and seals each batch when it is full or due for a flush.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::ingest::group_commit::{CommitPace, FlushDelay};
 use crate::ingest::open_batch::{Incoming, OpenBatch};
 use crate::spool::{Commit, CommitChain, CommitTrigger, Entry, NewDeadLetter, RawBatch};
 
-/// The time between two checks whether batches still wait for their links.
+/// How often to recheck whether a link set still has queued batches.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The open batch of one set of links, shared by all connections.
+/// The open batch for one link set, shared by all connections.
 pub(super) struct SharedBatch {
     link_set: usize,
     open: Mutex<OpenBatch>,
@@ -29,16 +29,16 @@ pub(super) struct SharedBatch {
     pub(super) turn: Semaphore,
 }
 
-/// The lines that an open batch took.
+/// The result of adding lines to an open batch.
 struct Filled {
     bytes: usize,
     commit: Arc<Commit>,
-    /// Whether the batch has no room for the next line.
+    /// Whether the next line would not fit.
     is_full: bool,
 }
 
 impl Intake {
-    /// Puts all lines of `rest` into `shared_batch`, and adds their `commits`.
+    /// Adds all lines of `rest` to `shared_batch`, and appends their commits to `commits`.
     pub(super) async fn fill(
         &self,
         shared_batch: &SharedBatch,
@@ -63,7 +63,7 @@ impl Intake {
         }
     }
 
-    /// Seals the open batches in time until `stop`, and then seals what is left. The module `pace` tells when.
+    /// Seals open batches as they become due until `stop`, then seals the rest. See `group_commit` for the timing.
     pub async fn keep_sealing(&self, stop: CancellationToken) {
         let mut changes = self.0.routes.subscribe();
         while !stop.is_cancelled() {
@@ -82,7 +82,7 @@ impl Intake {
         self.pause().await;
     }
 
-    /// Ends the rounds in which the spool has got batches of other nodes.
+    /// Commits deferred peer batches at the flush deadline.
     async fn flush_periodically(&self) {
         loop {
             self.0.deferred.notified().await;
@@ -91,7 +91,7 @@ impl Intake {
         }
     }
 
-    /// When lines that come now are committed, if nobody waits for them.
+    /// Returns when lines that arrive now will be committed, unless a sender is waiting for them.
     pub(crate) fn flush_deadline(&self) -> Instant {
         let routes = self.0.routes.borrow();
         routes.group_commit.lock().join(Instant::now(), routes.patience.unawaited)
@@ -119,17 +119,17 @@ impl Intake {
         self.seal_waiting(shared_batch).await;
     }
 
-    /// Seals the open batch of `shared_batch` if it has anything.
+    /// Seals the open batch of `shared_batch` unless it is empty.
     pub(super) async fn seal_waiting(&self, shared_batch: &SharedBatch) {
         if let Some((_, commit)) = shared_batch.waiting() {
             self.seal_if_open(shared_batch, &commit, CommitTrigger::Urgent).await;
         }
     }
 
-    /// Fills the next batch after a full one. All senders with more lines than fit wait in turn. So a sender that
-    /// fills batch after batch does not keep the others waiting.
+    /// Seals a full batch and fills the next. Senders whose lines did not fit queue in FIFO order, so that a sender
+    /// that fills batch after batch cannot starve the others.
     async fn fill_in_turn(&self, shared_batch: &SharedBatch, mut fill: impl FnMut() -> Filled) -> Filled {
-        // Nobody closes the semaphore.
+        // The semaphore is never closed.
         let _turn = shared_batch.turn.acquire().await.ok();
         let filled = fill();
         if filled.bytes > 0 {
@@ -137,7 +137,7 @@ impl Intake {
         }
         let slot = self.0.spool.slot().await;
         let Some(batch) = shared_batch.take_if_open(&filled.commit) else { return fill() };
-        // Fill the new batch before the old one is compressed. Others could fill it meanwhile.
+        // Fill the new batch before compressing the old batch, or other senders could fill it first.
         let next = fill();
         self.0.spool.append(self.entry(batch, shared_batch, CommitTrigger::Urgent), filled.commit, slot);
         next
@@ -148,7 +148,7 @@ impl Intake {
         if !shared_batch.is_open(commit) {
             return;
         }
-        // Nobody closes the semaphore.
+        // The semaphore is never closed.
         let _turn = shared_batch.turn.acquire().await.ok();
         if !shared_batch.is_open(commit) {
             return;
@@ -159,7 +159,7 @@ impl Intake {
         }
     }
 
-    /// Seals a `batch` that was the open one of `shared_batch`.
+    /// Seals a `batch` that was removed from `shared_batch`.
     fn entry(&self, batch: RawBatch, shared_batch: &SharedBatch, trigger: CommitTrigger) -> Entry {
         let mut sealed = self.0.spool.seal(batch, shared_batch.link_set);
         sealed.is_unawaited = trigger == CommitTrigger::FlushInterval;
@@ -189,12 +189,12 @@ impl Routes {
             CommitTrigger::Request | CommitTrigger::Urgent => {
                 sleep_until(pace.next_commit(Instant::now())).await
             }
-            // A batch that has joined its round late does not miss the commit of the others.
+            // A batch that was opened late in the flush interval must not miss the group commit.
             CommitTrigger::FlushInterval if in_a_backlog <= unawaited => return trigger,
             CommitTrigger::FlushInterval => {}
         }
-        // Batches that wait for a link may have been committed a moment ago and be about to leave. So this checks again and
-        // again before it treats them as a backlog.
+        // Queued batches may have just been committed and be about to be sent, so keep polling instead of assuming a
+        // backlog.
         let latest = since + in_a_backlog;
         while self.spool.is_behind(shared_batch.link_set) && Instant::now() < latest {
             sleep_until(latest.min(Instant::now() + POLL_INTERVAL)).await;
@@ -208,7 +208,7 @@ impl SharedBatch {
         Self { link_set, open: Mutex::default(), started: Notify::new(), turn: Semaphore::new(1) }
     }
 
-    /// Takes as many lines off `incoming` as fit.
+    /// Moves as many lines from `incoming` as fit.
     fn fill(&self, incoming: &mut Incoming<'_>, chain: Option<&CommitChain>, now: (Instant, Wall)) -> Filled {
         let mut open = self.open.lock();
         let first = open.is_empty();

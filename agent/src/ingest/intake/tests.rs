@@ -1,4 +1,4 @@
-//! Tests of the intake on a real spool, whose thread starts when the test says so.
+//! Tests of the intake with a real spool. Each test controls when the spool thread starts.
 
 use forwarder::{Encoding, Epoch, Label, Part, Source as _};
 use futures_util::FutureExt;
@@ -61,8 +61,8 @@ fn sender(peer: &str) -> Sender {
     Sender { input: Input::Stomp, peer: peer.into() }
 }
 
-/// A session may be dropped at any await. The open batch that it was about to hand
-/// over holds lines of others.
+/// A session may be dropped at any await, and the open batch that it was about to seal contains lines from other
+/// sessions.
 #[tokio::test]
 async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
@@ -85,7 +85,7 @@ async fn a_session_that_is_dropped_at_an_await_loses_no_lines_of_others() {
 }
 
 #[tokio::test]
-async fn waiting_sessions_get_an_error_when_the_spool_ends() {
+async fn waiting_sessions_get_an_error_when_the_spool_stops() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
     let mut waiting = Vec::new();
     for _ in 0..10 {
@@ -102,9 +102,9 @@ async fn waiting_sessions_get_an_error_when_the_spool_ends() {
     }
 }
 
-/// One loop takes all datagrams, so it must not wait for room.
+/// A single loop reads all datagrams, so it must not wait for free space.
 #[tokio::test]
-async fn datagrams_do_not_wait_for_room_in_the_spool() {
+async fn datagrams_do_not_wait_for_free_space_in_the_spool() {
     let Agent { intake, worker: _worker, spool: _spool, _dir } = Agent::with_limit(1);
     assert!(intake.full().all());
     let from = Sender { input: Input::Udp, peer: "udp".into() };
@@ -112,7 +112,7 @@ async fn datagrams_do_not_wait_for_room_in_the_spool() {
     assert!(intake.take(&from, DEFAULT_QUEUE, &mut checked(1)).now_or_never().is_some());
 }
 
-/// Otherwise one bad message would hold up a link to a broker.
+/// Otherwise one invalid message would block a link to a broker.
 #[tokio::test]
 async fn dead_letters_are_kept_while_another_queue_is_full() {
     let Agent { intake, worker, spool: _spool, _dir } = Agent::with(|config| {
@@ -135,9 +135,9 @@ async fn dead_letters_are_kept_while_another_queue_is_full() {
     }
 }
 
-/// The new lines come after the commit of the lines before them, and before those have left for the link.
+/// The new lines arrive after the previous batch is committed, but before the link has leased it.
 #[tokio::test]
-async fn a_batch_on_its_way_to_the_link_is_no_backlog() {
+async fn a_batch_that_is_about_to_be_leased_is_not_a_backlog() {
     let Agent { intake, spool, worker, _dir } = Agent::new();
     std::thread::spawn(move || worker.run());
     let mut source = SpoolSource::new(spool, 0, forwarder::Lane::Backlog);
@@ -158,8 +158,8 @@ async fn a_batch_on_its_way_to_the_link_is_no_backlog() {
     }
 }
 
-/// Runs `test` beside an intake with a link for each letter of `links`, which gets the names that begin
-/// with it. Returns how many commits there were.
+/// Runs `test` against an intake with one link per letter in `links`. Each link matches the names that start with its
+/// letter. Returns the number of commits.
 async fn commits_of(
     links: &str,
     commit_interval: Option<Duration>,
@@ -195,9 +195,9 @@ async fn send(intake: &Intake, letter: char) -> PendingCommit {
     intake.accept(&sender("a"), DEFAULT_QUEUE, &mut checked).await
 }
 
-/// A line comes every 10 ms, for ten seconds. Receipts of the next hop and the work of each second cost no commit.
+/// Sends a line every 10 ms for ten seconds. Next-hop receipts and per-second maintenance cause no extra commits.
 #[tokio::test(start_paused = true)]
-async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
+async fn a_trickle_has_four_commits_per_second_with_any_number_of_links() {
     for links in ["a", "abcdefghijkl"] {
         let commits = commits_of(links, None, async |intake, spool| {
             let observer = intake.metrics().link_observer("a", "agent");
@@ -232,9 +232,9 @@ async fn a_trickle_has_four_commits_a_second_with_any_number_of_links() {
     }
 }
 
-/// A session that dozes brings lines that have waited since the round began.
+/// A dozing session delivers lines that have been waiting since the start of the flush interval.
 #[tokio::test(start_paused = true)]
-async fn a_reload_begins_no_new_round() {
+async fn a_reload_keeps_the_flush_deadline() {
     commits_of("a", None, async |intake, spool| {
         let end = intake.flush_deadline();
         intake.pause().await.resume(Router::to_one_link(), spool.clone(), None);
@@ -259,7 +259,7 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
     .await;
 }
 
-/// Takes batch `seq` of a site, which has so many `lines`.
+/// Accepts a batch of `lines` lines with sequence number `seq` from a site.
 async fn of_a_site(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) -> PendingCommit {
     let peer = TrustedPeer::dialled(&Peer { name: "site".into(), origins: vec!["site".into()] });
     let body = bytes::Bytes::from("a.load 1 1700000001\n".repeat(lines as usize));
@@ -272,7 +272,7 @@ async fn of_a_site(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) ->
         .await
 }
 
-/// A batch comes every 25 ms, for ten seconds.
+/// Sends a batch every 25 ms for ten seconds.
 #[tokio::test(start_paused = true)]
 async fn a_hub_commits_as_seldom_as_one_of_its_sites() {
     let commits = commits_of("a", None, async |intake, spool| {
@@ -321,9 +321,9 @@ async fn a_long_commit_interval_counts_only_in_a_backlog() {
     .await;
 }
 
-/// The sealer was waiting for the end of the round when its batch became full.
+/// The sealer was waiting for the flush deadline when its batch became full.
 #[tokio::test(start_paused = true)]
-async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_round() {
+async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_flush_deadline() {
     commits_of("a", None, async |intake, _| {
         drop(send(intake, 'a').await);
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -338,7 +338,7 @@ async fn a_sender_that_waits_behind_a_full_batch_does_not_wait_for_the_round() {
 }
 
 #[test]
-fn every_refusal_reason_has_a_metric_that_starts_at_zero() {
+fn every_rejection_reason_has_a_metric_that_starts_at_zero() {
     let agent = Agent::new();
     let page = String::from_utf8(agent.intake.0.metrics.text().unwrap()).unwrap();
     let series: Vec<_> =
@@ -362,6 +362,6 @@ async fn no_batch_overtakes_one_of_its_session_whose_commit_has_failed() {
         intake.take_in(Some(&chain), &from, DEFAULT_QUEUE, &mut lines).await.committed().await
     };
     assert_eq!(take(chain).await, Err(CommitError::Full));
-    assert_eq!(take(CommitChain::default()).await, Ok(()), "the next session begins anew");
+    assert_eq!(take(CommitChain::default()).await, Ok(()), "the next session starts a new chain");
     assert_eq!(spool.inspect(|spool| spool.report().unwrap().accepted.lines).await, Ok(1000));
 }

@@ -1,4 +1,5 @@
-//! Reads the attributes of points. The points of a request share most of them, so each is translated only once. Pure.
+//! Decodes data point attributes. The points in a request share most attributes, so translations are cached. Does no
+//! I/O.
 
 use std::rc::Rc;
 
@@ -10,16 +11,16 @@ use super::messages::KeyValue;
 use super::names;
 use super::values::{put_label, text};
 
-/// The known attributes are forgotten when they take about so much memory.
+/// The cache is cleared when it reaches about this size.
 const KNOWN_BYTES_MAX: usize = 256 << 10;
 
-/// They sort by their labels, and then by their keys.
+/// A translated attribute. Sorts by label, then by key.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Attribute {
     pub(super) label: String,
     key: String,
     pub(super) value: String,
-    /// The label with its value, as a field of a series.
+    /// The label and its value, encoded as a protobuf field of a series.
     pub(super) field: Vec<u8>,
 }
 
@@ -27,9 +28,9 @@ pub(super) type Attributes = SmallVec<[Rc<Attribute>; 12]>;
 
 #[derive(Default)]
 pub(super) struct AttributeReader {
-    /// Whether a key becomes a label of Prometheus. Otherwise it stays.
+    /// Whether keys are normalized to Prometheus label names or left unchanged.
     translates: bool,
-    /// By their messages.
+    /// The cache, keyed by the encoded attribute.
     known: foldhash::HashMap<Vec<u8>, Rc<Attribute>>,
     known_bytes: usize,
 }
@@ -46,7 +47,7 @@ impl AttributeReader {
         Rc::new(Attribute { label, key, value, field })
     }
 
-    /// The attributes in the fields of `point` that have this `number`. `None` if one is damaged.
+    /// Reads the attributes from field `number` of `point`. Returns `None` if any is malformed.
     pub(super) fn read(&mut self, point: &[u8], number: u64) -> Option<Attributes> {
         if self.known_bytes > KNOWN_BYTES_MAX {
             *self = Self::new(self.translates);

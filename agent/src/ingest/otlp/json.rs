@@ -1,4 +1,4 @@
-//! Turns a request in JSON into the same request in protobuf, without building it in memory. Pure.
+//! Transcodes a JSON request to protobuf without building a document tree. Does no I/O.
 
 use std::fmt;
 
@@ -14,14 +14,14 @@ use super::{BODY_BYTES_MAX, OtlpError};
 
 /// The fields of a message that [`super::translation`] reads.
 struct Schema(&'static [Field]);
-/// The name in JSON, the number in protobuf, and the type.
+/// The JSON name, the protobuf field number, and the type.
 type Field = (&'static str, u8, Type);
 
 #[derive(Clone, Copy)]
 enum Type {
     Text,
     Base64,
-    /// That of a trace or a span, in hexadecimal digits.
+    /// A trace ID or span ID in hexadecimal.
     Id,
     Flag,
     Varint,
@@ -122,10 +122,10 @@ static LIST: Schema = Schema(&[("values", 1, Nested(&ANY))]);
 static MAP: Schema = Schema(&[("values", 1, Nested(&KEY_VALUE))]);
 
 const TEMPORALITIES: [&str; 3] = ["UNSPECIFIED", "DELTA", "CUMULATIVE"];
-/// An error may quote the body.
+/// Errors are truncated, because they may quote the body.
 const ERROR_CHARS_MAX: usize = 200;
 
-/// The most bytes that so many of JSON become. The two of `0,` may become nine.
+/// Returns the maximum protobuf size for `bytes` bytes of JSON. The two bytes `0,` can expand to nine.
 pub(super) fn memory_for(bytes: usize) -> usize {
     BODY_BYTES_MAX.min(5 * bytes)
 }
@@ -155,7 +155,7 @@ impl<'de> Visitor<'de> for Object<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let Self(Schema(fields), out) = self;
         while let Some(mut key) = map.next_key::<String>()? {
-            // The Collector also takes the names of the proto file, such as `data_points`.
+            // The Collector also accepts the field names from the proto file, such as `data_points`.
             key.retain(|char| char != '_');
             match fields.iter().find(|(name, ..)| name.eq_ignore_ascii_case(&key)) {
                 Some(&(name, number, kind)) => map.next_value_seed(Value { name, number, kind, out })?,
@@ -179,7 +179,7 @@ impl Value<'_> {
         E::invalid_value(Unexpected::Other(found), self)
     }
 
-    /// A 0 is written, too: it may be an item of a list.
+    /// Writes the field even if it is 0, because it may be a list item.
     fn varint(self, bits: u64) {
         self.out.push(self.number << 3);
         put_varint(bits, self.out);
@@ -191,7 +191,7 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<(), D::Error> {
         if self.out.len() > BODY_BYTES_MAX {
-            return Err(self.wrong("too much"));
+            return Err(self.wrong("too much data"));
         }
         reader.deserialize_any(self)
     }
@@ -201,7 +201,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a value of `{}`", self.name)
+        write!(f, "a valid value for `{}`", self.name)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
@@ -222,15 +222,15 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_bool<E: Error>(self, flag: bool) -> Result<(), E> {
-        if matches!(self.kind, Flag) { self.visit_u64(flag.into()) } else { Err(self.wrong("a flag")) }
+        if matches!(self.kind, Flag) { self.visit_u64(flag.into()) } else { Err(self.wrong("a boolean")) }
     }
 
     fn visit_u64<E: Error>(self, number: u64) -> Result<(), E> {
         match self.kind {
             Double => self.visit_f64(number as f64),
-            // Only counts and times have no sign.
+            // Only counts and timestamps are unsigned.
             _ if number.cast_signed() < 0 && matches!(self.name, "asInt" | "intValue") => {
-                Err(self.wrong("a number beyond 63 bits"))
+                Err(self.wrong("a number that exceeds 63 bits"))
             }
             _ => self.visit_i64(number.cast_signed()),
         }
@@ -255,15 +255,15 @@ impl<'de> Visitor<'de> for Value<'_> {
         let whole = number
             .to_string()
             .parse()
-            .map_err(|_| self.wrong::<E>("a number that is no integer of 64 bits"))?;
+            .map_err(|_| self.wrong::<E>("a number that is not a 64-bit integer"))?;
         self.visit_i64(whole)
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
-        let wrong = || self.wrong::<E>("this text");
+        let wrong = || self.wrong::<E>("this string");
         let bytes = match self.kind {
             Text => text.as_bytes(),
-            // Generic encoders of protobuf write an id in base64, which has another length.
+            // Generic protobuf encoders write IDs in base64, which has a different length.
             Id if matches!(text.len(), 16 | 32) => {
                 &u128::from_str_radix(text, 16).map_err(|_| wrong())?.to_be_bytes()[16 - text.len() / 2..]
             }

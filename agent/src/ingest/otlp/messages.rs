@@ -1,7 +1,8 @@
-//! The data points of `opentelemetry.proto.metrics.v1`, with the fields that Prometheus uses, and its native histogram.
+//! Protobuf types: the `opentelemetry.proto.metrics.v1` data points, reduced to the fields that Prometheus uses, and
+//! the Prometheus native histogram.
 //!
-//! Two bytes of a message can take a hundred in memory. So only one point is decoded at a time, and the messages around the points
-//! have no types. The attributes of a point are read apart, because most of them come again and again.
+//! Two encoded bytes can expand to a hundred in memory, so points are decoded one at a time and the enclosing messages
+//! have no types. Attributes are decoded separately, because most of them repeat.
 
 use prost::{Message, Oneof};
 

@@ -1,4 +1,4 @@
-//! Names metrics and labels: as Prometheus 3 does by default, or as a path for Graphite. Pure.
+//! Translates metric and label names, either as Prometheus 3 does by default or to a Graphite path. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const UNITS: &[(&str, &str)] = &[
     ("m", "meters"), ("V", "volts"), ("A", "amperes"), ("J", "joules"), ("W", "watts"), ("g", "grams"), ("Cel", "celsius"),
     ("Hz", "hertz"), ("1", ""), ("%", "percent"),
 ];
-/// The units behind a slash.
+/// The units that may follow a slash.
 const PERIODS: &[(&str, &str)] = &[
     ("s", "second"),
     ("m", "minute"),
@@ -25,7 +25,7 @@ const PERIODS: &[(&str, &str)] = &[
     ("mo", "month"),
     ("y", "year"),
 ];
-/// Stands in a path for an attribute that a point lacks, so that the parts behind it keep their places.
+/// Replaces a missing attribute in a path, so that later components keep their positions.
 const UNKNOWN: &str = "unknown";
 
 /// `http.server.duration` in `s` becomes `http_server_duration_seconds`. A `last` word moves to the end.
@@ -56,7 +56,7 @@ fn is_gap(char: char) -> bool {
     !char.is_ascii_alphanumeric() && char != ':'
 }
 
-/// The words for the parts before and behind the slash. A part in braces is a comment, and has none.
+/// Returns the words for the parts before and after the slash. A part in braces is an annotation and is omitted.
 fn unit_words(unit: &str) -> [String; 2] {
     let (main, period) = unit.split_once('/').unwrap_or((unit, ""));
     let [main, period] = [(main.trim(), UNITS), (period.trim(), PERIODS)].map(|(part, known)| {
@@ -81,8 +81,8 @@ pub(super) fn label(key: &str) -> String {
     }
 }
 
-/// The path of a point of the metric `name`. Attributes without a place in the template follow as `.key.value`.
-/// `host` stands for a missing `host.name`.
+/// Builds the path for a point of the metric `name`. Attributes that the template does not use are appended as
+/// `.key.value`. `host` is the default for `host.name`.
 pub(super) fn path(
     template: &NameTemplate,
     name: &str,

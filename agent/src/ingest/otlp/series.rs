@@ -1,5 +1,5 @@
-//! Writes the series that the OTLP receiver of Prometheus 3 would make of a point, as entries of
-//! [a piece](forwarder::remote_write). Pure.
+//! Converts a data point to the series that the Prometheus 3 OTLP receiver would create, encoded as entries of
+//! [a piece](forwarder::remote_write). Does no I/O.
 
 use std::cmp::Ordering;
 use std::hash::BuildHasher as _;
@@ -20,13 +20,13 @@ use crate::line::{Reason, TIMESTAMP_MIN};
 
 /// The attributes that become `job` and `instance`.
 const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
-/// The most bytes of the series of one point.
+/// The maximum total size of one point's series.
 const SERIES_BYTES_MAX: usize = 1 << 20;
-/// So many points of a request are checked for a path that comes twice.
+/// The maximum number of points per request that are checked for duplicate paths.
 const PATHS_MAX: usize = 50_000;
 const NAME: &str = "__name__";
 
-/// The types of metrics.
+/// The metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Gauge,
@@ -37,34 +37,34 @@ pub(super) enum Kind {
     Summary,
 }
 
-/// Writes series. It keeps what those of a resource, of a metric and of a point have in common.
+/// Writes series, and holds the state of the current resource, metric and point.
 pub(super) struct SeriesWriter<'a> {
     names: &'a OtlpNames,
-    /// Stands for a missing `host.name`.
+    /// The default for `host.name`.
     host: &'a str,
-    /// A later sample of [`TARGET_INFO`] would make Prometheus refuse those of the present.
+    /// The latest timestamp for [`TARGET_INFO`]. A later sample would make Prometheus reject current samples.
     latest_ms: i64,
-    /// The hash of each path with its time.
+    /// Hashes of the paths and timestamps seen so far.
     paths: foldhash::HashSet<u64>,
     reader: AttributeReader,
     resource: Resource,
-    /// The labels `instance` and `job`, as far as the resource has them.
+    /// The `instance` and `job` labels, if the resource defines them.
     identity: Attributes,
-    /// The first and the last time of the resource's points.
+    /// The earliest and latest timestamp of the resource's points.
     times_ms: Option<(u64, u64)>,
-    /// The name of the metric, and its metadata as a field.
+    /// The metric name. `metadata` holds the metric's encoded metadata field.
     name: String,
     metadata: Vec<u8>,
     /// The path of the point, if there is a template.
     path: Option<String>,
-    /// Otherwise its labels as fields, in the order of their names.
+    /// The point's encoded labels, sorted by name, if there is no template.
     labels: Vec<u8>,
-    /// The bytes among them that the label of a bucket or a quantile replaces.
+    /// The range in `labels` that the `le` or `quantile` label replaces.
     place_of_bound: Range<usize>,
     start_ms: u64,
     pub(super) time_ms: u64,
     is_stale: bool,
-    /// The last bounds with their texts. All points of a metric have the same as a rule.
+    /// Caches the formatted bucket bounds, which are usually the same for all points of a metric.
     bounds: Vec<(f64, String)>,
     pub(super) out: Vec<u8>,
 }
@@ -94,7 +94,7 @@ impl<'a> SeriesWriter<'a> {
         }
     }
 
-    /// The bytes of the labels or the path of the last point.
+    /// Returns the size of the last point's labels or path.
     pub(super) fn name_bytes(&self) -> usize {
         self.path.as_ref().map_or(self.labels.len(), String::len)
     }
@@ -133,7 +133,7 @@ impl<'a> SeriesWriter<'a> {
         }
     }
 
-    /// Ends the resource. Returns the times that its [`TARGET_INFO`] must cover, if it has one.
+    /// Finishes the resource. Returns the time range that its [`TARGET_INFO`] must cover, if it has one.
     pub(super) fn begin_target_info(&mut self) -> Option<(u64, u64)> {
         let times_ms = self
             .times_ms
@@ -156,7 +156,7 @@ impl<'a> SeriesWriter<'a> {
         };
         let attributes = self.reader.read(message, field).ok_or(Reason::Value)?;
         match kind {
-            // The start of a gauge may change with each point, and Prometheus keeps no exemplars of it.
+            // A gauge's start time may change with each point, and Prometheus keeps no exemplars for gauges.
             Kind::Gauge => self
                 .number(attributes, NumberPoint { start_ns: 0, exemplars: Vec::new(), ..decode(message)? }),
             Kind::UpDownSum | Kind::Counter => self.number(attributes, decode(message)?),
@@ -227,7 +227,7 @@ impl<'a> SeriesWriter<'a> {
         self.float("_count", None, count as f64, Vec::new())
     }
 
-    /// `bound` is the label that tells its buckets or quantiles apart.
+    /// Starts a point. `bound` is the label that distinguishes its buckets or quantiles.
     fn begin_point(&mut self, mut attributes: Attributes, bound: &str, times_ns: [u64; 2], flags: u32) {
         [self.start_ms, self.time_ms] = times_ns.map(|ns| ns / NS_PER_MS);
         self.is_stale = flags & 1 != 0;

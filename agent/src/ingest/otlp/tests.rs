@@ -50,7 +50,8 @@ fn names(text: &str) -> OtlpNames {
     Topology::parse(&text).unwrap_or_else(|faults| panic!("{faults}")).agents[0].otlp_names.clone()
 }
 
-/// Each series with its value, and each refusal. Checks that copying a series gives the same piece as reading it.
+/// Returns each series with its value, and each rejection. Checks that copying and decoding a series produce the same
+/// piece.
 fn translate(message: &[u8], names: &OtlpNames) -> Result<Vec<String>, TranslationError> {
     let mut shown = Vec::new();
     let take = |part: Part<'_>| {
@@ -105,7 +106,7 @@ fn each_kind_has_the_series_of_prometheus() {
 }
 
 #[test]
-fn a_template_makes_paths() {
+fn a_template_creates_paths() {
     let ends = [
         "http_route._a 7",
         "sum 1.5",
@@ -128,7 +129,7 @@ fn a_template_makes_paths() {
 }
 
 #[test]
-fn a_bad_point_costs_no_other() {
+fn an_invalid_point_does_not_affect_other_points() {
     let good = metric("sum", json!({ "asInt": 1 }));
     let mut delta = good.clone();
     delta["sum"]["aggregationTemporality"] = "AGGREGATION_TEMPORALITY_DELTA".into();
@@ -153,7 +154,7 @@ fn a_bad_point_costs_no_other() {
 }
 
 #[test]
-fn deep_nesting_is_refused() {
+fn deep_nesting_is_rejected() {
     let wrap = |inner: Vec<u8>, number| {
         let mut outer = Vec::new();
         put_bytes(number, &inner, &mut outer);
@@ -170,7 +171,7 @@ fn deep_nesting_is_refused() {
 }
 
 #[test]
-fn a_damaged_request_gives_valid_series_or_an_error() {
+fn a_corrupt_request_gives_valid_series_or_an_error() {
     let rng = &mut fastrand::Rng::with_seed(40);
     let all_names = ["prometheus", "unchanged", "{host}.{name}"].map(names);
     let json = every_kind().into_bytes();

@@ -1,5 +1,5 @@
-//! Walks through the resources, metrics and points of a request, within its limits, and hands on their series. Pure, and without
-//! state between requests.
+//! Iterates over the resources, metrics and points in a request, enforces size limits, and emits their series. Does no
+//! I/O and keeps no state between requests.
 
 use forwarder::remote_write::protobuf::{Fields, Malformed, Value};
 use prost::Message as _;
@@ -10,35 +10,36 @@ use super::series::{Kind, SeriesWriter};
 use super::values::text;
 use crate::line::Reason;
 
-/// `target_info` gets a sample this often between the first and the last point, for at most a day. Queries look back twice as far.
+/// The interval between `target_info` samples from the first to the last point, for at most a day. It is half the query
+/// lookback window.
 const TARGET_INFO_EVERY_MS: usize = 150_000;
 const TARGET_INFOS_MAX: usize = 576;
 
-/// The most bytes of a point, and of an attribute of a resource.
+/// The maximum size of a point or a resource attribute.
 const POINT_BYTES_MAX: usize = 64 << 10;
-/// The most bytes of all series of a request. Each repeats the labels of its point and its resource.
+/// The maximum total size of a request's series. Each series repeats the labels of its point and resource.
 const REQUEST_BYTES_MAX: usize = 256 << 20;
-/// The most attributes of a resource, and their most bytes.
+/// The maximum number and total size of a resource's attributes.
 const RESOURCE_KEYS_MAX: usize = 1024;
 const RESOURCE_BYTES_MAX: usize = 1 << 20;
-/// The longest name, unit or description of a metric.
+/// The maximum length of a metric's name, unit or description.
 const TEXT_BYTES_MAX: usize = 4096;
-/// The value of `aggregation_temporality` that needs no state.
+/// The `aggregation_temporality` that can be translated without state.
 const CUMULATIVE: u64 = 2;
 
-/// The most memory for translating a message of so many bytes.
+/// Returns the maximum memory needed to translate a message of `bytes` bytes.
 pub(super) fn memory_for(bytes: usize) -> usize {
     64 * bytes.min(POINT_BYTES_MAX) + bytes / 4
 }
 
-/// Why no point of a request is taken.
+/// Why an entire request was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TranslationError {
-    #[error("the body is no ExportMetricsServiceRequest of OTLP")]
+    #[error("the request body is not an OTLP ExportMetricsServiceRequest")]
     Malformed,
-    #[error("the request stands for more than {} MiB of series; send fewer points at once", REQUEST_BYTES_MAX >> 20)]
+    #[error("the request expands to more than {} MiB of series; send fewer data points per request", REQUEST_BYTES_MAX >> 20)]
     Series,
-    #[error("a resource has more than {RESOURCE_KEYS_MAX} attributes, or more than {} MiB", RESOURCE_BYTES_MAX >> 20)]
+    #[error("a resource exceeds {RESOURCE_KEYS_MAX} attributes or {} MiB", RESOURCE_BYTES_MAX >> 20)]
     Resource,
 }
 
@@ -55,7 +56,7 @@ pub(super) enum Part<'a> {
     Point(&'a [u8]),
     /// A sample of `target_info`.
     TargetInfo(&'a [u8]),
-    /// A point of the metric with this name that can never be taken.
+    /// A permanently rejected point, with its metric name.
     Refused(Reason, &'a str),
 }
 
@@ -63,7 +64,7 @@ pub(super) enum Part<'a> {
 pub(super) struct Translation<'a, F> {
     take: F,
     writer: SeriesWriter<'a>,
-    /// The bytes of all labels and series so far.
+    /// The total size of all labels and series so far.
     bytes: usize,
 }
 
@@ -105,9 +106,9 @@ impl<'a, E: From<TranslationError>, F: FnMut(Part<'_>) -> Result<(), E>> Transla
         Ok(())
     }
 
-    /// Hands over the series that are written, or their `refusal`.
+    /// Emits the series written so far, or the rejection in `refusal`.
     fn hand_over(&mut self, refusal: Option<Part<'_>>, part: fn(&[u8]) -> Part<'_>) -> Result<(), E> {
-        // A refused point counts as much as a small one, so that the limit bounds the time, too.
+        // A rejected point is charged like a small point, so that the limit also bounds CPU time.
         self.bytes += (self.writer.out.len() + self.writer.name_bytes()).max(128);
         if self.bytes > REQUEST_BYTES_MAX {
             return Err(TranslationError::Series.into());
@@ -133,7 +134,8 @@ fn each<'m, E: From<TranslationError>>(
     Ok(())
 }
 
-/// Reads the attributes of a resource. One that is too long or damaged is left out: a command line must not cost the metrics.
+/// Reads a resource's attributes. Skips oversized or malformed attributes, so that a long command line, for example,
+/// does not cause the metrics to be rejected.
 fn read_resource(of_resource: &[u8]) -> Result<Resource, TranslationError> {
     let (mut resource, mut bytes) = (Resource::new(), 0);
     let mut add = |attribute: &[u8]| {
@@ -157,14 +159,14 @@ struct Metric<'m> {
     help: &'m str,
     unit: &'m str,
     kind: Kind,
-    /// The message that has its points.
+    /// The message that contains the points.
     points: &'m [u8],
-    /// Why all of these are refused.
+    /// The reason for rejecting all points, if any.
     fault: Option<Reason>,
 }
 
 impl<'m> Metric<'m> {
-    /// `None` if it has no points of a known type.
+    /// Returns `None` if the metric has no points of a supported type.
     fn read(message: &'m [u8]) -> Result<Option<Self>, Malformed> {
         let (mut fields, mut texts, mut data) = (Fields(message), [&b""[..]; 3], None);
         while let Some((number, value)) = fields.next()? {

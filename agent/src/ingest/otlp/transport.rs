@@ -1,5 +1,5 @@
-//! The three forms in which a request comes, and in which it gets its answer. A call of gRPC is a POST over HTTP/2. Its message
-//! has five bytes in front, and its status follows the answer.
+//! The three OTLP transports: gRPC, HTTP with protobuf, and HTTP with JSON. A gRPC call is an HTTP/2 POST whose message
+//! has a 5-byte prefix and whose status is sent in the response trailers.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -62,7 +62,7 @@ impl Transport {
         }
     }
 
-    /// Reads the message of a request, without its compression. Also returns its memory.
+    /// Reads and decompresses the request message. Also returns its memory reservation.
     pub(super) async fn read(
         self,
         pipeline: &RequestPipeline,
@@ -80,20 +80,20 @@ impl Transport {
             )
             .await;
         }
-        let no_call = || OtlpError::Damaged("it is not one message of gRPC".to_owned());
+        let no_call = || OtlpError::Damaged("expected exactly one gRPC message".to_owned());
         let (front, _) = pipeline.read_whole(client, &mut body.take(5)).await?;
         let Ok([is_compressed @ (0 | 1), length @ ..]) = <[u8; 5]>::try_from(front) else {
             return Err(no_call());
         };
         let length = u32::from_be_bytes(length).into();
         let encoding = headers.get("grpc-encoding").filter(|_| is_compressed == 1);
-        // One byte more shows a second message.
+        // Read one extra byte to detect a second message.
         let mut rest = body.take(length + 1);
         let read = read_message(pipeline, client, (length, encoding), &mut rest).await?;
         if rest.limit() == 1 { Ok(read) } else { Err(no_call()) }
     }
 
-    /// The answer after the commit. It is a partial success if `why` has a text.
+    /// Builds the response to send after the commit. It reports a partial success if `why` is not empty.
     pub(super) fn receipt(self, rejected_points: u64, why: &str) -> Response {
         let mut message = Vec::new();
         if self == Self::Json {
@@ -111,7 +111,7 @@ impl Transport {
         ([(header::CONTENT_TYPE, self.content_type())], body).into_response()
     }
 
-    /// The answer to a request of which nothing is taken.
+    /// Builds the response to a request that is rejected entirely.
     pub(super) fn refusal(self, error: &OtlpError) -> Response {
         let (status, text) = (error.status(), error.to_string());
         let body = match self {
@@ -123,7 +123,7 @@ impl Transport {
                     ("grpc-message", utf8_percent_encode(&text, GRPC_ESCAPED).to_string()),
                     ("grpc-status-details-bin", BASE64_STANDARD_NO_PAD.encode(rpc_status(status, &text))),
                 ];
-                // Python's SDK looks for the pause only here.
+                // The Python SDK reads the retry delay only from this header.
                 let pause = (status == StatusCode::SERVICE_UNAVAILABLE)
                     .then(|| [("google.rpc.retryinfo-bin", BASE64_STANDARD_NO_PAD.encode(retry_info()))]);
                 return (headers, pause, Body::empty()).into_response();
@@ -178,7 +178,7 @@ fn grpc_code(status: StatusCode) -> u64 {
     }
 }
 
-/// A `google.rpc.Status`. If the sender should try again, it tells the pause.
+/// Encodes a `google.rpc.Status`, including the retry delay if the error is retryable.
 fn rpc_status(status: StatusCode, text: &str) -> Vec<u8> {
     let mut message = Vec::new();
     put_number(1, grpc_code(status), &mut message);

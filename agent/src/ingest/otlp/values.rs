@@ -1,4 +1,4 @@
-//! Gives attributes, exemplars and exponential histograms the form that they have in Prometheus. Pure.
+//! Converts attributes, exemplars and exponential histograms to their Prometheus representation. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,15 @@ use forwarder::remote_write::protobuf::{put_bytes, put_fixed64, put_nested, put_
 use super::messages::{Any, AnyValue, Buckets, Exemplar, ExponentialPoint, NativeHistogram, Span};
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
-/// The bits of the value that ends a series.
+/// The bit pattern of the Prometheus staleness marker.
 pub(super) const STALE: u64 = 0x7ff0_0000_0000_0002;
-/// Prometheus drops an exemplar whose labels have more characters.
+/// Prometheus drops an exemplar whose labels exceed this many characters.
 const EXEMPLAR_CHARS_MAX: usize = 128;
 /// The scales that a native histogram may have.
 const SCALE_MIN: i32 = -4;
 const SCALE_MAX: i32 = 8;
 
-/// Lists and maps become JSON.
+/// Formats an attribute value. Lists and maps become JSON.
 pub(super) fn text(AnyValue { any }: AnyValue) -> String {
     match any {
         None => String::new(),
@@ -65,7 +65,7 @@ impl Exemplar {
         self.as_double.or(self.as_int.map(|it| it as f64)).unwrap_or_default()
     }
 
-    /// Appends it to its series. It keeps its attributes only if all of them fit.
+    /// Appends the exemplar to its series. Its attributes are kept only if all of them fit.
     pub(super) fn put(self, out: &mut Vec<u8>) {
         let value = self.value();
         let hexadecimal = |id: Vec<u8>| {
@@ -93,7 +93,8 @@ impl Exemplar {
     }
 }
 
-/// `None` if the buckets are wider than Prometheus allows. Those that are too narrow are joined.
+/// Converts a point to a native histogram, merging buckets that are too narrow. Returns `None` if the buckets are wider
+/// than Prometheus allows.
 pub(super) fn native(point: &ExponentialPoint, is_stale: bool) -> Option<NativeHistogram> {
     let schema = Some(point.scale.min(SCALE_MAX)).filter(|it| *it >= SCALE_MIN)?;
     let [(positive_span, positive_deltas), (negative_span, negative_deltas)] =
@@ -112,7 +113,7 @@ pub(super) fn native(point: &ExponentialPoint, is_stale: bool) -> Option<NativeH
     })
 }
 
-/// Joins each 2 ^ `shift` buckets. Returns their place, and the difference of each count to the one before.
+/// Merges groups of 2 ^ `shift` buckets. Returns their span and the delta-encoded counts.
 fn span(Buckets { offset, counts }: &Buckets, shift: i32) -> (Option<Span>, Vec<i64>) {
     let indexed = Vec::from_iter((i64::from(*offset)..).map(|index| index >> shift).zip(counts));
     let mut before = 0_u64;
@@ -120,7 +121,7 @@ fn span(Buckets { offset, counts }: &Buckets, shift: i32) -> (Option<Span>, Vec<
         let count = joined.iter().fold(0_u64, |sum, (_, count)| sum.wrapping_add(**count));
         count.wrapping_sub(std::mem::replace(&mut before, count)).cast_signed()
     }));
-    // OpenTelemetry numbers a bucket by its lower bound, and Prometheus by its upper one.
+    // OpenTelemetry indexes a bucket by its lower bound, Prometheus by its upper bound.
     let offset = indexed.first().map(|(first, _)| i32::try_from(first + 1).unwrap_or(i32::MAX));
     (offset.map(|offset| Span { offset, length: deltas.len() as u64 }), deltas)
 }

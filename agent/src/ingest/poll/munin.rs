@@ -1,6 +1,6 @@
-//! Asks a munin-node.
+//! Polls a munin-node.
 //!
-//! `munin-async` keeps the values of the last days. The agent asks it for everything since the last answer, so an outage
+//! `munin-async` keeps several days of history. The agent fetches everything since the last response, so an outage
 //! leaves no gap.
 
 mod answers;
@@ -25,18 +25,18 @@ use crate::ingest::intake::DEFAULT_QUEUE;
 use crate::ingest::poll::{Answer, Ask, Feed, PIECE_BYTES};
 use crate::spool::CommitError;
 
-/// At the first contact, the agent fetches the history of this time.
+/// How much history is fetched on first contact.
 const FIRST_HISTORY_SECONDS: i64 = 24 * 3600;
-/// `munin-async` writes the values of one round one after the other. So the agent asks again for this much.
+/// Consecutive fetches overlap by this much, because `munin-async` writes the values of one run one at a time.
 const OVERLAP_SECONDS: i64 = 15 * 60;
-/// A history may take this long while values come. One answer may hold a whole day, and the agent fetches a cut answer
-/// again from its start.
+/// The timeout for a history fetch while values keep arriving. One response may cover a whole day, and an interrupted
+/// response must be fetched again from the start.
 const HISTORY_TIME: Duration = Duration::from_secs(30 * 60);
 
-/// A munin-node says this in place of a plugin's answer.
+/// The errors that a munin-node sends instead of a plugin's output.
 const PLUGIN_FAULTS: [&str; 3] = ["# Timed out", "# Bad exit", "# Unknown service"];
 
-/// A munin-node, and what the agent knows of it.
+/// A munin-node and its polling state.
 pub(crate) struct MuninNode {
     address: Endpoint,
     settings: MuninSettings,
@@ -46,54 +46,52 @@ pub(crate) struct MuninNode {
     plugins: Plugins,
 }
 
-/// A reload may give the names of this node to another one.
+/// Releases the node's metric names, because a reload may assign them to another node.
 impl Drop for MuninNode {
     fn drop(&mut self) {
         self.claimed.release(&self.address.to_string());
     }
 }
 
-/// The plugins of a node, as far as the agent knows them.
+/// The state of a node's plugins.
 #[derive(Debug, Default)]
 struct Plugins {
-    /// The plugins that took too long.
+    /// The plugins that have timed out.
     slow: HashSet<String>,
     rates: UpdateRates,
-    /// The one that is being asked.
+    /// The plugin that is currently being queried.
     present: String,
 }
 
-/// How the agent treats the values of a munin-node.
+/// The poll settings for a munin-node.
 #[derive(Debug, Clone)]
 pub(crate) struct MuninSettings {
     pub(crate) name: NameTemplate,
     /// Whether counters become rates per second.
     pub(crate) rate: bool,
-    /// The time for all plugins together. In a history, the longest wait for the next value.
+    /// The timeout for all plugins together. In a history fetch, the timeout for the next value.
     pub(crate) limit: Duration,
 }
 
-/// Why a question brought no metrics, or not all.
+/// Why a poll failed or was incomplete.
 #[derive(Debug, thiserror::Error)]
 enum MuninError {
     #[error(transparent)]
     Ask(#[from] AskError),
     #[error(transparent)]
     TooMany(#[from] TooMany),
-    #[error("its plugin `{0}` fails: {1}")]
+    #[error("plugin `{0}` failed: {1}")]
     Plugin(String, String),
-    #[error(
-        "its plugin `{0}` did not answer within {1}, together with those before it; ask less often with `every`"
-    )]
+    #[error("plugin `{0}` and the plugins before it did not finish within {1}; increase `every`")]
     Slow(String, Rounded),
-    #[error("its history did not end within {}", Rounded(HISTORY_TIME))]
+    #[error("the history fetch did not finish within {}", Rounded(HISTORY_TIME))]
     LongHistory,
     #[error("the spool became full during the poll")]
     SpoolFull,
-    #[error("its history goes on without a value for {0}")]
+    #[error("the history fetch returned no value for {0}")]
     NoValue(Rounded),
     #[error(
-        "it calls itself `{host}`, and so does {other}, so their metrics would have the same names; set `host_name` in its munin-node.conf"
+        "it reports the same host name `{host}` as {other}, so their metric names would collide; set `host_name` in its munin-node.conf"
     )]
     SameName { host: String, other: String },
     #[error("its metrics were not committed: {0}")]
@@ -104,7 +102,7 @@ impl Ask for MuninNode {
     async fn ask(&mut self, due_seconds: i64, feed: &Feed) -> Answer {
         let asked = self.fetch(due_seconds, feed).await;
         if matches!(asked, Err(MuninError::NotCommitted(_))) {
-            // The agent has to take these values when they come again.
+            // Reset deduplication, so that these values are accepted when they are fetched again.
             self.newest = Newest::default();
             self.plugins.rates = UpdateRates::default();
         }
@@ -131,7 +129,7 @@ impl MuninNode {
         Self { address, settings, positions, claimed, newest: Newest::default(), plugins: Plugins::default() }
     }
 
-    /// Fetches the present values, or the history if the node keeps one.
+    /// Fetches the current values, or the history if the node keeps one.
     async fn fetch(&mut self, due_seconds: i64, feed: &Feed) -> Result<(), MuninError> {
         let (address, limit) = (self.address.to_string(), self.settings.limit);
         let (deadline, silent) = (Instant::now() + limit, AskError::Silent(Rounded(limit)));
@@ -154,19 +152,19 @@ impl MuninNode {
                 Err(_) => Err(self.plugins.too_slow(limit)),
             }
         };
-        // After an error, too: the agent leaves these values out when they come again.
+        // Store the values even after an error, because the next poll would skip them as duplicates.
         feed.hand_over(answers.lines()).await.settled().await?;
         asked
     }
 }
 
-/// The host's name for its metrics. A host that nobody has named calls itself `localhost`.
+/// Returns the host name to use in metric names. Falls back to the address if the node reports `localhost`.
 fn name_of<'a>(host: &'a str, address: &'a Endpoint) -> &'a str {
     if host.starts_with("localhost") { &address.host } else { host }
 }
 
 impl Plugins {
-    /// Asks every plugin of every host that is due, the slow ones last. A node may also speak for hosts that it watches over
+    /// Queries all due plugins on all hosts, slow plugins last. A node may also report for hosts that it monitors over
     /// SNMP.
     async fn ask_all(
         &mut self,
@@ -201,7 +199,7 @@ impl Plugins {
         failed
     }
 
-    /// Blames the present plugin for the end of the `limit`.
+    /// Attributes the timeout to the current plugin.
     fn too_slow(&mut self, limit: Duration) -> MuninError {
         if self.present.is_empty() {
             return AskError::Silent(Rounded(limit)).into();
@@ -211,7 +209,7 @@ impl Plugins {
     }
 }
 
-/// Asks one plugin for its settings and values. Returns its `update_rate` in seconds, or 0.
+/// Queries one plugin for its configuration and values. Returns its `update_rate` in seconds, or 0.
 async fn ask_plugin(
     plugin: &str,
     node: &mut Conversation,
@@ -231,11 +229,11 @@ async fn ask_plugin(
             }
             take(&line, answers, feed).await?;
         }
-        // Without its settings, its values would get wrong names.
+        // Without the plugin's configuration, its values would get incorrect names.
         if let Some(fault) = fault {
             return Err(MuninError::Plugin(plugin.to_owned(), fault));
         }
-        // With `dirtyconfig`, the answer to `config` may have the values.
+        // With `dirtyconfig`, the `config` response may already contain the values.
         if answers.has_values() {
             break;
         }
@@ -243,7 +241,7 @@ async fn ask_plugin(
     Ok(rate.seconds())
 }
 
-/// Reads a line of an answer, and commits the finished metrics once there are enough.
+/// Processes one response line, and commits the finished metrics once they fill a chunk.
 async fn take(line: &str, answers: &mut Answers<'_>, feed: &Feed) -> Result<(), MuninError> {
     answers.read(line)?;
     if answers.lines().len() >= PIECE_BYTES {
@@ -252,7 +250,7 @@ async fn take(line: &str, answers: &mut Answers<'_>, feed: &Feed) -> Result<(), 
     Ok(())
 }
 
-/// Fetches everything since the last answer. A long history takes several answers.
+/// Fetches everything since the saved position. A long history needs several requests.
 async fn fetch_history(
     node: &mut Conversation,
     answers: &mut Answers<'_>,
@@ -269,7 +267,7 @@ async fn fetch_history(
         let mut deadline = Instant::now() + limit;
         let no_value = |_| MuninError::NoValue(Rounded(limit));
         while let Some(line) = timeout_at(deadline, node.next()).await.map_err(no_value)?? {
-            // The line behind the values of a graph may have to wait for the spool.
+            // The line after a graph's values may block on the spool, so it also resets the deadline.
             let had_values = answers.has_values();
             take(&line, answers, feed).await?;
             if had_values != answers.has_values() || line.contains(".value") {
@@ -283,7 +281,7 @@ async fn fetch_history(
                 newest = newest.max(latest);
                 earliest
             }
-            // The graphs that are behind have ended, and the others go on.
+            // The lagging graphs have no more data. Continue with the others.
             None if since < newest => newest,
             None => return Ok(()),
         };

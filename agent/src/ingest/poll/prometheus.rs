@@ -1,7 +1,8 @@
-//! Scrapes an exporter for Prometheus. The page goes into the spool piece by piece. Only a hash of each name stays in memory.
+//! Scrapes a Prometheus exporter. The response is streamed into the spool, and only a hash of each name stays in
+//! memory.
 //!
-//! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`. With a `job` it also
-//! keeps the names, and writes a stale marker for each series that ends.
+//! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`. If `job`
+//! is set, it also keeps the names, and writes a staleness marker for each series that disappears.
 
 mod names;
 mod samples;
@@ -26,26 +27,26 @@ use crate::ingest::intake::PendingCommit;
 use crate::ingest::poll::{Answer, Ask, Feed, MEMORY_BYTES, PIECE_BYTES};
 use crate::spool::CommitError;
 
-/// Asks an exporter.
+/// Scrapes one exporter.
 pub(crate) struct Scraper {
     exporter: Exporter,
-    /// It may take this long to answer.
+    /// The scrape timeout.
     limit: Duration,
     /// The series of the last scrape.
     present: Option<Present>,
 }
 
-/// Why a scrape brought no metrics, or not all.
+/// Why a scrape failed or was incomplete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScrapeError {
-    #[error("its address is not valid: {0}")]
+    #[error("invalid exporter address: {0}")]
     Address(#[from] InvalidUri),
     #[error(transparent)]
     Passcode(#[from] PasscodeError),
     #[error(transparent)]
     Http(#[from] GetError),
     #[error(
-        "the answer is {0}; check `login` and `passcode_file` of the poll; `passcode_file` alone holds a bearer token"
+        "the exporter responded with {0}; check the poll's `login` and `passcode_file`; for a bearer token, set only `passcode_file`"
     )]
     Denied(StatusCode),
     #[error(transparent)]
@@ -54,9 +55,9 @@ pub(crate) enum ScrapeError {
     NotCommitted(#[from] CommitError),
 }
 
-/// Reads the page of `exporter` once, and keeps nothing. Tells how many samples it has, and which lines it would leave out.
+/// Scrapes `exporter` once without storing anything. Reports the number of samples and any lines that would be skipped.
 pub(crate) async fn try_out(exporter: &Exporter) -> Result<String, ScrapeError> {
-    /// Prometheus waits as long by default.
+    /// The default scrape timeout of Prometheus.
     const LIMIT: Duration = Duration::from_secs(10);
     let mut page = open(exporter, LIMIT).await?;
     let mut samples = Samples::new(exporter, 0, &Budget::new(MEMORY_BYTES / 16));
@@ -67,15 +68,15 @@ pub(crate) async fn try_out(exporter: &Exporter) -> Result<String, ScrapeError> 
     samples.end();
     samples.lines()?;
     let left_out = samples.left_out().map(|told| format!("; {told}")).unwrap_or_default();
-    Ok(format!("it has {} samples{left_out}", samples.count()))
+    Ok(format!("it exposes {} samples{left_out}", samples.count()))
 }
 
-/// Asks `exporter` for its page, which may take `limit`.
+/// Sends the scrape request to `exporter`, with a timeout of `limit`.
 async fn open(exporter: &Exporter, limit: Duration) -> Result<Page, ScrapeError> {
     let mut headers = vec![
         ("accept", "text/plain;version=0.0.4,*/*;q=0.1".to_owned()),
         ("user-agent", format!("packetboat/{}", env!("CARGO_PKG_VERSION"))),
-        // An exporter that probes a dead target gives up in time, and reports that as a metric.
+        // Lets an exporter that probes an unreachable target time out first, and report the failure as a metric.
         ("x-prometheus-scrape-timeout-seconds", limit.as_secs_f64().to_string()),
     ];
     let login = passcode::authorization(exporter.login.as_deref(), exporter.passcode_file.as_deref()).await?;
@@ -105,7 +106,7 @@ impl Ask for Scraper {
         for (metric, value) in own {
             let mut name = String::new();
             names::write(&self.exporter, metric, Labels::default(), &mut name);
-            // An exporter's own `up` comes first, as in Prometheus.
+            // An exporter's own `up` takes precedence, as in Prometheus.
             if scraped.is_err() || !samples.has(&name) {
                 // Writing into a String cannot fail.
                 _ = writeln!(lines, "{name} {value} {due_seconds}");
@@ -123,12 +124,12 @@ impl Ask for Scraper {
 }
 
 impl Scraper {
-    /// Asks `exporter`, which may take `limit` to answer.
+    /// Creates a scraper for `exporter`, with a timeout of `limit`.
     pub(crate) fn new(exporter: Exporter, limit: Duration) -> Self {
         Self { exporter, limit, present: None }
     }
 
-    /// Hands the samples of the page to `feed`, and adds their commits to `pending`.
+    /// Passes the scraped samples to `feed`, and adds their commits to `pending`.
     async fn scrape(
         &self,
         samples: &mut Samples<'_>,
@@ -138,7 +139,7 @@ impl Scraper {
         let mut page = open(&self.exporter, self.limit).await?;
         let mut turn = Turn::default();
         while let Some(piece) = page.next().await? {
-            // Names may be much longer than the lines of the page.
+            // Use small chunks, because the generated names may be much longer than the scraped lines.
             for part in piece.chunks(PIECE_BYTES / 16) {
                 samples.read(part);
                 if samples.waiting_bytes() >= PIECE_BYTES {

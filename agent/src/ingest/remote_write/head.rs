@@ -1,4 +1,4 @@
-//! Reads the headers and the address of a request: how its body is encoded, and what tells its sender from others.
+//! Parses a request's headers and URL for the body encoding and the sender's identity.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
@@ -21,7 +21,7 @@ pub(super) struct Head {
     pub(super) compression: Compression,
     /// See [`forwarder::remote_write::Sender::tenant`].
     pub(super) tenant: Vec<Vec<u8>>,
-    /// Labels for all series, from `extra_label=NAME=VALUE` in the address, as VictoriaMetrics takes them.
+    /// Labels to add to every series, from `extra_label=NAME=VALUE` query parameters, as in VictoriaMetrics.
     pub(super) extra_labels: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -43,7 +43,7 @@ impl Head {
         Ok(Self { version: version(headers)?, compression, tenant, extra_labels })
     }
 
-    /// Adds the extra labels to the sorted `labels` of a series. They replace those of the same names.
+    /// Adds the extra labels to the sorted `labels` of a series, replacing labels with the same name.
     pub(super) fn add_labels<'a>(&'a self, labels: &mut Vec<Label<'a>>) {
         for (name, value) in &self.extra_labels {
             labels.retain(|(known, _)| known != name);
@@ -61,7 +61,7 @@ fn extra_label(text: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     Some((name.into(), value.into()))
 }
 
-/// The version that the headers name. Senders of version 1 may leave the header out.
+/// Returns the protocol version from `Content-Type`. Version 1 senders may omit the header.
 fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
     let Some(content_type) = headers.get(header::CONTENT_TYPE) else { return Ok(Version::One) };
     let mut parts = content_type.to_str().unwrap_or_default().split(';').map(str::trim);
@@ -76,7 +76,8 @@ fn version(headers: &HeaderMap) -> Result<Version, WriteError> {
     }
 }
 
-/// The labels of a first series by which a database tells the replicas of a pair apart. Mimir judges a whole request by them.
+/// Returns the labels that identify a replica in a high-availability pair. Mimir reads them from the first series and
+/// applies them to the whole request.
 pub(super) fn replica<'a>(labels: &[Label<'a>]) -> Vec<Label<'a>> {
     let is_replica = |(name, _): &Label<'_>| name.strip_suffix(b"__").unwrap_or(name).ends_with(b"replica");
     let has_replica = labels.iter().any(is_replica);

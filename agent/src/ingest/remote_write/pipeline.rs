@@ -1,8 +1,8 @@
-//! The steps from the body of a request to its commit, which the listeners for remote write and for OTLP share. A request is
-//! committed whole or not at all.
+//! The pipeline from request body to commit, shared by the remote write and OTLP listeners. A request is committed
+//! atomically.
 //!
-//! A sender drops a request after a status 4xx, and Prometheus by default even after 429. So every refusal that may pass
-//! has the status 503.
+//! Senders drop a request after a 4xx status, and Prometheus by default even after 429. All retryable errors therefore
+//! use status 503.
 
 use std::hash::{BuildHasher as _, Hash};
 use std::net::IpAddr;
@@ -27,13 +27,14 @@ use crate::ingest::requests::{Sorter, Taken};
 use crate::line::{Checked, Input};
 use crate::spool::Sealed;
 
-/// The most bytes of a body, before and after it is decompressed. vmagent sends up to 8 MiB.
+/// The maximum body size, both before and after decompression. vmagent sends up to 8 MiB.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
-/// The memory for all compressed bodies, and once more for all messages. A client gets a quarter of each.
+/// The size of each memory budget: one for compressed bodies and one for messages. A client may use a quarter of each.
 const MEMORY_BYTES: usize = 128 << 20;
-/// How long a whole body may take. It holds memory in the meantime.
+/// The timeout for reading a whole body, which holds memory until it is complete.
 const BODY_TIME: Duration = Duration::from_secs(120);
-/// So many bytes of a request stay uncompressed in the place of its message, for a link that sends them at once.
+/// Up to this many bytes per request also stay uncompressed, for a link that sends them immediately. They use the
+/// memory reserved for the message.
 const PLAIN_BYTES_MAX: usize = 512 << 10;
 
 /// Everything that the requests of one listener share. Cheap to clone.
@@ -42,27 +43,27 @@ pub(crate) struct RequestPipeline {
     input: Input,
     backend: watch::Receiver<Backend>,
     clients: Clients,
-    /// How long a request waits for its turn, for memory, and for room in the spool.
+    /// How long a request waits for the rate limiter, memory or spool space.
     patience: Duration,
-    /// A request may wait for `messages` while it holds a part of `bodies`, and never the other way round.
+    /// Lock order: a request may wait for `messages` while it holds part of `bodies`, but never the reverse.
     bodies: Budget,
     messages: Budget,
     hasher: RandomState,
     repeats: Arc<Mutex<Repeats>>,
 }
 
-/// Why no sample of a request has a receipt.
+/// Why an entire request was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PipelineError {
-    #[error("the tenant has more than {TENANT_BYTES_MAX} bytes")]
+    #[error("the tenant ID exceeds {TENANT_BYTES_MAX} bytes")]
     Tenant,
-    #[error("the request has more than {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
+    #[error("the request exceeds {} MiB; lower `max_samples_per_send`", BODY_BYTES_MAX >> 20)]
     TooLarge,
-    #[error("too many large requests come at the same time; try again later")]
+    #[error("too many concurrent large requests; try again later")]
     NoMemory,
-    #[error("the sender exceeds `limits.lines_per_second` of the agent; try again later")]
+    #[error("the sender exceeds the agent's `limits.lines_per_second`; try again later")]
     TooFast,
-    #[error("the body took more than {} s; send it again", BODY_TIME.as_secs())]
+    #[error("the request body was not received within {} s; send it again", BODY_TIME.as_secs())]
     Slow,
     #[error(transparent)]
     Message(#[from] MessageError),
@@ -71,10 +72,11 @@ pub(crate) enum PipelineError {
 }
 
 impl PipelineError {
-    /// Whether the status should name the sender for it. Senders drop refused samples, and only their own logs tell.
+    /// Whether the status should report the sender. Senders drop rejected samples, which otherwise shows only in their
+    /// own logs.
     pub(crate) fn is_trouble(&self) -> bool {
         match self {
-            // A wrong login is noted where it is checked.
+            // Failed logins are recorded during authentication.
             Self::Post(PostError::Denied(_)) => false,
             Self::Post(_) => self.status().is_client_error(),
             _ => true,
@@ -121,7 +123,7 @@ impl RequestPipeline {
         self.backend.borrow().clone()
     }
 
-    /// Lets `packetboat status` show that the agent refuses something of this client.
+    /// Records a rejection for this client, to be shown by `packetboat status`.
     pub(crate) fn note_trouble(&self, client: IpAddr, why: &str) {
         self.backend.borrow().intake.troubled_clients().session_refused(client, why);
     }
@@ -130,7 +132,8 @@ impl RequestPipeline {
         self.hasher.hash_one(of)
     }
 
-    /// Admits a request. It waits for its turn only here: a sender that gave up in the middle would send some samples again.
+    /// Admits a request. This is the only place where the rate limit delays it, because a sender that timed out midway
+    /// would resend some samples.
     pub(crate) async fn open(
         &self,
         client: HttpClient,
@@ -147,7 +150,7 @@ impl RequestPipeline {
         Ok(post)
     }
 
-    /// Reads a whole body. Also returns its memory.
+    /// Reads a whole body. Also returns its memory reservation.
     pub(crate) async fn read_whole(
         &self,
         client: IpAddr,
@@ -173,14 +176,14 @@ impl RequestPipeline {
         }
     }
 
-    /// Waits for the memory to work on a message.
+    /// Reserves memory for processing a message, waiting if necessary.
     pub(crate) async fn memory(&self, client: IpAddr, bytes: usize) -> Result<Share, PipelineError> {
         timeout(self.patience, self.messages.wait_for(with_a_share(client), bytes))
             .await
             .map_err(|_| PipelineError::NoMemory)
     }
 
-    /// Waits for room in the spool, and for the right to route into it.
+    /// Waits for free space in the spool, then acquires the routing lock.
     pub(crate) async fn routing<'a>(
         &self,
         post: &mut PostRequest,
@@ -199,7 +202,7 @@ impl RequestPipeline {
         cut: Cut,
     ) -> Result<(), PipelineError> {
         let Cut { pieces, mut taken, _memory } = cut;
-        // Metadata comes again and again, and a database forgets it otherwise.
+        // Do not deduplicate metadata-only requests: databases expire metadata unless it is resent periodically.
         let earlier =
             self.repeats.lock().find(hash, Instant::now()).filter(|_| taken.floats + taken.histograms > 0);
         if let Some(earlier) = earlier
@@ -214,19 +217,19 @@ impl RequestPipeline {
     }
 }
 
-/// Checks the series of a request, and cuts them into compressed pieces.
+/// Validates the series in a request, and splits them into compressed pieces.
 pub(crate) struct Cutting<'a> {
     post: &'a PostRequest,
     sorter: Sorter<'a>,
     pieces: Vec<Sealed>,
-    /// The bytes that may still stay uncompressed.
+    /// The remaining allowance for uncompressed pieces, in bytes.
     plain_bytes: usize,
     memory: Share,
     /// The part of `memory` that is left for further pieces.
     spare_bytes: usize,
 }
 
-/// A request that is ready for its commit.
+/// A request that is ready to commit.
 pub(crate) struct Cut {
     pieces: Vec<Sealed>,
     pub(crate) taken: Taken,
@@ -234,7 +237,7 @@ pub(crate) struct Cut {
 }
 
 impl<'a> Cutting<'a> {
-    /// `memory` has a quarter of the `message_bytes` for the pieces. It grows if they are larger.
+    /// `memory` includes a quarter of `message_bytes` for the pieces, and grows if they need more.
     pub(crate) fn new(
         post: &'a PostRequest,
         routing: &'a Routing<'_>,
@@ -259,14 +262,15 @@ impl<'a> Cutting<'a> {
         self.seal(false)
     }
 
-    /// After each series with a refused sample, `on_refusal` gets the bytes that are left of the message.
+    /// Adds all items in `message`. After each series with a rejected sample, calls `on_refusal` with the number of
+    /// unread bytes.
     pub(crate) fn add_all(
         &mut self,
         mut message: Message<'_>,
         mut on_refusal: impl FnMut(usize),
     ) -> Result<(), PipelineError> {
         loop {
-            // A series that is copied gives no example of a name.
+            // The copy fast path does not decode names, so use it only once there is an example name.
             if !self.sorter.taken.example.is_empty() {
                 self.sorter.copy_from(&mut message);
             }
@@ -279,7 +283,7 @@ impl<'a> Cutting<'a> {
         }
     }
 
-    /// The samples that are refused so far.
+    /// Returns the samples rejected so far.
     pub(crate) fn refused(&mut self) -> &mut Checked {
         &mut self.sorter.taken.refused
     }
@@ -309,7 +313,8 @@ impl<'a> Cutting<'a> {
 }
 
 impl Cut {
-    /// Counts and quotes the refused samples in one line, because senders log no more. Empty if there are none.
+    /// Summarizes the rejected samples on one line, because senders log only the first line. Returns an empty string if
+    /// there are none.
     pub(crate) fn refusals(&self) -> String {
         let mut posted = Posted::default();
         posted.note(&self.taken.refused);
@@ -329,7 +334,7 @@ pub(crate) fn tenant(headers: &HeaderMap) -> Result<Vec<Vec<u8>>, PipelineError>
     }
 }
 
-/// Does `work` on a message. If that `is_large`, another thread runs the other tasks meanwhile.
+/// Runs `work` on a message. If the message `is_large`, other tasks move to another thread meanwhile.
 pub(crate) fn at_length<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     if is_large && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {

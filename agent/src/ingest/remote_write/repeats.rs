@@ -1,4 +1,5 @@
-//! Recognizes a request that its sender repeats because the answer was lost. Prometheus would refuse its samples as out of order.
+//! Deduplicates requests that a sender retries after a lost response. Prometheus would reject the repeated samples as
+//! out of order.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -7,11 +8,11 @@ use tokio::time::Instant;
 
 use crate::ingest::intake::PendingCommit;
 
-/// A request is remembered for this long. A later one with the same bytes may be meant to be sent again.
+/// The deduplication window. An identical request after this time may be an intentional resend.
 const KNOWN_FOR: Duration = Duration::from_secs(10 * 60);
 const KNOWN_MAX: usize = 16 * 1024;
 
-/// The latest requests by their hashes, each with its commit.
+/// The commits of recent requests, keyed by request hash.
 #[derive(Debug, Default)]
 pub(super) struct Repeats {
     commits: HashMap<u64, PendingCommit>,

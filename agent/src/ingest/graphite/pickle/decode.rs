@@ -1,8 +1,8 @@
-//! Turns a pickle of `[(name, (timestamp, value)), ...]` into lines. Pure: no socket.
+//! Decodes a pickle of `[(name, (timestamp, value)), ...]` into lines. Does no I/O.
 //!
-//! A pickle is a program for a stack machine. This one knows the instructions of protocols 0 to 5 that build lists,
-//! tuples, texts and numbers. Python's `pickletools` describes them. Any other instruction refuses the message, so
-//! nothing is ever imported or called. Nothing here recurses.
+//! A pickle is a program for a stack machine. This decoder supports the opcodes of protocols 0 to 5 that build lists,
+//! tuples, strings and numbers, as documented in Python's `pickletools`. A message with any other opcode is rejected,
+//! so nothing is ever imported or called. The decoder does not recurse.
 
 use std::io::{self, Write};
 
@@ -13,34 +13,30 @@ use forwarder::exporter_label::sample::Shortest;
 
 use super::MESSAGE_BYTES_MAX;
 
-/// The most bytes that the lines of one message may have. A pickle can repeat a long name with two bytes.
+/// The maximum decoded size of a message. A pickle needs only two bytes to repeat a long name.
 const LINES_BYTES_MAX: usize = 4 << 20;
-/// The most lists and tuples of one message. A metric has two, and takes at least eight bytes.
+/// The maximum number of lists and tuples per message. A metric uses two and occupies at least eight bytes.
 const SEQUENCES_MAX: usize = MESSAGE_BYTES_MAX / 4;
-/// The most remembered values of one message. A metric has three, and then takes at least twelve bytes.
+/// The maximum number of memo entries per message. A memoized metric uses three and occupies at least twelve bytes.
 const MEMO_MAX: usize = MESSAGE_BYTES_MAX / 3;
 
-/// Why a client's message is refused.
+/// Why a client's message was rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("it does not send pickles: send lines to the port of listen.graphite, and send without TLS")]
+    #[error("the data is not a pickle: send plaintext lines to the listen.graphite port, and do not use TLS")]
     OtherProtocol,
-    #[error(
-        "it sent a pickle of more than 1 MiB, or with more than 4 MiB of lines: send fewer metrics at once"
-    )]
+    #[error("the pickle exceeds 1 MiB, or 4 MiB when decoded: send fewer metrics per message")]
     TooLong,
-    #[error("it stopped in the middle of a pickle, so the metrics in that one are not stored")]
+    #[error("the client stopped in the middle of a pickle, so that pickle's metrics were not stored")]
     CutOff,
     #[error(
-        "it sent a pickle with the instruction {0:#04x}: send only lists, tuples, texts and numbers, and no objects \
+        "unsupported pickle opcode {0:#04x}: send only lists, tuples, strings and numbers, not objects \
          such as Decimal or numpy.float64"
     )]
     Instruction(u8),
-    #[error(
-        "it sent a damaged pickle: put the length in front of each one, as four bytes with the highest first"
-    )]
+    #[error("the pickle is corrupt: prefix each pickle with its length as a 4-byte big-endian integer")]
     Damaged,
-    #[error("it sent a pickle of another form than [(name, (timestamp, value)), ...]")]
+    #[error("the pickle does not have the form [(name, (timestamp, value)), ...]")]
     Form,
 }
 
@@ -50,8 +46,9 @@ impl From<Refusal> for io::Error {
     }
 }
 
-/// Adds a line to `lines` for each metric of `pickle`, or none at all. The line rule judges the fields. No line can
-/// carry a name with blanks to the `rules`, so their `clean` replaces these here.
+/// Appends one line per metric in `pickle`, or nothing on error. The fields are validated later, like any other line. A
+/// name that contains whitespace would fail validation before it reaches the `rules`, so whitespace is replaced here if
+/// a `clean` rule matches.
 pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Result<(), Refusal> {
     let (mut machine, before) = (Machine { rest: pickle, ..Machine::default() }, lines.len());
     let metrics = machine.run()?;
@@ -64,7 +61,7 @@ pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Res
                 write_line([&name, value, time], lines);
             }
             Ok(fields) => write_line(fields, lines),
-            // This line is its dead letter.
+            // This line fails validation and becomes the item's dead letter.
             Err(why) => writeln!(lines, "({why})").unwrap_or_default(),
         }
         if lines.len() - before > LINES_BYTES_MAX { Err(Refusal::TooLong) } else { Ok(()) }
@@ -72,41 +69,41 @@ pub(super) fn to_lines(pickle: &[u8], rules: &Rules, lines: &mut Vec<u8>) -> Res
     written.inspect_err(|_| lines.truncate(before))
 }
 
-/// If a field is empty or holds a blank or a line end, the line gets too many fields and becomes a dead letter. So one
-/// field can never pass for another. Only a number may have blanks around it. Each field is written whole, so the limit
-/// on the lines also limits the work.
+/// Writes one line. If a field is empty or contains whitespace or a newline, the line gets too many fields and becomes
+/// a dead letter, so one field can never be mistaken for another. Only numbers may have surrounding whitespace. Fields
+/// are written in full, so the output size limit also bounds the work.
 fn write_line(fields @ [name, ..]: [&[u8]; 3], line: &mut Vec<u8>) {
     if name.trim_ascii() != name {
-        line.extend_from_slice(b"(blank in name) ");
+        line.extend_from_slice(b"(space in name) ");
     }
     for (field, end) in fields.into_iter().zip(*b"  \n") {
         if field.trim_ascii().is_empty() {
-            line.extend_from_slice(b"(empty text)");
+            line.extend_from_slice(b"(empty string)");
         }
         line.extend(field.iter().map(|&byte| if byte == b'\n' { b' ' } else { byte }));
         line.push(end);
     }
 }
 
-/// A value of the stack machine. It is small, because each byte of a pickle can make one.
+/// A stack machine value. Kept small, because every byte of a pickle can create one.
 #[derive(Debug, Clone, Copy)]
 enum Value {
     /// A range of [`Machine::texts`].
     Text(u32, u32),
     /// The range of a number's digits, or of the word `None`.
     Number(u32, u32),
-    /// An index of [`Machine::sequences`]: a list or a tuple.
+    /// An index into [`Machine::sequences`]: a list or a tuple.
     Sequence(u32),
 }
 
 #[derive(Default)]
 struct Machine<'p> {
-    /// The instructions that are still to run.
+    /// The remaining opcodes.
     rest: &'p [u8],
     stack: Vec<Value>,
-    /// The heights of the stack at which open sequences begin.
+    /// The stack depths at which open sequences begin.
     marks: Vec<usize>,
-    /// The remembered values. The sender chooses their keys.
+    /// The memoized values. The sender controls the keys.
     memo: HashMap<u32, Value>,
     texts: Vec<u8>,
     sequences: Vec<Vec<Value>>,
@@ -143,7 +140,7 @@ impl<'p> Machine<'p> {
         }
     }
 
-    /// Reads the text or number of `instruction`, and adds it to `texts`.
+    /// Reads the string or number argument of `instruction`, and appends it to `texts`.
     fn write_scalar(&mut self, instruction: u8) -> Result<(), Refusal> {
         let text = match instruction {
             b'U' | b'C' | 0x8c => self.counted(1)?,
@@ -172,27 +169,27 @@ impl<'p> Machine<'p> {
         Ok(())
     }
 
-    /// Reads a float, and adds its digits.
+    /// Reads a float and appends it in decimal.
     fn float(&mut self) -> Result<(), Refusal> {
         let number = f64::from_be_bytes(self.bytes(8)?.try_into().map_err(|_| Refusal::Damaged)?);
         self.write(Shortest(number));
         Ok(())
     }
 
-    /// Adds a whole number in two's complement, lowest byte first.
+    /// Converts a little-endian two's complement integer to decimal and appends it.
     fn write_whole(&mut self, bytes: &[u8]) {
         let (low, high) = bytes.split_at(bytes.len().saturating_sub(size_of::<i128>()));
         let sign = if high.last().is_some_and(|highest| *highest >= 0x80) { -1 } else { 0 };
         let number = high.iter().rfold(sign, |number, &byte| number << 8 | i128::from(byte));
         match low {
             [] => self.write(number),
-            // A float has no room for the low bytes.
+            // The low bytes are beyond the precision of a float.
             _ => self.write(low.iter().fold(number as f64, |number, _| number * 256.0)),
         }
     }
 
     fn write(&mut self, number: impl std::fmt::Display) {
-        // A `Vec` takes everything.
+        // Writing to a `Vec` cannot fail.
         write!(self.texts, "{number}").unwrap_or_default();
     }
 
@@ -209,7 +206,7 @@ impl<'p> Machine<'p> {
         Ok(self.bytes(width)?.iter().rfold(0, |number, &byte| number << 8 | usize::from(byte)))
     }
 
-    /// Reads a count of `width` bytes, and as many bytes.
+    /// Reads a byte string with a length prefix of `width` bytes.
     fn counted(&mut self, width: usize) -> Result<&'p [u8], Refusal> {
         self.unsigned(width).and_then(|count| self.bytes(count))
     }
@@ -247,7 +244,7 @@ impl<'p> Machine<'p> {
         Ok(self.stack.drain(start..).collect())
     }
 
-    /// Makes a sequence of the top `count` values.
+    /// Replaces the top `count` values with a sequence that contains them.
     fn collect(&mut self, count: usize) -> Result<(), Refusal> {
         if self.sequences.len() == SEQUENCES_MAX {
             return Err(Refusal::Form);
@@ -292,13 +289,13 @@ fn small(index: usize) -> Result<u32, Refusal> {
     index.try_into().map_err(|_| Refusal::TooLong)
 }
 
-/// Takes `count` hexadecimal digits from `text`.
+/// Consumes `count` hexadecimal digits from `text`.
 fn hex(text: &mut &[u8], count: usize) -> Result<u32, Refusal> {
     let digits = text.split_off(..count).and_then(|digits| str::from_utf8(digits).ok());
     digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or(Refusal::Damaged)
 }
 
-/// Reads a `str` of Python 2, as `repr` writes it.
+/// Decodes a Python 2 `str` in `repr` form.
 fn unescape(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> {
     while let Some(&byte) = text.split_off_first() {
         match (byte, text.split_first()) {
@@ -324,7 +321,7 @@ fn unescape_unicode(mut text: &[u8], into: &mut Vec<u8>) -> Result<(), Refusal> 
         let letter = match (byte, text.split_first()) {
             (b'\\', Some((&escape @ (b'u' | b'U'), rest))) => {
                 text = rest;
-                // A lone surrogate becomes a control character, which no name may have.
+                // A lone surrogate becomes a control character, which is invalid in a name.
                 char::from_u32(hex(&mut text, if escape == b'u' { 4 } else { 8 })?).unwrap_or('\x1a')
             }
             _ => char::from(byte),
@@ -349,7 +346,7 @@ mod tests {
         result.map(|()| String::from_utf8_lossy(&lines).into_owned())
     }
 
-    /// The pickles of Python 3 are in `tests/tests/interop/pickle.rs`.
+    /// Python 3 pickles are tested in `tests/tests/interop/pickle.rs`.
     #[test]
     fn the_pickles_of_other_senders_become_lines() {
         for (sender, pickle, line) in [
@@ -368,13 +365,13 @@ mod tests {
 
     #[test]
     fn a_field_cannot_pass_for_another() {
-        assert_eq!(lines(b"]U\x00K\x02K\x01\x86\x86a.").unwrap(), "(empty text) 1 2\n");
+        assert_eq!(lines(b"]U\x00K\x02K\x01\x86\x86a.").unwrap(), "(empty string) 1 2\n");
         assert_eq!(lines(b"]U\x07a 1 2\nbK\x02K\x01\x86\x86a.").unwrap(), "a 1 2 b 1 2\n");
-        assert_eq!(lines(b"]U\x02a K\x02K\x01\x86\x86a.").unwrap(), "(blank in name) a  1 2\n");
+        assert_eq!(lines(b"]U\x02a K\x02K\x01\x86\x86a.").unwrap(), "(space in name) a  1 2\n");
     }
 
     #[test]
-    fn an_item_of_another_form_is_refused_alone() {
+    fn only_the_malformed_item_is_rejected() {
         let refused = format!("({})\n", Refusal::Form);
         assert_eq!(
             lines(b"]U\x01bK\x02K\x01\x87aU\x01aK\x02K\x01\x86\x86a."),
@@ -385,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_refused() {
+    fn everything_else_is_rejected() {
         let repeated = |byte| {
             [&b"](X\0\x10\0\0"[..], &[byte; 4096], b"K\x02K\x01\x86\x86q\0", &b"h\0".repeat(1024), b"e."]
                 .concat()
@@ -436,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_cleans_replaces_blanks() {
+    fn a_clean_rule_replaces_spaces() {
         let mesh = topology::Topology::parse("mesh: m\nagents: { a: { rules: [{ clean: a** }] } }").unwrap();
         let (rules, mut lines) = (Rules::new(&mesh.agents[0].rules), Vec::new());
         to_lines(b"]U\x04a b K\x02K\x01\x86\x86aU\x03b aK\x02K\x01\x86\x86a.", &rules, &mut lines).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the same listener behind TLS. Here a receipt is `close_notify` and the FIN after it.
+//! Tests of the plaintext listener over TLS, where the receipt is `close_notify` followed by a FIN.
 
 use forwarder::tls::TlsStream;
 
@@ -17,7 +17,7 @@ async fn secured(agent: &mut Agent, tls: &Tls) -> SocketAddr {
     address
 }
 
-/// Waits for the end of the connection. A FIN alone is no receipt.
+/// Waits for the connection to close. A FIN alone is not a receipt.
 async fn tls_answer(client: &mut TlsStream) -> Answer {
     match timeout(LIMIT, client.read(&mut [0; 16])).await.expect("the agent closes the connection") {
         Ok(0) => Answer::Fin,
@@ -28,11 +28,11 @@ async fn tls_answer(client: &mut TlsStream) -> Answer {
 }
 
 async fn assert_no_tls_answer(client: &mut TlsStream) {
-    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not answer yet");
+    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not respond yet");
 }
 
 #[tokio::test]
-async fn a_close_notify_is_answered_once_all_lines_are_committed() {
+async fn a_close_notify_is_acknowledged_once_all_lines_are_committed() {
     let (mut agent, tls) = (Agent::new().await, Tls::new());
     let address = secured(&mut agent, &tls).await;
     let mut client = tls.dial(address, None).await.unwrap();
@@ -91,9 +91,9 @@ async fn if_a_commit_fails_a_tls_client_is_reset() {
     assert_eq!(tls_answer(&mut open).await, Answer::Reset, "the agent does not wait for close_notify");
 }
 
-/// Anybody on the network path can close a connection, and so turn `a 1700` into `a 17`.
+/// Anyone on the network path can close a connection and truncate `a 1700` to `a 17`.
 #[tokio::test]
-async fn a_cut_connection_gets_no_receipt_and_its_unfinished_line_is_ignored() {
+async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored() {
     let (mut agent, tls) = (Agent::new().await, Tls::new());
     let address = secured(&mut agent, &tls).await;
     let mut client = tls.dial(address, None).await.unwrap();

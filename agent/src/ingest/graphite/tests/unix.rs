@@ -1,4 +1,4 @@
-//! Tests of the Unix socket. Here a receipt is the line `ok`.
+//! Tests of the Unix socket, where the receipt is the line `ok`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -27,7 +27,7 @@ async fn sent(path: &Path, lines: &[u8]) -> UnixStream {
     client
 }
 
-/// Everything that the agent says until it closes the connection.
+/// Returns everything that the agent sends before it closes the connection.
 async fn heard(mut client: UnixStream) -> String {
     let mut said = String::new();
     timeout(LIMIT, client.read_to_string(&mut said)).await.expect("the agent closes the connection").unwrap();
@@ -35,7 +35,7 @@ async fn heard(mut client: UnixStream) -> String {
 }
 
 async fn assert_nothing_is_heard(client: &mut UnixStream) {
-    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not answer yet");
+    assert!(timeout(A_WHILE, client.read(&mut [0; 16])).await.is_err(), "the agent must not respond yet");
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn ok_comes_once_all_lines_are_committed() {
 }
 
 #[tokio::test]
-async fn refused_lines_are_counted_and_kept_under_the_name_of_their_user() {
+async fn rejected_lines_are_counted_and_kept_under_the_name_of_their_user() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     agent.commit();
@@ -62,7 +62,7 @@ async fn refused_lines_are_counted_and_kept_under_the_name_of_their_user() {
 }
 
 #[tokio::test]
-async fn if_a_commit_fails_the_client_hears_why() {
+async fn if_a_commit_fails_the_client_gets_an_error() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     let (closed, mut open) =
@@ -77,7 +77,7 @@ async fn if_a_commit_fails_the_client_hears_why() {
 }
 
 #[tokio::test]
-async fn when_the_agent_stops_only_half_closed_connections_hear_ok() {
+async fn when_the_agent_stops_only_half_closed_connections_get_ok() {
     let mut agent = Agent::new().await;
     let path = with_socket(&mut agent, Limits::default()).await;
     let (closed, mut open) =
@@ -86,13 +86,13 @@ async fn when_the_agent_stops_only_half_closed_connections_hear_ok() {
     assert_nothing_is_heard(&mut open).await;
     agent.stop.cancel();
     agent.commit();
-    assert_eq!([heard(closed).await, heard(open).await], ["ok\n", "error: the agent stops\n"]);
+    assert_eq!([heard(closed).await, heard(open).await], ["ok\n", "error: the agent is shutting down\n"]);
     assert!(!path.exists());
 }
 
-/// Unread lines would turn the close into a reset, which hides the answer from `nc`.
+/// Unread lines would turn the close into a reset, which hides the response from `nc`.
 #[tokio::test]
-async fn a_client_whose_lines_are_not_read_hears_why() {
+async fn a_client_whose_lines_are_not_read_gets_an_error() {
     let mut agent = Agent::with(Limits::default(), Some(1));
     agent.commit_until_full().await;
     let path = with_socket(&mut agent, Limits { connections: 1, ..Limits::default() }).await;
@@ -100,7 +100,7 @@ async fn a_client_whose_lines_are_not_read_hears_why() {
     assert_nothing_is_heard(&mut first).await;
     assert_eq!(heard(sent(&path, b"").await).await, "error: the limit of 1 connections is reached\n");
     agent.stop.cancel();
-    assert_eq!(heard(first).await, "error: the agent stops\n");
+    assert_eq!(heard(first).await, "error: the agent is shutting down\n");
     assert_eq!(agent.committed().await, "");
 }
 

@@ -1,7 +1,7 @@
-//! Makes metric lines of a munin-node's answers to `config`, `fetch` and `spoolfetch`. Pure: it gets the answers line
-//! by line.
+//! Converts a munin-node's `config`, `fetch` and `spoolfetch` responses to metric lines. Pure: the caller passes the
+//! responses line by line.
 //!
-//! The type of a field may stand behind its value. So the values of a graph wait until the graph is complete.
+//! A field's type may follow its value, so values are buffered until their graph is complete.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,20 +13,20 @@ use super::MuninSettings;
 use crate::clients::budget::{Budget, Share};
 use crate::ingest::poll::Greedy;
 
-/// The category of a graph that has none.
+/// The default graph category.
 const NO_CATEGORY: &str = "other";
-/// No munin-node has more metrics than this.
+/// The maximum number of metrics per munin-node.
 const METRICS_MAX: usize = 100_000;
-/// The settings and values of an ordinary node take less memory than this while they wait.
+/// An ordinary node buffers less than this much configuration and value data.
 const ORDINARY_BYTES: usize = 1024 * 1024;
-/// The memory of an entry besides its texts.
+/// The memory overhead per entry, excluding its strings.
 const ENTRY_BYTES: usize = 128;
-/// A value of a later time comes from a wrong clock.
+/// Timestamps further in the future than this are attributed to clock skew.
 const AHEAD_SECONDS_MAX: i64 = 10 * 60;
-/// A counter that was missing for longer than this starts anew. A plugin may run only once a day.
+/// A counter's last reading expires after this long. Some plugins run only once per day.
 const REMEMBERED_SECONDS: i64 = 25 * 3600;
 
-/// The newest value of each metric of a node, by the hash of its name. So long names take no memory.
+/// The latest value of each of a node's metrics. Keyed by name hash, so that long names cost no extra memory.
 #[derive(Debug, Default)]
 pub(super) struct Newest {
     readings: HashMap<u64, Reading>,
@@ -40,36 +40,36 @@ struct Reading {
     value: f64,
 }
 
-/// Reads the answers of one node.
+/// Parses one node's responses.
 #[derive(Debug)]
 pub(super) struct Answers<'a> {
     settings: &'a MuninSettings,
     newest: &'a mut Newest,
     host: String,
-    /// The time of values without a time of their own.
+    /// The default timestamp.
     now_seconds: i64,
-    /// The graph that the present lines describe.
+    /// The current graph.
     graph: String,
-    /// The fields of that graph with their values.
+    /// The current graph's fields and values.
     values: Vec<(String, String)>,
     /// By graph.
     categories: HashMap<String, String>,
     /// By graph and field.
     counters: HashMap<(String, String), Counter>,
-    /// The newest time of each graph that had new values.
+    /// The latest timestamp of each graph that had new values.
     progress: HashMap<String, i64>,
-    /// The size of all these.
+    /// The total size of the collections above.
     kept_bytes: usize,
-    /// Two shares of the memory of all polls hold these bytes: one up to [`ORDINARY_BYTES`], and one the rest.
+    /// Reservations from the shared poll budget: one for the first [`ORDINARY_BYTES`], and one for the rest.
     memory: [Share; 2],
     lines: String,
 }
 
-/// A field that is no gauge.
+/// A field that is not a gauge.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counter {
     kind: Kind,
-    /// The lowest rate that makes sense.
+    /// The minimum valid rate.
     min: Option<f64>,
 }
 
@@ -77,32 +77,32 @@ struct Counter {
 enum Kind {
     #[default]
     Gauge,
-    /// Only grows. It is smaller after a restart or an overflow.
+    /// Increases monotonically, except on a restart or overflow.
     Counter,
-    /// May also shrink, unless its `min` says otherwise.
+    /// May also decrease, unless `min` rules that out.
     Derive,
-    /// Starts at 0 after each reading.
+    /// Resets to 0 after each reading.
     Absolute,
 }
 
-/// The answers need too much memory.
+/// The responses exceed a memory limit.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TooMany {
     #[error("it has more than {METRICS_MAX} metrics")]
     Metrics,
     #[error(
-        "its answers are too long for the memory that all polls share; does one of its plugins write without an end?"
+        "its responses exceed the memory limit shared by all polls; check for a plugin with endless output"
     )]
     Bytes,
 }
 
 impl Newest {
-    /// Whether a question at this time brought any value.
+    /// Whether the poll at this time returned any value.
     pub(super) fn has_values_of(&self, seconds: i64) -> bool {
         self.readings.values().any(|reading| reading.seconds >= seconds)
     }
 
-    /// Forgets the metrics that are gone.
+    /// Expires metrics that are no longer reported.
     pub(super) fn forget_old(&mut self, now_seconds: i64) {
         // The clock may have been set back.
         let remembered = now_seconds - REMEMBERED_SECONDS..=now_seconds + AHEAD_SECONDS_MAX;
@@ -133,7 +133,7 @@ impl<'a> Answers<'a> {
         }
     }
 
-    /// The next answers are about `plugin` on `host`.
+    /// Starts the responses for `plugin` on `host`.
     pub(super) fn begin(&mut self, host: &str, plugin: &str) {
         self.kept_bytes -=
             self.counters.drain().map(|((graph, field), _)| kept_bytes(&graph, &field)).sum::<usize>();
@@ -141,7 +141,7 @@ impl<'a> Answers<'a> {
         plugin.clone_into(&mut self.graph);
     }
 
-    /// Reads one line of an answer.
+    /// Parses one response line.
     pub(super) fn read(&mut self, line: &str) -> Result<(), TooMany> {
         let (key, value) = line.trim_start().split_once([' ', '\t']).unwrap_or((line, ""));
         let value = value.trim();
@@ -166,13 +166,13 @@ impl<'a> Answers<'a> {
         self.count(0)
     }
 
-    /// Counts `bytes` more that are kept for this question, and checks the limits.
+    /// Accounts for `bytes` more buffered bytes in this poll, and checks the limits.
     pub(super) fn count(&mut self, bytes: usize) -> Result<(), TooMany> {
         self.kept_bytes += bytes;
         if self.newest.readings.len() > METRICS_MAX {
             return Err(TooMany::Metrics);
         }
-        // Most lines do not change the shares.
+        // Round up, so that most lines do not change the reservations.
         let waiting = (self.kept_bytes + self.lines.len()).next_multiple_of(16 * 1024);
         let [ordinary, rest] = &mut self.memory;
         let fits = ordinary.resize(waiting.min(ORDINARY_BYTES))
@@ -180,12 +180,12 @@ impl<'a> Answers<'a> {
         fits.then_some(()).ok_or(TooMany::Bytes)
     }
 
-    /// Whether the present graph has values.
+    /// Whether the current graph has values.
     pub(super) fn has_values(&self) -> bool {
         !self.values.is_empty()
     }
 
-    /// Finishes the present graph.
+    /// Finishes the current graph.
     pub(super) fn end(&mut self) -> Result<(), TooMany> {
         for (field, value) in std::mem::take(&mut self.values) {
             self.kept_bytes -= kept_bytes(&field, &value);
@@ -200,8 +200,8 @@ impl<'a> Answers<'a> {
         &mut self.lines
     }
 
-    /// The times up to which the graphs with new values are known: the earliest and the latest. `None` if there was no new
-    /// value since the last call.
+    /// Returns the latest timestamps of the least and the most advanced graph with new values. Returns `None` if there
+    /// was no new value since the last call.
     pub(super) fn take_progress(&mut self) -> Option<(i64, i64)> {
         let times = std::mem::take(&mut self.progress);
         self.kept_bytes -= times.keys().map(|graph| kept_bytes(graph, "")).sum::<usize>();
@@ -222,7 +222,7 @@ impl<'a> Answers<'a> {
             Some((time, value)) => (time.parse().unwrap_or(self.now_seconds), value),
             None => (self.now_seconds, written),
         };
-        // `U` is unknown. Some plugins write nothing in its place.
+        // `U` means unknown. Some plugins write an empty value instead.
         if matches!(value, "U" | "") || !(0..=self.now_seconds + AHEAD_SECONDS_MAX).contains(&seconds) {
             return;
         }
@@ -235,7 +235,7 @@ impl<'a> Answers<'a> {
         let now = Reading { seconds, value: value.parse().unwrap_or(f64::NAN) };
         let key = self.newest.hasher.hash_one(&name);
         let before = self.newest.readings.get(&key).copied();
-        // A node repeats the values of the last rounds.
+        // Deduplicate: a node repeats the values from its recent runs.
         if before.is_some_and(|before| before.seconds >= seconds) {
             return;
         }
@@ -255,7 +255,7 @@ impl<'a> Answers<'a> {
         self.newest.readings.insert(key, now);
     }
 
-    /// The category of the present graph. A nested graph may have that of its parent.
+    /// Returns the current graph's category. A nested graph may inherit it from its parent.
     fn category(&self) -> &str {
         let mut graph = &*self.graph;
         loop {
@@ -268,7 +268,7 @@ impl<'a> Answers<'a> {
     }
 }
 
-/// The memory that an entry with these texts takes.
+/// Returns the memory used by an entry with these strings.
 pub(super) fn kept_bytes(name: &str, text: &str) -> usize {
     name.len() + text.len() + ENTRY_BYTES
 }
@@ -285,9 +285,9 @@ impl Kind {
 }
 
 impl Counter {
-    /// The change per second. `None` if the counter started anew meanwhile.
+    /// Returns the change per second, or `None` after a counter reset.
     fn rate(self, before: Reading, now: Reading) -> Option<f64> {
-        #[expect(clippy::cast_precision_loss, reason = "the readings are at most some days apart")]
+        #[expect(clippy::cast_precision_loss, reason = "the readings are at most a few days apart")]
         let seconds = (now.seconds - before.seconds) as f64;
         let growth = if self.kind == Kind::Absolute { now.value } else { now.value - before.value };
         let min = if self.kind == Kind::Counter { Some(0.0) } else { self.min };

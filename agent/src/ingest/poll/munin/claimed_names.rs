@@ -1,4 +1,4 @@
-//! Makes sure that no two munin-nodes write into the same metrics. Copies of a virtual machine often share a host name.
+//! Prevents two munin-nodes from writing to the same metrics. Cloned virtual machines often share a host name.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use topology::model::NameTemplate;
 
-/// The munin-nodes by the names of their metrics. Cheap to clone.
+/// Maps metric names to the munin-node that owns them. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimedNames(Arc<Mutex<HashMap<String, String>>>);
 
 impl ClaimedNames {
-    /// Reserves the names that `template` makes for `host`, in place of those that `node` had before. The error is another
-    /// node that has them already.
+    /// Reserves the names that `template` generates for `host`, replacing any earlier claim by `node`. If another node
+    /// owns the names, returns that node as the error.
     pub(super) fn claim(&self, template: &NameTemplate, host: &str, node: &str) -> Result<(), String> {
         let mut names = String::new();
         template.write(host, &mut names, |told, names| names.push_str(told));
@@ -22,7 +22,7 @@ impl ClaimedNames {
         if owner == node { Ok(()) } else { Err(owner.clone()) }
     }
 
-    /// Frees the names of `node`, because it does not answer. Another address of its host may take over.
+    /// Releases the names of an unresponsive `node`, so that another address of the same host can take over.
     pub(super) fn release(&self, node: &str) {
         self.0.lock().retain(|_, owner| owner != node);
     }
@@ -48,7 +48,7 @@ mod tests {
         let full = template("a.{host}.{plugin}.{field}");
         let short = template("a.{short_host}.{plugin}.{field}");
         assert_eq!(claimed.claim(&full, "web1.eu", "one:4949"), Ok(()));
-        assert_eq!(claimed.claim(&full, "web1.eu", "one:4949"), Ok(()), "it asks again each minute");
+        assert_eq!(claimed.claim(&full, "web1.eu", "one:4949"), Ok(()), "each poll renews the claim");
         assert_eq!(claimed.claim(&full, "web1.eu", "two:4949"), Err("one:4949".to_owned()));
         assert_eq!(claimed.claim(&full, "web1.us", "two:4949"), Ok(()));
         assert_eq!(claimed.claim(&short, "web1.eu", "one:4949"), Ok(()));

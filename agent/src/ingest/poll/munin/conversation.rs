@@ -1,4 +1,4 @@
-//! A connection to a munin-node. It sends commands, and reads the lines of the answers.
+//! A connection to a munin-node. Sends commands and reads response lines.
 
 use std::io;
 use std::time::Duration;
@@ -10,59 +10,59 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use topology::model::Endpoint;
 
-/// The longest time for the greeting. The node may look up the name of its client before.
+/// The timeout for the greeting. The node may do a reverse DNS lookup first.
 const GREETING_TIME: Duration = Duration::from_secs(15);
-/// The longest time for any other line. A munin-node ends a plugin that runs for a minute.
+/// The timeout for any other line. A munin-node kills a plugin after one minute.
 const LINE_TIME: Duration = Duration::from_secs(70);
-/// The longest line. A list of plugins is one line.
+/// The maximum line length. The plugin list is a single line.
 const LINE_BYTES_MAX: u64 = 256 * 1024;
 
-/// No munin-node has a longer list of hosts.
+/// The maximum size of the host list.
 const LIST_BYTES_MAX: usize = 1024 * 1024;
 
-/// No host has a longer name.
+/// The maximum length of a host name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The first line of a munin-node begins with this.
+/// The prefix of a munin-node's greeting.
 const GREETING: &str = "# munin node at ";
-/// A node with `tls enabled` or `tls paranoid` answers the first command like this.
+/// The response to the first command from a node with `tls enabled` or `tls paranoid`.
 const WANTS_TLS: &str = "# I require TLS";
 
-/// A munin-node that listens to commands.
+/// A connection that is ready for commands.
 #[derive(Debug)]
 pub(crate) struct Conversation {
     stream: BufReader<TcpStream>,
-    /// The host's name, as the node tells it.
+    /// The host name that the node reports.
     pub(crate) host: String,
     /// Whether it keeps a history, as `munin-async` does.
     pub(super) has_history: bool,
 }
 
-/// Why a munin-node did not tell its metrics.
+/// Why a munin-node query failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
     #[error(transparent)]
     Unreachable(#[from] Unreachable),
-    #[error("the connection broke: {0}")]
+    #[error("the connection was lost: {0}")]
     Broken(#[from] io::Error),
     #[error(
-        "it closes the connection at once; does an `allow` or `cidr_allow` in its munin-node.conf fit this host?"
+        "it closed the connection immediately; check that `allow` or `cidr_allow` in its munin-node.conf matches this host"
     )]
     NotAllowed,
     #[error(
-        "it requires TLS, which the agent does not speak with munin-nodes; set `tls auto` in its munin-node.conf"
+        "it requires TLS, which the agent does not support for munin-nodes; set `tls auto` in its munin-node.conf"
     )]
     WantsTls,
-    #[error("it closed the connection inside an answer")]
+    #[error("it closed the connection in the middle of a response")]
     Closed,
-    #[error("it says nothing for {0}")]
+    #[error("no response within {0}")]
     Silent(Rounded),
-    #[error("it is no munin-node: it says `{0}`")]
+    #[error("not a munin-node: it responded with `{0}`")]
     NotMunin(String),
 }
 
 impl Conversation {
-    /// Connects to a node, reads its greeting, and asks what it can do.
+    /// Connects to a node, reads its greeting, and negotiates capabilities.
     pub(crate) async fn open(node: &Endpoint) -> Result<Self, AskError> {
         let stream = dial_endpoint(node, CONNECT_TIMEOUT).await?;
         let mut conversation =
@@ -89,20 +89,21 @@ impl Conversation {
         Ok(self.stream.write_all(format!("{command}\n").as_bytes()).await?)
     }
 
-    /// Sends a command whose answer is one line, and returns the answer.
+    /// Sends a command and returns its single-line response.
     pub(super) async fn ask(&mut self, command: &str) -> Result<String, AskError> {
         self.send(command).await?;
         self.line(LINE_TIME).await
     }
 
-    /// The hosts for which the node speaks. Small munin-nodes speak for themselves only, and do not know the command.
+    /// Returns the hosts that the node reports for. Minimal munin-nodes do not support `nodes`, and report only for
+    /// themselves.
     pub(super) async fn hosts(&mut self) -> Result<Vec<String>, AskError> {
         let (mut hosts, mut bytes, mut line) = (Vec::new(), 0, self.ask("nodes").await?);
         if line.starts_with('#') {
             return Ok(vec![self.host.clone()]);
         }
         while line != "." {
-            // An empty line takes memory, too.
+            // Even an empty line uses memory.
             bytes += line.len() + size_of::<String>();
             if bytes > LIST_BYTES_MAX || line.len() > NAME_BYTES_MAX {
                 return Err(not_munin(&line));
@@ -113,7 +114,7 @@ impl Conversation {
         Ok(hosts)
     }
 
-    /// The next line of an answer that ends with a dot. `None` is its end.
+    /// Returns the next line of a dot-terminated response, or `None` at its end.
     pub(super) async fn next(&mut self) -> Result<Option<String>, AskError> {
         let line = self.line(LINE_TIME).await?;
         Ok((line != ".").then_some(line))

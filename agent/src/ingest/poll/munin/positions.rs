@@ -1,6 +1,6 @@
-//! Remembers in a file how far the history of each munin-node was fetched. So a restart of the agent leaves no gap.
+//! Persists how far each munin-node's history has been fetched, so that an agent restart leaves no gap.
 //!
-//! A lost or old file does no harm: the agent fetches some values again, and Graphite overwrites them.
+//! A missing or stale file is harmless: the agent fetches some values again, and Graphite overwrites them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ struct Inner {
 }
 
 impl Positions {
-    /// Reads the file in `dir`, the directory of the spool.
+    /// Reads the file from the spool directory `dir`.
     pub(crate) async fn read(dir: &Path) -> Self {
         let path = dir.join(FILE);
         let known = match fs::read(&path).await {
@@ -33,28 +33,28 @@ impl Positions {
         };
         let known = known.unwrap_or_else(|error| {
             let path = path.display();
-            tracing::warn!(%path, %error, "cannot read this file, so the last day of each munin-node is fetched again");
+            tracing::warn!(%path, %error, "cannot read the munin position file; fetching the last day from each munin-node again");
             BTreeMap::new()
         });
         Self(Arc::new(Inner { path, known: known.into() }))
     }
 
-    /// How far the history of `node` was fetched. `None`: never.
+    /// Returns how far the history of `node` has been fetched, or `None` if it never was.
     pub(super) async fn get(&self, node: &str) -> Option<i64> {
         self.0.known.lock().await.get(node).copied()
     }
 
-    /// Notes that everything up to `seconds` is committed.
+    /// Records that everything up to `seconds` is committed.
     pub(super) async fn set(&self, node: &str, seconds: i64) {
         let mut known = self.0.known.lock().await;
         known.insert(node.to_owned(), seconds);
         if let Err(error) = write(&self.0.path, &known).await {
-            tracing::debug!(%error, "cannot note how far the history of a munin-node was fetched");
+            tracing::debug!(%error, "cannot save a munin-node's history position");
         }
     }
 }
 
-/// Replaces the file in one step.
+/// Replaces the file atomically.
 async fn write(path: &Path, known: &BTreeMap<String, i64>) -> io::Result<()> {
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(known)?).await?;
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn positions_outlive_the_process_and_a_damaged_file() {
+    async fn positions_survive_a_restart_and_a_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let positions = Positions::read(dir.path()).await;
         assert_eq!(positions.get("web1:4949").await, None);

@@ -1,4 +1,4 @@
-//! Remembers when each plugin with an `update_rate` is due. Such a plugin is too expensive to run at each question.
+//! Tracks when each plugin with an `update_rate` is due. These plugins are too expensive to run on every poll.
 
 use std::collections::HashMap;
 
@@ -13,13 +13,13 @@ struct Run {
     rate_seconds: i64,
 }
 
-/// Finds the rate of a plugin in its answer to `config`. Its fastest graph counts.
+/// Extracts a plugin's update rate from its `config` response. The most frequently updated graph sets the rate.
 #[derive(Debug, Default)]
 pub(super) struct RateReader {
-    /// The present graph of a plugin with several. Nested graphs belong to their parent.
+    /// The current graph of a multigraph plugin. Nested graphs belong to their parent.
     graph: Option<String>,
     of_graph: Option<i64>,
-    /// The rate in front of the first graph.
+    /// The rate declared before the first graph.
     of_plugin: Option<i64>,
     fastest: Option<i64>,
 }
@@ -42,14 +42,14 @@ impl RateReader {
         }
     }
 
-    /// The time between two runs. It is 0 if the plugin runs at each question.
+    /// Returns the interval between runs, or 0 if the plugin runs on every poll.
     pub(super) fn seconds(&self) -> i64 {
         self.of_graph.or(self.of_plugin).unwrap_or(0).min(self.fastest.unwrap_or(i64::MAX))
     }
 }
 
 impl UpdateRates {
-    /// Forgets the plugins that are due at `now_seconds`. The clock may have been set back.
+    /// Removes the plugins that are due at `now_seconds`, or whose last run is in the future after a clock step.
     pub(super) fn forget_due(&mut self, now_seconds: i64) {
         self.0.retain(|_, run| (0..run.rate_seconds).contains(&(now_seconds - run.at_seconds)));
     }
@@ -59,7 +59,7 @@ impl UpdateRates {
         self.0.contains_key(&(host.to_owned(), plugin.to_owned()))
     }
 
-    /// Notes that a plugin has told its values.
+    /// Records that a plugin has returned its values.
     pub(super) fn ran(&mut self, host: &str, plugin: &str, at_seconds: i64, rate_seconds: i64) {
         self.0.insert((host.to_owned(), plugin.to_owned()), Run { at_seconds, rate_seconds });
     }

@@ -1,5 +1,5 @@
-//! Makes the Graphite name of a sample. Labels become tags, or parts of the path if the topology has a template. If
-//! Graphite cannot keep a label as it is, it travels beside its tag, see [`exporter_label`].
+//! Builds the Graphite name for a sample. Labels become tags, or path components if the topology sets a template. If
+//! Graphite cannot represent a label exactly, the original is carried next to its tag; see [`exporter_label`].
 
 use forwarder::exporter_label::{self, write_tag};
 use topology::model::{Exporter, LABELS, LABELS_AS_WRITTEN, NameTemplate, write_path, write_word};
@@ -7,15 +7,15 @@ use topology::model::{Exporter, LABELS, LABELS_AS_WRITTEN, NameTemplate, write_p
 use super::text::Labels;
 use crate::line::LINE_BYTES_MAX;
 
-/// The placeholder for the name of the metric.
+/// The placeholder for the metric name.
 const METRIC: &str = "metric";
-/// The placeholder for the port of the exporter.
+/// The placeholder for the exporter port.
 const PORT: &str = "port";
-/// The tag and the placeholder for the name of the exporter.
+/// The tag and the placeholder for the exporter name.
 const INSTANCE: &str = "instance";
 /// The tag for the `job` of the poll.
 const JOB: &str = "job";
-/// A longer name leaves no room for value and time in a line.
+/// The maximum name length, which leaves space in the line for the value and timestamp.
 const NAME_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 
 /// Appends the name of a sample of `exporter`.
@@ -41,7 +41,7 @@ fn write_by_template(
     template.write(&exporter.url.endpoint.host, line, |told, line| match told {
         METRIC => write_word(metric, line),
         PORT => write_word(&exporter.url.endpoint.port.to_string(), line),
-        // The exporter may speak for others, and name them by this label.
+        // A scraped `instance` label takes precedence, because the exporter may report for other hosts.
         INSTANCE if labels.value(INSTANCE).is_empty() => write_word(&exporter.instance, line),
         LABELS | LABELS_AS_WRITTEN => {
             let others = labels.0.iter().filter(|(label, _)| !has_a_place(label));
@@ -67,7 +67,7 @@ fn write_tagged(exporter: &Exporter, metric: &str, labels: &Labels<'_>, line: &m
                     let exported = exported(label, labels);
                     write_tag(&exported, (&exported, value), keep, line);
                 }
-                // Graphite has a tag `name` of its own.
+                // Graphite reserves the `name` tag.
                 "name" => write_tag(&exported(label, labels), (label, value), keep, line),
                 label => write_tag(label, (label, value), keep, line),
             }
@@ -106,7 +106,11 @@ mod tests {
         assert_eq!(name("", sample), expected);
         let long = "x".repeat(LINE_BYTES_MAX / 2);
         let expected = format!("cpu;instance=w.example.net:9100;exported_name={long}");
-        assert_eq!(name("", &format!("cpu{{name=\"{long}\"}} 1")), expected, "the line has no room for more");
+        assert_eq!(
+            name("", &format!("cpu{{name=\"{long}\"}} 1")),
+            expected,
+            "the original label does not fit"
+        );
         assert_eq!(name("", "up 1"), "up;instance=w.example.net:9100");
     }
 
@@ -156,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_may_keep_the_order_of_the_page() {
+    fn a_template_may_keep_the_scraped_label_order() {
         let name = |labels| {
             name_at("w:1", &format!(", name: '{{host}}.{{metric}}.{labels}'"), r#"a{src="x",dst="y"} 1"#)
         };

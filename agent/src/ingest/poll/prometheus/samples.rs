@@ -1,6 +1,7 @@
-//! Makes metric lines of an exporter's page. Pure: it gets the page in pieces.
+//! Converts a scrape response to metric lines. Pure: the caller passes the response in chunks.
 //!
-//! A faulty line is left out and named. Only if such lines prevail is the whole page taken for another kind of text.
+//! Invalid lines are skipped and reported. If they outnumber the samples, the whole response is treated as being in
+//! another format.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -18,38 +19,38 @@ use crate::line::hide_secret;
 
 /// A longer line could not become a metric.
 const LINE_BYTES_MAX: usize = 32 * 1024;
-/// A fault quotes this much of its line.
+/// The number of bytes of a line that an error quotes.
 const SHOWN_BYTES: usize = 60;
-/// The memory for each remembered name, also while the set grows.
+/// The memory per tracked name, including the peak while the set is resized.
 const NAME_BYTES: usize = 32;
 
-/// The bits with which Prometheus marks the end of a series.
+/// The bit pattern of the Prometheus staleness marker.
 const STALE: u64 = 0x7ff0_0000_0000_0002;
 
-/// Reads one page.
+/// Parses one scrape response.
 #[derive(Debug)]
 pub(super) struct Samples<'a> {
     exporter: &'a Exporter,
-    /// The time of samples without a time of their own.
+    /// The default timestamp.
     due_seconds: i64,
-    /// The beginning of the next line.
+    /// The partial line read so far.
     unfinished: Vec<u8>,
     /// How many lines were read.
     number: usize,
     samples: u32,
-    /// How many lines are no samples at all.
+    /// The number of lines that could not be parsed as samples.
     strange: u32,
     left_out: u32,
     first_fault: Option<PageFault>,
     lines: String,
-    /// Hashes of the names and times so far.
+    /// Hashes of the names and timestamps seen so far.
     taken: HashSet<u64>,
     hasher: RandomState,
     memory: Share,
     present: Present,
 }
 
-/// The series of a page that get a stale marker once a later page lacks them.
+/// The series in a scrape. Each gets a staleness marker if it is missing from the next scrape.
 #[derive(Debug)]
 pub(super) struct Present {
     names: HashSet<Box<str>>,
@@ -58,7 +59,7 @@ pub(super) struct Present {
 }
 
 impl Present {
-    /// Remembers a name, as long as the polls have memory left.
+    /// Tracks a name, unless the poll memory budget is exhausted.
     fn add(&mut self, name: &str) {
         let bytes = self.bytes + name.len() + 2 * NAME_BYTES;
         if self.memory.resize(bytes.next_multiple_of(16 * 1024)) {
@@ -68,21 +69,21 @@ impl Present {
     }
 }
 
-/// A line that is left out.
+/// Why a line was skipped.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum PageFault {
-    #[error("its answer is UTF-16; {SAVE_AS_UTF8}")]
+    #[error("the response is UTF-16; {SAVE_AS_UTF8}")]
     Utf16,
-    #[error("line {0} of its answer is no metric: `{1}`")]
+    #[error("line {0} of the response is not a metric: `{1}`")]
     NoSample(usize, String),
-    #[error("line {0} of its answer is not UTF-8: `{1}`")]
+    #[error("line {0} of the response is not UTF-8: `{1}`")]
     NotUtf8(usize, String),
-    #[error("line {0} of its answer gets the name of an earlier one: `{1}`")]
+    #[error("line {0} of the response maps to the same name as an earlier line: `{1}`")]
     SameName(usize, String),
 }
 
 impl<'a> Samples<'a> {
-    /// `memory` bounds how many names it remembers.
+    /// `memory` bounds the number of tracked names.
     pub(super) fn new(exporter: &'a Exporter, due_seconds: i64, memory: &Budget) -> Self {
         Self {
             exporter,
@@ -101,7 +102,7 @@ impl<'a> Samples<'a> {
         }
     }
 
-    /// Reads the next piece of the page.
+    /// Parses the next chunk of the response.
     pub(super) fn read(&mut self, piece: &[u8]) {
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
             let room = (LINE_BYTES_MAX + 1).saturating_sub(self.unfinished.len());
@@ -112,7 +113,7 @@ impl<'a> Samples<'a> {
         }
     }
 
-    /// Ends the present line.
+    /// Finishes the current line.
     pub(super) fn end(&mut self) {
         let mut line = std::mem::take(&mut self.unfinished);
         self.number += 1;
@@ -130,12 +131,13 @@ impl<'a> Samples<'a> {
         self.samples
     }
 
-    /// Whether the page has a value of this name for the present time.
+    /// Whether the response contains a sample with this name at the scrape timestamp.
     pub(super) fn has(&self, name: &str) -> bool {
         self.taken.contains(&self.hasher.hash_one((name, self.due_seconds)))
     }
 
-    /// Appends a stale marker for each series of the page `before` that this one lacks. Returns the series of this one.
+    /// Appends a staleness marker for each series in `before` that is missing from this scrape. Returns this scrape's
+    /// series.
     pub(super) fn mark_stale(self, before: Option<Present>, lines: &mut String) -> Present {
         let names = before.iter().flat_map(|before| &before.names);
         for name in names.filter(|name| !self.has(name) && !self.present.names.contains(*name)) {
@@ -150,7 +152,7 @@ impl<'a> Samples<'a> {
         self.lines.len()
     }
 
-    /// The finished lines. Fails if the page is another kind of text, such as HTML.
+    /// Returns the finished lines. Fails if the response is in another format, such as HTML.
     pub(super) fn lines(&mut self) -> Result<&mut String, PageFault> {
         match &self.first_fault {
             Some(fault) if self.strange > self.samples => Err(fault.clone()),
@@ -158,9 +160,9 @@ impl<'a> Samples<'a> {
         }
     }
 
-    /// Tells which lines were left out, if any.
+    /// Describes the skipped lines, if any.
     pub(super) fn left_out(&self) -> Option<String> {
-        Some(format!("{}; lines left out: {}", self.first_fault.as_ref()?, self.left_out))
+        Some(format!("{}; lines skipped: {}", self.first_fault.as_ref()?, self.left_out))
     }
 
     fn take(&mut self, line: &[u8]) -> Result<(), PageFault> {
@@ -192,7 +194,7 @@ impl<'a> Samples<'a> {
             _ = writeln!(self.lines, " {value} {seconds}");
             return Ok(());
         }
-        // As in Prometheus, a sample with a time of its own gets no stale marker.
+        // As in Prometheus, a sample with an explicit timestamp gets no staleness marker.
         if timestamp_ms.is_none() {
             self.present.add(&self.lines[start..]);
         }
@@ -200,20 +202,20 @@ impl<'a> Samples<'a> {
         Ok(())
     }
 
-    /// Whether Prometheus would refuse a sample of a job for a label that it has twice.
+    /// Whether `job` is set and the sample has a duplicate label, which Prometheus would reject.
     fn has_label_twice(&self, Sample { labels, .. }: &Sample<'_>) -> bool {
         let mut seen = HashSet::new();
         self.exporter.job.is_some() && !labels.0.iter().all(|(label, _)| seen.insert(*label))
     }
 
-    /// Remembers a name, as long as the polls have memory left.
+    /// Returns whether a name is new, and tracks it unless the poll memory budget is exhausted.
     fn is_new(&mut self, name: u64) -> bool {
         let has_room = self.memory.resize((self.taken.len() + 1).next_multiple_of(1024) * NAME_BYTES);
         if has_room { self.taken.insert(name) } else { !self.taken.contains(&name) }
     }
 }
 
-/// The beginning of a faulty line, for a message.
+/// Returns the start of an invalid line, for an error message.
 fn shown(line: &[u8]) -> String {
     let mut line = line[..line.len().min(SHOWN_BYTES)].to_vec();
     hide_secret(&mut line);
@@ -240,7 +242,7 @@ pub(super) mod tests {
         exporter
     }
 
-    /// The lines of a page that comes in pieces of `bytes`, and what is told about it.
+    /// Parses a response in chunks of `bytes` bytes. Returns its lines and the error report.
     fn read(settings: &str, page: &[u8], bytes: usize) -> (String, String) {
         let exporter = exporter(settings);
         let mut samples = Samples::new(&exporter, NOW, &Budget::new(1 << 20));
@@ -258,14 +260,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_faulty_line_is_named_and_the_rest_is_read() {
+    fn an_invalid_line_is_reported_and_the_rest_is_read() {
         check_page(b"\xef\xbb\xbf# HELP a caf\xe9\r\na 1\r\n\xef\xbb\xbfb 2", "w.a 1,w.b 2,", "");
-        let told = r#"line 1 of its answer is not UTF-8: `a{l="caf\xe9"} 1`; lines left out: 1"#;
+        let told = r#"line 1 of the response is not UTF-8: `a{l="caf\xe9"} 1`; lines skipped: 1"#;
         check_page(b"a{l=\"caf\xe9\"} 1\nb 2\n", "w.b 2,", told);
         check_page(
             b"a 1\nb 1,5\n",
             "w.a 1,",
-            "line 2 of its answer is no metric: `b 1,5`; lines left out: 1",
+            "line 2 of the response is not a metric: `b 1,5`; lines skipped: 1",
         );
         let long = format!("a 1\nb {}\nc 3\n", "1".repeat(100_000));
         assert_eq!(read("w", long.as_bytes(), 4096).0.lines().count(), 2);
@@ -273,14 +275,18 @@ pub(super) mod tests {
 
     #[test]
     fn another_kind_of_text_gives_no_metrics() {
-        check_page(b"<html>\nerror 404\n</html>\n", "", "line 1 of its answer is no metric: `<html>`");
-        check_page(br#"{"token":"x"}"#, "", r#"line 1 of its answer is no metric: `{"token":"(hidden)`"#);
+        check_page(b"<html>\nerror 404\n</html>\n", "", "line 1 of the response is not a metric: `<html>`");
+        check_page(
+            br#"{"token":"x"}"#,
+            "",
+            r#"line 1 of the response is not a metric: `{"token":"(hidden)`"#,
+        );
         check_page(b"\xff\xfea\0 \x001\0\n\0", "", &PageFault::Utf16.to_string());
     }
 
     #[test]
     fn a_series_never_overwrites_another() {
-        let told = format!("{}; lines left out: 1", PageFault::SameName(2, "w.a.x_y".to_owned()));
+        let told = format!("{}; lines skipped: 1", PageFault::SameName(2, "w.a.x_y".to_owned()));
         check_page(b"a{l=\"x.y\"} 1\na{l=\"x y\"} 2\nb 3\n", "w.a.x_y 1,w.b 3,", &told);
         let (lines, told) = read("w", b"a{instance=\"x\"} 1\na{exported_instance=\"x\"} 2\n", 5);
         assert!(lines.lines().count() == 1 && told.starts_with("line 2"), "{lines}{told}");
@@ -288,7 +294,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn any_page_gives_the_same_metrics_in_any_pieces(
+        fn chunking_does_not_change_the_metrics_of_a_response(
             lines in vec("[ab](\\{([ab]|name|instance)=\"(\\PC{0,4}|[ ;~\u{200b}\u{a0}\\\\n]{0,3})\",?\\})? [0-9.e-]{1,3}|\\PC{0,9}", 0..9),
             bytes in 1..40usize,
             settings in prop_oneof![Just("w"), Just("w, name: '{host}.{metric}.{labels}'")],

@@ -1,15 +1,15 @@
-//! Reads the lines of Prometheus' text format, such as `cpu_seconds_total{cpu="0"} 12.5`. Pure.
+//! Parses lines in the Prometheus text exposition format, such as `cpu_seconds_total{cpu="0"} 12.5`. Does no I/O.
 
 use std::borrow::Cow;
 
-/// A value with its name.
+/// One parsed sample.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Sample<'a> {
     pub(super) name: &'a str,
     pub(super) labels: Labels<'a>,
-    /// As it is written.
+    /// The value as written.
     pub(super) value: &'a str,
-    /// Most exporters leave it to the one who asks.
+    /// Most exporters leave the timestamp to the scraper.
     pub(super) timestamp_ms: Option<i64>,
 }
 
@@ -22,7 +22,7 @@ pub(super) struct Labels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
 pub(super) struct NoSample;
 
 impl Labels<'_> {
-    /// Orders them by name. `le` and `quantile` come last, where most exporters write them.
+    /// Sorts the labels by name. `le` and `quantile` come last, where most exporters write them.
     pub(super) fn sort(&mut self) {
         self.0.sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
     }
@@ -33,7 +33,7 @@ impl Labels<'_> {
     }
 }
 
-/// Reads one line. Comments and blank lines are no samples.
+/// Parses one line. Returns `None` for comments and empty lines.
 pub(super) fn read(line: &str) -> Result<Option<Sample<'_>>, NoSample> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
@@ -45,7 +45,7 @@ pub(super) fn read(line: &str) -> Result<Option<Sample<'_>>, NoSample> {
         Some(rest) => labels(rest).ok_or(NoSample)?,
         None => (Labels::default(), rest),
     };
-    // OpenMetrics may add an exemplar behind a `#`.
+    // OpenMetrics may add an exemplar after a `#`.
     let mut fields = rest.split('#').next().unwrap_or_default().split_whitespace();
     let value = fields.next().filter(|value| value.parse::<f64>().is_ok()).ok_or(NoSample)?;
     let timestamp_ms = fields.next().map(|time| milliseconds(time).ok_or(NoSample)).transpose()?;
@@ -56,12 +56,12 @@ pub(super) fn read(line: &str) -> Result<Option<Sample<'_>>, NoSample> {
     }
 }
 
-/// Reads a time. It is in milliseconds, or in seconds if the exporter speaks OpenMetrics. The smaller numbers are seconds,
-/// because no exporter tells of 1973.
+/// Parses a timestamp, which is in milliseconds, or in seconds for OpenMetrics. Small numbers are treated as seconds,
+/// because as milliseconds they would mean 1973 or earlier.
 fn milliseconds(time: &str) -> Option<i64> {
     const SECONDS_MAX: f64 = 1e11;
     let time: f64 = time.parse().ok().filter(|time: &f64| time.is_finite())?;
-    #[expect(clippy::cast_possible_truncation, reason = "a time out of range is refused as a metric")]
+    #[expect(clippy::cast_possible_truncation, reason = "line validation rejects out-of-range timestamps")]
     Some(if time.abs() < SECONDS_MAX { (time * 1000.0).round() } else { time } as i64)
 }
 
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_a_name_labels_a_value_and_perhaps_a_time() {
+    fn a_line_has_a_name_labels_a_value_and_an_optional_timestamp() {
         let check = |line, expected: (&str, &[(&str, &str)], &str, Option<i64>)| {
             let Sample { name, labels, value, timestamp_ms } = read(line).unwrap().unwrap();
             let labels: Vec<_> = labels.0.iter().map(|(label, value)| (*label, &**value)).collect();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn other_lines_are_no_samples() {
+    fn other_lines_are_not_samples() {
         for line in [
             "<html>",
             "x",

@@ -19,7 +19,7 @@ agents: { a: { poll: { munin: w } } }";
     MuninSettings { name, rate, limit: Duration::MAX }
 }
 
-/// The lines that come of `answers` at these times, each without `servers.h.`.
+/// Converts the timestamped responses in `answers` to lines, without the `servers.h.` prefix.
 fn lines(rate: bool, answers: &[(i64, &str)]) -> Vec<String> {
     let (settings, mut newest, mut lines) = (settings(rate), Newest::default(), Vec::new());
     for (now_seconds, answer) in answers {
@@ -40,7 +40,7 @@ fn a_graph_has_a_category_and_values() {
 }
 
 #[test]
-fn a_multigraph_answer_has_several_graphs() {
+fn a_multigraph_response_contains_several_graphs() {
     let answer = "multigraph diskstats_latency\ngraph_category disk\nsda.value 1\nmultigraph diskstats_latency.sda\n\
                   avgwait.value 2\nmultigraph cpu\nuser.value 3";
     let expected =
@@ -49,7 +49,7 @@ fn a_multigraph_answer_has_several_graphs() {
 }
 
 #[test]
-fn a_field_may_have_several_values_and_repeats_are_left_out() {
+fn a_field_may_have_several_values_and_duplicates_are_skipped() {
     let answers =
         [(60, "a.value 40:1\na.value 50:2\nb.value N:7"), (120, "a.value 50:2\na.value 110:3\nb.value 8")];
     let expected = [
@@ -62,16 +62,16 @@ fn a_field_may_have_several_values_and_repeats_are_left_out() {
     assert_eq!(lines(false, &answers), expected);
 }
 
-/// Otherwise all later values would count as repeats.
+/// Otherwise all later values would count as duplicates.
 #[test]
-fn a_value_from_the_future_is_left_out() {
+fn a_value_from_the_future_is_skipped() {
     let answers = [(60, "a.value 99999999:1\na.value -5:1\na.value 660:2"), (720, "a.value 3")];
     assert_eq!(lines(false, &answers), ["other.load.a 2 660", "other.load.a 3 720"]);
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn endless_answers_end_with_an_error() {
+fn endless_responses_cause_an_error() {
     let settings = settings(false);
     for line in ["a.value 1", "f#.type GAUGE", "multigraph g#\ngraph_category x", "multigraph g#\na.value 1"]
     {
@@ -85,7 +85,7 @@ fn endless_answers_end_with_an_error() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn nodes_without_an_end_leave_memory_for_an_ordinary_one() {
+fn nodes_with_endless_output_leave_memory_for_an_ordinary_node() {
     let (settings, memory) = (settings(false), memory());
     let mut newest: [Newest; 6] = Default::default();
     let mut nodes = newest.each_mut().map(|newest| Answers::new(&settings, newest, 1, &memory));
@@ -137,7 +137,7 @@ fn the_history_is_known_up_to_the_slowest_graph() {
 
 proptest! {
     #[test]
-    fn no_answer_makes_it_panic(text in any::<Vec<String>>(), rate: bool) {
+    fn no_response_causes_a_panic(text in any::<Vec<String>>(), rate: bool) {
         let (settings, mut newest) = (settings(rate), Newest::default());
         let mut answers = Answers::new(&settings, &mut newest, 1, &memory());
         answers.begin("h", "p");

@@ -1,4 +1,4 @@
-//! The demo: a whole mesh on loopback, in one process, with a link that can be cut.
+//! The demo: a whole mesh on loopback in one process, with a simulated link outage.
 //!
 //! ```text
 //!   US                                                 EU
@@ -8,14 +8,14 @@
 //!   agent dmz-web <---------- collects from -------------'             graphite (a stand-in that counts)
 //! ```
 //!
-//! Producers send to us-east, and a few to dmz-web, over STOMP and in plaintext. us-east forwards over the
-//! link. dmz-web dials no other node, so eu collects from it. eu keeps everything for its subscriber, the
+//! Producers send STOMP and plaintext metrics, mostly to us-east and a few to dmz-web. us-east forwards over the link.
+//! dmz-web makes no outbound connections, so eu collects from it. eu queues everything for its subscriber, the
 //! consumer.
 //!
-//! `stage` starts and stops the parts, and `poller` watches them. `plain` controls the demo and shows it, or in a terminal
-//! `cli::demo::live`. At the end, `verdict` checks that every metric that us-east and dmz-web have receipted is in
-//! Graphite. The nodes and the topology are those of the product, and the demo talks to them only from
-//! outside.
+//! `stage` starts and stops the components, and `poller` monitors them. `plain` drives and displays the non-interactive
+//! demo, `cli::demo::live` the interactive one. Finally, `verdict` checks that every metric acknowledged by us-east and
+//! dmz-web is in Graphite. The nodes and the topology use production code, and the demo uses only their external
+//! interfaces.
 
 mod graphite;
 mod ledger;

@@ -1,4 +1,4 @@
-//! `packetboat demo`: a whole mesh in one process, with a link to cut.
+//! `packetboat demo`: runs a whole mesh in one process and simulates a link outage.
 
 mod live;
 
@@ -18,14 +18,14 @@ use crate::demo::verdict::DemoVerdict;
 
 #[derive(Debug, Args)]
 pub(super) struct DemoArguments {
-    /// Cut and mend the link automatically, and print each event on a line. The demo always does this if
-    /// standard input or output is not a terminal
+    /// Run non-interactively: simulate a link outage and print one line per event. This is the default if standard
+    /// input or output is not a terminal
     #[arg(long)]
     plain: bool,
-    /// How long the automatic run takes, in seconds; in a terminal the demo runs until you quit
+    /// Duration of the non-interactive run; the interactive demo runs until you quit
     #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// Metrics per second
+    /// Metrics to generate per second
     #[arg(long, value_name = "METRICS", default_value_t = 20_000, value_parser = value_parser!(u32).range(100..=500_000))]
     rate: u32,
 }
@@ -56,7 +56,7 @@ fn exit_code(verdict: &DemoVerdict) -> u8 {
     if verdict.is_good() { 0 } else { 1 }
 }
 
-/// Runs the demo. Closing the terminal window sends SIGHUP. The demo then ends, and removes its spools.
+/// Runs the demo. On SIGHUP, which is sent when the terminal window closes, it exits and removes its spools.
 fn until_hangup(demo: impl AsyncFnOnce(CancellationToken) -> Result<DemoVerdict>) -> Result<DemoVerdict> {
     until_told_to_stop(runtime_beside_a_spool(), async |quit| {
         let mut hangup = signal(SignalKind::hangup())?;

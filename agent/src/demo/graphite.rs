@@ -1,8 +1,7 @@
-//! The demo's stand-in for Graphite. It accepts lines over TCP, stores none, and counts them by name and
-//! second.
+//! A mock Graphite for the demo. Accepts lines over TCP and counts them by name and timestamp, without storing them.
 //!
-//! Like carbon, it reads a connection to its end and answers a half-close with a FIN of its own. This FIN
-//! says that it has read every byte.
+//! Like carbon, it reads each connection to EOF and responds to a half-close with a FIN, which confirms that it has
+//! read every byte.
 
 use anyhow::Result;
 use tokio::io::AsyncReadExt;
@@ -12,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::demo::ledger::Ledger;
 use crate::demo::sockets::serve_each;
 
-/// Bytes that are read at a time; a longer line ends its connection.
+/// Read buffer size. A longer line resets the connection.
 const READ_BYTES: usize = 64 * 1024;
 
 /// Counts incoming lines in `ledger` until `stop`.
@@ -32,7 +31,7 @@ async fn count(mut stream: TcpStream, ledger: Ledger) -> std::io::Result<()> {
         if unread.len() >= READ_BYTES {
             // This makes the kernel send a reset, because a FIN would be a receipt.
             stream.set_zero_linger()?;
-            return Err(std::io::Error::other("a line without an end"));
+            return Err(std::io::Error::other("line too long"));
         }
     }
     Ok(())
@@ -44,7 +43,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs `test` while a stand-in for Graphite runs.
+    /// Runs `test` against a mock Graphite.
     async fn with_graphite(test: impl AsyncFnOnce(std::net::SocketAddr, &Ledger)) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -59,7 +58,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_half_close_is_answered_once_every_line_is_counted() {
+    async fn a_half_close_is_acknowledged_once_every_line_is_counted() {
         with_graphite(async |address, ledger| {
             let mut stream = TcpStream::connect(address).await.unwrap();
             for octet in b"a 1 10\na 1 11\na 1 10\n" {
@@ -73,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_that_was_cut_is_not_counted() {
+    async fn a_truncated_line_is_not_counted() {
         with_graphite(async |address, ledger| {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(b"a 1 10\na 1 1").await.unwrap();

@@ -1,8 +1,8 @@
-//! Records metrics by their identity, which is name and second, and counts copies.
+//! Tracks metrics by name and timestamp, and counts duplicates.
 //!
-//! One ledger holds the metrics that us-east and dmz-web have receipted. The other holds those that reached
-//! Graphite. A metric that is only in the first one is missing. A name that has a value every second costs
-//! one span, however long the demo runs.
+//! One ledger records the metrics acknowledged by us-east and dmz-web, another the metrics that reached Graphite. A
+//! metric that appears only in the first is missing. Timestamps are stored as ranges, so a series with a value every
+//! second uses constant memory.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ struct Entries {
 /// The totals of a ledger.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// Metrics with different identities.
+    /// Distinct metrics.
     pub(crate) metrics: u64,
-    /// Copies of metrics that were already there.
+    /// Duplicates of metrics already recorded.
     pub(crate) copies: u64,
     /// Lines that do not have the form `name value timestamp`.
     pub(crate) odd: u64,
 }
 
 impl Ledger {
-    /// Enters `lines`, each ended by LF.
+    /// Records LF-terminated `lines`.
     pub(crate) fn enter(&self, lines: &[u8]) {
         let mut entries = self.0.lock();
         for line in lines.split(|&octet| octet == b'\n').filter(|line| !line.is_empty()) {
@@ -82,7 +82,7 @@ fn identity(line: &[u8]) -> Option<(&[u8], i64)> {
     fields.next().is_none().then_some((name, second))
 }
 
-/// A set of seconds. It holds sorted spans from first to last second, with a gap between any two spans.
+/// A set of timestamps in seconds, stored as sorted, non-adjacent, inclusive ranges.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Seconds(Vec<(i64, i64)>);
 

@@ -1,7 +1,7 @@
-//! The link between the two regions: a TCP proxy with the delay of an ocean, which the demo can cut and mend.
+//! The simulated WAN link between the two regions: a TCP proxy with transatlantic latency that can be cut and restored.
 //!
-//! While the link is cut, no byte passes. The proxy resets open connections. New connections hang, as on a
-//! path that loses all packets. Bytes in transit are lost, even in the middle of a frame.
+//! During an outage, no data passes. The proxy resets open connections, and new connections hang as they would with
+//! total packet loss. Data in transit is lost, even in the middle of a frame.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::demo::sockets::serve_each;
 
 /// The delay in each direction, as between the US east coast and Frankfurt.
 pub(crate) const ONE_WAY: Duration = Duration::from_millis(40);
-/// The most bytes in one chunk.
+/// Maximum chunk size.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// The most chunks in transit in one direction. At 40 ms they allow 100 MB/s.
+/// Maximum number of chunks in transit per direction. At 40 ms, this allows 100 MB/s.
 const CHUNKS: usize = 256;
-/// How long a new connection hangs in a cut link before the proxy resets it.
+/// How long a new connection hangs during an outage before the proxy resets it.
 const HANG_MAX: Duration = Duration::from_secs(30);
 
 /// A handle to the link. Clones control the same link.
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_resets_both_ends_and_new_connections_hang_until_it_is_mended() {
+    async fn an_outage_resets_both_ends_and_new_connections_hang_until_it_ends() {
         with_link(async |link, near, far| {
             let mut client = TcpStream::connect(near).await.unwrap();
             let (mut upstream, _) = far.accept().await.unwrap();

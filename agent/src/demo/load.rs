@@ -1,8 +1,7 @@
-//! Generates the metrics of the demo's hosts: one value of each name for each second, spread evenly over the
-//! second.
+//! The demo's load generator: one sample per series per second, spread evenly over the second.
 //!
-//! A second is divided into slots. All names of a slot get their values at once, with the same timestamp. A
-//! producer that had to wait catches up slot by slot, so that every name has a value for every second.
+//! Each second is divided into slots. All series in a slot are generated together, with the same timestamp. A delayed
+//! producer catches up slot by slot, so no series has gaps.
 
 use std::io::Write;
 use std::ops::Range;
@@ -11,15 +10,15 @@ use std::time::Duration;
 use forwarder::Clock;
 use tokio::time::{Instant, sleep_until};
 
-/// Names of one host.
+/// Series per host.
 const NAMES_OF_A_HOST: u32 = 100;
 const KINDS: [&str; 10] = ["core", "disk", "fs", "irq", "load", "mem", "net", "proc", "sock", "temp"];
-/// The fewest slots in a second.
+/// Minimum number of slots per second.
 const SLOTS_MIN: u32 = 20;
-/// The most names in a slot. It keeps each message and each write small.
+/// Maximum number of series per slot, to keep messages and writes small.
 const SLOT_NAMES_MAX: u32 = 1000;
 
-/// Generates the metrics of some names of one region.
+/// Generates metrics for a range of series in one region.
 #[derive(Debug)]
 pub(super) struct LoadGenerator {
     region: &'static str,
@@ -37,7 +36,7 @@ impl LoadGenerator {
         Self { region, names, slots, started: Instant::now(), first_second: clock.now_seconds(), next: 0 }
     }
 
-    /// Waits until the next slot is due and returns its lines, each ended by LF. Cancel-safe.
+    /// Waits until the next slot is due and returns its LF-terminated lines. Cancel-safe.
     pub(super) async fn next(&mut self) -> Vec<u8> {
         let slots = u64::from(self.slots);
         let offset =

@@ -1,4 +1,4 @@
-//! The last lines of the log, for a screen that shows them and has no room for more.
+//! A ring buffer of recent log lines for the demo screen.
 
 use std::collections::VecDeque;
 use std::io;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Lines that are kept.
+/// Maximum number of lines to keep.
 const LINES_MAX: usize = 100;
 
 /// A log writer that keeps the last lines. Clones share them.

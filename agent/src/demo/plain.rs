@@ -1,4 +1,4 @@
-//! The demo without a terminal. It cuts and mends the link by itself, and prints each event on a line.
+//! The non-interactive demo. Cuts and restores the link on a schedule, and prints one line per event.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::demo::size::size;
 use crate::demo::stage::{self, Controls, DMZ_PART};
 use crate::demo::verdict::DemoVerdict;
 
-/// The times at which the link is cut and mended and the producers stop, as parts of the whole time. The rest
-/// is for metrics in transit.
+/// When the link is cut, the link is restored and the producers stop, as fractions of the run time. The remaining time
+/// lets metrics in transit arrive.
 const CUT_AT: f64 = 0.2;
 const RESTORE_AT: f64 = 0.5;
 const STOP_AT: f64 = 0.8;
@@ -59,10 +59,10 @@ async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mu
     let (cut_at, restore_at, stop_at) = (at(CUT_AT), at(RESTORE_AT), at(STOP_AT));
     let in_dmz = rate / DMZ_PART;
     printer.tell(&format!(
-        "{} metrics a second go to us-east, which forwards to eu, and {in_dmz} to dmz-web, where eu collects",
+        "sending {} metrics per second to us-east (forwarded to eu) and {in_dmz} to dmz-web (collected by eu)",
         rate - in_dmz
     ))?;
-    printer.tell(&format!("us-east can be looked at: packetboat status --url http://{}", controls.http))?;
+    printer.tell(&format!("to inspect us-east, run: packetboat status --url http://{}", controls.http))?;
 
     sleep_until(cut_at).await;
     controls.link.cut();
@@ -73,14 +73,15 @@ async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mu
     let seen = controls.seen.borrow().clone();
     let (oldest, spool) = (seen.us.oldest.as_secs_f64(), size(seen.us.spool_bytes));
     printer.tell(&format!(
-        "the backlog of us-east has grown to {} metrics, the oldest {oldest:.1} s old; its spool holds {spool}",
+        "the us-east backlog has grown to {} metrics (oldest {oldest:.1} s, spool size {spool})",
         seen.us.backlog
     ))?;
     let came = seen.graphite.metrics - arrived;
-    printer
-        .tell(&format!("{came} metrics came to Graphite meanwhile: eu goes on collecting from dmz-web"))?;
+    printer.tell(&format!(
+        "{came} metrics reached Graphite during the outage: eu is still collecting from dmz-web"
+    ))?;
     controls.link.restore();
-    printer.tell("the link is mended")?;
+    printer.tell("the link is restored")?;
 
     drain(controls, stop_at + length, printer).await?;
     sleep_until(stop_at).await;
@@ -90,18 +91,18 @@ async fn play(controls: &mut Controls, rate: u32, length: Duration, printer: &mu
 /// Waits until the backlog of us-east is drained, or until `deadline`. If the rate is too high for the
 /// machine, the backlog never drains.
 async fn drain(controls: &mut Controls, deadline: Instant, printer: &mut Printer<'_>) -> Result<()> {
-    let mended = Instant::now();
-    let drained = |seen: &DemoSnapshot| seen.at > mended && seen.us.link == "up" && seen.us.oldest < FRESH;
+    let restored = Instant::now();
+    let drained = |seen: &DemoSnapshot| seen.at > restored && seen.us.link == "up" && seen.us.oldest < FRESH;
     if let Ok(done) = timeout_at(deadline, wait(controls, drained)).await {
         done?;
         printer.tell(&format!(
-            "the backlog of us-east is drained, {:.1} s later",
-            mended.elapsed().as_secs_f64()
+            "the us-east backlog is drained after {:.1} s",
+            restored.elapsed().as_secs_f64()
         ))?;
     } else {
         let backlog = controls.seen.borrow().us.backlog;
         printer.tell(&format!(
-            "the backlog of us-east is {backlog} metrics: metrics arrive faster than the link carries them"
+            "the us-east backlog is still {backlog} metrics: the ingest rate exceeds the link throughput"
         ))?;
     }
     Ok(())
@@ -111,9 +112,9 @@ async fn drain(controls: &mut Controls, deadline: Instant, printer: &mut Printer
 async fn finish(controls: &mut Controls, printer: &mut Printer<'_>) -> Result<()> {
     controls.link.restore();
     controls.enough.cancel();
-    printer.tell("the producers stop")?;
+    printer.tell("stopping the producers")?;
     wait(controls, DemoSnapshot::is_settled).await?;
-    printer.tell("nothing is on its way any more")?;
+    printer.tell("no metrics left in transit")?;
     Ok(())
 }
 
@@ -138,7 +139,7 @@ mod tests {
     const RATE: u32 = 2000;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_cut_link_loses_no_metrics() {
+    async fn a_link_outage_loses_no_metrics() {
         let mut out = Vec::new();
         let length = Duration::from_secs(3);
         let verdict = run(RATE, length, &CancellationToken::new(), &mut out).await.unwrap();
@@ -146,9 +147,14 @@ mod tests {
         assert!(verdict.is_good(), "{told}");
         assert_eq!(verdict.accepted, verdict.arrived, "{told}");
         assert!(verdict.accepted >= u64::from(RATE) * 2, "{told}");
-        for what in
-            ["is cut", "has grown to", "goes on collecting", "is mended", "us-east is ", "the producers stop"]
-        {
+        for what in [
+            "is cut",
+            "has grown to",
+            "still collecting",
+            "is restored",
+            "us-east backlog is ",
+            "stopping the producers",
+        ] {
             assert!(told.contains(what), "no {what:?} in {told}");
         }
         assert_eq!(told.lines().last(), Some(verdict.to_string().as_str()));
@@ -157,7 +163,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_metric_that_never_arrives_counts_as_missing() {
         let verdict = stage::run(RATE, async |controls| {
-            // This looks as if an agent had receipted a metric and lost it.
+            // Simulate an agent that acknowledged a metric and then lost it.
             controls.accepted.enter(b"us.host000.lost 1 1000\n");
             finish(controls, &mut Printer { out: &mut Vec::new(), started: Instant::now() }).await
         })
@@ -168,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn on_quit_the_demo_mends_the_link_and_drains() {
+    async fn on_quit_the_demo_restores_the_link_and_drains() {
         let quit = CancellationToken::new();
         let mut out = Vec::new();
         let verdict = stage::run(RATE, async |controls| {

@@ -1,4 +1,4 @@
-//! Polls all parts of the demo, in the order in which a metric passes them.
+//! Polls all demo components, in data flow order.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use crate::demo::link::DemoLink;
 use crate::demo::sockets::NodePorts;
 use crate::status::Status;
 
-/// The time between two polls.
+/// Poll interval.
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// The time between two polls while the mesh starts.
+/// Poll interval during startup.
 const START_EVERY: Duration = Duration::from_millis(20);
-/// How long the mesh may take to start.
+/// Startup timeout for the mesh.
 const START_MAX: Duration = Duration::from_secs(30);
-/// How long a node may take to answer.
+/// Response timeout for a node.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The state of a node, as far as the demo shows it.
+/// The part of a node's status that the demo displays.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NodeSnapshot {
     /// Metrics that the node has accepted so far.
@@ -35,7 +35,7 @@ pub(crate) struct NodeSnapshot {
     pub(crate) oldest: Duration,
     /// The size of the spool's used pages.
     pub(crate) spool_bytes: u64,
-    /// The state of the link that the node dials, such as `up` or `down`. Empty if it dials no other node.
+    /// The state of the node's outbound link, such as `up` or `down`. Empty if it has none.
     pub(crate) link: String,
 }
 
@@ -60,10 +60,10 @@ pub(crate) struct DemoSnapshot {
     pub(crate) dmz: NodeSnapshot,
     pub(crate) eu: NodeSnapshot,
     pub(crate) consumer: NodeSnapshot,
-    /// Bytes that have come over the link so far.
+    /// Bytes transferred over the link so far.
     pub(crate) link_bytes: u64,
     pub(crate) graphite: Counts,
-    /// Metrics that us-east and dmz-web have receipted.
+    /// Metrics that us-east and dmz-web have acknowledged.
     pub(crate) accepted: u64,
     /// Metrics that have not reached Graphite yet. `None` until the producers have stopped.
     pub(crate) outstanding: Option<u64>,
@@ -87,7 +87,7 @@ impl DemoSnapshot {
     }
 
     /// Whether every link is up.
-    fn stands(&self) -> bool {
+    fn is_up(&self) -> bool {
         [&self.us, &self.eu, &self.consumer].iter().all(|node| node.link == "up")
     }
 
@@ -103,7 +103,7 @@ impl DemoSnapshot {
 pub(super) struct Poller {
     pub(super) ports: NodePorts,
     pub(super) link: DemoLink,
-    /// The metrics that us-east and dmz-web have receipted.
+    /// The metrics that us-east and dmz-web have acknowledged.
     pub(super) accepted: Ledger,
     /// The metrics that have reached Graphite.
     pub(super) arrived: Ledger,
@@ -112,8 +112,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    /// Polls every part once. It goes in the direction of the metrics, so that a metric that has left one
-    /// part is counted at a later one.
+    /// Polls every component once, in data flow order, so that a metric that has left one component is counted in a
+    /// later one.
     async fn poll(&self) -> Result<DemoSnapshot> {
         let produced = self.produced.is_cancelled();
         Ok(DemoSnapshot {
@@ -129,8 +129,8 @@ impl Poller {
         })
     }
 
-    /// Returns how many metrics have not reached Graphite yet. It first compares only the totals, which gives
-    /// a lower bound. If the totals are equal, it compares the ledgers, which takes long and blocks them.
+    /// Returns how many metrics have not reached Graphite yet. Comparing the totals gives a cheap lower bound. Only if
+    /// that is zero are the ledgers compared in full, which is slow and locks them.
     fn outstanding(&self) -> u64 {
         match self.accepted.counts().metrics.saturating_sub(self.arrived.counts().metrics) {
             0 => self.accepted.missing_in(&self.arrived),
@@ -138,19 +138,19 @@ impl Poller {
         }
     }
 
-    /// Waits until every node answers and every link is up.
+    /// Waits until every node responds and every link is up.
     pub(super) async fn first_poll(&self) -> Result<DemoSnapshot> {
         let since = Instant::now();
         loop {
             match self.poll().await {
-                Ok(seen) if seen.stands() => return Ok(seen),
-                seen => ensure!(since.elapsed() < START_MAX, "the mesh does not come to stand: {seen:?}"),
+                Ok(seen) if seen.is_up() => return Ok(seen),
+                seen => ensure!(since.elapsed() < START_MAX, "the mesh did not start in time: {seen:?}"),
             }
             sleep(START_EVERY).await;
         }
     }
 
-    /// Polls at a fixed interval, and publishes each state through `show`. It ends only with an error.
+    /// Polls at a fixed interval and publishes each snapshot through `show`. Returns only on error.
     pub(super) async fn keep_polling(&self, show: watch::Sender<DemoSnapshot>) -> Result<()> {
         let mut tick = interval(POLL_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -161,12 +161,14 @@ impl Poller {
     }
 }
 
-/// Reads the state of a node that dials at most one other node. It asks `/status.json`, as an operator's tool does.
+/// Queries `/status.json`, as a monitoring tool would. The node must have at most one outbound link.
 async fn poll_node(http: SocketAddr) -> Result<NodeSnapshot> {
     let url = format!("http://{http}/status.json").parse()?;
     let page = http::get(&url, TIMEOUT, &TlsOnce::default()).await;
-    let page = page.with_context(|| format!("no answer from {http}"))?;
-    Ok(serde_json::from_str::<Status>(&page).with_context(|| format!("{http} says {page}"))?.into())
+    let page = page.with_context(|| format!("no response from {http}"))?;
+    Ok(serde_json::from_str::<Status>(&page)
+        .with_context(|| format!("invalid response from {http}: {page}"))?
+        .into())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! The hosts of one region of the demo: half of them send over STOMP, half in Graphite's plaintext.
+//! The simulated hosts of one demo region. Half send over STOMP, half use the Graphite plaintext protocol.
 //!
-//! A producer keeps the lines that it has sent until its agent confirms them, and then records them as
-//! accepted. The confirmation is a RECEIPT, or the FIN that answers a half-close.
+//! A producer keeps sent lines until its agent acknowledges them, then records them as accepted. The acknowledgement is
+//! a RECEIPT, or the FIN sent in response to a half-close.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ use crate::demo::ledger::Ledger;
 use crate::demo::load::LoadGenerator;
 use crate::demo::sockets::AgentPorts;
 
-/// The most SENDs that wait for a receipt at a time.
+/// Maximum number of unacknowledged SEND frames.
 const WINDOW: usize = 64;
-/// How long the DISCONNECT may take.
+/// Timeout for DISCONNECT.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a plaintext connection is used.
+/// Lifetime of a plaintext connection.
 const TURNOVER: Duration = Duration::from_secs(1);
-/// How many bytes a plaintext connection carries at most. The producer keeps them until the FIN.
+/// Maximum bytes per plaintext connection. The producer buffers them until the FIN.
 const TURNOVER_BYTES: usize = 8 * 1024 * 1024;
 
 /// The state that all producers share.
@@ -44,7 +44,8 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// Sends a value of `names` names of `region` every second until `stop`. Then waits until `agent` has confirmed all.
+    /// Sends one sample per second for each of `names` series in `region` until `stop`, then waits for `agent` to
+    /// acknowledge them all.
     pub(super) async fn run(&self, region: &'static str, names: u32, agent: &AgentPorts) -> Result<()> {
         let load = |names| LoadGenerator::new(region, names, &Clock::system());
         let stomp = self.clone().over_stomp(agent.stomp.address, load(0..names / 2));
@@ -54,7 +55,7 @@ impl Producers {
         producers.spawn(stomp.map(|ended| ended.context("the demo's STOMP producer")));
         producers.spawn(plaintext.map(|ended| ended.context("the demo's plaintext producer")));
         while let Some(ended) = producers.join_next().await {
-            ended.context("a producer of the demo panicked")??;
+            ended.context("a demo producer panicked")??;
         }
         Ok(())
     }
@@ -91,7 +92,7 @@ impl Producers {
         Ok(connection.close(CLOSE_TIMEOUT).await?)
     }
 
-    /// Each connection ends with a half-close. The FIN that answers is the receipt for all its lines.
+    /// Half-closes each connection. The agent's FIN is the receipt for all lines sent on it.
     async fn in_plaintext(self, agent: SocketAddr, mut load: LoadGenerator) -> Result<()> {
         while !self.stop.is_cancelled() {
             let mut stream = TcpStream::connect(agent).await?;
@@ -106,7 +107,7 @@ impl Producers {
                 sent.extend_from_slice(&lines);
             }
             stream.shutdown().await?;
-            ensure!(stream.read(&mut [0]).await? == 0, "a plaintext listener answered with bytes");
+            ensure!(stream.read(&mut [0]).await? == 0, "unexpected data from a plaintext listener");
             self.accepted.enter(&sent);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Formats sizes for people.
+//! Human-readable byte sizes.
 
 /// Formats a size in its largest unit.
 pub(crate) fn size(bytes: u64) -> String {

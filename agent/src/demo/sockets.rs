@@ -1,4 +1,4 @@
-//! The sockets of the demo: free ports on loopback for all its parts, and the topology that names them.
+//! Allocates loopback ports for all demo components, and builds the topology that uses them.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,9 +14,9 @@ use topology::{Mesh, Topology};
 
 /// The agent that forwards over the link.
 pub(super) const US: &str = "us-east";
-/// The agent that dials no other node. [`EU`] collects from it.
+/// The agent without outbound connections. [`EU`] collects from it.
 pub(super) const DMZ: &str = "dmz-web";
-/// The agent that all metrics pass.
+/// The hub that all metrics pass through.
 pub(super) const EU: &str = "eu";
 /// The consumer that drains [`EU`] into Graphite.
 pub(super) const CONSUMER: &str = "graphite-eu";
@@ -28,7 +28,7 @@ pub(super) struct DemoSockets {
     pub(super) nodes: NodePorts,
 }
 
-/// The reserved ports of the nodes. Each node opens its own, as the topology says.
+/// The reserved ports of the nodes. Each node binds its own ports, as configured in the topology.
 pub(super) struct NodePorts {
     pub(super) us: AgentPorts,
     pub(super) dmz: AgentPorts,
@@ -71,7 +71,7 @@ agents:
     region: us
     {us}
     forward: {{ to: {EU} }}
-  {DMZ}:                            # dials no other node; {EU} collects from it
+  {DMZ}:                            # no outbound connections; {EU} collects from it
     region: dmz
     {dmz}
   {EU}:                             # keeps its metrics for subscribers
@@ -96,7 +96,7 @@ consumers:
         Ok(mesh)
     }
 
-    /// Makes us-east dial the near end of the link instead of eu. A topology cannot describe the proxy.
+    /// Points us-east at the proxy instead of eu. A topology cannot describe this proxy.
     fn lead_over_the_link(&self, mesh: &mut Mesh) -> Result<()> {
         let near = self.link.local_addr()?;
         for link in mesh.agents.iter_mut().flat_map(|agent| &mut agent.forward) {
@@ -129,11 +129,10 @@ impl AgentPorts {
     }
 }
 
-/// A port that no other program gets by chance while this value lives.
+/// A port that is not assigned to another program as an ephemeral port while this value lives.
 ///
-/// The socket is bound and does not listen. The kernel does not give a bound port to a program that asks for
-/// any free port. A listener that asks for exactly this port gets it, if it sets `SO_REUSEADDR` as tokio
-/// does.
+/// The socket is bound but not listening, so the kernel skips the port when a program binds port 0. A listener can
+/// still bind the port explicitly if it sets `SO_REUSEADDR`, as tokio does.
 #[derive(Debug)]
 pub(super) struct ReservedPort {
     pub(super) address: SocketAddr,

@@ -1,7 +1,7 @@
-//! Runs the mesh of the demo. It starts and stops the parts in order, and offers the controls.
+//! Runs the demo mesh: starts and stops the components in order, and exposes the controls.
 //!
-//! The agents, the consumer and the topology are those of the product. Graphite is a stand-in. The link from
-//! us-east to eu leads through a proxy that can be cut.
+//! The agents, the consumer and the topology use production code. Graphite is a mock. The link from us-east to eu goes
+//! through a proxy that simulates outages.
 
 use std::net::SocketAddr;
 
@@ -40,14 +40,14 @@ pub(crate) struct Controls {
     pub(crate) accepted: Ledger,
 }
 
-/// Starts the mesh with `rate` metrics per second, runs `play`, and stops the mesh in order. Returns whether
-/// every metric has arrived.
+/// Starts the mesh with `rate` metrics per second, runs `play`, and shuts the mesh down gracefully. Returns whether
+/// every metric arrived.
 pub(crate) async fn run(
     rate: u32,
     play: impl AsyncFnOnce(&mut Controls) -> Result<()>,
 ) -> Result<DemoVerdict> {
     let dir = tempfile::Builder::new().prefix("packetboat-demo-").tempdir();
-    let dir = dir.context("cannot make a directory for the demo's spools; TMPDIR names another place")?;
+    let dir = dir.context("cannot create a directory for the demo spools; set TMPDIR to another location")?;
     let sockets = DemoSockets::find().await.context("cannot listen on loopback")?;
     let mesh = sockets.mesh(dir.path())?;
     let poller = Poller {
@@ -57,7 +57,7 @@ pub(crate) async fn run(
         arrived: Ledger::default(),
         produced: CancellationToken::new(),
     };
-    // The groups are in the order in which they stop: a node that dials stops before the node that it dials.
+    // The groups are listed in shutdown order: each node stops before the node that it connects to.
     let mut stages: [TaskGroup; 4] = Default::default();
     let [dialling, eu, dmz, rest] = &mut stages;
     let far_end = poller.ports.eu.stomp.address;

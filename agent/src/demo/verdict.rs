@@ -1,19 +1,19 @@
-//! The result of the demo: whether a metric was lost.
+//! The demo result: whether any metric was lost.
 
 use std::fmt;
 
 use crate::demo::ledger::{Counts, Ledger};
 
-/// The totals of the metrics that were accepted and that arrived.
+/// Totals of accepted and delivered metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DemoVerdict {
-    /// Metrics that us-east and dmz-web have receipted.
+    /// Metrics that us-east and dmz-web have acknowledged.
     pub(crate) accepted: u64,
     /// Metrics that reached Graphite.
     pub(crate) arrived: u64,
-    /// Metrics that were receipted and did not arrive.
+    /// Metrics that were acknowledged but did not arrive.
     pub(crate) missing: u64,
-    /// Copies beyond the first.
+    /// Duplicate deliveries.
     pub(crate) twice: u64,
 }
 
@@ -25,7 +25,7 @@ impl DemoVerdict {
         Self { accepted: accepted.counts().metrics, arrived: metrics, missing, twice: copies }
     }
 
-    /// Whether no metric was lost. A demo without any metric proves nothing, so it is not good.
+    /// Whether no metric was lost. A run without any metrics proves nothing and counts as a failure.
     pub(crate) fn is_good(&self) -> bool {
         self.missing == 0 && self.accepted > 0
     }
@@ -36,12 +36,12 @@ impl fmt::Display for DemoVerdict {
         let Self { accepted, arrived, missing, twice } = self;
         let word = match (self.is_good(), missing) {
             (true, _) => "nothing lost",
-            (false, 0) => "nothing shown",
+            (false, 0) => "inconclusive",
             (false, _) => "LOST",
         };
         write!(
             f,
-            "{word}: {accepted} metrics accepted, {arrived} in Graphite, {missing} missing, {twice} twice"
+            "{word}: {accepted} metrics accepted, {arrived} in Graphite, {missing} missing, {twice} duplicates"
         )
     }
 }
@@ -59,13 +59,13 @@ mod tests {
     }
 
     #[test]
-    fn one_missing_metric_is_a_loss_and_copies_are_not() {
+    fn one_missing_metric_is_a_loss_and_duplicates_are_not() {
         let two = b"a 1 1\na 1 2\n";
-        check(two, two, true, "nothing lost: 2 metrics accepted, 2 in Graphite, 0 missing, 0 twice");
+        check(two, two, true, "nothing lost: 2 metrics accepted, 2 in Graphite, 0 missing, 0 duplicates");
         let twice = b"a 1 1\na 1 2\na 1 2\nb 1 1\n";
-        check(two, twice, true, "nothing lost: 2 metrics accepted, 3 in Graphite, 0 missing, 1 twice");
+        check(two, twice, true, "nothing lost: 2 metrics accepted, 3 in Graphite, 0 missing, 1 duplicates");
         let other = b"a 1 1\nb 1 2\n";
-        check(two, other, false, "LOST: 2 metrics accepted, 2 in Graphite, 1 missing, 0 twice");
-        check(b"", b"", false, "nothing shown: 0 metrics accepted, 0 in Graphite, 0 missing, 0 twice");
+        check(two, other, false, "LOST: 2 metrics accepted, 2 in Graphite, 1 missing, 0 duplicates");
+        check(b"", b"", false, "inconclusive: 0 metrics accepted, 0 in Graphite, 0 missing, 0 duplicates");
     }
 }

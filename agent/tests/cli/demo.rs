@@ -1,4 +1,4 @@
-//! `packetboat demo` as a process, without a terminal.
+//! Runs `packetboat demo` as a process, without a terminal.
 
 use std::process::{Command, Stdio};
 
@@ -7,9 +7,9 @@ fn without_a_terminal_the_demo_runs_by_itself_and_prints_the_verdict() {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_packetboat"));
     let demo = demo.args(["demo", "--seconds", "3", "--rate", "2000"]).env_remove("PACKETBOAT_LOG");
     let done = demo.stdin(Stdio::null()).output().unwrap();
-    let (told, throttle) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-    assert_eq!(done.status.code(), Some(0), "{told}{throttle}");
-    assert_eq!(throttle, "", "the demo logs nothing");
+    let (told, stderr) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+    assert_eq!(done.status.code(), Some(0), "{told}{stderr}");
+    assert_eq!(stderr, "", "the demo logs nothing");
     let verdict = told.lines().last().unwrap_or_default();
     let number = |word: &str| -> u64 {
         let fields: Vec<&str> = verdict.split([' ', ',', ':']).filter(|field| !field.is_empty()).collect();

@@ -1,4 +1,4 @@
-//! The demo in a terminal. It draws the mesh with live numbers, and a key cuts the link.
+//! The interactive demo. Draws the mesh with live statistics and lets the user cut and restore the link.
 
 mod picture;
 mod terminal;
@@ -22,21 +22,21 @@ pub(super) async fn run(rate: u32, quit: &CancellationToken, log: &LogTail) -> R
     writeln!(out, "packetboat demo: setting up a mesh on loopback")?;
     let verdict = stage::run(rate, async |controls| {
         play(rate, controls, quit, log).await?;
-        Ok(writeln!(io::stdout(), "packetboat demo: nothing is on its way any more; the nodes stop")?)
+        Ok(writeln!(io::stdout(), "packetboat demo: no metrics left in transit; stopping the nodes")?)
     })
     .await?;
     writeln!(out, "{verdict}")?;
     Ok(verdict)
 }
 
-/// Draws each state and obeys the keys, until the user has quit and nothing is on its way any more.
+/// Redraws on each snapshot and handles key presses, until the user has quit and no metrics are in transit.
 async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log: &LogTail) -> Result<()> {
     let Controls { link, seen, enough, .. } = controls;
     let terminal = Terminal::open()?;
     let mut keys = terminal.keys().context("cannot read the keyboard")?;
     let mut view = View::new(rate, controls.http, seen.borrow_and_update().clone());
     while !(view.is_finishing && view.seen().is_settled()) {
-        // The window may have another size by now.
+        // The window may have been resized.
         let screen = Screen::of_stdout();
         terminal.write(&screen.replace(&picture::picture(&view, &log.lines(), &screen)))?;
         let command = tokio::select! {
@@ -54,7 +54,7 @@ async fn play(rate: u32, controls: &mut Controls, quit: &CancellationToken, log:
             KeyCommand::Quit if view.is_finishing => {
                 bail!("stopped before all metrics had arrived, so there is no result")
             }
-            // The producers stop and the link is mended, so that the metrics in transit can arrive.
+            // Stop the producers and restore the link so that the metrics in transit can arrive.
             KeyCommand::Quit => {
                 view.is_finishing = true;
                 enough.cancel();

@@ -7,15 +7,15 @@ use crate::demo::poller::{DemoSnapshot, NodeSnapshot};
 use crate::demo::size::size;
 use crate::humanize::grouped;
 
-/// The height of the graph of the backlog, in rows.
+/// Height of the backlog graph, in rows.
 const GRAPH_ROWS: usize = 3;
-/// A row of the graph, by how much of it is filled.
+/// Bar characters, from empty to full.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// The whole picture. `log` holds the latest log lines of the nodes, which get the rest of the screen.
+/// Renders the whole screen. The most recent lines of `log` fill the remaining rows.
 pub(super) fn picture(view: &View, log: &[String], screen: &Screen) -> String {
     let (columns, rows) = screen.size.unwrap_or((80, 24));
-    let log_title = format!("log of the nodes (us-east also at http://{}/metrics)\n", view.http);
+    let log_title = format!("node logs (us-east metrics: http://{}/metrics)\n", view.http);
     let parts = [title(view, screen), links(view, screen), nodes(view, screen), graph(view, columns, screen)];
     let picture = parts.join(&screen.separator()) + &screen.separator() + &log_title;
     let room = rows.saturating_sub(picture.lines().count() + 1);
@@ -25,31 +25,31 @@ pub(super) fn picture(view: &View, log: &[String], screen: &Screen) -> String {
         .fold(picture, |picture, line| picture + &screen.paint(Tone::Faint, line.trim_start()) + "\n")
 }
 
-/// The title, and what the keys do.
+/// Renders the title and the key bindings.
 fn title(view: &View, screen: &Screen) -> String {
     let seconds = view.elapsed().as_secs();
     let title = match (view.is_finishing, view.seen().outstanding) {
         (false, _) => "packetboat demo: a mesh on loopback".to_owned(),
-        (true, None) => "finishing: the producers wait for their last receipts".to_owned(),
-        (true, Some(still)) => format!("finishing: {} metrics are still to come", grouped(still)),
+        (true, None) => "finishing: producers are waiting for their last receipts".to_owned(),
+        (true, Some(still)) => format!("finishing: {} metrics still in transit", grouped(still)),
     };
     let keys: &[(&str, &str)] = match (view.is_finishing, view.link_is_cut) {
-        (true, _) => &[("q", "leaves at once, without a verdict")],
-        (false, true) => &[("c", "mends the link"), ("q", "mends, drains and tells the verdict")],
-        (false, false) => &[("c", "cuts the link"), ("q", "drains and tells the verdict")],
+        (true, _) => &[("q", "quit now, without a result")],
+        (false, true) => &[("c", "restore the link"), ("q", "restore, drain and show the result")],
+        (false, false) => &[("c", "cut the link"), ("q", "drain and show the result")],
     };
     let keys: Vec<_> = keys.iter().map(|(key, does)| screen.paint(Tone::Strong, key) + " " + does).collect();
     let title = screen.paint(Tone::Strong, &format!("{}:{:02}  {title}", seconds / 60, seconds % 60));
     format!("{title}\n{}\n", keys.join("   "))
 }
 
-/// The way of the metrics, and the state of the link that can be cut.
+/// Renders the data flow and the state of the simulated link.
 fn links(view: &View, screen: &Screen) -> String {
     let seen = view.seen();
     let (tone, state, link) = match (view.link_is_cut, &*seen.us.link) {
         (true, _) => (Tone::Bad, "CUT", "════ ╳ ═══"),
         (false, "up") => (Tone::Good, "up", "═════════▶"),
-        (false, _) => (Tone::Doubtful, "dialled", "═ ═ ═ ═ ═▶"),
+        (false, _) => (Tone::Doubtful, "retrying", "═ ═ ═ ═ ═▶"),
     };
     let (link, collects) = (screen.paint(tone, link), screen.paint(tone_of(&seen.eu), "◀ collects ─┘"));
     let consumes = screen.paint(tone_of(&seen.consumer), "─▶ graphite-eu ─▶");
@@ -59,7 +59,7 @@ fn links(view: &View, screen: &Screen) -> String {
         + &screen.paragraph((tone, state), &about)
 }
 
-/// The tone of the link that a node dials.
+/// Returns the colour for a node's outbound link.
 fn tone_of(node: &NodeSnapshot) -> Tone {
     if node.link == "up" { Tone::Good } else { Tone::Doubtful }
 }
@@ -68,11 +68,11 @@ fn nodes(view: &View, screen: &Screen) -> String {
     let DemoSnapshot { us, eu, consumer, graphite, accepted, .. } = view.seen();
     let rows = [
         agent("us-east", format!("sends to eu: {}", us.link), view, |seen| &seen.us),
-        agent("dmz-web", "dials nobody".to_owned(), view, |seen| &seen.dmz),
+        agent("dmz-web", "no outbound links".to_owned(), view, |seen| &seen.dmz),
         agent("eu", format!("collects dmz-web: {}", eu.link), view, |seen| &seen.eu),
     ];
     let arrived = format!(
-        "{} metrics, {} a second, {} on the way, {} twice; consumer graphite-eu is {} and confirms about every 5 s",
+        "{} metrics, {} per second, {} in transit, {} duplicates; consumer graphite-eu is {} and confirms about every 5 s",
         grouped(graphite.metrics),
         grouped(view.per_second(|seen| seen.graphite.metrics)),
         grouped(accepted.saturating_sub(graphite.metrics)),
@@ -100,11 +100,11 @@ fn agent(name: &str, link: String, view: &View, agent: fn(&DemoSnapshot) -> &Nod
 fn graph(view: &View, columns: usize, screen: &Screen) -> String {
     let backlogs = view.backlogs(columns);
     let most = backlogs.iter().copied().max().unwrap_or_default();
-    // A backlog of a few batches is normal. The scale keeps it from looking high.
+    // A backlog of a few batches is normal. The minimum scale keeps it from looking large.
     let (scale, steps) = (most.max(u64::from(view.rate)), BARS.len() - 1);
     let height = |backlog: &u64| usize::try_from(backlog * (GRAPH_ROWS * steps) as u64 / scale).unwrap_or(0);
     let heights: Vec<usize> = backlogs.iter().rev().map(height).collect();
-    let mut graph = format!("backlog of us-east, at most {}\n", grouped(most));
+    let mut graph = format!("us-east backlog, peak {}\n", grouped(most));
     for row in (0..GRAPH_ROWS).rev() {
         let bar = |height: &usize| BARS[height.saturating_sub(row * steps).min(steps)];
         let bars: String = heights.iter().map(bar).collect();

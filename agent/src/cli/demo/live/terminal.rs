@@ -1,4 +1,4 @@
-//! The terminal while the demo draws in it.
+//! Raw-mode terminal handling and keyboard input for the interactive demo.
 
 use std::io::{self, Read, Write};
 use std::panic;
@@ -7,15 +7,15 @@ use anyhow::{Context, Result};
 use rustix::termios::{OptionalActions, OutputModes, SpecialCodeIndex, Termios, tcgetattr, tcsetattr};
 use tokio::sync::mpsc;
 
-/// Shows an empty second screen without a cursor, which cuts long lines.
+/// Switches to the alternate screen, hides the cursor, disables line wrapping and clears the screen.
 const BEGIN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[2J";
 /// Undoes `BEGIN`.
 const END: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
-/// The most commands that wait to be handled.
+/// Capacity of the key command queue.
 const WAITING: usize = 16;
 
-/// The terminal of standard input and output. Dropping it restores the terminal. A panic restores it before it prints
-/// its message.
+/// A guard for the terminal on standard input and output. The terminal settings are restored on drop, and before a
+/// panic message is printed.
 pub(super) struct Terminal(Termios);
 
 /// The command that a key stands for.
@@ -30,9 +30,9 @@ impl Terminal {
         let before = tcgetattr(io::stdin()).context("cannot draw in this terminal; use --plain")?;
         let mut raw = before.clone();
         raw.make_raw();
-        // A line end still begins a new line.
+        // Keep output processing, so that LF still returns the cursor to the first column.
         raw.output_modes |= OutputModes::OPOST;
-        // Reading a key gives up after a tenth of a second.
+        // Reads time out after 100 ms.
         raw.special_codes[SpecialCodeIndex::VMIN] = 0;
         raw.special_codes[SpecialCodeIndex::VTIME] = 1;
         let (terminal, print) = (Self(before.clone()), panic::take_hook());
@@ -51,7 +51,7 @@ impl Terminal {
         out.flush()
     }
 
-    /// Reads the keys on a thread of their own until the receiver is dropped.
+    /// Reads keys on a dedicated thread until the receiver is dropped.
     pub(super) fn keys(&self) -> io::Result<mpsc::Receiver<io::Result<KeyCommand>>> {
         let (commands, heard) = mpsc::channel(WAITING);
         std::thread::Builder::new().name("keys".to_owned()).spawn(move || {
@@ -82,8 +82,8 @@ fn restore(before: &Termios) {
     tcsetattr(io::stdin(), OptionalActions::Flush, before).ok();
 }
 
-/// The commands in what was typed. Special keys, such as the arrows, send the escape character and more, up to a letter
-/// or `~`.
+/// Parses keyboard input into commands. Skips the escape sequences of special keys such as the arrows, which end with a
+/// letter or `~`.
 fn key_commands(mut typed: &[u8]) -> Vec<KeyCommand> {
     let mut commands = Vec::new();
     while let [key, after @ ..] = typed {

@@ -1,4 +1,4 @@
-//! The data for the picture: the present state of the demo and its recent history. Pure.
+//! The view model of the interactive demo: the current state and recent history. Does no I/O.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -8,12 +8,12 @@ use tokio::time::Instant;
 
 use crate::demo::poller::DemoSnapshot;
 
-/// The most states that are kept, which is more than a terminal has columns.
+/// Maximum number of snapshots to keep. Larger than the width of a terminal.
 const HISTORY_MAX: usize = 1000;
-/// The number of polls that a rate covers, which take about a second.
+/// Number of polls over which a rate is averaged (about one second).
 const RATE_POLLS: usize = 4;
 
-/// The demo as the picture shows it.
+/// The state that the demo screen displays.
 #[derive(Debug)]
 pub(super) struct View {
     /// Metrics per second that the producers send.
@@ -21,7 +21,7 @@ pub(super) struct View {
     /// The HTTP address of us-east.
     pub(super) http: SocketAddr,
     pub(super) is_finishing: bool,
-    /// Whether the link is cut, as the last key left it.
+    /// Whether the user has cut the link.
     pub(super) link_is_cut: bool,
     started: Instant,
     /// The states of the last polls, latest first. Never empty.
@@ -54,7 +54,7 @@ impl View {
         self.history.iter().take(count).map(|seen| seen.us.backlog).collect()
     }
 
-    /// How much a number grows per second.
+    /// Returns the per-second rate of a counter.
     pub(super) fn per_second(&self, number: impl Fn(&DemoSnapshot) -> u64) -> u64 {
         let before = &self.history[RATE_POLLS.min(self.history.len() - 1)];
         let ms = (self.seen().at - before.at).as_millis().max(1);
@@ -70,7 +70,7 @@ mod tests {
     const HTTP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9613);
 
     #[test]
-    fn a_rate_is_that_of_the_last_second() {
+    fn a_rate_covers_the_last_second() {
         let mut seen = DemoSnapshot::nothing(Instant::now());
         let mut view = View::new(100, HTTP, seen.clone());
         let accepted = |seen: &DemoSnapshot| seen.us.accepted;

@@ -1,4 +1,4 @@
-//! The whole picture, as terminals of different sizes show it.
+//! Snapshot tests of the demo screen at different terminal sizes.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ fn drawn(view: &View, log: &[&str], columns: usize, rows: usize) -> String {
     picture(view, &log, &Screen { size: Some((columns, rows)), is_coloured: false })
 }
 
-/// The demo after four seconds at 20,000 metrics a second. The link was cut half a second ago.
+/// The demo after four seconds at 20,000 metrics per second. The link was cut half a second ago.
 fn cut_view() -> View {
     let mut seen = DemoSnapshot::nothing(Instant::now());
     for node in [&mut seen.us, &mut seen.eu, &mut seen.consumer] {
@@ -47,7 +47,7 @@ fn a_cut_link() {
     let log = ["INFO old", "INFO ready agent=\"us-east\"", "WARN the link is down link=\"eu\""];
     insta::assert_snapshot!(drawn(&cut_view(), &log, 80, 24), @r#"
     0:04  packetboat demo: a mesh on loopback
-    c mends the link   q mends, drains and tells the verdict
+    c restore the link   q restore, drain and show the result
     ────────────────────────────────────────────────────────────────────────────────
     us-east ════ ╳ ═══ eu ─▶ graphite-eu ─▶ Graphite
     dmz-web ◀ collects ─┘
@@ -55,17 +55,17 @@ fn a_cut_link() {
     ────────────────────────────────────────────────────────────────────────────────
     AGENT    TAKEN/S  BACKLOG  OLDEST      SPOOL  LINK
     us-east   18,000    9,000   0.5 s  117.1 KiB  sends to eu: down
-    dmz-web    2,000        0   0.0 s        0 B  dials nobody
+    dmz-web    2,000        0   0.0 s        0 B  no outbound links
     eu         8,000        0   0.0 s        0 B  collects dmz-web: up
-    Graphite  71,000 metrics, 8,000 a second, 9,000 on the way, 0 twice; consumer
-              graphite-eu is up and confirms about every 5 s
+    Graphite  71,000 metrics, 8,000 per second, 9,000 in transit, 0 duplicates;
+              consumer graphite-eu is up and confirms about every 5 s
     ────────────────────────────────────────────────────────────────────────────────
-    backlog of us-east, at most 9,000
+    us-east backlog, peak 9,000
 
                                                                                   ▂▂
                                                                                  ▅██
     ────────────────────────────────────────────────────────────────────────────────
-    log of the nodes (us-east also at http://127.0.0.1:9613/metrics)
+    node logs (us-east metrics: http://127.0.0.1:9613/metrics)
     INFO old
     INFO ready agent="us-east"
     WARN the link is down link="eu"
@@ -85,8 +85,8 @@ fn finishing() {
     view.link_is_cut = false;
     view.is_finishing = true;
     insta::assert_snapshot!(drawn(&view, &[], 50, 15), @r"
-    0:04  finishing: 1,234 metrics are still to come
-    q leaves at once, without a verdict
+    0:04  finishing: 1,234 metrics still in transit
+    q quit now, without a result
     ──────────────────────────────────────────────────
     us-east ═════════▶ eu ─▶ graphite-eu ─▶ Graphite
     dmz-web ◀ collects ─┘
@@ -94,18 +94,19 @@ fn finishing() {
     ──────────────────────────────────────────────────
     AGENT    TAKEN/S  BACKLOG  OLDEST      SPOOL  LINK
     us-east   12,000        0   0.5 s  117.1 KiB  s...
-    dmz-web    1,333        0   0.0 s        0 B  d...
+    dmz-web    1,333        0   0.0 s        0 B  n...
     eu         1,333        0   0.0 s        0 B  c...
-    Graphite  71,000 metrics, 1,333 a second, 9,000 on
-              the way, 37 twice; consumer graphite-eu
-              is up and confirms about every 5 s
+    Graphite  71,000 metrics, 1,333 per second, 9,000
+              in transit, 37 duplicates; consumer
+              graphite-eu is up and confirms about
+              every 5 s
     ──────────────────────────────────────────────────
-    backlog of us-east, at most 9,000
+    us-east backlog, peak 9,000
 
                                                    ▂▂
                                                   ▅██
     ──────────────────────────────────────────────────
-    log of the nodes (us-east also at http://127.0.0.1:9613/metrics)
+    node logs (us-east metrics: http://127.0.0.1:9613/metrics)
     ");
 }
 

@@ -1,9 +1,9 @@
-//! Translates the configuration of a Graphite relay into a topology.
+//! Converts a Graphite relay configuration to a topology.
 //!
-//! One reader for each program (`c_relay`, `carbon`, `ng`) fills the model in `relay`: listeners, and the steps for a metric. A step
-//! has a `condition`, which `expression` translates, and sends to a `target`. `routing` turns the steps into rules and links, and
-//! `agents` writes the file. Each of them leaves a [`Note`] wherever the topology does something else than the relay. `verify`
-//! compares the two for a list of names.
+//! One parser per relay (`c_relay`, `carbon`, `ng`) builds the intermediate model in `relay`: the listeners, and the
+//! steps applied to each metric. A step has a `condition`, translated by `expression`, and sends to a `target`.
+//! `routing` turns the steps into rules and links, and `agents` generates the file. Each stage adds a [`Note`] wherever
+//! the topology behaves differently from the relay. `verify` compares the two on a list of metric names.
 
 mod agents;
 mod c_relay;
@@ -29,35 +29,35 @@ use relay::Relay;
 use target::Target;
 pub use verify::Verified;
 
-/// The machine of the relay.
+/// File system and DNS access on the relay's host.
 pub trait Host {
-    /// The text of a file.
+    /// Reads a text file.
     fn read(&self, file: &Path) -> io::Result<String>;
-    /// The names in a folder. There are none if it cannot be read.
+    /// Lists the entries of a directory. Returns an empty list if it cannot be read.
     fn list(&self, folder: &Path) -> Vec<String>;
-    /// The addresses of a host name. There are none if it is unknown.
+    /// Resolves a host name. Returns an empty list if it is unknown.
     fn addresses(&self, name: &str) -> Vec<IpAddr>;
 }
 
-/// The settings that a topology needs and the configuration of a relay lacks.
+/// Settings that a topology requires but a relay configuration does not provide.
 #[derive(Debug, Clone, Copy)]
 pub struct Choices<'a> {
     /// The name of the mesh.
     pub mesh: &'a str,
     /// The name of the agent.
     pub agent: &'a str,
-    /// The directory of its spool.
+    /// The agent's spool directory.
     pub spool_dir: &'a Path,
 }
 
 /// A translated configuration.
 #[derive(Debug)]
 pub struct Converted {
-    /// The program whose configuration it was.
+    /// The detected relay implementation.
     pub relay: &'static str,
     /// The topology, which is valid. `None` if no destination could be translated.
     pub text: Option<String>,
-    /// All differences, in the order of the files.
+    /// All differences, sorted by file and line.
     pub notes: Vec<Note>,
     /// The names of the agents, each with the relay that it replaces.
     agents: Vec<(String, Relay)>,
@@ -68,7 +68,7 @@ pub struct Converted {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Note {
     at: Place,
-    /// Whether the topology lacks a part of the configuration. Otherwise it has the part, and the operator should check it.
+    /// Whether part of the configuration was not translated. If false, it was translated but needs review.
     pub is_missing: bool,
     text: String,
 }
@@ -98,23 +98,23 @@ impl fmt::Display for Place {
     }
 }
 
-/// A conversion under way.
+/// The state of a conversion in progress.
 #[derive(Debug, Default)]
 struct Draft {
     notes: Vec<Note>,
-    /// By their entries, so that equal destinations are one target.
+    /// Targets keyed by their YAML entries, so that identical destinations share one target.
     targets: HashMap<String, Rc<Target>>,
-    /// Each `HOST:PORT` that takes pickles, with the one that stands for it.
+    /// Maps each pickle `HOST:PORT` to the plaintext address that replaces it.
     line_ports: HashMap<String, String>,
-    /// The ports that other programs of the host have.
+    /// Ports already in use on the host.
     taken_ports: Vec<u16>,
 }
 
-/// Translates `file`. It finds out whose configuration that is.
+/// Converts `file`, detecting which relay it configures.
 ///
 /// # Errors
 ///
-/// Says where the text is no configuration of a relay, or which file cannot be read.
+/// Fails with the location of invalid relay configuration, or the name of a file that cannot be read.
 pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Converted, String> {
     let text = host.read(file).map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
@@ -132,20 +132,26 @@ pub fn convert(file: &Path, host: &dyn Host, choices: Choices<'_>) -> Result<Con
     } else if has(&["[relay]", "[relay:", "destinations"]) {
         ("carbon-relay", carbon::read(&mut draft, file, text, host)?)
     } else {
-        let fix = "name a carbon.conf with [relay], a relay-rules.conf, or the configuration of carbon-c-relay or carbon-relay-ng";
-        return Err(format!("{} configures no relay; {fix}", file.display()));
+        let fix = "pass a carbon.conf with [relay], a relay-rules.conf, or a carbon-c-relay or carbon-relay-ng configuration";
+        return Err(format!("{} is not a relay configuration; {fix}", file.display()));
     };
     let agents = agents::for_relays(&mut draft, relays, choices.agent);
     if agents.is_empty() && draft.notes.iter().all(|note| !note.is_missing) {
-        draft
-            .check(&Place::new(file, 1), "this relay sends no metric to any destination; name its main file");
+        draft.check(
+            &Place::new(file, 1),
+            "this relay does not route metrics to any destination; pass its main configuration file",
+        );
     }
     draft.notes.sort();
     draft.notes.dedup();
     let text = (!agents.is_empty()).then(|| agents::text(&agents, relay, &draft.notes, choices));
     if let Some(Err(faults)) = text.as_deref().map(Topology::parse) {
         let reasons = faults.faults().iter().map(|it| format!("\n  {}: {}; {}", it.path, it.message, it.fix));
-        return Err(format!("no agent can do what {} says:{}", file.display(), String::from_iter(reasons)));
+        return Err(format!(
+            "cannot convert {} to a valid topology:{}",
+            file.display(),
+            String::from_iter(reasons)
+        ));
     }
     Ok(Converted { relay, text, notes: draft.notes, agents, line_ports: draft.line_ports })
 }
@@ -159,7 +165,7 @@ impl Draft {
         self.notes.push(Note { at: at.clone(), is_missing: false, text: text.into() });
     }
 
-    /// An agent with these `keys`. If there can be none, a note has the faults.
+    /// Parses a trial agent with these `keys`. If it is invalid, adds a note per error and returns `None`.
     fn trial(&mut self, at: &Place, what: &str, keys: &str) -> Option<Agent> {
         let text = format!("mesh: m\nagents:\n  a: {{ listen: {{ unix: /a }}, {keys} }}");
         let mesh = Topology::parse(&text).map_err(|faults| {
@@ -171,7 +177,7 @@ impl Draft {
         mesh.ok()?.agents.pop()
     }
 
-    /// Takes the first port that is free, in steps of 10.
+    /// Reserves the first free port from `first`, in steps of 10.
     fn free_port(&mut self, first: u16) -> u16 {
         let port = (first..=u16::MAX).step_by(10).find(|port| !self.taken_ports.contains(port));
         self.taken_ports.extend(port);
@@ -179,7 +185,7 @@ impl Draft {
     }
 }
 
-/// A value that every YAML parser reads as this text.
+/// Quotes `text` as needed for every YAML parser to read it as this string.
 fn quoted(text: &str) -> String {
     let is_flag = ["y", "n", "yes", "no", "on", "off"].iter().any(|word| word.eq_ignore_ascii_case(text));
     if is_flag || (text.contains('\\') && !text.contains(is_invisible)) {

@@ -1,4 +1,4 @@
-//! Gives each relay an agent with its ports, and writes the topology.
+//! Assigns agents and ports to each relay, and generates the topology file.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use crate::first::head;
 
 const HTTP_PORT: usize = 9613;
 
-/// The names of the agents, each with its relay. The first has this `name`. A relay that sends nothing gets none.
+/// Returns the agent names, each with its relay. The first agent is called `name`. Skips relays without destinations.
 pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) -> Vec<(String, Relay)> {
     relays.retain(|relay| relay.steps.iter().any(|step| !step.targets().is_empty()));
     let sockets = relays.iter().flat_map(|relay| &relay.listeners).filter_map(Listener::socket);
@@ -24,7 +24,7 @@ pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) 
                 own = free_name(&format!("{name}-{}", relay.instance), &mut names);
                 draft.check(
                     &first.at,
-                    format!("{} has an agent of its own; also start `{own}`", first.address),
+                    format!("{} needs a separate agent; also start `{own}`", first.address),
                 );
             } else if !agents.is_empty() {
                 continue;
@@ -35,7 +35,8 @@ pub(super) fn for_relays(draft: &mut Draft, mut relays: Vec<Relay>, name: &str) 
     agents
 }
 
-/// An agent takes UDP on its line port. A listener on every address serves for the others of its port.
+/// Merges overlapping listeners. An agent accepts UDP on its plaintext TCP port, and a wildcard listener covers the
+/// other listeners on the same port.
 fn join_listeners(draft: &mut Draft, Relay { listeners, udp, .. }: &mut Relay) {
     for (at, address) in &*udp {
         let lines =
@@ -43,13 +44,13 @@ fn join_listeners(draft: &mut Draft, Relay { listeners, udp, .. }: &mut Relay) {
         if !lines.iter().any(|line| collide(*line, *address)) {
             draft.check(
                 at,
-                format!("the agent also takes TCP at {address}; make sure that no other program does"),
+                format!("the agent also listens for TCP on {address}; make sure that no other program does"),
             );
             listeners.push(Listener::new(at, "graphite", address));
         } else if !lines.contains(address) {
             draft.check(
                 at,
-                format!("the agent takes UDP at the address for TCP, and not at {address}; compare them"),
+                format!("the agent listens for UDP on its TCP address, not on {address}; compare the two"),
             );
         }
     }
@@ -74,7 +75,7 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && (covers(one.ip(), other.ip()) || covers(other.ip(), one.ip()))
 }
 
-/// Moves each listener whose port is `bound` already, or is one that the relay sends to.
+/// Moves each listener whose port is already `bound`, or is used by a local destination of the relay.
 fn free_ports(draft: &mut Draft, relay: &mut Relay, bound: &mut Vec<SocketAddr>) {
     let near = relay.steps.iter().flat_map(Step::targets).flat_map(|target| target.near());
     let near: HashSet<_> = near
@@ -84,14 +85,14 @@ fn free_ports(draft: &mut Draft, relay: &mut Relay, bound: &mut Vec<SocketAddr>)
         let Some(mut socket) = listener.socket() else { continue };
         if near.iter().chain(&*bound).any(|other| collide(socket, *other)) {
             socket.set_port(draft.free_port(socket.port()));
-            draft.missing(&listener.at, format!("a destination or another listener has {}, so the agent takes {socket}; move the senders there, or mend the port and convert again", listener.address));
+            draft.missing(&listener.at, format!("{} is used by a destination or another listener, so the agent listens on {socket}; point the senders there, or fix the port and convert again", listener.address));
             listener.address = socket.to_string();
         }
         bound.push(socket);
     }
 }
 
-/// An agent has one listener of each kind, so further ones need further agents.
+/// Groups listeners by agent. An agent supports one listener per protocol, so additional listeners need more agents.
 fn one_of_each_kind(listeners: &[Listener]) -> Vec<Vec<Listener>> {
     let mut groups = vec![Vec::<Listener>::new()];
     for listener in listeners {
@@ -110,7 +111,7 @@ pub(super) fn text(
     choices: Choices<'_>,
 ) -> String {
     let mut text = head(choices.mesh);
-    text += &format!("\n# Converted from {program}; see /usr/share/doc/packetboat/docs/clusters.md\n");
+    text += &format!("\n# Converted from {program}; see /usr/share/doc/packetboat/docs/switching.md\n");
     text.extend(notes.iter().map(|note| format!("# {note}\n")));
     text += "agents:\n";
     for (number, (name, relay)) in agents.iter().enumerate() {
@@ -123,11 +124,11 @@ pub(super) fn text(
     text
 }
 
-/// The keys `open`, `tls` and `listen`.
+/// Generates the `open`, `tls` and `listen` keys.
 fn listen(Relay { listeners, udp, .. }: &Relay, http_port: usize) -> String {
     let mut text = String::new();
     if listeners.iter().filter_map(Listener::socket).any(|socket| !socket.ip().is_loopback()) {
-        text += "    # Every host that reaches these ports may send, as to the relay.\n    open: true\n";
+        text += "    # As with the relay, any host that can reach these ports may send metrics.\n    open: true\n";
     }
     text.extend(listeners.iter().flat_map(|it| &it.tls).map(|keys| format!("    tls: {{ {keys} }}\n")));
     text += "    listen:\n";
@@ -139,14 +140,12 @@ fn listen(Relay { listeners, udp, .. }: &Relay, http_port: usize) -> String {
         }
     }
     if listeners.is_empty() {
-        text += "      stomp: 127.0.0.1:61613 # no listener of the relay has a translation\n";
+        text += "      stomp: 127.0.0.1:61613 # none of the relay's listeners could be translated\n";
     }
-    format!(
-        "{text}      http: 127.0.0.1:{http_port} # the page for browsers, `packetboat status` and Prometheus\n"
-    )
+    format!("{text}      http: 127.0.0.1:{http_port} # web UI, `packetboat status` and Prometheus metrics\n")
 }
 
-/// Takes a valid name that is not `taken` yet.
+/// Derives a valid, unique name from `proposal` and adds it to `taken`.
 pub(super) fn free_name(proposal: &str, taken: &mut HashSet<String>) -> String {
     let fit = proposal.replace(|char: char| !char.is_ascii_alphanumeric() && char != '_', "-");
     let fit: String = fit.trim_matches(['-', '_']).chars().take(56).collect();

@@ -1,4 +1,4 @@
-//! Reads the configuration of carbon-c-relay. Its `conffile.y` has the grammar, and `router.c` the meaning.
+//! Parses carbon-c-relay configurations. In its source, `conffile.y` defines the grammar and `router.c` the semantics.
 
 mod cluster;
 mod statements;
@@ -22,7 +22,7 @@ use statements::bare;
 /// The words that begin a statement.
 pub(super) const STATEMENTS: [&str; 8] =
     ["cluster", "match", "rewrite", "aggregate", "send", "statistics", "listen", "include"];
-/// A `validate` that takes these values only asks for numbers.
+/// A `validate` that accepts all these values is assumed to check only that the value is numeric.
 const VALUES: [&str; 6] = ["0", "1", "42", "1234567890", "0.25", "-3.5"];
 const CLIENT_CA: &str = "/etc/packetboat/client-ca.pem";
 
@@ -46,7 +46,7 @@ struct Reader<'s> {
     draft: &'s mut Draft,
     host: &'s dyn Host,
     clusters: HashMap<&'s str, Cluster<'s>>,
-    /// By the name of a cluster and its `hash_as`.
+    /// Keyed by cluster name and `hash_as`.
     targets: HashMap<(&'s str, Option<String>), Vec<Rc<Target>>>,
     relay: Relay,
 }
@@ -70,7 +70,7 @@ pub(super) fn read(
             ["cluster", name, kind, ref words @ ..] => {
                 if reader.clusters.insert(bare(name), Cluster { at, name: bare(name), kind, words }).is_some()
                 {
-                    return Err(format!("{at}: an earlier cluster is called `{}`, too", plain(bare(name))));
+                    return Err(format!("{at}: duplicate cluster name `{}`", plain(bare(name))));
                 }
             }
             ["match", ref rest @ ..] => actions.push((at, Action::Match(reader.route(at, rest)?))),
@@ -81,7 +81,10 @@ pub(super) fn read(
             }
             ["listen", ref rest @ ..] => listens.push((at, rest)),
             [first, ..] => {
-                return Err(format!("{at}: this `{}` is no statement of carbon-c-relay", plain(first)));
+                return Err(format!(
+                    "{at}: this `{}` statement is not valid in carbon-c-relay",
+                    plain(first)
+                ));
             }
         }
     }
@@ -110,7 +113,7 @@ impl Route<'_> {
 }
 
 impl Action<'_> {
-    /// Whether it has no effect as the last one.
+    /// Whether the action has no effect if it comes last.
     fn is_idle(&self) -> bool {
         match self {
             Self::Match(route) => route.clusters.is_empty(),
@@ -129,7 +132,12 @@ impl<'s> Reader<'s> {
             match self.clusters.get(bare(name)) {
                 _ if ["stop", "blackhole", "\"blackhole"].contains(name) => route.stops = true,
                 Some(cluster) => route.clusters.push(*cluster),
-                None => return Err(format!("{at}: no earlier cluster is called `{}`", plain(bare(name)))),
+                None => {
+                    return Err(format!(
+                        "{at}: cluster `{}` is not defined before this statement",
+                        plain(bare(name))
+                    ));
+                }
             }
         }
         Ok(route)
@@ -147,13 +155,13 @@ impl<'s> Reader<'s> {
         }
         match rest {
             [] | ["stop"] | ["send", "to", _, ..] if count > 0 => Ok(route),
-            _ => Err(format!("{at}: write this as `match EXPRESSION send to CLUSTER`")),
+            _ => Err(format!("{at}: expected `match EXPRESSION send to CLUSTER`")),
         }
     }
 
     fn steps(&mut self, top: &Place, actions: &[(&Place, Action<'s>)]) {
         self.relay.change(self.draft, top, "clean: \"**\"".to_owned());
-        self.draft.check(top, "the rule `clean` changes names as the relay does; if the relay runs with -c, add those signs as `allow`");
+        self.draft.check(top, "the `clean` rule sanitizes names as the relay does; if the relay runs with -c, add those characters to `allow`");
         for (at, action) in actions {
             match action {
                 Action::Match(route) => self.send(at, route),
@@ -173,7 +181,7 @@ impl<'s> Reader<'s> {
             if expression.contains(';') {
                 self.draft.check(
                     at,
-                    "the relay sees tags only if its -c has `;`; if it has, write `regex+tags` for `regex`",
+                    "the relay matches tags only if its -c option includes `;`; if so, replace `regex` with `regex+tags`",
                 );
             }
             let source = if expression == "*" { "" } else { expression };
@@ -192,7 +200,8 @@ impl<'s> Reader<'s> {
             .clone()
     }
 
-    /// Whether a metric can pass this test of its value and time. An agent has no such test, but takes only numbers anyway.
+    /// Whether any metric can pass this check of its value and timestamp. An agent has no equivalent, but accepts only
+    /// numbers anyway.
     fn validate(&mut self, at: &Place, source: &str) -> bool {
         let expression = self.draft.expression(at, source, Dialect::Posix);
         let Some(regex) = expression.and_then(|it| Regex::new(&it.text).ok()) else { return true };
@@ -200,20 +209,20 @@ impl<'s> Reader<'s> {
             VALUES.into_iter().filter(|value| !regex.is_match(&format!("{value} 1789012345"))),
         );
         if refused == VALUES && source.replace("[[:", "").contains("[:space:]") {
-            self.draft.check(at, "no metric passes this `validate`, so it sends none; if it should, write `[[:space:]]`, and convert again");
+            self.draft.check(at, "no metric passes this `validate`, so the route sends nothing; if that is unintended, use `[[:space:]]` and convert again");
             return false;
         }
         match refused.first() {
-            None => self.draft.check(at, "an agent takes only numbers, so `validate` is left out; it may take more than the relay, such as exponents and names with tags"),
-            Some(value) => self.draft.missing(at, format!("this `validate` refuses values such as {value}, and an agent takes every number; remove it if that does no harm")),
+            None => self.draft.check(at, "`validate` is omitted because an agent only accepts numbers; it may accept more than the relay, such as exponents and tagged names"),
+            Some(value) => self.draft.missing(at, format!("this `validate` rejects values such as {value}, but an agent accepts any number; remove it if that is acceptable")),
         }
         true
     }
 
-    /// The keys of the rule that replaces the first match of `old`.
+    /// Returns the keys of a rule that replaces the first match of `old`.
     fn rename(&mut self, at: &Place, old: &str, new: &str) -> Option<String> {
         if !old.contains('(') && old.replace("\\.", "").contains(['[', '.', '?', '|', '*', '+']) {
-            self.draft.check(at, "without a group in the expression, the relay may replace another part of the name than the match; compare the names in Graphite");
+            self.draft.check(at, "without a capture group, the relay may replace a part of the name other than the match; compare the names in Graphite");
         }
         let expression = self.draft.longest(at, if old == "*" { "^" } else { old })?;
         let to = replacement(new, &expression);
@@ -223,14 +232,15 @@ impl<'s> Reader<'s> {
     fn figures(&mut self, at: &Place, route: &Route<'s>) {
         self.draft.check(
             at,
-            "an agent has other figures than the relay; see docs/monitoring.md for your dashboards",
+            "an agent's self-metrics differ from the relay's statistics; see docs/monitoring.md to update your dashboards",
         );
         let clusters = route.clusters.iter().filter(|cluster| cluster.foreign_word().is_none());
         self.relay.figures = clusters.flat_map(|cluster| self.targets(cluster, None)).collect();
     }
 
-    /// The relay keeps all its statements, because any of them may come before an `aggregate` or work on its results. Only its
-    /// clusters change. A line does not tell which cluster it is for, so each has an agent.
+    /// Places agents behind a relay that aggregates. The relay keeps all its statements, because any of them may feed
+    /// an `aggregate` or process its output; only its clusters change. A line does not identify its cluster, so each
+    /// cluster gets its own agent.
     fn behind_aggregator(&mut self, at: &Place, actions: &[(&Place, Action<'s>)]) -> Vec<Relay> {
         let routes = actions.iter().filter_map(|(_, action)| match action {
             Action::Match(route) | Action::Aggregate(route) => Some(route),
@@ -242,17 +252,19 @@ impl<'s> Reader<'s> {
         uses.sort_by_key(|&(cluster, has_using)| (cluster.at, cluster.name, !has_using));
         uses.dedup_by_key(|(cluster, _)| cluster.name);
         for (cluster, _) in uses.extract_if(.., |(it, has_using)| *has_using || it.foreign_word().is_some()) {
-            self.draft
-                .check(cluster.at, "no agent can stand for this cluster behind the relay; leave it as it is");
+            self.draft.check(
+                cluster.at,
+                "this cluster cannot be replaced by an agent behind the relay; leave it unchanged",
+            );
         }
-        self.draft.missing(at, "Packetboat does not aggregate, so the relay stays in front of the agent; change only the clusters that the other notes name");
+        self.draft.missing(at, "Packetboat does not aggregate, so the relay stays in front of the agent; change only the clusters listed in the other notes");
         let clusters =
             Vec::from_iter(uses.into_iter().map(|(cluster, _)| (cluster, self.targets(cluster, None))));
         let relay = |(cluster, targets): (&Cluster<'_>, _)| {
             let (mut relay, address) = Relay::behind_aggregator(self.draft, cluster.at, "graphite");
             self.draft.check(
                 cluster.at,
-                format!("replace this statement by `cluster \"{}\" forward {address};`", cluster.name),
+                format!("replace this statement with `cluster \"{}\" forward {address};`", cluster.name),
             );
             relay.send(Condition::default(), targets, true);
             Relay { instance: cluster.name.to_owned(), ..relay }
@@ -267,7 +279,7 @@ impl<'s> Reader<'s> {
         if listens.is_empty() {
             let port = self.draft.free_port(2003).to_string();
             self.listen(top, &[&port, "proto", "tcp", &port, "proto", "udp"]);
-            self.draft.check(top, format!("there is no `listen`, so the agent takes port {port}; compare it with the -p of the relay"));
+            self.draft.check(top, format!("there is no `listen`, so the agent listens on port {port}; check this against the relay's -p option"));
         }
         self.relay.note_ipv6(self.draft);
     }
@@ -276,17 +288,16 @@ impl<'s> Reader<'s> {
         let Self { draft, relay, .. } = self;
         if let Some(word) = words.iter().find(|word| ["gzip", "bzip2", "lzo", "lz4", "snappy"].contains(word))
         {
-            return draft.missing(at, format!("an agent takes no `{word}`; replace the relays that send it by agents, which compress, too"));
+            return draft.missing(at, format!("agents do not accept `{word}`; replace the sending relays with agents, which also compress"));
         }
         let whole = |path: &str| path::absolute(bare(path)).unwrap_or_default().display().to_string();
         let tls = words.windows(2).find(|two| ["ssl", "mtls"].contains(&two[0])).map(|two| {
             let file = quoted(&whole(two[1]));
-            draft.check(at, format!("the agent takes TLS 1.2 and 1.3; let its user read {file}"));
+            draft
+                .check(at, format!("the agent accepts TLS 1.2 and 1.3; give its user read access to {file}"));
             let ca = (two[0] == "mtls").then(|| {
-                draft.check(
-                    at,
-                    format!("copy the certificates that the -C of the relay names to {CLIENT_CA}"),
-                );
+                draft
+                    .check(at, format!("copy the CA certificates from the relay's -C option to {CLIENT_CA}"));
                 format!(", client_ca: {CLIENT_CA}")
             });
             format!("cert: {file}, key: {file}{}", ca.unwrap_or_default())
@@ -300,8 +311,10 @@ impl<'s> Reader<'s> {
             };
             match (three[2], &tls) {
                 ("unix", None) => relay.listeners.push(Listener::new(at, "unix", whole(three[0]))),
-                ("unix", Some(_)) => draft
-                    .missing(at, "an agent has no TLS on a Unix socket; add `listen.unix` for plain lines"),
+                ("unix", Some(_)) => draft.missing(
+                    at,
+                    "agents do not support TLS on a Unix socket; add `listen.unix` for plaintext",
+                ),
                 ("udp", _) => relay.listen(draft, at, "udp", host, port),
                 (_, None) => relay.listen(draft, at, "graphite", host, port),
                 (_, Some(_)) => relay.listen(draft, at, "graphite+tls", host, port),
@@ -311,8 +324,8 @@ impl<'s> Reader<'s> {
     }
 }
 
-/// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` reads them. A group that follows another at once
-/// inherits its changes, and can have none of its own. An unknown group is empty.
+/// Translates `\1`, `\g{1}`, `\_1`, `\^1` and `\.1` as `router_rewrite_metric` interprets them. A backreference that
+/// directly follows another inherits its modifiers and cannot have its own. An unknown group expands to nothing.
 fn replacement(text: &str, expression: &Expression) -> String {
     #[derive(Default)]
     struct Escape {

@@ -1,4 +1,4 @@
-//! Reads the relays of carbon.conf, and the files beside it: relay-rules.conf, blacklist.conf and whitelist.conf.
+//! Parses the relay sections of carbon.conf, and relay-rules.conf, blacklist.conf and whitelist.conf next to it.
 
 mod sections;
 
@@ -20,10 +20,10 @@ use sections::{Section, instances, sections};
 struct Reader<'a> {
     draft: &'a mut Draft,
     host: &'a dyn Host,
-    /// The file that the operator has named.
+    /// The file given on the command line.
     file: &'a Path,
     names_rules: bool,
-    /// All programs of carbon.conf. There are none if it is missing.
+    /// All daemons in carbon.conf. Empty if that file is missing.
     daemons: Vec<Section>,
 }
 
@@ -57,16 +57,17 @@ pub(super) fn read(
             || reader.aggregates(it)
             || reader.has_entries(it.or("REWRITE_RULES", "rewrite-rules.conf").0)
     });
-    // carbon.conf comes with a [relay] and an [aggregator], so only their other files tell which of them run.
+    // The stock carbon.conf has both [relay] and [aggregator], so only their rule files show which are in use.
     let count = relays.len();
     relays.retain(|relay| aggregators.is_empty() || !reader.stays_for(relay, &aggregators));
     let is_behind = relays.is_empty() || relays.len() < count;
     aggregators.retain(|aggregator| {
         let is_served = relays.iter().any(|relay| feeds(aggregator, relay));
         if !is_behind && !is_served {
-            reader
-                .draft
-                .check(&aggregator.at, "this aggregator does not write to the relay, so it stays as it is");
+            reader.draft.check(
+                &aggregator.at,
+                "this aggregator does not write to the relay, so it is left unchanged",
+            );
         }
         is_behind && !is_served
     });
@@ -76,7 +77,7 @@ pub(super) fn read(
     Ok(found)
 }
 
-/// Whether one program of carbon.conf writes to another on the same host.
+/// Whether one carbon daemon sends to another on the same host.
 fn feeds(sender: &Section, receiver: &Section) -> bool {
     let (own, _) = receiver.port(if writes_lines(sender) { "LINE" } else { "PICKLE" });
     sender
@@ -108,7 +109,7 @@ impl Reader<'_> {
         self.text(file)?.map(|text| sections(file, &text)).transpose()
     }
 
-    /// Whether the file with this `name` has more than comments and headings. One that cannot be read may have.
+    /// Whether the file `name` contains more than comments and section headers. An unreadable file is assumed to.
     fn has_entries(&self, name: &str) -> bool {
         let is_entry = |line: &str| line.contains('=') && !line.trim_start().starts_with('#');
         self.text(&self.file.with_file_name(name))
@@ -119,7 +120,7 @@ impl Reader<'_> {
         self.has_entries(settings.or("AGGREGATION_RULES", "aggregation-rules.conf").0)
     }
 
-    /// Whether no agent replaces this `relay`, because it writes to one of the `aggregators`, or cannot run.
+    /// Whether `relay` is left unconverted, because it sends to one of the `aggregators` or cannot run.
     fn stays_for(&mut self, relay: &Section, aggregators: &[Section]) -> bool {
         let method = relay.or("RELAY_METHOD", "rules").0;
         if method == "rules"
@@ -127,20 +128,20 @@ impl Reader<'_> {
             && !self.has_entries(relay.or("RELAY_RULES", "relay-rules.conf").0)
         {
             self.draft
-                .check(&relay.at, "this relay has no file of rules, so it cannot run, and gets no agent");
+                .check(&relay.at, "this relay has no rules file and cannot run, so it is not converted");
             return true;
         }
         let stays = method.contains("aggregated") || aggregators.iter().any(|it| feeds(relay, it));
         if stays {
             self.draft.check(
                 &relay.at,
-                "this relay writes to an aggregator, whose sums a backlog would spoil; leave it as it is",
+                "this relay sends to an aggregator, where a backlog would distort the aggregates; leave it unchanged",
             );
         }
         stays
     }
 
-    /// These aggregators have the same destinations. An aggregator always hashes.
+    /// Places an agent behind aggregators that share their destinations. Aggregators always use consistent hashing.
     fn behind_aggregators(&mut self, group: &[Section]) -> Relay {
         let first = &group[0];
         let targets = self.ring(first);
@@ -164,7 +165,7 @@ impl Reader<'_> {
         let pickles = self.draft.free_port(lines + 1);
         relay.listen(self.draft, &at, "graphite", "", &lines.to_string());
         relay.listen(self.draft, &at, "pickle", "", &pickles.to_string());
-        self.draft.check(&at, format!("no carbon.conf with [relay] is beside this file, so the agent takes the ports {lines} and {pickles}; compare them"));
+        self.draft.check(&at, format!("there is no carbon.conf with [relay] next to this file, so the agent listens on ports {lines} and {pickles}; check them against the relay"));
         Ok(relay)
     }
 
@@ -191,23 +192,24 @@ impl Reader<'_> {
             ("constant", _) => relay.send(Condition::default(), self.targets(settings, settings), true),
             ("consistent-hashing", _) => relay.send(Condition::default(), self.ring(settings), true),
             ("aggregated-consistent-hashing", at) if !self.aggregates(settings) => {
-                self.draft.check(at, "no rules for aggregation are beside this file, so the ring hashes each name as it is; make sure that the relay has none");
+                self.draft.check(at, "there are no aggregation rules next to this file, so the ring hashes names unchanged; make sure that the relay has none");
                 relay.send(Condition::default(), self.ring(settings), true);
             }
-            (other, at) if other.contains("aggregated") => self.draft.missing(at, "this relay writes to aggregators, whose sums a backlog would spoil; keep it, and convert the carbon.conf of the aggregators"),
-            (other, at) => self.draft.missing(at, format!("Packetboat has no `{}`; keep the relay, and put an agent before it", plain(other))),
+            (other, at) if other.contains("aggregated") => self.draft.missing(at, "this relay sends to aggregators, where a backlog would distort the aggregates; keep it, and convert the aggregators' carbon.conf"),
+            (other, at) => self.draft.missing(at, format!("Packetboat does not support `{}`; keep the relay, and put an agent in front of it", plain(other))),
         }
         Ok(relay)
     }
 
-    /// A file of rules that the operator names counts, unless several relays have their own.
+    /// Returns the relay's rules file. A file given on the command line wins, unless several relays configure their
+    /// own.
     fn rules_file(&mut self, settings: &Section, is_only: bool) -> PathBuf {
         match settings.get("RELAY_RULES") {
             Some((name, at)) if self.names_rules && is_only => {
                 if !self.file.ends_with(name) {
                     self.draft.check(
                         at,
-                        format!("the relay reads {}, and not this file of rules; compare them", plain(name)),
+                        format!("the relay reads {}, not this rules file; compare the two", plain(name)),
                     );
                 }
                 self.file.to_owned()
@@ -225,31 +227,34 @@ impl Reader<'_> {
                 (_, "" | "false" | "no" | "off" | "0" | "none")
                 | ("DESTINATION_PROTOCOL", "line" | "pickle") => continue,
                 ("DESTINATION_PROTOCOL", _) | ("DESTINATION_TRANSPORT", "ssl") => {
-                    (true, "name a port for plain lines, or run an agent at the far end")
+                    (true, "use a plaintext port, or run an agent at the destination")
                 }
-                ("DYNAMIC_ROUTER", _) => (false, "metrics wait for their store, so give the spool room"),
-                ("DESTINATION_POOL_REPLICAS", _) => (false, "set `connections` of the link"),
+                ("DYNAMIC_ROUTER", _) => {
+                    (false, "metrics for an unreachable shard are queued, so size the spool accordingly")
+                }
+                ("DESTINATION_POOL_REPLICAS", _) => (false, "set `connections` on the link"),
                 ("ENABLE_AMQP" | "PROTOBUF_RECEIVER_PORT", _) => {
-                    (true, "let these senders use lines, pickles or STOMP")
+                    (true, "switch these senders to plaintext, pickle or STOMP")
                 }
                 ("MIN_TIMESTAMP_RESOLUTION", seconds) => (seconds != "1", "set it in the caches"),
                 _ => continue,
             };
             let note = if is_missing { Draft::missing } else { Draft::check };
-            note(self.draft, at, format!("Packetboat has nothing like this {key}; {fix}"));
+            note(self.draft, at, format!("Packetboat does not support this {key} setting; {fix}"));
         }
     }
 
-    /// The conditions of a list. `None` stands for a line without a translation.
+    /// Parses a whitelist or blacklist. `None` represents a line that could not be translated.
     fn list(&mut self, file: &Path) -> Result<Vec<Option<Condition>>, String> {
         let (text, mut found) = (self.text(file)?.unwrap_or_default(), Vec::new());
         for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.starts_with('#')) {
             let at = Place::new(file, number);
             match line.trim() {
                 "" => {}
-                line if line.starts_with(['*', '+', '?']) => self
-                    .draft
-                    .check(&at, "carbon skips this line, which is no expression; so does the topology"),
+                line if line.starts_with(['*', '+', '?']) => self.draft.check(
+                    &at,
+                    "carbon skips this line because it is not a valid regex, and the topology omits it",
+                ),
                 line => found.push(self.draft.condition(&at, line, Dialect::Python)),
             }
         }
@@ -272,13 +277,14 @@ impl Reader<'_> {
             Some(others) => others.into_iter().for_each(|when| relay.drop(when)),
             None => self.draft.missing(
                 &Place::new(&white, 1),
-                "a part of the list would drop too much, so all names pass; write it as `keep` rules",
+                "the list cannot be fully translated and a partial list would drop too much, so all names pass; \
+                 rewrite it as `keep` rules",
             ),
         }
         Ok(())
     }
 
-    /// The destination with its line port. The programs of this carbon.conf tell which one belongs to a pickle port.
+    /// Returns the destination with its plaintext port, using the daemons in carbon.conf to map a pickle port to it.
     fn shard(&mut self, settings: &Section, at: &Place, destination: &str) -> String {
         if writes_lines(settings) {
             return destination.to_owned();
@@ -293,7 +299,7 @@ impl Reader<'_> {
             && let Ok(pickle) = port.parse::<u16>()
         {
             let line = *known.insert(pickle.wrapping_add(10_000));
-            self.draft.missing(receiver.port("LINE").1, format!("[{}] takes only pickles, and Packetboat writes lines; set `LINE_RECEIVER_PORT = {line}` there on each host, and restart it", plain(&receiver.name)));
+            self.draft.missing(receiver.port("LINE").1, format!("[{}] only accepts pickle, but Packetboat sends plaintext; set `LINE_RECEIVER_PORT = {line}` there on each host, and restart it", plain(&receiver.name)));
         }
         self.draft.line_port(at, destination, known)
     }
@@ -306,7 +312,7 @@ impl Reader<'_> {
         }
         let is_diverse = settings.flag("DIVERSE_REPLICAS").unwrap_or(true);
         let hosts: HashSet<&str> = shards.iter().map(|shard| split_destination(shard).0).collect();
-        // carbon makes fewer replicas if it has too few places for them.
+        // carbon uses fewer replicas if there are too few destinations.
         let wanted = settings.or("REPLICATION_FACTOR", "1").0.parse().unwrap_or(0).min(shards.len());
         let replicas = if is_diverse { wanted.min(hosts.len()) } else { wanted };
         let hash = settings.get("ROUTER_HASH_TYPE").map(|(hash, _)| hash).filter(|hash| !hash.is_empty());
@@ -314,9 +320,9 @@ impl Reader<'_> {
             let differs =
                 wanted > 1 && hosts.len() < shards.len() && settings.get("DIVERSE_REPLICAS").is_none();
             let more = String::from_iter(
-                differs.then(|| format!(", and write `diverse_replicas: false` and `replicas: {wanted}`")),
+                differs.then(|| format!(", and set `diverse_replicas: false` and `replicas: {wanted}`")),
             );
-            self.draft.check(at, format!("carbon 0.9 gives some names to other stores than this ring; if it has filled them, add `relay: carbon-relay-0.9`{more}"));
+            self.draft.check(at, format!("carbon 0.9 assigns some names to different shards than this ring; if it wrote the existing data, add `relay: carbon-relay-0.9`{more}"));
         }
         let keys = format!(
             "hash: {}, replicas: {replicas}, diverse_replicas: {is_diverse}",
@@ -325,15 +331,15 @@ impl Reader<'_> {
         Vec::from_iter(self.draft.ring(at, "graphite", &shards, &keys))
     }
 
-    /// The default rule is the last one, wherever it stands.
+    /// Translates relay-rules.conf. The default rule applies last, regardless of its position in the file.
     fn rules(&mut self, relay: &mut Relay, settings: &Section, file: &Path) -> Result<(), String> {
         let (_, at) = settings.or("RELAY_METHOD", "");
         let rules = self
             .sections(file)?
-            .ok_or_else(|| format!("{at}: the relay routes by rules, and {} is missing", file.display()))?;
+            .ok_or_else(|| format!("{at}: the relay routes by rules, but {} is missing", file.display()))?;
         let default = rules.iter().find(|rule| rule.flag("DEFAULT") == Some(true));
         let default = default.ok_or_else(|| {
-            format!("{}: no rule has `default = true`, which carbon needs", Place::new(file, 1))
+            format!("{}: no rule has `default = true`, which carbon requires", Place::new(file, 1))
         })?;
         for rule in rules.iter().filter(|rule| rule.get("PATTERN").is_some()).chain([default]) {
             let (expression, at) = rule.or("PATTERN", "");
@@ -354,7 +360,7 @@ impl Reader<'_> {
                 let shard = self.shard(settings, at, destination);
                 targets.extend(self.draft.graphite(at, &rule.name, &shard, destinations.len()));
             } else {
-                self.draft.check(at, format!("the relay skips {}, which its DESTINATIONS lack; if it should get metrics, add it there, and convert again", plain(destination)));
+                self.draft.check(at, format!("the relay skips {} because it is not in DESTINATIONS; if it should receive metrics, add it there and convert again", plain(destination)));
             }
         }
         targets

@@ -1,14 +1,14 @@
-//! The names that a step applies to.
+//! Conditions that select the metric names to which a step applies.
 
 use regex_syntax::hir::{Hir, HirKind, Look};
 
 use super::list;
 
 pub(super) const ALL: &str = "**";
-/// Each negation can multiply the alternatives.
+/// Limit on the number of alternatives, which each negation can multiply.
 const ALTERNATIVES_MAX: usize = 4096;
 
-/// A pattern of the topology, and the texts that each of its names begins and ends with, in small letters.
+/// A topology pattern, with the lower-case literal prefix and suffix shared by all names that match it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Names {
     text: String,
@@ -23,7 +23,7 @@ impl AsRef<str> for Names {
 }
 
 impl Names {
-    /// The names in which `expression` finds a match. A plain text becomes a pattern with stars, which is cheaper and easier to read.
+    /// Returns the names that `expression` matches. A literal becomes a glob, which is faster and easier to read.
     pub(super) fn of(expression: &str, tree: &Hir, sees_tags: bool, ignores_case: bool) -> Self {
         let mut parts = Vec::new();
         flatten(tree, &mut parts);
@@ -62,23 +62,24 @@ impl Names {
         Self { text, start: bound(first, at_start), end: bound(last, at_end) }
     }
 
-    /// The names that begin with a plain text in small letters.
+    /// Returns the names with the lower-case literal prefix `start`.
     pub(super) fn starting(start: &str) -> Self {
         Self { text: format!("{start}{ALL}"), start: start.into(), end: Vec::new() }
     }
 
-    /// Whether each name is known to begin with `start`, in any case of letters.
+    /// Whether every name is known to begin with `start`, ignoring case.
     pub(super) fn all_start_with(&self, start: &str) -> bool {
         self.start.starts_with(start.to_ascii_lowercase().as_bytes())
     }
 
-    /// `false` is certain, and `true` is not.
+    /// Whether a name may match both patterns. False positives are possible, false negatives are not.
     fn may_meet(&self, other: &Self) -> bool {
         (self.start.starts_with(&other.start) || other.start.starts_with(&self.start))
             && (self.end.ends_with(&other.end) || other.end.ends_with(&self.end))
     }
 
-    /// `true` is certain, and `false` is not.
+    /// Whether this pattern matches every name that `other` matches. False negatives are possible, false positives are
+    /// not.
     fn covers(&self, other: &Self) -> bool {
         let is_start = |start: &str| {
             !start.contains(['*', ' ']) && !other.text.contains(' ') && other.text.starts_with(start)
@@ -87,7 +88,7 @@ impl Names {
     }
 }
 
-/// The pattern for an expression.
+/// Formats a regex as a topology pattern.
 pub(super) fn regex(expression: &str, sees_tags: bool) -> String {
     format!("regex{} {expression}", if sees_tags { "+tags" } else { "" })
 }
@@ -101,13 +102,13 @@ fn flatten<'t>(tree: &'t Hir, parts: &mut Vec<&'t Hir>) {
     }
 }
 
-/// 0 for `.*`, and 1 for `.+`.
+/// Returns the minimum length of an unbounded wildcard: 0 for `.*`, 1 for `.+`.
 fn least_letters(part: &Hir) -> Option<u32> {
     let HirKind::Repetition(it) = part.kind() else { return None };
     (it.max.is_none() && *it.sub == Hir::dot(regex_syntax::hir::Dot::AnyCharExceptLF)).then_some(it.min)
 }
 
-/// The text of a part that is plain ASCII, or else an empty one.
+/// Returns the text of an ASCII literal, or an empty string for any other part.
 fn literal<'t>(part: Option<&&'t Hir>) -> &'t str {
     match part.map(|part| part.kind()) {
         Some(HirKind::Literal(it)) if it.0.is_ascii() => str::from_utf8(&it.0).unwrap_or_default(),
@@ -115,7 +116,8 @@ fn literal<'t>(part: Option<&&'t Hir>) -> &'t str {
     }
 }
 
-/// A name meets this if it fits `all` of some patterns, and `none` of others. Every name meets the default.
+/// A name satisfies a condition if it matches every pattern in `all` and no pattern in `none`. The default condition is
+/// always true.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Condition {
     pub(super) all: Vec<Names>,
@@ -133,27 +135,27 @@ impl Condition {
         self.all.is_empty() && self.none.is_empty()
     }
 
-    /// Whether one pattern says it.
+    /// Whether the condition is a single pattern.
     pub(super) fn is_simple(&self) -> bool {
         self.all.len() == 1 && self.none.is_empty()
     }
 
-    /// Its first pattern.
+    /// Returns the first pattern.
     pub(super) fn pattern(&self) -> &str {
         self.all.first().map_or(ALL, Names::as_ref)
     }
 
-    /// The key `unless` of a rule, with a comma before it.
+    /// Formats the `unless` key of a rule, with a leading comma.
     pub(super) fn unless(&self) -> String {
         if self.none.is_empty() { String::new() } else { format!(", unless: {}", list(&self.none)) }
     }
 
-    /// Whether a name may meet both.
+    /// Whether a name may satisfy both conditions.
     pub(super) fn may_meet(&self, other: &Self) -> bool {
         self.all.iter().all(|one| other.all.iter().all(|other| one.may_meet(other)))
     }
 
-    /// Both conditions. `None` if no name meets them.
+    /// Returns the conjunction of both conditions, or `None` if it is unsatisfiable.
     pub(super) fn and(&self, other: &Self) -> Option<Self> {
         let mut both = self.clone();
         for names in other.all.iter().filter(|names| !self.all.iter().any(|own| names.covers(own))) {
@@ -167,7 +169,7 @@ impl Condition {
     }
 }
 
-/// The names that meet one of the `alternatives`, but not the `other` condition. `None` if that takes too many alternatives.
+/// Subtracts `other` from the union of `alternatives`. Returns `None` if the result needs too many alternatives.
 pub(super) fn without(alternatives: Vec<Condition>, other: &Condition) -> Option<Vec<Condition>> {
     let misses = other.all.iter().map(|names| Condition { all: Vec::new(), none: vec![names.clone()] });
     let ways = Vec::from_iter(misses.chain(other.none.iter().cloned().map(Condition::from)));

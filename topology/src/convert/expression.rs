@@ -1,4 +1,4 @@
-//! Translates the regular expressions of POSIX, Python and Go into those of a topology.
+//! Translates POSIX, Python and Go regular expressions to the topology's regex syntax.
 
 use std::cmp::Reverse;
 use std::collections::{HashSet, VecDeque};
@@ -12,16 +12,16 @@ use super::condition::{Condition, Names};
 use super::{Draft, Place};
 use crate::names::plain;
 
-/// The search for a name with a longer match ends after so many pairs of states.
+/// Maximum number of state pairs to visit when searching for a name with a longer match.
 const STATES_MAX: usize = 2000;
 
-/// The syntax of an expression. All but `Posix` also search the tags.
+/// A regex dialect. All except `Posix` also match against tags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Dialect {
-    /// Extended expressions, as glibc reads them.
+    /// POSIX extended regular expressions, as implemented by glibc.
     Posix,
     Python,
-    /// Python's, without regard to case.
+    /// Python, case-insensitive.
     PythonAnyCase,
     Go,
 }
@@ -33,7 +33,7 @@ pub(super) struct Expression {
 }
 
 impl Expression {
-    /// The number of the group with this number or `name`.
+    /// Returns the index of the capture group `name`, which may be a number.
     pub(super) fn group(&self, name: &str) -> Option<usize> {
         fn named(tree: &Hir, name: &str) -> Option<usize> {
             match tree.kind() {
@@ -47,14 +47,14 @@ impl Expression {
 }
 
 impl Draft {
-    /// `None` comes with a note.
+    /// Translates a regex. On failure, adds a note and returns `None`.
     pub(super) fn expression(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Expression> {
         let text = tokens(source, dialect).concat();
         if dialect == Dialect::Posix
             && ["\\d", "\\D", "[\\w", "*?", "+?"].iter().any(|it| source.contains(it))
             && !is_perl(source)
         {
-            self.check(at, format!("`{}` is read as libc does, where `\\d` is the letter d and no repetition is lazy; if `carbon-c-relay -v` names another library, copy the expression as it is", plain(source)));
+            self.check(at, format!("`{}` is interpreted as in libc, where `\\d` is the letter d and there are no lazy quantifiers; if `carbon-c-relay -v` shows another regex library, copy the expression unchanged", plain(source)));
         }
         let why = match regex_syntax::parse(&text) {
             Ok(tree) => return Some(Expression { text, tree }),
@@ -62,10 +62,7 @@ impl Draft {
             Err(regex_syntax::Error::Translate(error)) => error.kind().to_string(),
             Err(other) => other.to_string(),
         };
-        self.missing(
-            at,
-            format!("`{}` is left out: {why}; write it in another way, and convert again", plain(source)),
-        );
+        self.missing(at, format!("`{}` is omitted: {why}; rewrite it and convert again", plain(source)));
         None
     }
 
@@ -74,7 +71,7 @@ impl Draft {
         Some(Names::of(&text, &tree, dialect != Dialect::Posix, dialect == Dialect::PythonAnyCase))
     }
 
-    /// The condition that `source` finds a match. A negative look-ahead at a fixed place becomes an exception.
+    /// Returns the condition that `source` matches. A negative lookahead at a fixed position becomes an exclusion.
     pub(super) fn condition(&mut self, at: &Place, source: &str, dialect: Dialect) -> Option<Condition> {
         let (mut source, mut none) = (source.to_owned(), Vec::new());
         while let Some((rest, exception)) = without_look_ahead(&source) {
@@ -84,27 +81,27 @@ impl Draft {
         Some(Condition { none, ..self.names(at, &source, dialect)?.into() })
     }
 
-    /// A POSIX expression whose match is replaced. POSIX takes the longest match, and a topology the first alternative that fits. So
-    /// longer alternatives move to the front where that matters.
+    /// Translates a POSIX regex used in a rewrite. POSIX matching is leftmost-longest, while a topology uses
+    /// leftmost-first, so longer alternatives are moved to the front where that changes the result.
     pub(super) fn longest(&mut self, at: &Place, source: &str) -> Option<Expression> {
         let mut expression = self.expression(at, source, Dialect::Posix)?;
         if let Some(name) = cut_short(&expression.text).filter(|_| !is_perl(source)) {
             let sorted = longest_first(&tokens(source, Dialect::Posix));
             match cut_short(&sorted) {
                 None => expression.text = sorted,
-                Some(_) => self.check(at, format!("the relay replaces the longest match of `{}`, and Packetboat a shorter one in names such as `{name}`; try your names with --verify", plain(source))),
+                Some(_) => self.check(at, format!("the relay replaces the longest match of `{}`, but Packetboat replaces a shorter one in names such as `{name}`; test your names with --verify", plain(source))),
             }
         }
         Some(expression)
     }
 }
 
-/// libc refuses `(?`, so a carbon-c-relay that takes it has PCRE or Oniguruma.
+/// libc rejects `(?`, so a carbon-c-relay that accepts it was built with PCRE or Oniguruma.
 fn is_perl(source: &str) -> bool {
     source.replace("\\(", "").contains("(?")
 }
 
-/// Splits `^a\.(?!b)c` into `^a\.c` and `^a\.(?:b)`. It also knows `^((?!b).)*$`.
+/// Splits `^a\.(?!b)c` into `^a\.c` and `^a\.(?:b)`. Also supports `^((?!b).)*$`.
 fn without_look_ahead(source: &str) -> Option<(String, String)> {
     let (before, after) = source.split_once("(?!")?;
     let (after, mut depth) = (tokens(after, Dialect::Python), 1);
@@ -124,7 +121,7 @@ fn without_look_ahead(source: &str) -> Option<(String, String)> {
         .then(|| (format!("{before}{rest}"), format!("{before}(?:{inner})")))
 }
 
-/// The signs, escapes and classes of `source`, each in the syntax of a topology.
+/// Splits `source` into characters, escapes and character classes, each translated to the topology's syntax.
 fn tokens(source: &str, dialect: Dialect) -> Vec<String> {
     let dialect = if dialect == Dialect::Posix && is_perl(source) { Dialect::Go } else { dialect };
     let (mut all, mut rest) = (Vec::<String>::new(), source);
@@ -153,7 +150,7 @@ fn letter(char: char) -> String {
     }
 }
 
-/// Reads what follows a backslash.
+/// Parses the escape sequence after a backslash.
 fn escape(rest: &mut &str, dialect: Dialect) -> String {
     use Dialect::{Go, Posix};
     let Some(char) = next(rest) else { return "\\".to_owned() };
@@ -182,7 +179,7 @@ fn escape(rest: &mut &str, dialect: Dialect) -> String {
     }
 }
 
-/// Reads what follows a `{`, if that is a number of repetitions.
+/// Parses the repetition count after a `{`, if there is one.
 fn count(rest: &mut &str, dialect: Dialect) -> Option<String> {
     let (numbers, after) = rest.split_once('}')?;
     let zero = if numbers.starts_with(',') && dialect != Dialect::Go { "0" } else { "" };
@@ -194,7 +191,7 @@ fn count(rest: &mut &str, dialect: Dialect) -> Option<String> {
     })
 }
 
-/// Reads what follows a `[`. In POSIX, a backslash is a letter there.
+/// Parses the character class after a `[`. In POSIX, a backslash inside a class is literal.
 fn class(rest: &mut &str, dialect: Dialect) -> String {
     let open = rest.strip_prefix('^').inspect(|after| *rest = after).map_or("[", |_| "[^");
     let (mut items, mut starts_range) = (Vec::<String>::new(), false);
@@ -220,7 +217,7 @@ fn class(rest: &mut &str, dialect: Dialect) -> String {
     format!("{open}{}", items.concat())
 }
 
-/// Sorts the alternatives of each group by their length, unless they have groups, whose numbers would change.
+/// Sorts the alternatives of each group longest first, unless they contain groups, which would be renumbered.
 fn longest_first(tokens: &[String]) -> String {
     let (mut text, mut is_open) = (String::new(), true);
     for part in tokens.split_inclusive(|token| token == "(" || token == ")") {
@@ -236,10 +233,11 @@ fn longest_first(tokens: &[String]) -> String {
     text
 }
 
-/// Finds a name that `expression` can match whole, but of which its first match is only a part. It walks two automata side by side.
+/// Finds a name that `expression` can match in full, but whose leftmost-first match is shorter. Uses a breadth-first
+/// search over the product of two automata.
 fn cut_short(expression: &str) -> Option<String> {
     let automaton = |kind| {
-        // A cleared cache would make the states that are kept here invalid.
+        // Clearing the cache would invalidate the state IDs stored here.
         let config = DFA::config().match_kind(kind).minimum_cache_clear_count(Some(0));
         let syntax = syntax::Config::new().unicode(false).utf8(false);
         let automaton = DFA::builder().configure(config).syntax(syntax).build(expression).ok()?;

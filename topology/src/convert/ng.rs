@@ -1,4 +1,4 @@
-//! Reads the configuration of carbon-relay-ng. The relay drops, renames, aggregates and routes, in this order.
+//! Parses carbon-relay-ng configurations. The relay drops, renames, aggregates and routes, in that order.
 
 mod table;
 
@@ -16,7 +16,7 @@ use table::{Entry, Table};
 
 const CONDITIONS: [&str; 6] = ["prefix", "sub", "regex", "notprefix", "notsub", "notregex"];
 const ROUTES: [&str; 4] = ["sendAllMatch", "sendFirstMatch", "consistentHashing", "consistentHashing-v2"];
-const TOO_MANY: &str = "these conditions exclude each other in too many ways; split the route";
+const TOO_MANY: &str = "these conditions produce too many combinations; split the route";
 
 pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Result<Relay, String> {
     let text = expanded(draft, file, text, host);
@@ -27,7 +27,7 @@ pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) 
     settings(draft, &mut relay, &table, file);
     for block in &table.blocks {
         if CONDITIONS.iter().all(|key| block.get(key).is_empty()) {
-            draft.missing(&block.at, "this entry is not known; write a `drop` rule");
+            draft.missing(&block.at, "unknown blocklist entry; add a `drop` rule instead");
         } else {
             alternatives(draft, block).into_iter().for_each(|when| relay.drop(when));
         }
@@ -41,7 +41,7 @@ pub(super) fn read(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) 
     Ok(relay)
 }
 
-/// The relay puts its host in for `${HOST}`, and takes one pair of braces from each other variable.
+/// Expands variables as the relay does: `${HOST}` becomes the host name, and other variables lose one pair of braces.
 fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> String {
     let name = host.read(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
     let (name, mut result) = (name.trim().split('.').next().unwrap_or_default(), String::new());
@@ -58,7 +58,7 @@ fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Stri
             if !["#", "instance"].iter().any(|start| line.trim_start().starts_with(start)) {
                 draft.check(
                     &Place::new(file, number),
-                    format!("HOST has become `{name}`; run this where the relay runs"),
+                    format!("HOST was expanded to `{name}`; run this on the relay's host"),
                 );
             }
         }
@@ -66,13 +66,13 @@ fn expanded(draft: &mut Draft, file: &Path, text: &str, host: &dyn Host) -> Stri
     result
 }
 
-/// Splits the text behind a `$` into a name and the rest.
+/// Splits the text after a `$` into a variable name and the remainder.
 fn variable(text: &str) -> (&str, &str) {
     let end = text.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(text.len());
     text.strip_prefix('{').and_then(|inner| inner.split_once('}')).unwrap_or(text.split_at(end))
 }
 
-/// The agent takes over the routes, which come after all else.
+/// Places an agent behind a relay that aggregates. The agent replaces only routing, which is the relay's last stage.
 fn behind_aggregator(draft: &mut Draft, at: &Place, table: &Table) -> Relay {
     let (mut routed, mut keys) = (Relay::default(), Vec::new());
     for entry in table.routes.iter().filter(|it| ROUTES.contains(&it.get("type"))) {
@@ -85,7 +85,7 @@ fn behind_aggregator(draft: &mut Draft, at: &Place, table: &Table) -> Relay {
     let spools = table.routes.iter().flat_map(|it| &it.destinations).any(|it| it.get("spool") == "true");
     let spool = if spools { " spool=true" } else { "" };
     let fix = match keys.is_empty() {
-        true => "it has no route to a Graphite, so keep it as it is".to_owned(),
+        true => "it has no route to Graphite, so leave it unchanged".to_owned(),
         false => format!(
             "remove the routes {}, and add a [[route]] with `key = 'packetboat'`, `type = 'sendAllMatch'` and `destinations = ['{address}{spool}']`",
             keys.join(", ")
@@ -108,29 +108,23 @@ fn settings(draft: &mut Draft, relay: &mut Relay, table: &Table, file: &Path) {
     }
     relay.note_ipv6(draft);
     if relay.listeners.is_empty() {
-        draft.missing(
-            &Place::new(file, 1),
-            "the relay has no port for senders; set `listen_addr`, and convert again",
-        );
+        draft.missing(&Place::new(file, 1), "the relay has no listener; set `listen_addr` and convert again");
     }
     if let Some((at, _)) = get("validate_order") {
-        draft.missing(
-            at,
-            "an agent also takes points that are older than the last one; make sure that the database does",
-        );
+        draft.missing(at, "agents accept out-of-order points; make sure that the database accepts them too");
     }
     if let Some((at, _)) = get("amqp_enabled") {
         draft.missing(
             at,
-            "Packetboat speaks no AMQP; turn on STOMP in the broker, and `collect` from its queue",
+            "Packetboat does not support AMQP; enable STOMP on the broker and `collect` from its queue",
         );
     }
     if get("validation_level_legacy").is_none_or(|(_, level)| level != "none") {
-        draft.check(&Place::new(file, 1), "carbon-relay-ng refuses names with unusual letters, and Packetboat passes them on; `{ drop: 'regex [^!-~]' }` drops those beyond ASCII");
+        draft.check(&Place::new(file, 1), "carbon-relay-ng rejects names with unusual characters, but Packetboat forwards them; `{ drop: 'regex [^!-~]' }` drops non-ASCII names");
     }
 }
 
-/// The names that meet all conditions of an `entry`. There are none if one of them has no translation.
+/// Returns the names that satisfy all conditions of `entry`. Empty if any condition cannot be translated.
 fn alternatives(draft: &mut Draft, entry: &Entry) -> Vec<Condition> {
     let all = CONDITIONS.iter().try_fold(vec![Condition::default()], |so_far, &key| {
         let value =
@@ -150,7 +144,7 @@ fn both(some: &[Condition], others: &[Condition]) -> Vec<Condition> {
     some.iter().flat_map(|one| others.iter().filter_map(|other| one.and(other))).collect()
 }
 
-/// The condition for a `regex`, with an exception for the names that lack its [`demanded_start`].
+/// Returns the condition for a `regex`, excluding names that do not begin with its [`demanded_start`].
 fn searched(draft: &mut Draft, at: &Place, source: &str) -> Option<Condition> {
     let mut condition = Condition::from(draft.names(at, source, Dialect::Go)?);
     let start = demanded_start(source);
@@ -158,7 +152,7 @@ fn searched(draft: &mut Draft, at: &Place, source: &str) -> Option<Condition> {
         draft.check(
             at,
             format!(
-                "the relay applies `{}` only to names that begin with `{start}`; so does the topology",
+                "the relay applies `{}` only to names that begin with `{start}`; the topology does the same",
                 plain(source)
             ),
         );
@@ -168,7 +162,7 @@ fn searched(draft: &mut Draft, at: &Place, source: &str) -> Option<Condition> {
     Some(condition)
 }
 
-/// The relay demands the letters behind a leading `^` of every name, even if a `?` or a `|` follows them.
+/// Returns the literal prefix after a leading `^`. The relay requires it of every name, even if `?` or `|` follows.
 fn demanded_start(expression: &str) -> String {
     let is_letter = |char: char| char.is_ascii_alphanumeric() || "_-".contains(char);
     let mut start = Vec::new();
@@ -182,7 +176,7 @@ fn demanded_start(expression: &str) -> String {
     start.join(".")
 }
 
-/// The keys of the rule for a rewriter. A text between slashes is an expression.
+/// Returns the rule keys for a rewriter. Text between slashes is a regex.
 fn rename(draft: &mut Draft, rewriter: &Entry) -> Option<String> {
     let (at, new) = (&rewriter.at, rewriter.get("new"));
     let in_slashes = |key| rewriter.get(key).strip_prefix('/')?.strip_suffix('/');
@@ -193,7 +187,7 @@ fn rename(draft: &mut Draft, rewriter: &Entry) -> Option<String> {
         max => max,
     };
     if ["", "0"].contains(&times) {
-        draft.check(at, "this rewriter replaces nothing, so it is left out; if it should, set `old` and `max = -1`, and convert again");
+        draft.check(at, "this rewriter replaces nothing and is omitted; if that is unintended, set `old` and `max = -1` and convert again");
         return None;
     }
     let old = draft.expression(at, &source("old"), Dialect::Go)?;
@@ -212,7 +206,7 @@ fn rename(draft: &mut Draft, rewriter: &Entry) -> Option<String> {
     Some(keys)
 }
 
-/// Translates the groups in `text` as Go's `Regexp.Expand` reads them.
+/// Translates the group references in `text` as Go's `Regexp.Expand` interprets them.
 fn replacement(draft: &mut Draft, at: &Place, mut text: &str, old: &Expression) -> String {
     let mut to = String::new();
     while let Some((before, after)) = text.split_once('$') {
@@ -222,20 +216,23 @@ fn replacement(draft: &mut Draft, at: &Place, mut text: &str, old: &Expression) 
         match old.group(name) {
             Some(_) => to += &format!("${{{name}}}"),
             None if name.is_empty() => to += "$$",
-            None => draft.missing(at, format!("the relay writes nothing for the unknown group `{}`, and so does the topology; if the names in Graphite differ, write a group as `${{{{1}}}}`, and convert again", plain(name))),
+            None => draft.missing(at, format!("the unknown group `{}` expands to nothing in both the relay and the topology; if the names in Graphite differ, write a group as `${{{{1}}}}`, and convert again", plain(name))),
         }
     }
     to + text
 }
 
-/// Every route gets the metrics that meet its conditions.
+/// Translates a route. Each route receives all metrics that match its conditions, regardless of other routes.
 fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
     let (at, kind, key) = (&route.at, route.get("type"), route.get("key"));
     if !ROUTES.contains(&kind) {
-        return draft.missing(at, format!("Packetboat has no `{}`; keep a relay with only this route, and add a link with `copy: true` to it", plain(kind)));
+        return draft.missing(at, format!("Packetboat does not support `{}`; keep a relay with only this route, and add a link with `copy: true` to it", plain(kind)));
     }
     if route.destinations.is_empty() {
-        return draft.missing(at, "this route has no destination; in a command, put two blanks before each");
+        return draft.missing(
+            at,
+            "this route has no destination; in a command, put two spaces before each destination",
+        );
     }
     let mut left = alternatives(draft, route);
     if let Some(version) = kind.strip_prefix("consistentHashing") {
@@ -249,9 +246,9 @@ fn route(draft: &mut Draft, relay: &mut Relay, route: &Entry) {
         }
         let (at, own) = (&destination.at, alternatives(draft, destination));
         if ["regex", "notregex"].iter().any(|key| destination.get(key).contains('$')) {
-            draft.missing(at, "the relay searches the whole line here, so `$` is the end of the time, and in the topology that of the name; move the condition to a route");
+            draft.missing(at, "the relay matches the whole line here, so `$` is the end of the timestamp, but in the topology it is the end of the name; move the condition to a route");
         } else if CONDITIONS.iter().any(|key| !key.ends_with("prefix") && !destination.get(key).is_empty()) {
-            draft.check(at, "the relay also searches the value and the time for this condition, and Packetboat only the name; make sure that no number meets it");
+            draft.check(at, "the relay also matches this condition against the value and timestamp, but Packetboat only matches the name; make sure that no number matches it");
         }
         let shard = shard(draft, destination);
         let target = Vec::from_iter(draft.graphite(at, key, &shard, route.destinations.len()));

@@ -1,4 +1,4 @@
-//! The model of a relay that all readers fill: its listeners, and the steps that it takes for a metric.
+//! The intermediate model that all parsers produce: a relay's listeners, and the steps that it applies to each metric.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
@@ -10,21 +10,21 @@ use super::{Draft, Place};
 use crate::model::Rule;
 use crate::names::plain;
 
-/// An agent behind an aggregator takes this port, or a later one. No default of Graphite is near it.
+/// The first port tried for an agent behind an aggregator. It is far from all default Graphite ports.
 const PORT_BEHIND_AGGREGATOR: u16 = 12003;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Relay {
-    /// Tells it from the other relays of the file.
+    /// Distinguishes this relay from others in the same file.
     pub(super) instance: String,
     pub(super) listeners: Vec<Listener>,
-    /// The addresses at which it takes lines over UDP.
+    /// The addresses on which it accepts plaintext over UDP.
     pub(super) udp: Vec<(Place, SocketAddr)>,
     /// A metric that no step sends is dropped.
     pub(super) steps: Vec<Step>,
-    /// The destinations of its own figures, if it names some.
+    /// The destinations of its self-metrics, if configured.
     pub(super) figures: Vec<Rc<Target>>,
-    /// The program that can say where the real relay sends a name.
+    /// The program to query for the real relay's routing decisions.
     pub(super) program: Option<Program>,
 }
 
@@ -51,9 +51,10 @@ impl Listener {
 
 #[derive(Debug, Clone)]
 pub(super) enum Step {
-    /// A rule that changes names for the later steps, as it is written and as an agent reads it.
+    /// A rule that renames metrics for later steps, as YAML keys and in parsed form.
     Change(String, Vec<Rule>),
-    /// A step that `stops` hides its metrics from the later ones. It has at most one pattern that a name must fit.
+    /// Sends matching metrics to `targets`. If the step `stops`, later steps do not see those metrics, and it has at
+    /// most one pattern that a name must match.
     Send { when: Condition, targets: Vec<Rc<Target>>, stops: bool },
 }
 
@@ -69,7 +70,7 @@ impl Step {
 }
 
 impl Relay {
-    /// A relay that only an aggregator on its host writes to, and its address.
+    /// Creates a relay that receives only from a local aggregator. Also returns its listen address.
     pub(super) fn behind_aggregator(draft: &mut Draft, at: &Place, key: &'static str) -> (Self, String) {
         let address = format!("127.0.0.1:{}", draft.free_port(PORT_BEHIND_AGGREGATOR));
         (Self { listeners: vec![Listener::new(at, key, &address)], ..Self::default() }, address)
@@ -98,7 +99,7 @@ impl Relay {
         }
     }
 
-    /// Adds the listener for this `key`, or for `udp`. An empty `host` stands for every address, and the port 0 for none.
+    /// Adds a listener for `key`, which may be `udp`. An empty `host` means all addresses, and port 0 disables it.
     pub(super) fn listen(
         &mut self,
         draft: &mut Draft,
@@ -119,7 +120,7 @@ impl Relay {
             _ => draft.missing(
                 at,
                 format!(
-                    "`{}:{}` is no IP address with a port; write one, and convert again",
+                    "`{}:{}` is not an IP address and port; correct it and convert again",
                     plain(host),
                     plain(port)
                 ),
@@ -127,10 +128,10 @@ impl Relay {
         }
     }
 
-    /// For programs that take IPv6 at an address such as `:2003`.
+    /// Adds a note for relays that also accept IPv6 on an address such as `:2003`.
     pub(super) fn note_ipv6(&self, draft: &mut Draft) {
         if let Some(listener) = self.listeners.iter().find(|it| it.address.starts_with("0.0.0.0:")) {
-            draft.check(&listener.at, "the relay may also take senders over IPv6; if you have some, write [::] for 0.0.0.0 in `listen`");
+            draft.check(&listener.at, "the relay may also accept IPv6 connections; if you have IPv6 senders, replace 0.0.0.0 with [::] in `listen`");
         }
     }
 }

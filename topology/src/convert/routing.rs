@@ -1,8 +1,8 @@
 //! Turns the steps of a relay into rules and links.
 //!
-//! The steps before the first destination become the rules of the agent. Then each target gets a link, whose rules are the steps as
-//! that target sees them: `keep` where a step sends to it, and `drop` where a step stops for another. Rules without an effect go.
-//! A `match` replaces the rules wherever it says the same.
+//! Steps before the first destination become agent-level rules. Each target then gets a link, whose rules are the
+//! remaining steps from that target's point of view: `keep` where a step sends to it, and `drop` where a step sends
+//! elsewhere and stops. Redundant rules are removed, and an equivalent `match` replaces the rules where possible.
 
 use std::collections::HashSet;
 
@@ -12,11 +12,12 @@ use super::relay::{Relay, Step};
 use super::target::Target;
 use super::{list, quoted};
 
-/// The start of the names of an agent's own figures.
-const FIGURES: &str = "carbon.packetboat.";
-/// A longer list of patterns gets a line for each.
+/// The name prefix of an agent's self-metrics.
+const SELF_METRICS: &str = "carbon.packetboat.";
+/// Pattern lists longer than this are written one pattern per line.
 const LIST_BYTES_MAX: usize = 100;
-/// Routes that stop and may overlap give each link the patterns of all others. Beyond so many, further links are cheaper.
+/// If routes stop and may overlap, each link needs the patterns of all the others. Above this many rules, additional
+/// links are cheaper.
 const RULES_MAX: usize = 50_000;
 static ALWAYS: Condition = Condition { all: Vec::new(), none: Vec::new() };
 
@@ -34,7 +35,7 @@ struct Link<'r> {
     rules: Vec<Rule<'r>>,
 }
 
-/// The keys `rules` and `forward`.
+/// Generates the `rules` and `forward` keys.
 pub(super) fn text(relay: &Relay) -> String {
     let (common, steps) =
         relay.steps.split_at(relay.steps.iter().take_while(|it| it.targets().is_empty()).count());
@@ -58,10 +59,10 @@ pub(super) fn text(relay: &Relay) -> String {
     text
 }
 
-/// The step that gives the agent's own figures a way, unless they have one. They go where those of the relay went, or else to the
-/// first destination.
+/// Returns a step that routes the agent's self-metrics, unless they already have a route. They go to the destination of
+/// the relay's statistics, or else to the first destination.
 fn figures(relay: &Relay, steps: &[Step]) -> Option<Step> {
-    let own = Condition::from(Names::starting(FIGURES));
+    let own = Condition::from(Names::starting(SELF_METRICS));
     let takes_all =
         |step: &&Step| matches!(step, Step::Send { when, .. } if own.and(when).as_ref() == Some(&own));
     let served = Vec::from_iter(steps.iter().filter(takes_all).flat_map(Step::targets));
@@ -81,7 +82,7 @@ fn links(steps: &[Step], is_sparing: bool) -> Vec<Link<'_>> {
     let steps = &steps[count..];
     for (target, sends) in sends(steps) {
         let rules = rules(steps, &sends);
-        // A copy would also get the names that a `match` of another link takes.
+        // A `copy` link would also receive the names claimed by another link's `match`.
         links.push(match only_keeps(&rules).filter(|_| count == 0) {
             Some(matches) => Link { target, matches, is_copy: true, rules: Vec::new() },
             None => Link { target, matches: Vec::new(), is_copy: false, rules },
@@ -97,7 +98,8 @@ fn links(steps: &[Step], is_sparing: bool) -> Vec<Link<'_>> {
     links
 }
 
-/// The links for the first steps, as far as the first `match` that fits does the same, and the number of these steps.
+/// Converts the leading steps that first-match routing can express. Returns the links and the number of steps
+/// converted.
 fn first_matches(steps: &[Step], is_sparing: bool) -> (Vec<Link<'_>>, usize) {
     let (mut links, mut places) = (Vec::<Link<'_>>::new(), Vec::new());
     for step in steps {
@@ -115,7 +117,7 @@ fn first_matches(steps: &[Step], is_sparing: bool) -> (Vec<Link<'_>>, usize) {
         links[place].matches.push(when);
         places.push(place);
     }
-    // The target of a later step would get a second link.
+    // Backtrack where the target of a later step would need a second link.
     for (number, step) in steps.iter().enumerate().rev().filter(|_| is_sparing) {
         let has_target = |link: &Link<'_>| step.targets().iter().any(|target| **target == *link.target);
         while number >= places.len()
@@ -129,8 +131,9 @@ fn first_matches(steps: &[Step], is_sparing: bool) -> (Vec<Link<'_>>, usize) {
     (links, places.len())
 }
 
-/// The target of each link, and the numbers of the steps that send to it. A link takes a metric once. So a target gets a second
-/// link if a metric can reach it under two names, or after a condition that only the last rules of a link can say.
+/// Returns each link's target and the indices of the steps that send to it. A link accepts a metric only once, so a
+/// target gets a second link if a metric can reach it under two names, or after a condition that only the final rules
+/// of a link can express.
 fn sends(steps: &[Step]) -> Vec<(&Target, Vec<usize>)> {
     let (mut links, mut open) = (Vec::<(&Target, Vec<usize>)>::new(), Vec::<usize>::new());
     for (number, step) in steps.iter().enumerate() {
@@ -163,8 +166,8 @@ fn rule(step: &Step, is_own: bool) -> Option<Rule<'_>> {
     }
 }
 
-/// The rules of the link for these `sends`. The last step decides for all names that are left. A rule that decides in the same way
-/// stays only if a later rule could do something else to one of its names.
+/// Returns the rules of the link for these `sends`. The last step sets the default for all remaining names. A rule with
+/// the same outcome as the default is kept only if a later rule could treat one of its names differently.
 fn rules<'r>(steps: &'r [Step], sends: &[usize]) -> Vec<Rule<'r>> {
     let takes_all = |number: &&usize| matches!(&steps[**number], Step::Send { when, .. } if when.is_always());
     let keeps_rest = sends.iter().find(takes_all).copied();
@@ -184,7 +187,7 @@ fn rules<'r>(steps: &'r [Step], sends: &[usize]) -> Vec<Rule<'r>> {
     rules
 }
 
-/// The conditions of rules that keep some patterns, and drop all else.
+/// Returns the kept conditions if `rules` only keep simple patterns and drop everything else.
 fn only_keeps<'r>(rules: &[Rule<'r>]) -> Option<Vec<&'r Condition>> {
     let (_, keeps) =
         rules.split_last().filter(|(last, _)| matches!(last, Rule::Drop(it) if it.is_always()))?;
@@ -194,7 +197,7 @@ fn only_keeps<'r>(rules: &[Rule<'r>]) -> Option<Vec<&'r Condition>> {
         .collect()
 }
 
-/// The key `rules`. Neighbours with the same effect share an entry.
+/// Generates the `rules` key. Adjacent rules with the same action are merged into one entry.
 fn rules_text(rules: &[Rule<'_>], indent: &str) -> String {
     let are_alike = |one: &Rule<'_>, other: &Rule<'_>| match (one, other) {
         (Rule::Keep(one), Rule::Keep(other)) | (Rule::Drop(one), Rule::Drop(other)) => {

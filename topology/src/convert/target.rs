@@ -1,4 +1,4 @@
-//! The destinations of a relay, as the far ends of links.
+//! Translates relay destinations into link targets.
 
 use std::rc::Rc;
 
@@ -6,14 +6,14 @@ use super::{Draft, Place, list, quoted};
 use crate::model::{Database, Endpoint, Link, is_loopback};
 use crate::names::plain;
 
-/// The far end of a link. Equal destinations share one.
+/// The destination of a link. Identical relay destinations share one target.
 #[derive(Debug)]
 pub(super) struct Target {
-    /// A proposal for the name of the link.
+    /// The proposed link name.
     pub(super) name: String,
-    /// The keys of the link that name it, with their values.
+    /// The YAML entries that define the link's destination.
     pub(super) entries: Vec<String>,
-    /// The link as an agent reads it. A ring has one for each store.
+    /// The parsed link. A ring has one link per shard.
     pub(super) links: Vec<Link>,
 }
 
@@ -24,7 +24,7 @@ impl PartialEq for Target {
 }
 
 impl Target {
-    /// Its receivers on the host of the relay.
+    /// Returns the target's loopback endpoints.
     pub(super) fn near(&self) -> impl Iterator<Item = &Endpoint> {
         let all = self.links.iter().filter_map(|link| link.upstream.database()).flat_map(Database::endpoints);
         all.filter(|endpoint| is_loopback(&endpoint.host))
@@ -43,7 +43,8 @@ impl Draft {
         self.targets.get(&keys).cloned()
     }
 
-    /// One Graphite, at `HOST:PORT[:INSTANCE]`. The route with this `name` has so many `members`.
+    /// Returns the target for one Graphite server at `HOST:PORT[:INSTANCE]`. `members` is the number of destinations in
+    /// the route `name`.
     pub(super) fn graphite(
         &mut self,
         at: &Place,
@@ -55,7 +56,7 @@ impl Draft {
         self.target(at, &name, vec![format!("to: {}", quoted(&url(shard)))])
     }
 
-    /// Graphites that stand in for each other.
+    /// Returns the target for a pool of interchangeable Graphite servers.
     pub(super) fn spread(
         &mut self,
         at: &Place,
@@ -67,7 +68,7 @@ impl Draft {
         self.target(at, name, vec![format!("to: {to}"), format!("spread: {spread}")])
     }
 
-    /// A cluster. `keys` are the further keys of its ring.
+    /// Returns the target for a consistent hashing cluster. `keys` contains the additional ring settings.
     pub(super) fn ring(
         &mut self,
         at: &Place,
@@ -78,7 +79,8 @@ impl Draft {
         self.target(at, name, vec![format!("graphite: {{ ring: {}, {keys} }}", list(shards))])
     }
 
-    /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` by the line port. That is the port below, unless it is `known`.
+    /// Replaces the pickle port in `HOST:PORT[:INSTANCE]` with the plaintext port: `known`, or else the pickle port
+    /// minus one.
     pub(super) fn line_port(&mut self, at: &Place, destination: &str, known: Option<u16>) -> String {
         let (host, pickle, instance) = split_destination(destination);
         let Some(line) = known.or_else(|| pickle.parse::<u16>().ok()?.checked_sub(1)) else {
@@ -86,9 +88,9 @@ impl Draft {
         };
         let (pickles, lines) = (format!("{host}:{pickle}"), format!("{host}:{line}"));
         if !self.line_ports.contains_key(&pickles) {
-            self.check(at, format!("{} takes pickles, and Packetboat writes lines; make sure that {line} is the LINE_RECEIVER_PORT there", plain(&pickles)));
+            self.check(at, format!("{} is a pickle port, but Packetboat sends plaintext; make sure that {line} is the LINE_RECEIVER_PORT there", plain(&pickles)));
             if self.line_ports.iter().any(|other| *other.0 == lines || *other.1 == pickles) {
-                self.missing(at, format!("the ports for pickles of {} follow each other, so its line ports are others; write them into the links", plain(host)));
+                self.missing(at, format!("the pickle ports on {} are consecutive, so the plaintext ports cannot be inferred; set them in the links", plain(host)));
             }
         }
         format!("{}{instance}", self.line_ports.entry(pickles).or_insert(lines))
@@ -99,13 +101,13 @@ fn url(shard: &str) -> String {
     format!("graphite://{}", address(shard))
 }
 
-/// `HOST:PORT` without the instance. A connection to 0.0.0.0 reaches the own host.
+/// Returns `HOST:PORT` without the instance. Connecting to 0.0.0.0 reaches the local host.
 pub(super) fn address(shard: &str) -> String {
     let (host, port, _) = split_destination(shard);
     format!("{}:{port}", if ["", "0.0.0.0"].contains(&host) { "127.0.0.1" } else { host })
 }
 
-/// The host, the port, and the instance with its colon.
+/// Splits a destination into host, port, and instance (with its leading colon).
 pub(super) fn split_destination(text: &str) -> (&str, &str, &str) {
     let after_host = text.find(']').unwrap_or(0);
     let Some(colon) = text[after_host..].find(':').map(|at| after_host + at) else { return (text, "", "") };

@@ -19,7 +19,7 @@ impl Host for &[(&str, &str)] {
     }
 }
 
-/// Converts the first of these files. They exist only here, so no program can answer for them.
+/// Converts the first of these files. They exist only in memory, so an installed relay cannot be queried about them.
 fn converted(files: &[(&str, &str)]) -> Result<Converted, String> {
     let choices = Choices { mesh: "m", agent: "a", spool_dir: Path::new("/s/a") };
     let mut converted = convert(Path::new(files[0].0), &files, choices)?;
@@ -31,7 +31,8 @@ fn mesh(text: &str) -> crate::Mesh {
     Topology::parse(&converted(&[("f", text)]).unwrap().text.unwrap()).unwrap()
 }
 
-/// Checks that the topology has these `parts`, apart from blanks and quotes, and that exactly these lines are not translated.
+/// Checks that the topology contains `parts`, ignoring whitespace and quotes, and that exactly the `missing` lines are
+/// not translated.
 fn check(files: &[(&str, &str)], parts: &[&str], missing: &[usize]) {
     let Converted { text, notes, .. } = converted(files).unwrap();
     let text = text.unwrap();
@@ -198,7 +199,7 @@ fn equal_destinations_share_a_link() {
 }
 
 #[test]
-fn the_figures_of_the_agent_have_a_way() {
+fn self_metrics_have_a_route() {
     let text = r"cluster c forward g; cluster s forward s; match ^web\. send to c;";
     check(&[("f", text)], &["- { keep: [carbon.packetboat.**, web.**] } - { drop: ** }"], &[]);
     check(
@@ -248,14 +249,14 @@ fn carbon_gets_the_line_ports_of_its_caches() {
             "graphite: 0.0.0.0:2013 udp: false pickle: 0.0.0.0:2014",
             "- { drop: a.b** } - { drop: **, unless: [a.**] } - { sort_tags: ** }",
             "ring: [h:2003:a, h:2500:b], hash: carbon_ch, replicas: 1, diverse_replicas: true",
-            "`relay: carbon-relay-0.9`, and write `diverse_replicas: false` and `replicas: 2`",
+            "`relay: carbon-relay-0.9`, and set `diverse_replicas: false` and `replicas: 2`",
         ],
         &[],
     );
 }
 
 #[test]
-fn carbon_reads_its_default_instance_and_its_own_file_of_rules() {
+fn carbon_reads_its_default_instance_and_its_own_rules_file() {
     let rules = |host| format!("[default]\ndefault = true\ndestinations = {host}:2004");
     for settings in [
         "[relay]\nRELAY_RULES = own.conf\nLINE_RECEIVER_PORT = 2013",
@@ -344,13 +345,13 @@ max = -1"#;
 }
 
 #[test]
-fn a_wrong_file_has_its_place() {
+fn errors_include_their_location() {
     for (text, fault) in [
-        ("mesh: m", "f configures no relay"),
-        ("cluster a forward b;\nmatch * send to a", "f:2: the statement lacks its `;`"),
-        ("match * send to a;", "f:1: no earlier cluster is called `a`"),
-        ("include f;", "f:1: the files include each other without end"),
-        ("listen_addr = ':1'\nx = [", "f:2: this is no TOML"),
+        ("mesh: m", "f is not a relay configuration"),
+        ("cluster a forward b;\nmatch * send to a", "f:2: missing `;` at the end of the statement"),
+        ("match * send to a;", "f:1: cluster `a` is not defined before this statement"),
+        ("include f;", "f:1: includes are circular, or too deep or numerous"),
+        ("listen_addr = ':1'\nx = [", "f:2: invalid TOML"),
         ("[relay]\n", "f:1: the relay routes by rules"),
         ("[a]\npattern = a\ndestinations = b:1", "f:1: no rule has `default = true`"),
     ] {

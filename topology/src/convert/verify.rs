@@ -1,7 +1,7 @@
-//! Compares where a relay and a topology send names, and under which new names.
+//! Compares how a relay and a topology route and rename metrics.
 //!
-//! The installed relay answers if it can. Otherwise its steps are taken one by one. That checks the rules and links, but not the
-//! way in which the configuration was read.
+//! The installed relay is queried if possible. Otherwise its parsed steps are simulated, which verifies the generated
+//! rules and links but not the parsing of the configuration.
 
 mod program;
 
@@ -16,10 +16,10 @@ use crate::Mesh;
 use crate::model::{Agent, Database, Link, Pattern, QueueLink, Routes, Ruling, try_rules, untagged};
 pub(super) use program::Program;
 
-/// A program answers for so many names at a time, which bounds its output.
+/// Number of names per query to the installed relay, to bound its output.
 const NAMES_AT_ONCE: usize = 50_000;
 
-/// The receivers of a metric, each with the name that it gets. Graphite keeps a point once, however often it comes.
+/// A metric's receivers, each with the name that it receives. This is a set because Graphite stores duplicates once.
 type Places = BTreeSet<(String, String)>;
 
 /// The result of a comparison.
@@ -27,7 +27,7 @@ type Places = BTreeSet<(String, String)>;
 pub struct Verified {
     /// A line for each name that the topology treats differently.
     pub differences: Vec<String>,
-    /// A line for each agent, which says how many names agree, and who has answered for the relay.
+    /// One line per agent, with the number of names that agree and the source of the relay's results.
     pub summary: Vec<String>,
 }
 
@@ -36,11 +36,11 @@ impl Converted {
     ///
     /// # Errors
     ///
-    /// There is no name, or `mesh` lacks an agent of the conversion.
+    /// Fails if `names` is empty, or if a converted agent is missing from `mesh`.
     pub fn verify(&self, mesh: &Mesh, names: &str) -> Result<Verified, String> {
         let names = Vec::from_iter(names.lines().filter_map(|line| line.split_whitespace().next()));
         if names.is_empty() {
-            return Err("there are no names to verify; write one on each line".to_owned());
+            return Err("no metric names to verify; provide one per line".to_owned());
         }
         let mut verified = Verified::default();
         for (name, relay) in &self.agents {
@@ -65,22 +65,22 @@ impl Converted {
         Ok(verified)
     }
 
-    /// The places at the relay, and who says so.
+    /// Returns the relay's destinations for each name, and a description of how they were determined.
     fn answers(&self, relay: &Relay, agent: &Agent, names: &[&str]) -> (Vec<Places>, String) {
         let why =
             match relay.program.as_ref().map(|it| (it.name(), it.ask(names, &agent.rules, &self.line_ports)))
             {
                 Some((program, Ok(answers))) => return (answers, program.to_owned()),
-                Some((program, Err(why))) => format!("{program} gave no answer: {why}"),
-                None => "the relay itself was not asked".to_owned(),
+                Some((program, Err(why))) => format!("{program} failed: {why}"),
+                None => "the relay itself was not queried".to_owned(),
             };
         let mut patterns = HashMap::new();
         let answers = names.iter().map(|name| stepped(relay, name, &mut patterns)).collect();
-        (answers, format!("the translated statements, as Packetboat reads them; {why}"))
+        (answers, format!("Packetboat's simulation of the translated statements; {why}"))
     }
 }
 
-/// Takes the steps of `relay`. It remembers the compiled `patterns`.
+/// Simulates the steps of `relay`. `patterns` caches the compiled patterns.
 fn stepped<'r>(relay: &'r Relay, name: &str, patterns: &mut HashMap<&'r str, Option<Pattern>>) -> Places {
     let (mut name, mut places) = (name.as_bytes().to_vec(), Places::new());
     for step in &relay.steps {
@@ -112,7 +112,7 @@ fn stepped<'r>(relay: &'r Relay, name: &str, patterns: &mut HashMap<&'r str, Opt
     places
 }
 
-/// The places of each name at the `agent`.
+/// Returns the destinations to which `agent` routes each name.
 fn routed(agent: &Agent, names: &[&str]) -> Vec<Places> {
     let links = agent.forward.iter().enumerate();
     let routes = Routes::new(&Vec::from_iter(links.map(|(link, it)| QueueLink {
@@ -131,7 +131,7 @@ fn routed(agent: &Agent, names: &[&str]) -> Vec<Places> {
     names.iter().map(places).collect()
 }
 
-/// The place of a metric on this `link`, while all its receivers work.
+/// Returns a metric's destination on `link`, assuming that all receivers are up.
 fn end_of(link: &Link, name: &[u8]) -> (String, String) {
     let receiver = match link.upstream.database() {
         Some(Database::Graphite(it)) => {
@@ -142,7 +142,7 @@ fn end_of(link: &Link, name: &[u8]) -> (String, String) {
     place(&receiver, &String::from_utf8_lossy(name))
 }
 
-/// Gives each address one spelling.
+/// Normalizes the receiver address for comparison.
 fn place(receiver: &str, name: &str) -> (String, String) {
     let receiver =
         if receiver.contains(':') { address(receiver).to_lowercase() } else { receiver.to_owned() };

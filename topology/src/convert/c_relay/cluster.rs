@@ -1,4 +1,4 @@
-//! The clusters of carbon-c-relay.
+//! Translates carbon-c-relay `cluster` statements.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use crate::convert::target::{Target, split_destination};
 use crate::convert::{Draft, Host, Place};
 use crate::names::plain;
 
-/// A cluster as it is written. Only one that gets metrics is read further.
+/// An unparsed cluster. It is parsed only if a route sends metrics to it.
 #[derive(Clone, Copy)]
 pub(super) struct Cluster<'s> {
     pub(super) at: &'s Place,
@@ -22,7 +22,7 @@ impl<'s> Cluster<'s> {
         ["carbon_ch", "fnv1a_ch", "jump_fnv1a_ch"].contains(&self.kind)
     }
 
-    /// The word that asks for something else than plain lines over TCP.
+    /// Returns the keyword, if any, that selects an output other than plaintext over TCP.
     pub(super) fn foreign_word(&self) -> Option<&'s str> {
         let is_foreign = |word: &&str| {
             ["udp", "syslog", "gzip", "bzip2", "lzo", "lz4", "snappy", "ssl", "mtls"].contains(word)
@@ -30,7 +30,7 @@ impl<'s> Cluster<'s> {
         if self.kind == "file" { Some(self.kind) } else { self.words.iter().copied().find(is_foreign) }
     }
 
-    /// A ring hashes the names that the rule `hash_as` gives.
+    /// Returns the cluster's targets. A ring hashes the name produced by the `hash_as` rule.
     pub(super) fn targets(
         &self,
         draft: &mut Draft,
@@ -41,10 +41,10 @@ impl<'s> Cluster<'s> {
         match self.foreign_word() {
             Some("file") if words.iter().all(|word| ["ip", "/dev/null"].contains(word)) => return Vec::new(),
             Some("file") => {
-                draft.missing(at, "Packetboat writes no files of metrics; `packetboat tap` shows them as they pass");
+                draft.missing(at, "Packetboat has no file output; use `packetboat tap` to watch metrics");
                 return Vec::new();
             }
-            Some(word) => draft.missing(at, format!("the link writes plain lines over TCP, without `{word}`; name such a port, or run an agent at the far end")),
+            Some(word) => draft.missing(at, format!("the link sends plaintext over TCP, without `{word}`; use a plaintext port, or run an agent at the destination")),
             None => {}
         }
         let (mut shards, replicas) = self.members(draft, host);
@@ -71,7 +71,7 @@ impl<'s> Cluster<'s> {
                 draft.missing(
                     at,
                     format!(
-                        "this `{}` is no known kind of cluster, or has no member; write its link yourself",
+                        "cluster type `{}` is unknown or the cluster has no members; add its link manually",
                         plain(kind)
                     ),
                 );
@@ -81,7 +81,7 @@ impl<'s> Cluster<'s> {
         Vec::from_iter(target)
     }
 
-    /// Each `HOST:PORT[:INSTANCE]`, and the number of replicas.
+    /// Returns each member as `HOST:PORT[:INSTANCE]`, and the number of replicas.
     fn members(&self, draft: &mut Draft, host: &dyn Host) -> (Vec<String>, usize) {
         let (mut shards, mut replicas, mut rest) = (Vec::<String>::new(), 1, self.words.iter().copied());
         while let Some(word) = rest.next() {
@@ -89,7 +89,7 @@ impl<'s> Cluster<'s> {
                 "replication" => replicas = rest.next().and_then(|count| count.parse().ok()).unwrap_or(0),
                 "=" => {
                     let Some((shard, instance)) = shards.last_mut().zip(rest.next()) else { continue };
-                    // Digits without quotes are a number, so `01` is the instance 1. It wraps as an `int` does.
+                    // Unquoted digits are a number, so `01` is instance 1. It overflows like a C `int`.
                     #[expect(clippy::cast_possible_truncation, reason = "`atoi` does the same")]
                     match instance.parse::<u64>() {
                         Ok(number) => *shard += &format!(":{}", number as i32),
@@ -101,7 +101,7 @@ impl<'s> Cluster<'s> {
                 "useall" | "ssl" => {}
                 "dynamic" => draft.check(
                     self.at,
-                    "no other store stands in for one that is away; its metrics wait, so give the spool room",
+                    "metrics for an unreachable shard are queued, not rerouted; size the spool accordingly",
                 ),
                 _ if split_destination(word).1.is_empty() => shards.push(format!("{}:2003", bare(word))),
                 _ => shards.push(bare(word).to_owned()),
@@ -113,7 +113,7 @@ impl<'s> Cluster<'s> {
         (shards, replicas)
     }
 
-    /// The relay looks a name up once, at its start. An unknown name stays one member.
+    /// Expands a member for `useall`. The relay resolves names once, at startup. An unresolvable name stays one member.
     fn all_addresses(&self, draft: &mut Draft, host: &dyn Host, shard: String) -> Vec<String> {
         let (name, port, _) = split_destination(&shard);
         let (Ok(port), Err(_)) = (port.parse(), format!("{name}:{port}").parse::<SocketAddr>()) else {
@@ -125,7 +125,7 @@ impl<'s> Cluster<'s> {
             draft.check(
                 self.at,
                 format!(
-                    "{} has no address here, so `useall` gives one member; run this where the relay runs",
+                    "cannot resolve {}, so `useall` yields one member; run this on the relay's host",
                     plain(name)
                 ),
             );
@@ -134,14 +134,14 @@ impl<'s> Cluster<'s> {
         draft.check(
             self.at,
             format!(
-                "the topology has the present addresses of {}; convert again when they change",
+                "the topology contains the current addresses of {}; convert again when they change",
                 plain(name)
             ),
         );
         found
     }
 
-    /// Stores can have the same points on the ring. The lowest address then gets all their metrics.
+    /// Removes shadowed shards. If shards have the same ring positions, the lowest address receives all their metrics.
     fn remove_hidden(&self, draft: &mut Draft, shards: &mut Vec<String>) {
         let places = Vec::from_iter(shards.iter().enumerate().map(|(number, shard)| {
             match (self.kind, split_destination(shard)) {
@@ -158,7 +158,13 @@ impl<'s> Cluster<'s> {
             .iter()
             .map(|(place, rank)| places.iter().any(|other| other.0 == *place && other.1 < *rank));
         for shard in shards.extract_if(.., |_| hidden.next() == Some(true)) {
-            draft.check(self.at, format!("the relay sends nothing to {}, because another member has its place on the ring; it is left out", plain(&shard)));
+            draft.check(
+                self.at,
+                format!(
+                    "{} is omitted: another member has the same ring position, so the relay sends it nothing",
+                    plain(&shard)
+                ),
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Splits the files of carbon-c-relay into statements, and follows `include`.
+//! Splits carbon-c-relay configuration files into statements, and expands `include`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,16 +10,16 @@ use crate::names::plain;
 const FILES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 16;
 
-/// A word that was in quotes keeps its first one, so that it equals no keyword.
+/// A statement's location and words. A quoted word keeps its opening quote, so that it never equals a keyword.
 pub(super) type Statement = (Place, Vec<String>);
 
-/// The text of a word.
+/// Strips the opening quote from a word.
 pub(super) fn bare(word: &str) -> &str {
     word.strip_prefix('"').unwrap_or(word)
 }
 
-/// The statements of `file` and of all that it includes. The relay looks for these from its working directory. If they are not in
-/// ours, that may be the folder of `file`.
+/// Returns the statements of `file` and its includes. The relay resolves includes against its working directory, which
+/// is unknown here, so this tries the current directory and then the directory of `file`.
 pub(super) fn read(
     draft: &mut Draft,
     file: &Path,
@@ -43,10 +43,10 @@ pub(super) fn read(
         let found = if here.iter().any(|it| host.read(it).is_ok()) { here } else { beside };
         files += found.len();
         if open.len() > DEPTH_MAX || files > FILES_MAX {
-            return Err(format!("{at}: the files include each other without end"));
+            return Err(format!("{at}: includes are circular, or too deep or numerous"));
         }
         if found.is_empty() {
-            draft.check(&at, format!("no file fits {}; run this where the relay runs", plain(path)));
+            draft.check(&at, format!("no file matches {}; run this on the relay's host", plain(path)));
         }
         let mut included = Vec::new();
         for file in found {
@@ -59,7 +59,7 @@ pub(super) fn read(
     Ok(all)
 }
 
-/// The paths that fit `*`, `?` and `[…]`, sorted.
+/// Expands a glob with `*`, `?` and `[…]` into sorted paths.
 fn expand(path: &Path, host: &dyn Host) -> Vec<PathBuf> {
     let (mut found, mut is_search) = (vec![PathBuf::new()], false);
     for part in path.iter().map(|part| part.to_string_lossy()) {
@@ -102,7 +102,7 @@ fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
                 '"' => loop {
                     match rest
                         .next()
-                        .ok_or_else(|| format!("{}: a quote lacks its end", Place::new(file, number)))?
+                        .ok_or_else(|| format!("{}: missing closing quote", Place::new(file, number)))?
                     {
                         '"' => break words.push(word),
                         '\\' => word.extend(rest.next()),
@@ -128,6 +128,6 @@ fn split(file: &Path, text: &str) -> Result<Vec<Statement>, String> {
     if words.is_empty() {
         Ok(all)
     } else {
-        Err(format!("{}: the statement lacks its `;`", Place::new(file, start)))
+        Err(format!("{}: missing `;` at the end of the statement", Place::new(file, start)))
     }
 }

@@ -1,4 +1,4 @@
-//! The syntax of carbon's files, and the way in which an instance inherits its settings.
+//! Parses carbon's INI files and resolves the settings that each instance inherits.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::convert::Place;
 pub(super) struct Section {
     pub(super) name: String,
     pub(super) at: Place,
-    /// Each key in capitals, with its value and its place.
+    /// Each key in upper case, with its value and location.
     pub(super) keys: Vec<(String, String, Place)>,
 }
 
@@ -25,7 +25,7 @@ impl Section {
         self.get(key).map(|(value, _)| ["true", "yes", "on", "1"].contains(&&*value.to_lowercase()))
     }
 
-    /// The port of its receiver of this `kind`, such as `LINE`. 0 turns it off.
+    /// Returns the port of the receiver of this `kind`, such as `LINE`. Port 0 disables the receiver.
     pub(super) fn port(&self, kind: &str) -> (&str, &Place) {
         self.or(&format!("{kind}_RECEIVER_PORT"), if kind == "PICKLE" { "2004" } else { "2003" })
     }
@@ -52,12 +52,12 @@ pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> 
         } else if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) {
             all.push(Section { name: name.to_owned(), at, keys: Vec::new() });
         } else if let Some(((key, value), section)) = line.split_once(['=', ':']).zip(all.last_mut()) {
-            // Python 2 has comments behind a value.
+            // Python 2 allows inline comments after a value.
             let value = value.split(" ;").next().unwrap_or_default().trim().replace("%%", "%");
             section.keys.push((key.trim().to_uppercase(), value, at));
             key_indent = indent;
         } else {
-            return Err(format!("{at}: this is no [section], and no KEY = VALUE in one"));
+            return Err(format!("{at}: expected a [section] header, or KEY = VALUE inside a section"));
         }
     }
     let defaults: Vec<_> =
@@ -66,8 +66,8 @@ pub(super) fn sections(file: &Path, text: &str) -> Result<Vec<Section>, String> 
     Ok(all)
 }
 
-/// The settings of each instance of a `program`, such as `relay`. `[relay:b]` overrides `[relay]`. The default instance `a` is the
-/// first. Without a section of its own it is `[relay]`, unless another instance has a port of that.
+/// Returns the settings of each instance of `program`, such as `relay`. `[relay:b]` overrides `[relay]`. The default
+/// instance `a` comes first. If it has no section, it uses `[relay]`, unless another instance uses one of those ports.
 pub(super) fn instances(settings: &[Section], program: &str) -> Vec<Section> {
     let common = settings.iter().find(|section| section.name == program);
     let (start, default) = (format!("{program}:"), format!("{program}:a"));

@@ -1,4 +1,4 @@
-//! Reads the TOML of carbon-relay-ng, and runs the commands of its `[init]`. Only this module names `toml`.
+//! Parses carbon-relay-ng's TOML and evaluates its `[init]` commands. This is the only module that imports `toml`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,10 +10,10 @@ use crate::convert::{Draft, Place};
 
 type Value<'t> = Spanned<DeValue<'t>>;
 
-/// The settings of a route, a destination, a rewriter or a block, whether a table or a command has made it.
+/// The settings of a route, destination, rewriter or blocklist entry, defined by a TOML table or by a command.
 pub(super) struct Entry {
     pub(super) at: Place,
-    /// The keys are in small letters.
+    /// The keys are lower case.
     keys: BTreeMap<String, String>,
     pub(super) destinations: Vec<Entry>,
 }
@@ -31,22 +31,22 @@ impl Entry {
         Some(Self::new(at, &[("addr", words.first()?)], &words[1..]))
     }
 
-    /// Applies words such as `prefix=web.`.
+    /// Applies options such as `prefix=web.`.
     fn set(&mut self, options: &[&str]) {
         let pairs = options.iter().filter_map(|word| word.split_once('='));
         self.keys.extend(pairs.map(|(key, value)| (key.to_lowercase(), value.to_owned())));
     }
 
-    /// An empty text if the key is missing.
+    /// Returns an empty string if the key is missing.
     pub(super) fn get(&self, key: &str) -> &str {
         self.keys.get(key).map_or("", String::as_str)
     }
 }
 
-/// The routing table of the relay. In each list, the entries of commands come first.
+/// The relay's routing table. In each list, entries created by commands come first.
 #[derive(Default)]
 pub(super) struct Table {
-    /// The keys at the top and in `[amqp]`, in small letters.
+    /// The top-level and `[amqp]` settings, with lower-case keys.
     pub(super) settings: BTreeMap<String, (Place, String)>,
     pub(super) blocks: Vec<Entry>,
     pub(super) rewriters: Vec<Entry>,
@@ -60,25 +60,18 @@ impl Table {
         let place = |byte: usize| Place::new(file, 1 + line_ends.partition_point(|&end| end < byte));
         let at = |value: &Value<'_>| place(value.span().start);
         let top = DeTable::parse(text).map_err(|error| {
-            format!(
-                "{}: this is no TOML: {}",
-                place(error.span().map_or(0, |span| span.start)),
-                error.message()
-            )
+            format!("{}: invalid TOML: {}", place(error.span().map_or(0, |span| span.start)), error.message())
         })?;
         let top = Spanned::new(top.span(), DeValue::Table(top.into_inner()));
         let settings = keys(&top).chain(get(&top, "amqp").into_iter().flat_map(keys));
         let settings = settings.map(|(key, value)| (key, (at(value), scalar(value).to_owned()))).collect();
         let mut table = Self { settings, ..Self::default() };
-        // Early versions have the list of commands in place of the table.
+        // In early versions, `init` is the command list itself instead of a table.
         for command in
             get(&top, "init").into_iter().flat_map(|init| items(init, "cmds")).chain(items(&top, "init"))
         {
             if table.run(&at(command), scalar(command)).is_none() {
-                draft.missing(
-                    &at(command),
-                    "this command is not known; write its effect as a [[route]], and convert again",
-                );
+                draft.missing(&at(command), "unknown command; rewrite it as a [[route]] and convert again");
             }
         }
         let entry = |value: &Value<'_>| Entry {
@@ -90,7 +83,7 @@ impl Table {
         };
         let blocks = items(&top, "blocklist").chain(items(&top, "blacklist"));
         table.blocks.extend(blocks.map(|it| {
-            // Early versions have a table for each.
+            // Early versions use one table per entry.
             let pattern = get(it, "patt").map(|part| ("sub", scalar(part))).or(scalar(it).split_once(' '));
             Entry::new(&at(it), pattern.as_slice(), &[])
         }));
@@ -101,7 +94,7 @@ impl Table {
     }
 
     fn run(&mut self, at: &Place, command: &str) -> Option<()> {
-        // Two blanks come before each destination.
+        // Each destination is preceded by two spaces.
         let mut parts = command.trim().split("  ");
         let head = if command.trim().starts_with("addRoute") { parts.next()? } else { command };
         match Vec::from_iter(head.split_whitespace())[..] {

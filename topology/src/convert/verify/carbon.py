@@ -1,4 +1,4 @@
-"""Prints for each name on standard input its new name and its destinations, as the installed carbon finds them."""
+"""Routes each name on standard input with the installed carbon, and prints its new name and destinations."""
 import sys
 
 sys.path = [folder for folder in sys.path if folder] + ['/opt/graphite/lib']
@@ -27,6 +27,6 @@ for name in map(str.strip, sys.stdin):
         try:
             name = TaggedSeries.parse(name).path
         except Exception:
-            pass  # The relay also sends such a name as it is.
+            pass  # The relay also forwards unparsable names unchanged.
     found = router.getDestinations(name) if passes else []
     print(name, *(('[%s]:%d' if ':' in host else '%s:%d') % (host, port) for host, port, _ in found))

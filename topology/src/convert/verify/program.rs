@@ -1,4 +1,4 @@
-//! Asks the installed relay where it sends names. It opens no port for that, and sends nothing.
+//! Queries the installed relay for its routing decisions, without opening ports or sending metrics.
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use super::{Places, place};
 use crate::model::{Action, Rule, Ruling, try_rules};
 
-/// `carbon-c-relay -t` has no mark between its answers, so the answer for this name is one.
+/// `carbon-c-relay -t` prints no delimiter between results, so the result for this name serves as one.
 const SEPARATOR: &str = "packetboat-verify-separator";
-/// A value and a time, for `validate`.
+/// A value and a timestamp, for `validate`.
 const POINT: &str = "1 1789012345";
 const PYTHONS: [&str; 3] = ["/opt/graphite/bin/python3", "python3", "/usr/bin/python3"];
 
@@ -28,7 +28,7 @@ impl Program {
         }
     }
 
-    /// The places of each name. The agent has these `rules`. The error says why the program gives no answer.
+    /// Returns the destinations of each name, or the reason why the query failed. `rules` are the agent's rules.
     pub(super) fn ask(
         &self,
         names: &[&str],
@@ -60,15 +60,11 @@ impl Program {
                 output.lines().map(places).collect()
             }
         };
-        if answers.len() == names.len() {
-            Ok(answers)
-        } else {
-            Err("its output has an unknown form".to_owned())
-        }
+        if answers.len() == names.len() { Ok(answers) } else { Err("unrecognized output format".to_owned()) }
     }
 }
 
-/// The test mode neither cleans a name nor sets its tags aside, as the running relay does. So both happen here.
+/// Unlike the running relay, test mode neither sanitizes names nor strips tags, so this function does both.
 fn c_relay(file: &Path, names: &[&str], rules: &[Rule]) -> Result<Vec<Places>, String> {
     let clean = rules.iter().find(|rule| matches!(rule.action, Action::Clean(_))).cloned();
     let names =
@@ -106,7 +102,7 @@ fn run(command: &mut Command, input: &str) -> Result<String, String> {
     let mut child = command.spawn().map_err(|cause| cause.to_string())?;
     let stdin = child.stdin.take();
     let output = std::thread::scope(|scope| {
-        // A program that stops reading has failed, and its exit status says so.
+        // Ignore write errors: a program that stops reading has failed, and its exit status reports that.
         scope.spawn(|| stdin.map(|mut stdin| stdin.write_all(input.as_bytes())));
         child.wait_with_output().map_err(|cause| cause.to_string())
     })?;
